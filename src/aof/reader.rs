@@ -49,8 +49,8 @@ pub struct ReplAnnotation {
 impl ReplAnnotation {
     /// Returns the annotation line and, if `db` is set, the `SELECT` that follows it.
     pub fn encode(&self) -> Vec<u8> {
-        let ReplAnnotation { replid: stream, offset: at, db } = self;
-        let mut lines = [REPL_PREFIX, format!("{stream}:{at}").as_bytes()].concat();
+        let ReplAnnotation { replid, offset, db } = self;
+        let mut lines = [REPL_PREFIX, format!("{replid}:{offset}").as_bytes()].concat();
         let Some(db) = db.map(|db| db.to_string()) else { return [&lines[..], b"\r\n"].concat() };
         lines.extend_from_slice(format!(":{db}\r\n").as_bytes());
         push_request(&mut lines, [&b"SELECT"[..], db.as_bytes()].into_iter());

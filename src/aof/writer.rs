@@ -471,8 +471,8 @@ mod tests {
         buffer
     }
 
-    fn inject_enospc(operation: FileOperation, after: u64) {
-        DiskFault::inject(Some(DiskFault { operation, errno: libc::ENOSPC, after_bytes: after }));
+    fn inject_enospc(operation: FileOperation, after_bytes: u64) {
+        DiskFault::inject(Some(DiskFault { operation, errno: libc::ENOSPC, after_bytes }));
     }
 
     #[test]

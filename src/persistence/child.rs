@@ -174,7 +174,7 @@ impl Persistence {
         let (reader, writer) = fork::report_pipe()?;
         let start_ns = ctx.clock.mono_ns();
         let shared_ctx = &*ctx;
-        let (pid, end) = if !self.inline_child {
+        let (pid, inline_exit) = if !self.inline_child {
             (fork::fork(|| run_child(shared_ctx, kind, writer, keep_fds, work))?, None)
         } else {
             let result = work(shared_ctx, &mut Reporter::new(shared_ctx.config, writer, false));
@@ -193,7 +193,7 @@ impl Persistence {
             cow_peak: 0,
             killed: false,
             temp_file: file(pid),
-            inline_exit: end,
+            inline_exit,
             pipe: reader,
         });
         // `no-appendfsync-on-rewrite` may suspend fsyncs while the child runs.

@@ -136,15 +136,14 @@ impl PartialValue {
 
     /// Wraps a value that has no elements left to read.
     pub(super) fn complete(entry: Entry, rdb_type: u8) -> PartialValue {
-        let (text, batch, strings) = (Vec::new(), Vec::new(), Vec::new());
         PartialValue {
             entry,
             elements: ElementLayout::None,
             remaining: 0,
             rdb_type,
-            scratch: text,
-            batch,
-            strings,
+            scratch: Vec::new(),
+            batch: Vec::new(),
+            strings: Vec::new(),
         }
     }
 
@@ -346,12 +345,12 @@ impl PartialValue {
 
     fn read_member<R: Read>(&mut self, input: &mut RdbInput<R>) -> RdbResult<BufferedMember> {
         let extra = match self.elements {
-            ElementLayout::ExpiringFields { base: since } => match input.length()? {
+            ElementLayout::ExpiringFields { base } => match input.length()? {
                 0 => MemberExtra::Ttl(hash::FieldTtl::Clear),
                 // Release candidates of Redis 7.4 store the absolute time. Later versions store
                 // `expire time - base + 1`.
                 ttl => {
-                    let at = since.map_or(Some(ttl), |base| (ttl - 1).checked_add(base));
+                    let at = base.map_or(Some(ttl), |base| (ttl - 1).checked_add(base));
                     MemberExtra::Ttl(validate_field_expiry(input, at)?)
                 }
             },

@@ -119,8 +119,8 @@ impl<R: Read> RdbInput<R> {
 
     /// Returns the source and the bytes that were buffered but not consumed.
     pub fn into_source(self) -> (R, Vec<u8>) {
-        let RdbInput { source, mut buffer, pos: at, .. } = self;
-        buffer.drain(..at);
+        let RdbInput { source, mut buffer, pos, .. } = self;
+        buffer.drain(..pos);
         (source, buffer)
     }
 

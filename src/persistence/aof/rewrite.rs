@@ -364,12 +364,10 @@ impl Persistence {
                     self.rewrite_failed(ctx, &error);
                 }
             }
-            RewritePhase::Finishing { token: expected, manifest, fork_offset: position, size }
-                if expected == token =>
-            {
+            RewritePhase::Finishing { token: expected, manifest, fork_offset, size } if expected == token => {
                 let manifest = manifest.lock().unwrap_or_else(PoisonError::into_inner).clone();
                 match result {
-                    Ok(()) => self.rewrite_succeeded(ctx, manifest, position, size),
+                    Ok(()) => self.rewrite_succeeded(ctx, manifest, fork_offset, size),
                     Err(error) => {
                         if manifest.is_stored_at(&self.aof.files.dir().manifest_path()) {
                             self.aof.files.set_manifest(manifest);

@@ -378,9 +378,9 @@ impl Persistence {
 
     /// Logs the key counts of an RDB load and stores them for `INFO`.
     pub(crate) fn record_load_stats(&mut self, load: &RdbLoad) {
-        let LoadStats { loaded, empty_keys: empty, .. } = load.stats;
+        let LoadStats { loaded, empty_keys, .. } = load.stats;
         log::info!(
-            "Done loading RDB, keys loaded: {}, keys expired: {}, empty keys skipped: {empty}.",
+            "Done loading RDB, keys loaded: {}, keys expired: {}, empty keys skipped: {empty_keys}.",
             loaded.keys,
             loaded.expired
         );

@@ -90,7 +90,7 @@ impl SaveObserver for KeySaveDelay {
 /// Returns the RDB writer options for the current configuration.
 pub(crate) fn rdb_options(ctx: &PersistCtx<'_>, purpose: RdbPurpose) -> RdbWriteOptions {
     let policy = ctx.config.maxmemory_policy;
-    let ages = match policy {
+    let access_info = match policy {
         MaxmemoryPolicy::AllkeysLru
         | MaxmemoryPolicy::VolatileLru
         | MaxmemoryPolicy::AllkeysLrm
@@ -107,7 +107,7 @@ pub(crate) fn rdb_options(ctx: &PersistCtx<'_>, purpose: RdbPurpose) -> RdbWrite
         },
         purpose,
         content: RdbContent::ALL,
-        access_info: ages,
+        access_info,
         server_version: REDIS_VERSION,
         created_s: ctx.clock.wall_ms() / 1000,
         used_memory: alloc::used_memory() as u64,

@@ -59,7 +59,7 @@ impl Server {
             }
         }
         let path = self.config.dbfilename.clone();
-        match self.with_persistence(|_, world| RdbLoad::open(Path::new(&path), world)) {
+        match self.with_persistence(|_, ctx| RdbLoad::open(Path::new(&path), ctx)) {
             Ok(rdb_load) => self.start_load(
                 LoadSource::Rdb,
                 LoadJob { input: LoadInput::Rdb(Box::new(rdb_load)), requester },
@@ -133,10 +133,10 @@ impl Server {
             0 => u64::MAX,
             bytes => bytes,
         };
-        match self.with_persistence(|_, world| rdb_load.step(world, budget, DuplicateKeyPolicy::Reject)) {
+        match self.with_persistence(|_, ctx| rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject)) {
             Ok(RdbLoadStatus::More) => Ok(false),
             Ok(RdbLoadStatus::Done) => {
-                self.with_persistence(|persist, world| persist.finish_rdb_load(world, rdb_load));
+                self.with_persistence(|persistence, ctx| persistence.finish_rdb_load(ctx, rdb_load));
                 Ok(true)
             }
             Err(error) => Err(rdb_load.log_failure(&error, &self.config.dir)),
@@ -151,7 +151,7 @@ impl Server {
     ) -> Result<bool, LoadFailure> {
         let until = loader.loaded_bytes() + self.config.loading_process_events_interval_bytes;
         loop {
-            match self.with_persistence(|persist, world| persist.step_aof_load(world, loader, until))? {
+            match self.with_persistence(|persistence, ctx| persistence.step_aof_load(ctx, loader, until))? {
                 AofLoadStep::NewFile => client.db = 0,
                 AofLoadStep::Command => {
                     self.replay_aof_command(client, loader)?;
@@ -170,7 +170,7 @@ impl Server {
     }
 
     fn finish_aof_load(&mut self, loader: &AofLoader) {
-        self.with_persistence(|persist, world| persist.mark_saved(world, world.keyspace.changes.dirty));
+        self.with_persistence(|persistence, ctx| persistence.mark_saved(ctx, ctx.keyspace.changes.dirty));
         if loader.opened_any {
             let ns = self.time.clock.mono_ns() - loader.started.mono_ns;
             log::info!("DB loaded from append only file: {:.3} seconds", ns as f64 / 1e9);
@@ -220,16 +220,16 @@ impl Server {
     fn finish_loading(&mut self, load: LoadJob) {
         signals::set_mode(SignalMode::Normal);
         self.lifecycle.finish_loading();
-        let LoadJob { input: mut from, requester: asked } = load;
-        let (repl_position, expired_keys, db) = match &mut from {
+        let LoadJob { mut input, requester } = load;
+        let (repl_position, expired_keys, db) = match &mut input {
             LoadInput::Rdb(rdb_load) => {
                 (rdb_load.repl_position(), rdb_load.take_expired_keys(), rdb_load.stream_db())
             }
             LoadInput::Aof(loader, _) => (loader.repl_position(), Vec::new(), loader.stream_db()),
             LoadInput::Diskless(_) => Default::default(),
         };
-        match asked {
-            LoadRequester::FullResync => self.finish_full_resync(from),
+        match requester {
+            LoadRequester::FullResync => self.finish_full_resync(input),
             LoadRequester::RaftGroup => {
                 self.on_raft_snapshot_loaded(repl_position.replid, ReplOffset(repl_position.offset))
             }

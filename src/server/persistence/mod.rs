@@ -87,17 +87,17 @@ impl Server {
         match event {
             // The fate of these clients' writes is unknown, so neither a success nor an error reply would be
             // correct.
-            PersistEvent::AofFailed { durable: open, written } => {
-                for index in self.clients.unacknowledged_writers(open, written) {
+            PersistEvent::AofFailed { durable, written } => {
+                for index in self.clients.unacknowledged_writers(durable, written) {
                     self.close_client(index, CloseMode::Now);
                 }
             }
-            PersistEvent::RewriteStarted { clients, status: how } => {
+            PersistEvent::RewriteStarted { clients, status } => {
                 for id in clients {
                     self.unblock_with_reply(
                         id,
                         |blocked| matches!(blocked, BlockReason::AofRewrite),
-                        |server, client, _| match how {
+                        |server, client, _| match status {
                             Some(status) => client.reply.simple(rewrite_status_reply(status)),
                             None => server.reply_error(client, &CANNOT_REWRITE),
                         },

@@ -7,21 +7,21 @@ use std::io::ErrorKind;
 
 #[test]
 fn rejected_config_set_has_no_side_effects() {
-    let mut world = TestEnv::new(&[("slowlog-log-slower-than", "0"), ("repl-backlog-size", "1mb")]);
-    let bystander = world.client();
-    world.send(bystander, &[&format!("SET a {}", "x".repeat(200_000)), "GET a"]);
-    world.server.env.listen_check = |_, _| Err(ErrorKind::AddrInUse.into());
+    let mut env = TestEnv::new(&[("slowlog-log-slower-than", "0"), ("repl-backlog-size", "1mb")]);
+    let bystander = env.client();
+    env.send(bystander, &[&format!("SET a {}", "x".repeat(200_000)), "GET a"]);
+    env.server.env.listen_check = |_, _| Err(ErrorKind::AddrInUse.into());
     for change in
         ["maxmemory-clients 128kb port 7201", "slowlog-max-len 0 port 7201", "port 7201 slowlog-max-len 0"]
     {
-        assert!(query(&mut world.server, &format!("CONFIG SET {change}")).starts_with("-ERR"), "{change}");
+        assert!(query(&mut env.server, &format!("CONFIG SET {change}")).starts_with("-ERR"), "{change}");
     }
-    assert!(world.take_output(bystander).len() > 200_000);
-    assert_ne!(query(&mut world.server, "SLOWLOG LEN"), ":0\r\n");
-    assert!(query(&mut world.server, "CONFIG GET slowlog-max-len").ends_with("\r\n128\r\n"));
-    world.server.env.listen_check = |_, _| Ok(());
-    assert_eq!(query(&mut world.server, "CONFIG SET slowlog-max-len 0 port 7201"), "+OK\r\n");
-    assert_eq!(query(&mut world.server, "SLOWLOG LEN"), ":0\r\n");
+    assert!(env.take_output(bystander).len() > 200_000);
+    assert_ne!(query(&mut env.server, "SLOWLOG LEN"), ":0\r\n");
+    assert!(query(&mut env.server, "CONFIG GET slowlog-max-len").ends_with("\r\n128\r\n"));
+    env.server.env.listen_check = |_, _| Ok(());
+    assert_eq!(query(&mut env.server, "CONFIG SET slowlog-max-len 0 port 7201"), "+OK\r\n");
+    assert_eq!(query(&mut env.server, "SLOWLOG LEN"), ":0\r\n");
 }
 
 /// If the address did not round-trip, the node would propose it again forever.

@@ -175,8 +175,9 @@ impl Server {
     fn start_rdb_pipe(&mut self, filter: SyncFilter) -> io::Result<()> {
         let eof_mark = new_repl_id();
         let content = RdbContent { keys: filter.keys, functions: filter.functions };
-        let pipe = self
-            .with_persistence(|persist, world| persist.start_diskless_transfer(world, content, &eof_mark))?;
+        let pipe = self.with_persistence(|persistence, ctx| {
+            persistence.start_diskless_transfer(ctx, content, &eof_mark)
+        })?;
         let rdb_pipe = RdbPipe::new(pipe, eof_mark);
         self.env.request(NetOp::WatchFd(rdb_pipe.fd()));
         self.replication.rdb_pipe = Some(rdb_pipe);

@@ -81,8 +81,8 @@ impl Server {
 
     /// Assigns a new random replication ID and clears the previous one, which rules out partial resyncs.
     pub(crate) fn change_repl_id(&mut self) {
-        let id = new_repl_id();
-        self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, self.repl_stream.end_offset());
+        let replid = new_repl_id();
+        self.repl_stream.set_repl_ids(ReplIds { replid, previous: None }, self.repl_stream.end_offset());
     }
 
     /// Converts the arguments of `PSYNC` to a stream offset, and logs why a partial resync may fail. Returns

@@ -97,7 +97,7 @@ impl Server {
             self.empty_for_full_resync();
         }
         let temp_keyspace = swap.then(|| self.new_temp_keyspace());
-        let rdb_load = Box::new(self.with_persistence(|_, world| RdbLoad::diskless(total, world)));
+        let rdb_load = Box::new(self.with_persistence(|_, ctx| RdbLoad::diskless(total, ctx)));
         log::info!("MASTER <-> REPLICA sync: Loading DB in memory");
         let load = LoadJob {
             input: LoadInput::Diskless(DisklessLoadState { rdb_load, temp_keyspace }),
@@ -166,7 +166,7 @@ impl Server {
             self.with_persistence(Persistence::stop_for_full_resync);
             rename_durably(&temporary, &path)
                 .inspect_err(|_| drop(file::remove(&temporary)))
-                .and_then(|()| self.with_persistence(|_, world| RdbLoad::open(&path, world)))
+                .and_then(|()| self.with_persistence(|_, ctx| RdbLoad::open(&path, ctx)))
                 .inspect_err(|_| self.persistence.rdb.cancel_reload())
         });
         match opened {
@@ -231,14 +231,14 @@ impl Server {
     /// Runs one step of a diskless load. Returns true once the RDB is loaded and its EOF mark or length is
     /// verified.
     pub(crate) fn step_diskless_load(&mut self, diskless: &mut DisklessLoadState) -> Result<bool, String> {
-        let DisklessLoadState { rdb_load: loading, temp_keyspace: spare } = diskless;
-        let stepped = self.with_persistence(|_, world| {
-            if let Some(temp_keyspace) = spare {
-                std::mem::swap(world.keyspace, temp_keyspace);
+        let DisklessLoadState { rdb_load, temp_keyspace } = diskless;
+        let stepped = self.with_persistence(|_, ctx| {
+            if let Some(temp_keyspace) = temp_keyspace {
+                std::mem::swap(ctx.keyspace, temp_keyspace);
             }
-            let stepped = loading.step(world, u64::MAX, DuplicateKeyPolicy::Reject);
-            if let Some(temp_keyspace) = spare {
-                std::mem::swap(world.keyspace, temp_keyspace);
+            let stepped = rdb_load.step(ctx, u64::MAX, DuplicateKeyPolicy::Reject);
+            if let Some(temp_keyspace) = temp_keyspace {
+                std::mem::swap(ctx.keyspace, temp_keyspace);
             }
             stepped
         });
@@ -249,7 +249,7 @@ impl Server {
         else {
             return Err("lost the connection to the primary".to_owned());
         };
-        let rest = loading.streaming_loader().trailing_bytes();
+        let rest = rdb_load.streaming_loader().trailing_bytes();
         match &receiver.framing {
             Some(RdbFraming::EofMark(mark)) if rest.len() < mark.len() && mark.starts_with(rest) => Ok(false),
             Some(RdbFraming::EofMark(mark)) if rest == &mark[..] => Ok(true),
@@ -327,11 +327,11 @@ impl Server {
                 self.remove_sync_file();
                 (rdb_load.stream_db(), None)
             }
-            LoadInput::Diskless(DisklessLoadState { rdb_load: mut loading, temp_keyspace: spare }) => {
-                if let Some(temp_keyspace) = spare {
+            LoadInput::Diskless(DisklessLoadState { mut rdb_load, temp_keyspace }) => {
+                if let Some(temp_keyspace) = temp_keyspace {
                     self.swap_in_temp_keyspace(*temp_keyspace);
                 }
-                (loading.stream_db(), Some(loading.take_libraries()))
+                (rdb_load.stream_db(), Some(rdb_load.take_libraries()))
             }
             LoadInput::Aof(..) => unreachable!("a full resync never loads an AOF"),
         };
@@ -380,8 +380,8 @@ impl Server {
     }
 
     /// Restarts the replication stream at the given ID and offset after the dataset was replaced.
-    pub(crate) fn reset_repl_stream(&mut self, id: ReplId, offset: ReplOffset) {
-        self.repl_stream.reset(ReplIds { replid: id, previous: None }, offset);
+    pub(crate) fn reset_repl_stream(&mut self, replid: ReplId, offset: ReplOffset) {
+        self.repl_stream.reset(ReplIds { replid, previous: None }, offset);
         self.clients.clamp_write_offsets(offset);
     }
 

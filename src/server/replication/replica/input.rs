@@ -104,20 +104,20 @@ impl Server {
         LinkStep::Continue
     }
 
-    /// Completes a partial resync after `+CONTINUE`. `id` is the primary's replication ID, if the reply
+    /// Completes a partial resync after `+CONTINUE`. `replid` is the primary's replication ID, if the reply
     /// included one.
-    fn finish_partial_resync(&mut self, id: Option<ReplId>) {
+    fn finish_partial_resync(&mut self, replid: Option<ReplId>) {
         let Some(link) = &mut self.replication.link else { return };
         let Some((requested_id, offset)) = link.resume_from.clone() else { return };
         link.state = LinkState::Up;
         link.down_since_s = None;
-        let id = id.unwrap_or_else(|| requested_id.clone());
-        if id != self.repl_stream.repl_ids().replid {
-            log::info!("Master replication ID changed to {id}");
+        let replid = replid.unwrap_or_else(|| requested_id.clone());
+        if replid != self.repl_stream.repl_ids().replid {
+            log::info!("Master replication ID changed to {replid}");
             // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
             self.close_replicas();
-            let previous = (requested_id != id).then_some((requested_id, offset));
-            self.repl_stream.set_repl_ids(ReplIds { replid: id, previous }, offset);
+            let previous = (requested_id != replid).then_some((requested_id, offset));
+            self.repl_stream.set_repl_ids(ReplIds { replid, previous }, offset);
         }
         self.repl_stream.mark_shared();
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);

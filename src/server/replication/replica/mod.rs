@@ -80,14 +80,14 @@ impl Server {
         self.config.replicaof = None;
         self.lifecycle.set_replica(false);
         let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
-        let id = new_repl_id();
+        let replid = new_repl_id();
         log::info!(
-            "Setting secondary replication ID to {old}, valid up to offset: {}. New replication ID is {id}",
+            "Setting secondary replication ID to {old}, valid up to offset: {}. New replication ID is {replid}",
             end.0 + 1
         );
         // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
         self.close_replicas();
-        self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: Some((old, end)) }, end);
+        self.repl_stream.set_repl_ids(ReplIds { replid, previous: Some((old, end)) }, end);
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
         self.replication.no_replicas_since = self.time.now.mono();
         self.replication.local_expires.clear();
@@ -154,10 +154,10 @@ impl Server {
         link.state = LinkState::Connecting;
         link.last_io_at = now;
         self.clients.check_in(client);
-        let from = self.config.bind_source_addr.clone();
+        let source_addr = self.config.bind_source_addr.clone();
         self.env.request(NetOp::Connect(
             index,
-            RemoteAddress { host, port, source_addr: from, tls: self.config.tls_replication },
+            RemoteAddress { host, port, source_addr, tls: self.config.tls_replication },
         ));
         log::info!("MASTER <-> REPLICA sync started");
     }
