@@ -3,7 +3,9 @@
 //! single-file AOF from before Redis 7.
 
 use super::manifest::{AofFile, AofFileKind, Manifest, ManifestLoadError};
-use super::reader::{AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, TailState, classify_tail};
+use super::reader::{
+    AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, FilePosition, TailState, classify_tail,
+};
 use super::truncation_report::{KeyCounter, count_commands_after, find_best_rdb, save_tail};
 use crate::config::Config;
 use crate::progress_bar::ProgressReader;
@@ -332,15 +334,17 @@ impl<'a> AofChecker<'a> {
             }
         };
         let mut args = OwnedArgs::default();
-        // File offset and line number of the open `MULTI`, if any.
-        let mut multi: Option<(u64, u64)> = None;
+        // Position of the open `MULTI`, if any.
+        let mut multi: Option<FilePosition> = None;
         loop {
             let (at, line) = (reader.position(), reader.line());
             let item = match reader.read(&mut args) {
                 Ok(item) => item,
                 Err(error) => {
                     let valid_end = reader.repair_point(&error, classify_tail(File::open(path)?, &error)?);
-                    (scan.valid_up_to, scan.line) = multi.map_or(valid_end, |start| start.min(valid_end));
+                    let end = multi.map_or(valid_end, |start| start.min(valid_end));
+                    scan.valid_up_to = end.offset;
+                    scan.line = end.line;
                     scan.error = Some(error);
                     return Ok(scan);
                 }
@@ -350,7 +354,7 @@ impl<'a> AofChecker<'a> {
                     self.keys_seen.record(args.as_args().try_get(1));
                     let name = args.as_args().get(0).to_ascii_lowercase();
                     match name.as_slice() {
-                        b"multi" if multi.is_none() => multi = Some((at, line)),
+                        b"multi" if multi.is_none() => multi = Some(FilePosition { offset: at, line }),
                         b"exec" => multi = None,
                         _ => {}
                     }
@@ -369,7 +373,9 @@ impl<'a> AofChecker<'a> {
                 AofItem::Eof => break,
             }
         }
-        (scan.valid_up_to, scan.line) = multi.unwrap_or((length, reader.line()));
+        let end = multi.unwrap_or(FilePosition { offset: length, line: reader.line() });
+        scan.valid_up_to = end.offset;
+        scan.line = end.line;
         if multi.is_some() {
             writeln!(self.out, "Reached EOF before reading EXEC for MULTI")?;
             let kind = AofErrorKind::UnexpectedEof;

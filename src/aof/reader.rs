@@ -35,6 +35,14 @@ pub enum AofItem {
     Eof,
 }
 
+/// A position in an AOF file, ordered by offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FilePosition {
+    pub offset: u64,
+    /// One-based line number.
+    pub line: u64,
+}
+
 /// An `#AT` annotation, which ties a point in an AOF file to a replication ID and offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplAnnotation {
@@ -140,8 +148,8 @@ pub struct AofReader<R: Read> {
     line: u64,
     /// File offset of the item being parsed.
     item_offset: u64,
-    /// File offset and line number after the last checksum annotation. All earlier bytes are verified.
-    verified: (u64, u64),
+    /// The position after the last checksum annotation. All earlier bytes are verified.
+    verified: FilePosition,
 }
 
 impl<R: Read> AofReader<R> {
@@ -158,7 +166,7 @@ impl<R: Read> AofReader<R> {
             length,
             line: 1,
             item_offset: 0,
-            verified: (0, 1),
+            verified: FilePosition { offset: 0, line: 1 },
         }
     }
 
@@ -171,7 +179,7 @@ impl<R: Read> AofReader<R> {
         reader.buffer_offset = offset;
         reader.item_offset = offset;
         reader.crc = None;
-        reader.verified.0 = offset;
+        reader.verified.offset = offset;
         reader
     }
 
@@ -187,15 +195,15 @@ impl<R: Read> AofReader<R> {
 
     /// Returns the file offset and line number at which a repair should truncate. In a corrupt file with
     /// checksums, that is the last matching checksum: later commands may be corrupt even though they parse.
-    pub fn repair_point(&self, error: &AofError, tail: TailState) -> (u64, u64) {
+    pub fn repair_point(&self, error: &AofError, tail: TailState) -> FilePosition {
         let has_checksums = match error.kind {
             AofErrorKind::Checksum | AofErrorKind::UnexpectedEof => true,
-            AofErrorKind::Format(_) => self.verified.0 > 0,
+            AofErrorKind::Format(_) => self.verified.offset > 0,
             AofErrorKind::Io(_) => false,
         };
         match tail {
             TailState::Corrupt if self.crc.is_some() && has_checksums => self.verified,
-            _ => (error.valid_up_to, error.line),
+            _ => FilePosition { offset: error.valid_up_to, line: error.line },
         }
     }
 
@@ -282,10 +290,10 @@ impl<R: Read> AofReader<R> {
         match (parse_checksum(annotation), sum) {
             (Some(found), Some(sum)) if found != (sum, offset) => {
                 self.next = start;
-                Err(AofError { valid_up_to: self.verified.0, ..self.error(AofErrorKind::Checksum) })
+                Err(AofError { valid_up_to: self.verified.offset, ..self.error(AofErrorKind::Checksum) })
             }
             (Some(_), _) => {
-                self.verified = (self.position(), self.line);
+                self.verified = FilePosition { offset: self.position(), line: self.line };
                 Ok(AofItem::Checksum)
             }
             (None, None) => Ok(AofItem::UnknownAnnotation),

@@ -401,7 +401,7 @@ mod tests {
             };
             let Some(error) = error else { continue };
             let tail = classify_tail(Cursor::new(&corrupt), &error).unwrap();
-            let (keep, _) = reader.repair_point(&error, tail);
+            let keep = reader.repair_point(&error, tail).offset;
             let (kept, more) = read_all(&corrupt[..keep as usize], AofChecksumMode::Verify);
             assert!(more.is_none() && expected.starts_with(&kept), "byte {at} bit {bit}: {error}, {keep}");
         }

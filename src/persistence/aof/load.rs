@@ -57,7 +57,7 @@ pub struct AofLoader {
     skip_next_in_offset: bool,
     /// Bytes of the open transaction. They are added to the offset only after `EXEC`.
     transaction_bytes: u64,
-    /// (replication offset, file offset) pairs for the current file, used to build the AOF offset index.
+    /// Offsets found in the current file, used to build the AOF offset index.
     offsets: Vec<LoadedOffset>,
     /// Total size of the files already loaded.
     done_bytes: u64,

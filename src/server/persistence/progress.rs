@@ -22,7 +22,7 @@ fn format_progress(done: u64, total: u64, elapsed_s: u64) -> String {
 impl Server {
     /// Logs one line for each long operation in progress.
     pub(crate) fn log_long_operations(&mut self) {
-        let (now_s, now_ms) = (self.time.now.wall_ms / 1000, self.time.now.mono_ms());
+        let now_s = self.time.now.wall_ms / 1000;
         if let Some(progress) = self.load.as_ref().map(|load| load.progress()) {
             let elapsed_s = now_s.saturating_sub(progress.started_s).max(0) as u64;
             let (done, total) = (progress.loaded_bytes, progress.total_bytes);

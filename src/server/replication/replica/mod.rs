@@ -82,7 +82,8 @@ impl Server {
         let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
         let replid = new_repl_id();
         log::info!(
-            "Setting secondary replication ID to {old}, valid up to offset: {}. New replication ID is {replid}",
+            "Setting secondary replication ID to {old}, valid up to offset: {}. \
+             New replication ID is {replid}",
             end.0 + 1
         );
         // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
