@@ -47,8 +47,8 @@ pub struct Command {
     pub first_key: usize,
     /// The subcommands, with their lowercase short names.
     pub subcommands: Vec<(&'static str, &'static Command)>,
-    /// For a scripting command, one copy per combination of script flags, indexed by
-    /// [`ScriptFlags::variant`].
+    /// A scripting command has one copy of this entry for each combination of script flags. The copies are
+    /// indexed by [`ScriptFlags::variant`].
     pub variants: Vec<&'static Command>,
 }
 
@@ -197,8 +197,8 @@ fn data_specs() -> impl Iterator<Item = (&'static Spec, Handler)> {
     })
 }
 
-/// Returns a data command for the tests of layers that cannot name the server commands. Unlike
-/// [`CommandTable::new`], this leaves the process-wide table alone.
+/// Returns a data command by name, for tests in lower layers that cannot import the server commands. Unlike
+/// [`CommandTable::new`], this does not initialize the process-wide table.
 #[cfg(test)]
 pub fn data_command(name: &str) -> &'static Command {
     let commands = build_commands(data_specs().collect());

@@ -23,8 +23,8 @@ const MAX_SLICE_NS: u64 = 2_000_000;
 /// Minimum length of a time slice, because starting one costs 50 microseconds. Lower effort runs fewer
 /// slices.
 const MIN_SLICE_NS: u64 = 500_000;
-/// Maximum length of a time slice during AOF loading, when clients are waiting anyway and iterations are
-/// long.
+/// Maximum length of a time slice during AOF loading. Slices can be longer then, because clients are already
+/// waiting for the load, and event loop iterations are far apart.
 const MAX_LOADING_SLICE_NS: u64 = 20_000_000;
 /// Interval between fragmentation checks.
 const CHECK_INTERVAL_NS: u64 = 1_000_000_000;
@@ -216,7 +216,7 @@ impl DefragState {
             return None;
         }
         let max_slice_ns = if conditions.is_loading_aof { MAX_LOADING_SLICE_NS } else { MAX_SLICE_NS };
-        // A late slice runs longer to keep the CPU share.
+        // A slice that starts late runs longer, so that the pass still reaches its target CPU usage.
         let share_ns = elapsed_ns.min(CHECK_INTERVAL_NS) * u64::from(self.cpu_percent) / 100;
         self.run_slice(ctx, conditions, now_ns, share_ns.min(max_slice_ns))
     }
@@ -361,7 +361,8 @@ impl DefragCtx<'_> {
             subscriptions.defrag(defragger);
         }
         let names = subscriptions.names_after(kind, after.as_ref(), NAMES_PER_STEP);
-        // A client that is checked out keeps the old allocation of the name, which remains valid.
+        // A client that is checked out of the registry cannot be updated here. It keeps its reference to the
+        // old allocation of the name, which remains valid.
         for name in &names {
             let Some((new, client_indexes)) = self.pubsub.defrag_name(kind, name, defragger) else {
                 continue;

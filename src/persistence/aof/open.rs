@@ -177,8 +177,8 @@ impl Persistence {
         let format = self.base_format(ctx);
         let name = self.aof.files.add_first_base(format);
         let aof_dir = self.aof.files.dir();
-        // Write under a temporary name: a partial base under its final name would later be archived as lost
-        // data and never deleted.
+        // Write under a temporary name. If a crash left a partial base under its final name, the next startup
+        // would rename it to `lost-*` and never delete it.
         let temporary = aof_dir.temporary_base();
         let size = write_base(ctx, &temporary, format, &mut ())
             .and_then(|size| file::rename(&temporary, &aof_dir.file(&name)).map(|()| size))

@@ -179,7 +179,8 @@ impl Server {
         flags(client, self.tracking.get(client.id), self.blocked.watching(client.id))
     }
 
-    /// Returns true if the client's command may read keys that are not among its arguments.
+    /// Returns true if the client's user may read all keys with this command, including keys that the
+    /// arguments do not name.
     pub(crate) fn can_read_any_key(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
         client.user().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
     }
@@ -283,7 +284,7 @@ impl Server {
                 if loses_channels { KeepClient::No } else { KeepClient::Yes }
             }
             Some(None) => {
-                // Any command that still runs before the client is closed runs unauthenticated.
+                // Log the client out, in case it runs another command before it is closed.
                 client.set_user(self.acl.default_user().clone());
                 client.set_authenticated(false);
                 KeepClient::No
@@ -328,8 +329,8 @@ impl Server {
         self.acl.parse_file(file, &text, self.new_users_have_all_channels())
     }
 
-    /// Returns the `user` directives for CONFIG REWRITE. There are none if the only user is the default user
-    /// as `requirepass` defines it.
+    /// Returns the `user` directives for CONFIG REWRITE. The result is empty if only the default user exists
+    /// and nothing but `requirepass` has modified it.
     pub(crate) fn user_lines(&self) -> Vec<String> {
         let unchanged = self.config.users.is_empty() && self.acl.users().len() == 1 && {
             let default = self.acl.default_user();

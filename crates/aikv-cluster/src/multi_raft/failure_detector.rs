@@ -5,8 +5,8 @@
 //! failed, and a node that restarts at a new address is found.
 //!
 //! The leader transfers leadership if it cannot reach a node that others can reach, or if its own disk is
-//! stalled. A node with a stalled disk stops responding and is marked as failed, unless it is still a
-//! primary.
+//! stalled. A node with a stalled disk stops sending Raft responses and is marked as failed. The exception is
+//! a node that is still a primary, because it keeps sending probes.
 
 use super::{MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId};
@@ -30,8 +30,8 @@ pub struct FailureDetector {
     last_relayed_us: BTreeMap<NodeId, u64>,
     /// When this node last sent a probe.
     last_probe_us: u64,
-    /// When this node became the metadata leader. Earlier silence means nothing, because followers do not
-    /// exchange messages.
+    /// When this node became the metadata leader. Silence before that time does not indicate a failure,
+    /// because this node was a follower, and followers do not exchange messages.
     leader_since_us: u64,
     /// Minimum time as leader before transferring leadership because of a broken link. Grows with each
     /// attempt, because it is possible that no node can reach all the others.
@@ -63,7 +63,8 @@ impl FailureDetector {
         self.last_seen_us.insert(from.clone(), now_us);
     }
 
-    /// Excludes a pause of this thread from the time for which other nodes count as silent.
+    /// Advances the last-seen times by `pause_us`, so that a pause of this thread does not make other nodes
+    /// appear silent.
     pub fn skip_pause(&mut self, pause_us: u64) {
         self.last_seen_us.values_mut().for_each(|seen_us| *seen_us += pause_us);
     }
@@ -129,8 +130,8 @@ impl MultiRaft {
     /// Sends a probe to all nodes if no metadata leader is reachable. The probe carries the oldest pending
     /// proposal.
     ///
-    /// A shard leader also probes a reachable metadata leader. Otherwise a shard leader with a stalled disk
-    /// would be marked as failed while it is still serving.
+    /// A shard leader also probes a reachable metadata leader. If its disk stalls, it stops responding in the
+    /// metadata group, and only the probes keep it from being marked as failed while it still serves clients.
     pub(super) fn send_leader_probe(&mut self, ready: &mut MultiRaftReady) {
         let is_early = self.now_us < self.detector.last_probe_us + PROBE_INTERVAL_US;
         let has_leader = self.groups.meta().group.has_leader();

@@ -4,7 +4,7 @@ use aikv_sys::logging::{self, LevelFilter};
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record, RecordStatic};
 
 /// Lowers each record to the debug or trace level. `raft` reports routine events, such as every vote, at the
-/// info level, and the server logs the events that matter to operators itself.
+/// info level. The server writes its own messages for the events that matter to operators.
 struct DebugDrain;
 
 impl Drain for DebugDrain {

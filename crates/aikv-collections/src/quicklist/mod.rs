@@ -1,5 +1,5 @@
 //! The quicklist: a long list stored as a sequence of size-limited listpacks. Nodes are grouped into chunks
-//! that track their element counts, so finding an index reads few counters, and both ends are accessible in
+//! that track their element counts, so a lookup by index can skip whole chunks. Both ends are accessible in
 //! constant time. Interior nodes can be compressed with LZF.
 //!
 //! Elements are identified by index. Every operation that modifies the list takes the current
@@ -177,7 +177,8 @@ impl Quicklist {
         if index == 0 {
             return self.push(ListEnd::Front, element, limits);
         }
-        // Insert after the previous element, because that position always has a node.
+        // Locate the previous element and insert after it, because there is no element at `index` when
+        // inserting at the tail.
         let Some((pos, before)) = self.locate(index - 1) else {
             return self.push(ListEnd::Back, element, limits);
         };
@@ -302,7 +303,7 @@ impl Quicklist {
     }
 
     /// Defragments one chunk of up to 128 nodes. Start with cursor 0. Returns the next cursor, or `None` when
-    /// done. Only the list holds the addresses of these allocations.
+    /// done. The allocations can be moved safely, because nothing outside the list points to them.
     pub fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
         if cursor == 0 {
             defrag_deque(&mut self.chunks, defragger);

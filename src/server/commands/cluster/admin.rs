@@ -36,7 +36,8 @@ pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdRes
     Ok(Outcome::Done)
 }
 
-/// Returns this node's shard. A node that the cluster has forgotten has none, and cannot change slots.
+/// Returns this node's shard. Fails if the node was removed with `CLUSTER FORGET`, because it then belongs to
+/// no shard and cannot change slots.
 fn my_shard(ctx: &ServerCtx<'_>) -> Result<ShardId, CmdError> {
     Ok(cluster_state(ctx)?.shard_id().ok_or(TopologyError::NodeMoved)?)
 }
@@ -216,7 +217,8 @@ pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mode = match ctx.args.try_get(2) {
         None => FailoverMode::Graceful,
         Some(arg) if is_keyword(arg, "force") => FailoverMode::Force,
-        // TAKEOVER is also allowed on a primary, which may be needed to restore the metadata group.
+        // TAKEOVER is also allowed on a primary, because the operator may need to run it there to restore the
+        // quorum of the metadata group.
         Some(arg) if is_keyword(arg, "takeover") => {
             FailoverMode::Takeover(can_block.then(|| cluster.proposals.add(ctx.client.id)))
         }
