@@ -4,6 +4,7 @@
 //!
 //! Run with `AIKV_SECONDS=3600 cargo test --release --test partitions -- --ignored --nocapture`. Set
 //! `AIKV_PEER` to the absolute path of another server, or its name on `PATH`, to test that one instead.
+#![allow(clippy::disallowed_types)] // These tests run in real time.
 
 mod common;
 

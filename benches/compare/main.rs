@@ -26,6 +26,7 @@
 //! The exit code is 1 if a result is worse than in `docs/performance.md` or newly misses its goal. Two
 //! processes of the same binary can differ by 10%, so a request benchmark that appears worse is run three
 //! times and the median counts.
+#![allow(clippy::disallowed_types)] // Benchmarks measure real time.
 
 mod aof;
 mod client;

@@ -2,6 +2,7 @@
 //!
 //! The tests of one binary run in parallel. Each must use its own temporary directory and ports from
 //! [`port::free_port`], and must not change the environment or the current directory of the test process.
+#![allow(clippy::disallowed_types)] // Server processes run in real time.
 #![allow(dead_code, unused_imports)] // Each test binary uses only part of this module.
 
 pub mod browser;

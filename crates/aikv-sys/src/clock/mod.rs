@@ -1,4 +1,4 @@
-//! Clocks. All time in the server comes from this module, and a source check rejects other sources. Monotonic
+//! Clocks. All time in the server comes from this module, and Clippy rejects other sources. Monotonic
 //! time is used for durations, timers and latencies; wall time is used for expiry and logs. Tests and
 //! simulations use a fake clock that moves only when it is advanced.
 
@@ -12,6 +12,7 @@ use crate::util::text::UtcTime;
 pub use timestamp::{MonoMs, UnixMs};
 
 /// A point in time for measurements in benchmarks.
+#[expect(clippy::disallowed_types, reason = "benchmarks measure real time")]
 pub type Moment = std::time::Instant;
 
 /// A source of time. Clones of a real clock are independent; clones of a fake clock share the same time.
