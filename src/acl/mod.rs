@@ -235,8 +235,8 @@ impl Acl {
             })?;
             if !user.enabled {
                 aikv_sys::log::info!(
-                    "The user '{display_name}' is disabled (there is no 'on' modifier in the user description). \
-                     Make sure this is not a configuration error."
+                    "The user '{display_name}' is disabled (there is no 'on' modifier in the user \
+                     description). Make sure this is not a configuration error."
                 );
             }
             self.replace(user);

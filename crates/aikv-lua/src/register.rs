@@ -20,8 +20,8 @@ pub struct Registration {
 /// The message for an invalid registration.
 type ErrorMessage = &'static str;
 
-pub(super) const BAD_NAME: ErrorMessage = "Library names can only contain letters, numbers, or underscores(_) \
-                                    and must be at least one character long";
+pub(super) const BAD_NAME: ErrorMessage = "Library names can only contain letters, numbers, or \
+    underscores(_) and must be at least one character long";
 
 /// Implements `redis.register_function`. The arguments are collected in the VM's context, so a Lua error
 /// cannot leak them.

@@ -2,8 +2,8 @@
 //! reads the new commands, inserts annotations between execution units, writes them and acknowledges its
 //! progress. The file formats are in `crate::aof`.
 //!
-//! [`Aof`] consists of [`AofFiles`], a `WriteQueue` for the bytes that are not written yet, and an `FsyncState`
-//! for the jobs on the fsync thread. The write path depends on `appendfsync`:
+//! [`Aof`] consists of [`AofFiles`], a `WriteQueue` for the bytes that are not written yet, and an
+//! `FsyncState` for the jobs on the fsync thread. The write path depends on `appendfsync`:
 //!
 //! - `always`: the fsync thread writes and fsyncs one batch while the next one accumulates, and replies are
 //!   held until their batch is durable (group commit). Clients usually write again right after a reply, so

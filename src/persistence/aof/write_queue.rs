@@ -1,5 +1,5 @@
-//! The bytes that wait to be written to the AOF, and the two reasons for holding them back: group commit under
-//! `appendfsync always`, and a running fsync under `everysec`.
+//! The bytes that wait to be written to the AOF, and the two reasons for holding them back: group commit
+//! under `appendfsync always`, and a running fsync under `everysec`.
 
 use crate::aof::writer::AofBuffer;
 use crate::propagation::ReplOffset;
@@ -99,8 +99,8 @@ impl WriteQueue {
         self.delaying_batch
     }
 
-    /// Decides whether the buffer waits for more writers. The delay applies only while the fsync thread has no
-    /// AOF job.
+    /// Decides whether the buffer waits for more writers. The delay applies only while the fsync thread has
+    /// no AOF job.
     pub(super) fn update_batch_delay(&mut self, is_fsync_idle: bool, now_ns: u64) {
         self.delaying_batch = is_fsync_idle
             && !self.buffer.is_empty()

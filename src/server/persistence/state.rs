@@ -56,7 +56,7 @@ pub struct LoadingInfo {
 impl LoadJob {
     /// Returns true if a diskless load cannot progress until the primary sends more bytes.
     pub fn needs_input(&self) -> bool {
-        matches!(&self.input, LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) if rdb_load.needs_input())
+        matches!(&self.input, LoadInput::Diskless(load) if load.rdb_load.needs_input())
     }
 
     pub fn progress(&self) -> LoadingInfo {

@@ -548,7 +548,8 @@ fn rewrite_keeps_concurrent_writes() {
         let manifest = std::fs::read_to_string("appendonlydir/appendonly.aof.manifest").unwrap();
         let extension = if preamble == "yes" { "rdb" } else { "aof" };
         let expected = format!(
-            "file appendonly.aof.2.base.{extension} seq 2 type b\nfile appendonly.aof.2.incr.aof seq 2 type i\n"
+            "file appendonly.aof.2.base.{extension} seq 2 type b\n\
+             file appendonly.aof.2.incr.aof seq 2 type i\n"
         );
         assert_eq!(manifest, expected);
         assert!(!Path::new("appendonlydir/appendonly.aof.1.incr.aof").exists());

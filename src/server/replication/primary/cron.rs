@@ -1,4 +1,5 @@
-//! The primary's periodic tasks: pinging replicas, handling slow or unresponsive ones, and freeing the backlog.
+//! The primary's periodic tasks: pinging replicas, handling slow or unresponsive ones, and freeing the
+//! backlog.
 
 use crate::aof::catch_up::AofCatchUp;
 use crate::client::CloseMode;

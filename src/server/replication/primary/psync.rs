@@ -30,8 +30,8 @@ impl Server {
                 let missing_bytes = self.repl_stream.end_offset() - start;
                 let source = if sink.is_some() { "backlog" } else { "AOF" };
                 log::info!(
-                    "Partial resynchronization request from {name} accepted. Sending {missing_bytes} bytes of \
-                     {source} starting from offset {offset}."
+                    "Partial resynchronization request from {name} accepted. Sending {missing_bytes} bytes \
+                     of {source} starting from offset {offset}."
                 );
                 let id = self.repl_stream.repl_ids().replid.clone();
                 let replica = self.make_replica(client, state);
