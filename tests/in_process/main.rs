@@ -9,7 +9,7 @@ mod conformance;
 mod docs;
 #[path = "../common/plot.rs"]
 mod plot;
-mod tidy;
+mod source_checks;
 mod transcripts;
 
 use aikv::config::Config;

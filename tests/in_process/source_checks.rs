@@ -1,0 +1,412 @@
+//! Checks the rules for the source tree that rustfmt and Clippy do not enforce: layers, file headers, size
+//! limits and vocabulary. The checks work on the text of formatted code. Each has a planted fault that proves
+//! that it can fail.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+/// The modules of `src/`, bottom layer first. A module may import only from the modules before it.
+const LAYERS: &[&str] = &[
+    "client_id",
+    "progress_bar",
+    "config",
+    "resp",
+    "tls",
+    "value",
+    "keyspace",
+    "rdb",
+    "aof",
+    "command",
+    "stats",
+    "tracking",
+    "pubsub",
+    "acl",
+    "scripting",
+    "propagation",
+    "replication",
+    "persistence",
+    "client",
+    "metrics",
+    "memory",
+    "server",
+    "net",
+    "startup",
+];
+
+/// Words that the project once used in place of standard terms. Use the terms in `docs/architecture.md`.
+const RETIRED_WORDS: &str = "\
+    anew farewell figures fodder folder folders glance glimpse heir heirs kindred mend mended mends mishap \
+    mishaps nobody patience reluctant roam roomy seat seats secrecy somebody stepper steppers swamped tend \
+    unled upkeep whoever";
+
+const MAX_COLUMNS: usize = 110;
+const MAX_FILE_LINES: usize = 1_000;
+const MAX_DIRECTORY_FILES: usize = 20;
+
+/// The directories that contain the server's source code.
+const SOURCE_ROOTS: &[&str] = &["src", "crates"];
+
+/// The paths that are searched for retired words.
+const TEXT_ROOTS: &[&str] = &["src", "crates", "tests", "benches", "docs", "README.md"];
+
+/// Generated from text in `src/`, which is checked instead.
+const GENERATED_FILES: &[&str] = &["docs/commands.md", "docs/config.md"];
+
+struct File {
+    /// The path relative to the repository root.
+    path: String,
+    text: String,
+}
+
+struct Violation {
+    /// The line number, starting at 1.
+    line: usize,
+    message: String,
+}
+
+type Check = fn(&File) -> Vec<Violation>;
+
+impl File {
+    fn new(path: &str, text: &str) -> File {
+        File { path: path.to_owned(), text: text.to_owned() }
+    }
+
+    /// Returns the path of the file's module in the main crate, such as `["server", "exec"]`. Returns an
+    /// empty path for the crate roots and for files outside `src/`.
+    fn module_path(&self) -> Vec<&str> {
+        match self.path.strip_prefix("src/").and_then(|path| path.strip_suffix(".rs")) {
+            None | Some("lib" | "main") => vec![],
+            Some(path) => path.split('/').filter(|name| *name != "mod").collect(),
+        }
+    }
+}
+
+// ---- checks ----
+
+fn check_layers(file: &File) -> Vec<Violation> {
+    let module_path = file.module_path();
+    let Some(module) = module_path.first() else {
+        return vec![];
+    };
+    let Some(layer) = LAYERS.iter().position(|name| name == module) else {
+        return vec![Violation { line: 1, message: format!("add `{module}` to LAYERS") }];
+    };
+    let code = strip_comments_and_literals(&file.text);
+    let mut violations = relative_imports_of_root(&code, module_path.len());
+    for (offset, name) in crate_imports(&code) {
+        if !LAYERS[..=layer].contains(&name) {
+            let line = code[..offset].matches('\n').count() + 1;
+            violations.push(Violation { line, message: format!("`{module}` must not import `{name}`") });
+        }
+    }
+    violations
+}
+
+/// Finds the `super::` chains that reach the crate root from a module `file_depth` levels below it. They
+/// would bypass the check of `crate::` paths.
+fn relative_imports_of_root(code: &str, file_depth: usize) -> Vec<Violation> {
+    let mut in_inline_module = false;
+    check_lines(code, |line| {
+        if line.ends_with('{') && words(line).take(3).any(|word| word == "mod") {
+            in_inline_module = true;
+        } else if line == "}" {
+            in_inline_module = false;
+        }
+        let path_to_root = "super::".repeat(file_depth + usize::from(in_inline_module));
+        line.contains(&path_to_root).then(|| "import other layers through `crate::`".to_owned())
+    })
+}
+
+fn check_mio(file: &File) -> Vec<Violation> {
+    if file.module_path().first() == Some(&"net") {
+        return vec![];
+    }
+    check_lines(&strip_comments_and_literals(&file.text), |line| {
+        words(line).any(|word| word == "mio").then(|| "only `net` may use mio".to_owned())
+    })
+}
+
+fn check_header(file: &File) -> Vec<Violation> {
+    if file.text.starts_with("//!") {
+        return vec![];
+    }
+    vec![Violation { line: 1, message: "start the file with a `//!` comment".to_owned() }]
+}
+
+fn check_file_length(file: &File) -> Vec<Violation> {
+    let lines = file.text.lines().count();
+    if lines <= MAX_FILE_LINES {
+        return vec![];
+    }
+    vec![Violation { line: lines, message: format!("more than {MAX_FILE_LINES} lines; split the file") }]
+}
+
+fn check_line_length(file: &File) -> Vec<Violation> {
+    check_lines(&file.text, |line| {
+        (line.chars().count() > MAX_COLUMNS).then(|| format!("more than {MAX_COLUMNS} columns"))
+    })
+}
+
+/// Behavior that is specific to a command belongs in its spec or its handler.
+fn check_command_names(file: &File) -> Vec<Violation> {
+    check_lines(&strip_comments_and_literals(&file.text), |line| {
+        let comparisons = ["spec.name ==", "spec.name !=", "match spec.name"];
+        let is_comparison = comparisons.iter().any(|comparison| line.contains(comparison));
+        is_comparison.then(|| "do not compare command names; use a flag in the command spec".to_owned())
+    })
+}
+
+fn check_retired_words(file: &File) -> Vec<Violation> {
+    let retired: Vec<&str> = RETIRED_WORDS.split(' ').collect();
+    check_lines(&file.text, |line| {
+        // The lines of the list itself are exempt.
+        let unquoted = line.trim_matches([' ', '\\', '"', ';']);
+        let is_list = unquoted.contains(' ') && RETIRED_WORDS.contains(unquoted);
+        if is_list || line.contains("RETIRED") {
+            return None;
+        }
+        // In quotes, `nobody` is the name of a user.
+        let line = split_camel_case(&line.replace("`nobody`", "").replace(r#""nobody""#, ""));
+        let word = line.split(|c: char| !c.is_ascii_alphabetic()).find(|word| retired.contains(word))?;
+        Some(format!("`{word}` is a retired word"))
+    })
+}
+
+/// Returns the directories that directly contain too many of `files`.
+fn oversized_directories(files: &[File]) -> Vec<&str> {
+    let mut counts = BTreeMap::new();
+    for (directory, _) in files.iter().filter_map(|file| file.path.rsplit_once('/')) {
+        *counts.entry(directory).or_insert(0) += 1;
+    }
+    counts.retain(|_, count| *count > MAX_DIRECTORY_FILES);
+    counts.into_keys().collect()
+}
+
+// ---- text scanning ----
+
+/// Reports each line for which `check` returns a message.
+fn check_lines(text: &str, mut check: impl FnMut(&str) -> Option<String>) -> Vec<Violation> {
+    let lines = text.lines().zip(1..);
+    lines.filter_map(|(text, line)| Some(Violation { line, message: check(text)? })).collect()
+}
+
+fn is_word_char(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
+}
+
+fn words(line: &str) -> impl Iterator<Item = &str> {
+    line.split(|c| !is_word_char(c)).filter(|word| !word.is_empty())
+}
+
+/// Converts to lower case and separates the words of identifiers: `TCPKeepAlive` becomes `tcp keep alive`.
+fn split_camel_case(line: &str) -> String {
+    let mut result = String::with_capacity(line.len());
+    let mut chars = line.chars().peekable();
+    let mut after_lowercase = false;
+    while let Some(c) = chars.next() {
+        if c.is_ascii_uppercase() && (after_lowercase || chars.peek().is_some_and(char::is_ascii_lowercase)) {
+            result.push(' ');
+        }
+        result.push(c.to_ascii_lowercase());
+        after_lowercase = c.is_ascii_lowercase();
+    }
+    result
+}
+
+/// Returns the offset and name of each top-level module in a `crate::name` path or a `crate::{...}` group.
+fn crate_imports(code: &str) -> Vec<(usize, &str)> {
+    let mut imports = vec![];
+    for (offset, prefix) in code.match_indices("crate::") {
+        let start = offset + prefix.len();
+        let mut depth = 0;
+        let mut expects_name = true;
+        for (index, c) in code[start..].char_indices() {
+            match c {
+                '{' => depth += 1,
+                '}' => depth -= 1,
+                ',' if depth == 1 => expects_name = true,
+                _ if expects_name && is_word_char(c) => {
+                    imports.extend(words(&code[start + index..]).next().map(|name| (start + index, name)));
+                    expects_name = false;
+                }
+                _ => {}
+            }
+            if depth == 0 {
+                break;
+            }
+        }
+    }
+    imports
+}
+
+/// Removes comments, string literals and character literals, but keeps their line breaks.
+fn strip_comments_and_literals(text: &str) -> String {
+    let mut code = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(c) = rest.chars().next() {
+        if let Some(len) = comment_or_literal_len(rest) {
+            code.extend(rest[..len].matches('\n'));
+            rest = &rest[len..];
+        } else {
+            code.push(c);
+            rest = &rest[c.len_utf8()..];
+        }
+    }
+    code
+}
+
+/// Returns the length in bytes of the comment or literal at the start of `text`, if there is one.
+fn comment_or_literal_len(text: &str) -> Option<usize> {
+    let end_of = |close: &str, from: usize| text[from..].find(close).map(|at| from + at + close.len());
+    match text.as_bytes() {
+        [b'/', b'/', ..] => end_of("\n", 2),
+        [b'/', b'*', ..] => end_of("*/", 2),
+        [b'r', b'"' | b'#', ..] => {
+            let hashes = text[1..].bytes().take_while(|byte| *byte == b'#').count();
+            // Without a quote, this is a raw identifier.
+            text[1 + hashes..].strip_prefix('"')?;
+            end_of(&format!("\"{}", "#".repeat(hashes)), hashes + 2)
+        }
+        [quote @ b'"', ..] | [quote @ b'\'', b'\\', ..] | [quote @ b'\'', _, b'\'', ..] => {
+            let mut at = 1;
+            while text.as_bytes().get(at)? != quote {
+                at += if text.as_bytes()[at] == b'\\' { 2 } else { 1 };
+            }
+            Some(at + 1)
+        }
+        _ => None,
+    }
+}
+
+// ---- tests ----
+
+const NO_LINES: [usize; 0] = [];
+
+/// Reads the files under `roots` that have one of `extensions`.
+fn read_files(roots: &[&str], extensions: &[&str]) -> Vec<File> {
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut pending: Vec<_> = roots.iter().map(|root| repository.join(root)).collect();
+    let mut files = vec![];
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if extensions.iter().any(|extension| path.extension() == Some(extension.as_ref())) {
+            let relative = path.strip_prefix(repository).unwrap().to_string_lossy();
+            files.push(File::new(&relative, &fs::read_to_string(&path).unwrap()));
+        }
+    }
+    assert!(!files.is_empty(), "no files found in {roots:?}");
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    files
+}
+
+fn rust_sources() -> Vec<File> {
+    read_files(SOURCE_ROOTS, &["rs"])
+}
+
+#[track_caller]
+fn assert_passes(check: Check, files: &[File]) {
+    let mut report = vec![];
+    for file in files {
+        for Violation { line, message } in check(file) {
+            report.push(format!("{}:{line}: {message}", file.path));
+        }
+    }
+    assert!(report.is_empty(), "\n{}\n", report.join("\n"));
+}
+
+/// Returns the numbers of the lines that `check` reports in a file with the given contents.
+fn reported(check: Check, path: &str, text: &str) -> Vec<usize> {
+    check(&File::new(path, text)).iter().map(|violation| violation.line).collect()
+}
+
+#[test]
+fn modules_import_only_from_lower_layers() {
+    let in_value = |text| reported(check_layers, "src/value/a.rs", text);
+    assert_eq!(in_value("use crate::keyspace::Db;"), [1]);
+    assert_eq!(in_value("fn f() -> crate::net::X {}"), [1]);
+    assert_eq!(in_value("use crate::{\n    resp::{a, b},\n    server::{self, resp},\n};"), [3]);
+    assert_eq!(in_value("use crate::value::b;\nuse crate::{config, resp::x};"), NO_LINES);
+    assert_eq!(in_value("use super::b;\nuse super::super::net;"), [2]);
+    assert_eq!(in_value("mod tests {\n    use super::super::b;\n}\nuse super::super::net;"), [4]);
+    assert_eq!(reported(check_layers, "src/value/mod.rs", "mod tests;\nuse super::net;"), [2]);
+    assert_eq!(reported(check_layers, "src/client_id.rs", "use crate::client;"), [1]);
+    assert_eq!(reported(check_layers, "src/unknown/a.rs", ""), [1]);
+    assert_passes(check_layers, &rust_sources());
+}
+
+#[test]
+fn only_net_uses_mio() {
+    assert_eq!(reported(check_mio, "src/server/a.rs", "// mio\nuse mio::Token;"), [2]);
+    assert_eq!(reported(check_mio, "crates/aikv-sys/src/net.rs", "use mio::Token;"), [1]);
+    assert_eq!(reported(check_mio, "src/net/a.rs", "use mio::Token;"), NO_LINES);
+    assert_passes(check_mio, &rust_sources());
+}
+
+#[test]
+fn files_start_with_a_module_comment() {
+    assert_eq!(reported(check_header, "src/a.rs", "use x;"), [1]);
+    assert_passes(check_header, &rust_sources());
+}
+
+#[test]
+fn files_are_short() {
+    assert_eq!(reported(check_file_length, "src/a.rs", &"\n".repeat(1_000)), NO_LINES);
+    assert_eq!(reported(check_file_length, "src/a.rs", &"\n".repeat(1_001)), [1_001]);
+    assert_passes(check_file_length, &rust_sources());
+}
+
+#[test]
+fn lines_are_short() {
+    let text = format!("{}\n{}", "µ".repeat(110), "x".repeat(111));
+    assert_eq!(reported(check_line_length, "src/a.rs", &text), [2]);
+    assert_passes(check_line_length, &rust_sources());
+}
+
+#[test]
+fn directories_are_small() {
+    let planted: Vec<File> = (0..21).map(|n| File::new(&format!("src/a/{n}.rs"), "")).collect();
+    assert_eq!(oversized_directories(&planted), ["src/a"]);
+    assert!(oversized_directories(&planted[..20]).is_empty());
+
+    let files = read_files(SOURCE_ROOTS, &["rs", "c", "html", "lua"]);
+    let oversized = oversized_directories(&files);
+    assert!(oversized.is_empty(), "more than {MAX_DIRECTORY_FILES} files in {oversized:?}");
+}
+
+#[test]
+fn command_names_are_not_compared() {
+    let text = "if spec.name == a {}\nif spec.name != a {}\nmatch spec.name {}\nlog(spec.name);";
+    assert_eq!(reported(check_command_names, "src/a.rs", text), [1, 2, 3]);
+    assert_passes(check_command_names, &rust_sources());
+}
+
+#[test]
+fn retired_words_are_not_used() {
+    let in_text = |text: &str| reported(check_retired_words, "README.md", text);
+    for word in RETIRED_WORDS.split(' ') {
+        let upper = word.to_uppercase();
+        let capitalized = format!("{}{}", &upper[..1], &word[1..]);
+        assert_eq!(in_text(&format!("{word}\nMAX_{upper}\nData{capitalized}Name")), [1, 2, 3]);
+        assert_eq!(in_text(&format!("x{word}\n{word} // RETIRED")), NO_LINES);
+    }
+    assert_eq!(in_text(r#"the users `nobody` and "nobody""#), NO_LINES);
+
+    let mut files = read_files(TEXT_ROOTS, &["rs", "md", "html", "toml"]);
+    files.retain(|file| !GENERATED_FILES.contains(&file.path.as_str()));
+    assert_passes(check_retired_words, &files);
+}
+
+#[test]
+fn comments_and_literals_are_stripped() {
+    let cases = [
+        ("a // b\nc /* d\n */ e", "a \nc \n e"),
+        (r#"a('"', b'\'', "\" b", c)"#, "a(, b, , c)"),
+        (r##"a(r#"b" c"#, r"\", r#type)"##, "a(, , r#type)"),
+        ("&'a str, &'b str", "&'a str, &'b str"),
+    ];
+    for (text, code) in cases {
+        assert_eq!(strip_comments_and_literals(text), code);
+    }
+}
