@@ -143,6 +143,7 @@ pub fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> String {
         }
     }
     add_instance(&mut text, snapshot);
+    add_slowlog_and_latency(&mut text, snapshot);
     add_options(&mut text, snapshot);
     add_latencies(&mut text, snapshot);
     add_aikv_metrics(&mut text, snapshot, history);
@@ -279,8 +280,7 @@ fn add_database(text: &mut MetricsWriter, name: &str, value: &str) {
     add("redis_db_avg_ttl_seconds", "Mean remaining TTL of the keys that have one, in seconds.", &ttl_s);
 }
 
-/// Adds the instance-wide metrics that redis_exporter derives from INFO, the slow log and the latency
-/// monitor.
+/// Adds the instance-wide metrics that redis_exporter derives from INFO.
 fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
     let get = |wanted| {
         info_fields(&snapshot.info).find(|field| field.name == wanted).map_or("", |found| found.value)
@@ -340,6 +340,10 @@ fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
         &[("err", "")],
         0,
     );
+}
+
+/// Adds the metrics that redis_exporter derives from the slow log and the latency monitor.
+fn add_slowlog_and_latency(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
     text.gauge("redis_slowlog_length", "Number of entries in the slow log.", snapshot.slowlog_len);
     let last = snapshot.slowlog.first();
     text.gauge(
