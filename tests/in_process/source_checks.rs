@@ -2,7 +2,7 @@
 //! limits and vocabulary. The checks work on the text of formatted code. Each has a planted fault that proves
 //! that it can fail.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::path::Path;
 
@@ -148,8 +148,12 @@ fn check_line_length(file: &File) -> Vec<Violation> {
     })
 }
 
-/// Behavior that is specific to a command belongs in its spec or its handler.
+/// Behavior that is specific to a command belongs in its spec or its handler. Only the command table looks
+/// commands up by name.
 fn check_command_names(file: &File) -> Vec<Violation> {
+    if file.path == "src/command/table.rs" {
+        return vec![];
+    }
     check_lines(&strip_comments_and_literals(&file.text), |line| {
         let comparisons = ["spec.name ==", "spec.name !=", "match spec.name"];
         let is_comparison = comparisons.iter().any(|comparison| line.contains(comparison));
@@ -158,7 +162,7 @@ fn check_command_names(file: &File) -> Vec<Violation> {
 }
 
 fn check_retired_words(file: &File) -> Vec<Violation> {
-    let retired: Vec<&str> = RETIRED_WORDS.split(' ').collect();
+    let retired: HashSet<&str> = RETIRED_WORDS.split(' ').collect();
     check_lines(&file.text, |line| {
         // The lines of the list itself are exempt.
         let unquoted = line.trim_matches([' ', '\\', '"', ';']);
@@ -167,8 +171,8 @@ fn check_retired_words(file: &File) -> Vec<Violation> {
             return None;
         }
         // In quotes, `nobody` is the name of a user.
-        let line = split_camel_case(&line.replace("`nobody`", "").replace(r#""nobody""#, ""));
-        let word = line.split(|c: char| !c.is_ascii_alphabetic()).find(|word| retired.contains(word))?;
+        let line = lowercase_words(&line.replace("`nobody`", "").replace(r#""nobody""#, ""));
+        let word = line.split_ascii_whitespace().find(|word| retired.contains(word))?;
         Some(format!("`{word}` is a retired word"))
     })
 }
@@ -199,8 +203,8 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(|c| !is_word_char(c)).filter(|word| !word.is_empty())
 }
 
-/// Converts to lower case and separates the words of identifiers: `TCPKeepAlive` becomes `tcp keep alive`.
-fn split_camel_case(line: &str) -> String {
+/// Converts `line` to lowercase words that are separated by spaces: `TCPKeepAlive` becomes `tcp keep alive`.
+fn lowercase_words(line: &str) -> String {
     let mut result = String::with_capacity(line.len());
     let mut chars = line.chars().peekable();
     let mut after_lowercase = false;
@@ -208,7 +212,7 @@ fn split_camel_case(line: &str) -> String {
         if c.is_ascii_uppercase() && (after_lowercase || chars.peek().is_some_and(char::is_ascii_lowercase)) {
             result.push(' ');
         }
-        result.push(c.to_ascii_lowercase());
+        result.push(if c.is_ascii_alphabetic() { c.to_ascii_lowercase() } else { ' ' });
         after_lowercase = c.is_ascii_lowercase();
     }
     result
