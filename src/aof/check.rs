@@ -325,13 +325,11 @@ impl<'a> AofChecker<'a> {
         let mut reader = if !has_preamble(path)? {
             AofReader::new(file, length, AofChecksumMode::Verify)
         } else {
-            match self.check_preamble(file, length)? {
-                Some(reader) => reader,
-                None => {
-                    scan.bad_preamble = true;
-                    return Ok(scan);
-                }
-            }
+            let Some(reader) = self.check_preamble(file, length)? else {
+                scan.bad_preamble = true;
+                return Ok(scan);
+            };
+            reader
         };
         let mut args = OwnedArgs::default();
         // Position of the open `MULTI`, if any.
