@@ -39,8 +39,6 @@ pub struct Ctx<'a> {
     /// The command name from the spec, for error messages.
     pub name: &'static str,
     pub propagate: Propagate,
-    /// Unused and always false.
-    pub may_block: bool,
     /// True if a script called the command. Unordered results must then be made deterministic.
     pub in_script: bool,
     /// True if the ACL user may read every key. The BY and GET options of SORT require this.
@@ -81,7 +79,6 @@ impl<'a> Ctx<'a> {
             config,
             name,
             propagate,
-            may_block: false,
             in_script: false,
             reads_all_keys: true,
             is_applying: false,

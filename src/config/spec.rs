@@ -77,7 +77,6 @@ pub enum Section {
     Persistence,
     Logging,
     Slowlog,
-    SocketGroup,
     Latency,
     Metrics,
     Security,

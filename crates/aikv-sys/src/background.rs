@@ -1,14 +1,13 @@
-//! Background threads for work that must not block the event loop: freeing large values, fsync and closing
-//! large files. This is the counterpart of `bio.c` in Redis. There are two threads, so that a reply waiting
+//! Background threads for work that must not block the event loop: freeing large values, and file I/O such
+//! as fsync. This is the counterpart of `bio.c` in Redis. There are two threads, so that a reply waiting
 //! for an fsync is not delayed by a large lazy free. Results are collected in lists, and an eventfd wakes the
 //! event loop.
 //!
-//! Each thread's queue holds [`QUEUE_LIMIT`] jobs. When a queue is full, free and close jobs run inline,
+//! Each thread's queue holds [`QUEUE_LIMIT`] jobs. When a queue is full, free jobs run inline,
 //! which slows down the producer, and fsync jobs block until there is space. A fork child must not use this
 //! module.
 
 use std::any::Any;
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +15,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_cha
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
-use crate::{alloc, file, process, signals, throttle};
+use crate::{alloc, process, signals, throttle};
 
 /// Capacity of each job queue. Its memory (about 100 KiB) is allocated at startup.
 pub const QUEUE_LIMIT: usize = 2_048;
@@ -78,11 +77,6 @@ enum Job {
         weight: u64,
         bytes: u64,
     },
-    Sync {
-        file: Arc<File>,
-        token: u64,
-    },
-    Close(File),
     /// File I/O that produces a [`Completion`].
     Work {
         work: Box<dyn FnOnce() -> io::Result<()> + Send>,
@@ -104,9 +98,7 @@ impl Shared {
                 self.pending_objects.fetch_sub(weight, Ordering::Relaxed);
                 self.freed_objects.fetch_add(weight, Ordering::Relaxed);
             }
-            Job::Sync { file, token } => self.complete(token, file::fdatasync(&file)),
             Job::Work { work, token } => self.complete(token, work()),
-            Job::Close(file) => drop(file),
             Job::Notify(token) => {
                 self.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner).push(token);
                 signals::wake(self.wake.as_raw_fd());
@@ -277,12 +269,6 @@ impl Background {
         self.shared.freed_objects.store(0, Ordering::Relaxed);
     }
 
-    /// Queues an `fdatasync`. Jobs run in submission order, and [`Background::take_completions`] returns the
-    /// result with `token`.
-    pub fn fsync_later(&self, file: Arc<File>, token: u64) {
-        self.queue_sync(Job::Sync { file, token });
-    }
-
     /// Queues file I/O, such as a write followed by an fsync, on the fsync thread. Jobs run in submission
     /// order, and [`Background::take_completions`] returns the result with `token`.
     pub fn submit_io(&self, work: Box<dyn FnOnce() -> io::Result<()> + Send>, token: u64) {
@@ -303,11 +289,6 @@ impl Background {
     /// Returns the number of fsync and file I/O jobs that are queued or running.
     pub fn pending_syncs(&self) -> u64 {
         self.shared.pending_syncs.load(Ordering::Acquire)
-    }
-
-    /// Closes a file in the background. Closing an unlinked file frees its blocks, which can be slow.
-    pub fn close_later(&self, file: File) {
-        self.submit_or_run(|workers| &workers.sync, Job::Close(file));
     }
 
     /// Returns the completions since the last call, in order, and clears [`Background::wake_fd`].
@@ -369,6 +350,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::File;
     use std::io::Write;
 
     fn is_readable(fd: RawFd, timeout_ms: i32) -> bool {
@@ -377,15 +359,18 @@ mod tests {
         unsafe { libc::poll(&mut poll, 1, timeout_ms) == 1 }
     }
 
+    fn fsync_later(background: &Background, file: Arc<File>, token: u64) {
+        background.submit_io(Box::new(move || crate::file::fdatasync(&file)), token);
+    }
+
     fn exercise(background: &Background) {
         let file = Arc::new(tempfile::tempfile().unwrap());
         (&*file).write_all(b"x").unwrap();
         for token in [7, 8] {
-            background.fsync_later(Arc::clone(&file), token);
+            fsync_later(background, Arc::clone(&file), token);
         }
         background.drop_later(Box::new(vec![vec![1u8; 100]; 1_000]), 1_000);
         background.notify_when_freed(5);
-        background.close_later(tempfile::tempfile().unwrap());
         background.wait_idle();
         assert!(is_readable(background.wake_fd(), 1_000));
         let completions = background.take_completions();
@@ -425,7 +410,7 @@ mod tests {
         let freed = background.freed_objects();
         assert!(freed >= QUEUE_LIMIT as u64 - 1, "{freed}");
         // The fsync thread is not blocked.
-        background.fsync_later(Arc::new(tempfile::tempfile().unwrap()), 1);
+        fsync_later(&background, Arc::new(tempfile::tempfile().unwrap()), 1);
         assert!(is_readable(background.wake_fd(), 5_000));
         open.send(()).unwrap();
         background.wait_idle();
@@ -438,7 +423,7 @@ mod tests {
         let background = Background::start().unwrap();
         // fsync fails on a pipe.
         let (reader, _writer) = std::io::pipe().unwrap();
-        background.fsync_later(Arc::new(File::from(OwnedFd::from(reader))), 3);
+        fsync_later(&background, Arc::new(File::from(OwnedFd::from(reader))), 3);
         background.wait_idle();
         let completions = background.take_completions();
         assert!(completions.len() == 1 && completions[0].result.is_err());

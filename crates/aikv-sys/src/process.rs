@@ -271,12 +271,6 @@ pub fn disable_thp() -> io::Result<()> {
     check(unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) })
 }
 
-/// Sets the umask and returns the previous one.
-pub fn set_umask(mask: u32) -> u32 {
-    // SAFETY: the call takes no pointers and cannot fail.
-    unsafe { libc::umask(mask as libc::mode_t) as u32 }
-}
-
 /// Returns the `os` field of INFO, such as `Linux 6.1.0-18-amd64 x86_64`.
 pub fn uname() -> String {
     // SAFETY: all-zero is a valid `utsname`.
@@ -334,25 +328,6 @@ pub fn chdir(path: &Path) -> io::Result<()> {
     std::env::set_current_dir(path)
 }
 
-/// Free and total space of a file system, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskSpace {
-    /// Space available to unprivileged users.
-    pub free: u64,
-    pub total: u64,
-}
-
-/// Returns the space of the file system that contains `path`, which must exist.
-pub fn disk_free(path: &Path) -> io::Result<DiskSpace> {
-    use std::os::unix::ffi::OsStrExt;
-    let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: all-zero is a valid `statvfs`.
-    let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: `path` is NUL-terminated, and the call writes only to `stat`.
-    check(unsafe { libc::statvfs(path.as_ptr(), &mut stat) })?;
-    Ok(DiskSpace { free: stat.f_bavail * stat.f_frsize, total: stat.f_blocks * stat.f_frsize })
-}
-
 /// Fills `bytes` from the kernel's random generator, for seeds, run IDs and secrets.
 ///
 /// # Panics
@@ -395,9 +370,6 @@ mod tests {
         assert!(private_dirty_bytes() > 0);
         let usage = cpu_usage();
         assert!(usage.user_us + usage.sys_us >= usage.thread_user_us);
-        let space = disk_free(Path::new("/")).unwrap();
-        assert!(space.free <= space.total && space.total > 0);
-        assert!(disk_free(Path::new("/no/such/place")).is_err());
         assert!(uname().starts_with("Linux ") && !hostname().is_empty());
         assert!(executable().contains("aikv"));
         assert_ne!(os_random_u64(), os_random_u64());

@@ -150,13 +150,6 @@ impl<E: DictElement> Dict<E> {
         Some(unsafe { DictRef::new(found.word()) })
     }
 
-    /// Mutable version of [`Dict::get_by_hash`].
-    pub fn get_mut_by_hash(&mut self, hash: u64, mut pred: impl FnMut(&E) -> bool) -> Option<DictMut<'_, E>> {
-        let found = self.find(hash, |element| element.hash() == hash && pred(element))?;
-        // SAFETY: the lane is occupied, and the guard borrows the table mutably.
-        Some(unsafe { DictMut::new(found.word_ptr()) })
-    }
-
     /// Inserts an element whose key must not be in the table. `hash` must be the element's hash.
     #[inline]
     pub fn insert_new(&mut self, hash: u64, element: E) -> DictMut<'_, E> {

@@ -86,11 +86,6 @@ impl<'a> ListpackValue<'a> {
             },
         }
     }
-
-    /// Compares the string forms by `memcmp` and then by length.
-    pub fn compare_bytes(self, other: ListpackValue<'_>) -> std::cmp::Ordering {
-        self.bytes(&mut DigitBuffer::default()).cmp(other.bytes(&mut DigitBuffer::default()))
-    }
 }
 
 /// Returns the element at `at` and its total encoded size. Decodes the common cases inline: short strings and

@@ -372,11 +372,6 @@ pub fn delete_each(lp: &mut impl Buffer, offsets: &[usize]) {
     splice_raw(lp, *first, end, offsets.len(), &kept, 0);
 }
 
-/// Returns the encoded size of an element in bytes.
-pub fn size_of_value(value: ListpackValue<'_>) -> usize {
-    encoded_length(&value)
-}
-
 /// Returns true if `additional` bytes can be added without exceeding [`MAX_BYTES`].
 pub fn can_grow_by(lp: &[u8], additional: usize) -> bool {
     lp.len().saturating_add(additional) <= MAX_BYTES

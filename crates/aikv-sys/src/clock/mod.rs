@@ -8,7 +8,6 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crate::util::text::UtcTime;
 pub use timestamp::{MonoMs, UnixMs};
 
 /// A point in time for measurements in benchmarks.
@@ -331,25 +330,6 @@ fn is_tsc_reliable() -> bool {
     false
 }
 
-/// Formats Unix time in ms as local time in the style of the Redis log: `22 Nov 2026 13:18:30.874`.
-pub fn format_local(wall_ms: i64) -> String {
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let seconds = wall_ms.div_euclid(1_000);
-    // SAFETY: all-zero is a valid `tm`. Its only pointer, the zone name, is never dereferenced.
-    let mut local: libc::tm = unsafe { std::mem::zeroed() };
-    // SAFETY: both pointers refer to live values of the expected types.
-    let found = unsafe { libc::localtime_r(&seconds, &mut local) };
-    let millisecond = wall_ms.rem_euclid(1_000);
-    if found.is_null() {
-        return UtcTime::from_unix_ms(wall_ms).to_string();
-    }
-    let month = MONTHS[usize::try_from(local.tm_mon).unwrap_or(0).min(11)];
-    let (day, year) = (local.tm_mday, local.tm_year + 1900);
-    let (hour, minute, second) = (local.tm_hour, local.tm_min, local.tm_sec);
-    format!("{day:02} {month} {year} {hour:02}:{minute:02}:{second:02}.{millisecond:03}")
-}
-
 /// A reading of the monotonic and wall clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Now {
@@ -470,12 +450,5 @@ mod tests {
         // After a suspend the kernel clock is far ahead, so the mapping must step.
         let jumped = adjust_mapping(mapping, last, last.count + 1_000, last.system_ns + 60_000_000_000);
         assert_eq!(jumped.at(last.count + 1_000), last.system_ns + 60_000_000_000);
-    }
-
-    #[test]
-    fn local_time_uses_redis_log_format() {
-        let text = format_local(1_795_353_510_874);
-        assert!(text.contains(" Nov 2026 ") && text.ends_with(":30.874"), "{text}");
-        assert_eq!(text.len(), "22 Nov 2026 13:18:30.874".len());
     }
 }

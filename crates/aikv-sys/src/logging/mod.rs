@@ -13,7 +13,7 @@ pub mod macros;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering};
@@ -56,24 +56,15 @@ impl Default for LogOptions {
     }
 }
 
-/// AiKv's level names, followed by their Redis aliases.
-const LEVELS: [(&str, LevelFilter); 10] = [
+/// AiKv's level names.
+const LEVELS: [(&str, LevelFilter); 6] = [
     ("off", LevelFilter::Off),
     ("error", LevelFilter::Error),
     ("warn", LevelFilter::Warn),
     ("info", LevelFilter::Info),
     ("debug", LevelFilter::Debug),
     ("trace", LevelFilter::Trace),
-    ("nothing", LevelFilter::Off),
-    ("warning", LevelFilter::Warn),
-    ("notice", LevelFilter::Info),
-    ("verbose", LevelFilter::Debug),
 ];
-
-/// Parses a level name or its Redis alias, ignoring case.
-pub fn parse_level(name: &str) -> Option<LevelFilter> {
-    LEVELS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, level)| *level)
-}
 
 /// Returns AiKv's name for a level.
 pub fn level_name(level: LevelFilter) -> &'static str {
@@ -430,15 +421,6 @@ fn push_json_string(line: &mut Vec<u8>, text: &str) {
     line.push(b'"');
 }
 
-/// Duplicates standard output, so that startup messages can still be printed after daemonizing.
-pub fn duplicate_stdout() -> io::Result<File> {
-    // SAFETY: the call takes no pointers.
-    let fd = unsafe { libc::fcntl(libc::STDOUT_FILENO, libc::F_DUPFD_CLOEXEC, 3) };
-    crate::process::check(fd)?;
-    // SAFETY: `fd` is a new descriptor with no other owner.
-    Ok(File::from(unsafe { OwnedFd::from_raw_fd(fd) }))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -484,15 +466,8 @@ mod tests {
     }
 
     #[test]
-    fn parses_level_names_and_redis_aliases() {
-        assert_eq!(parse_level("Warning"), Some(LevelFilter::Warn));
-        assert_eq!(parse_level("notice"), Some(LevelFilter::Info));
-        assert_eq!(parse_level("nothing"), Some(LevelFilter::Off));
-        assert_eq!(parse_level("loud"), None);
+    fn names_levels() {
         assert_eq!(level_name(LevelFilter::Debug), "debug");
-        for (name, level) in LEVELS {
-            assert_eq!(parse_level(name), Some(level));
-        }
     }
 
     fn sink(path: &Path, rotate_bytes: u64, rotate_count: u32) -> Sink {
