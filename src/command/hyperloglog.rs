@@ -238,7 +238,8 @@ fn pfdebug(ctx: &mut Ctx<'_>) -> CmdResult {
             if encoding == HllEncoding::Dense {
                 return Err(NOT_SPARSE);
             }
-            let runs: Vec<String> = hll::runs(&bytes).map(format_run).collect();
+            let runs: Vec<String> =
+                hll::runs(&bytes).map(|(run, is_long)| format_run(run, is_long)).collect();
             ctx.reply.bulk_str(&runs.join(" "));
         }
         subcommand if is_keyword(subcommand, "encoding") => {
@@ -258,7 +259,7 @@ fn pfdebug(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-fn format_run((run, is_long): (SparseRun, bool)) -> String {
+fn format_run(run: SparseRun, is_long: bool) -> String {
     match run {
         SparseRun::Zeros(len) => format!("{}:{len}", if is_long { 'Z' } else { 'z' }),
         SparseRun::Repeated(value, len) => format!("v:{value},{len}"),

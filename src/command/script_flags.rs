@@ -139,15 +139,13 @@ pub fn parse_library_shebang(code: &[u8]) -> Result<LibraryMetadata, CmdError> {
     let mut name = None;
     for option in options {
         let is_name = option.get(..5).is_some_and(|prefix| prefix.eq_ignore_ascii_case(b"name="));
-        match is_name {
-            false => return Err(error_quoting("ERR Invalid metadata value given: ", option)),
-            true if name.is_some() => {
-                return Err(CmdError::new(
-                    "ERR Invalid metadata value, name argument was given multiple times",
-                ));
-            }
-            true => name = Some(option[5..].to_vec()),
+        if !is_name {
+            return Err(error_quoting("ERR Invalid metadata value given: ", option));
         }
+        if name.is_some() {
+            return Err(CmdError::new("ERR Invalid metadata value, name argument was given multiple times"));
+        }
+        name = Some(option[5..].to_vec());
     }
     let name = name.ok_or(CmdError::new("ERR Library name was not given"))?;
     Ok(LibraryMetadata { engine: engine[2..].to_vec(), name, len })

@@ -318,8 +318,10 @@ mod tests {
         let mut one = loaded(&[("a.toml", toml)], &["--config", "a.toml"]);
         let mut other = loaded(&[("a.conf", conf)], &["a.conf"]);
         assert_eq!(one.renamed_commands, [("FLUSHALL".to_owned(), String::new())]);
-        (one.config_file, other.config_file) = (None, None);
-        (one.start_dir, other.start_dir) = Default::default();
+        one.config_file = None;
+        other.config_file = None;
+        one.start_dir = Default::default();
+        other.start_dir = Default::default();
         assert_eq!(one, other);
     }
 

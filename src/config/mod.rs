@@ -158,10 +158,12 @@ impl Config {
         let mut next = self.clone();
         let mut pending: Vec<PendingApply> = Vec::new();
         for (option, (_, value)) in options.into_iter().zip(pairs) {
-            let args: Vec<&[u8]> = match option.has(MULTI_ARG) {
-                true if value.is_empty() => Vec::new(),
-                true => value.split(|byte| *byte == b' ').collect(),
-                false => vec![value],
+            let args: Vec<&[u8]> = if !option.has(MULTI_ARG) {
+                vec![value]
+            } else if value.is_empty() {
+                Vec::new()
+            } else {
+                value.split(|byte| *byte == b' ').collect()
             };
             let set = (option.set)(&mut next, &args, Occurrence::First);
             let changed = set.map_err(|error| SetError::Failed {

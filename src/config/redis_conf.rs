@@ -135,8 +135,8 @@ fn run_directive(
             } else {
                 unknown_name_message("option", name, option_names())
             };
-            let reply = "Bad directive or wrong number of arguments".to_owned();
-            let error = ValueError { redis_text: reply, startup_text: Some(startup_text) };
+            let redis_text = "Bad directive or wrong number of arguments".to_owned();
+            let error = ValueError { redis_text, startup_text: Some(startup_text) };
             Err(ConfigError::about("", None, &error, location))
         }
     }

@@ -450,8 +450,8 @@ pub(super) fn not_one_of(names: impl Iterator<Item = &'static str>) -> ValueErro
         [rest @ .., last] if !rest.is_empty() => format!("must be {} or {last}", rest.join(", ")),
         _ => format!("must be {}", names.concat()),
     };
-    let reply = format!("argument(s) must be one of the following: {}", names.join(", "));
-    ValueError { redis_text: reply, startup_text: Some(plain) }
+    let redis_text = format!("argument(s) must be one of the following: {}", names.join(", "));
+    ValueError { redis_text, startup_text: Some(plain) }
 }
 
 /// Parses an enum that implements [`Choice`].

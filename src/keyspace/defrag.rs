@@ -65,7 +65,8 @@ impl Keyspace {
             return true;
         }
         let Some(db) = self.dbs.get_mut(pass.db) else {
-            (pass.db, pass.position) = (0, DefragPosition::default());
+            pass.db = 0;
+            pass.position = DefragPosition::default();
             return false;
         };
         match pass.position {
@@ -85,7 +86,10 @@ impl Keyspace {
                 let next = db.wheel.as_mut().and_then(|wheel| wheel.defrag_step(cursor, defragger));
                 match next {
                     Some(next) => pass.position = DefragPosition::Wheel(next),
-                    None => (pass.db, pass.position) = (pass.db + 1, DefragPosition::default()),
+                    None => {
+                        pass.db += 1;
+                        pass.position = DefragPosition::default();
+                    }
                 }
             }
         }
@@ -112,7 +116,7 @@ impl Keyspace {
         let next = defrag_step(&mut entry, value.cursor, defragger);
         value.hit |= defragger.hits > hits;
         match next {
-            Some(at) => pass.deferred.push_front(DeferredValue { cursor: at, ..value }),
+            Some(cursor) => pass.deferred.push_front(DeferredValue { cursor, ..value }),
             None => pass.count_key(value.hit),
         }
     }

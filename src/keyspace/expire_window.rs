@@ -100,7 +100,8 @@ impl ExpireWindow {
             && self.end_ms != UNBOUNDED
             && is_volatile_rare(totals)
         {
-            (self.end_ms, scan.cursor) = (UNBOUNDED, 0);
+            self.end_ms = UNBOUNDED;
+            scan.cursor = 0;
         }
         *self.scan.get_or_insert_with(|| {
             let to_ms = if is_volatile_rare(totals) { UNBOUNDED } else { now_ms + WINDOW_MS };

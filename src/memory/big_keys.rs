@@ -97,7 +97,8 @@ impl BigKeys {
 
     /// Ends a pass and drops tracked keys that have become small, which frees their places for the next pass.
     fn finish_pass(&mut self, keyspace: &Keyspace, now_ms: u64) {
-        (self.db, self.next_pass_ms) = (0, now_ms + PASS_INTERVAL_MS);
+        self.db = 0;
+        self.next_pass_ms = now_ms + PASS_INTERVAL_MS;
         self.largest = remeasure(&self.largest, keyspace);
     }
 

@@ -200,7 +200,8 @@ impl DefragState {
         let now_ns = ctx.clock.mono_ns();
         if !ctx.config.activedefrag {
             self.set_cpu_percent(0, now_ns);
-            (self.pass, self.last_check_ns) = (None, 0);
+            self.pass = None;
+            self.last_check_ns = 0;
             return None;
         }
         let elapsed_ns = now_ns.saturating_sub(self.last_slice_ns);
@@ -245,7 +246,8 @@ impl DefragState {
         let effort = effort(&settings, percent);
         if effort > self.cpu_percent || changed {
             if self.cpu_percent == 0 {
-                (pass.started_ns, pass.hits_at_start) = (now_ns, self.stats.hits);
+                pass.started_ns = now_ns;
+                pass.hits_at_start = self.stats.hits;
             }
             self.set_cpu_percent(effort, now_ns);
             log::debug!(
@@ -323,14 +325,14 @@ impl DefragPass {
                     };
                 }
             }
-            DefragStage::Subscriptions { client_indexes: slots, kind, after } => match slots.last() {
+            DefragStage::Subscriptions { client_indexes, kind, after } => match client_indexes.last() {
                 None => self.stage = DefragStage::Scripts(0),
                 Some(&index) if *kind < KINDS.len() => {
                     *after = ctx.defrag_names(index, KINDS[*kind], after.take(), &mut self.defragger);
                     *kind += usize::from(after.is_none());
                 }
                 Some(_) => {
-                    slots.pop();
+                    client_indexes.pop();
                     *kind = 0;
                 }
             },

@@ -176,6 +176,7 @@ impl EvictionState {
 
     /// Resets the statistics (CONFIG RESETSTAT).
     pub(super) fn reset_stats(&mut self) {
-        (self.exceeded_since_ns, self.exceeded_us) = (None, 0);
+        self.exceeded_since_ns = None;
+        self.exceeded_us = 0;
     }
 }

@@ -46,7 +46,8 @@ impl TableCompaction {
         if self.job.is_none()
             && self.compacted_keys.abs_diff(keys) >= MIN_KEY_CHANGE.max(keys / MIN_CHANGE_RATIO)
         {
-            (self.compacted_keys, self.job) = (keys, Some(Box::default()));
+            self.compacted_keys = keys;
+            self.job = Some(Box::default());
         }
         self.job.take_if(|job| !job.run_slice(keyspace));
     }
@@ -69,7 +70,9 @@ impl CompactionJob {
 
     fn step(&mut self, keyspace: &mut Keyspace) {
         if self.db >= keyspace.databases() {
-            (self.db, self.cursor, self.passes) = (0, 0, self.passes + 1);
+            self.db = 0;
+            self.cursor = 0;
+            self.passes += 1;
             return;
         }
         self.cursor = keyspace.defrag_segment(self.db, self.cursor, &mut self.defragger);

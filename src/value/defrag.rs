@@ -22,7 +22,10 @@ pub enum ValueDefragCursor {
     /// The master ID of a stream node.
     Node(StreamId),
     /// A consumer group index and a consumer slot.
-    Group((usize, usize)),
+    Group {
+        group: usize,
+        slot: usize,
+    },
     /// A cursor defined by a module type.
     Module(u64),
 }
@@ -66,13 +69,14 @@ pub fn defrag_step(
             let at = if let ValueDefragCursor::Sorted(at) = at { at } else { 0 };
             set.defrag_step(at, defragger).map(ValueDefragCursor::Sorted)
         }
-        (Object::Stream(stream), ValueDefragCursor::Group(at)) => {
-            stream.defrag_group(at, defragger).map(ValueDefragCursor::Group)
+        (Object::Stream(stream), ValueDefragCursor::Group { group, slot }) => {
+            let (group, slot) = stream.defrag_group(group, slot, defragger)?;
+            Some(ValueDefragCursor::Group { group, slot })
         }
         (Object::Stream(stream), at) => {
             let from = if let ValueDefragCursor::Node(from) = at { from } else { StreamId::MIN };
             let next = stream.defrag_nodes(from, defragger).map(ValueDefragCursor::Node);
-            next.or((!stream.groups().is_empty()).then_some(ValueDefragCursor::Group((0, 0))))
+            next.or((!stream.groups().is_empty()).then_some(ValueDefragCursor::Group { group: 0, slot: 0 }))
         }
         (object, at) => {
             let at = if let ValueDefragCursor::Module(at) = at { at } else { 0 };

@@ -276,7 +276,8 @@ impl Blob {
         }
         // SAFETY: the header is not the static one, and this blob is its only owner and mutably borrowed.
         let header = unsafe { self.header.as_mut() };
-        (header.len_high, header.len_low) = ((len >> 32) as u16, len as u32);
+        header.len_high = (len >> 32) as u16;
+        header.len_low = len as u32;
     }
 
     /// Converts the blob to `Bytes` without copying, for replies that outlive the borrow of the value.

@@ -821,7 +821,8 @@ mod tests {
                 9 => entry.defrag(&mut defragger),
                 8 => splice_in_place(&mut entry, &mut model, &mut random),
                 0 | 1 => {
-                    (model.kind, model.value) = (random.below(16) as u8, random_value(&mut random));
+                    model.kind = random.below(16) as u8;
+                    model.value = random_value(&mut random);
                     entry.set_payload(model.kind, payload(&model.value, &alive));
                 }
                 2 => {

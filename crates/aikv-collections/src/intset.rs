@@ -163,7 +163,8 @@ mod tests {
                 assert!(is_valid(&set) && iter(&set).eq(model.iter().copied()));
             }
             if model.len() > 200 {
-                (set, model) = (EMPTY.to_vec(), BTreeSet::new());
+                set = EMPTY.to_vec();
+                model = BTreeSet::new();
             }
         }
     }

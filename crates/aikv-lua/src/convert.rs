@@ -294,9 +294,10 @@ pub(super) unsafe fn write(
 unsafe fn next_value(l: LuaState, frames: &mut Vec<Frame>) -> bool {
     let Some(frame) = frames.last_mut() else { return false };
     match frame {
-        Frame::Array { next, remaining: left } if *left > 0 => {
+        Frame::Array { next, remaining } if *remaining > 0 => {
             ffi::lua_rawgeti_(l, -1, *next);
-            (*next, *left) = (*next + 1, *left - 1);
+            *next += 1;
+            *remaining -= 1;
         }
         Frame::MapKey if ffi::lua_next(l, -2) != 0 => {
             ffi::lua_pushvalue(l, -2);

@@ -161,7 +161,8 @@ unsafe extern "C-unwind" fn hook(l: LuaState, event: *mut ffi::lua_Debug) {
     let in_script = CStr::from_ptr((*event).short_src.as_ptr()) == c"user_script";
     let line = (*event).currentline;
     let breakpoint_called = in_script && std::mem::take(&mut (*state).breakpoint_called);
-    ((*state).line, (*state).stopped_thread) = (line, l);
+    (*state).line = line;
+    (*state).stopped_thread = l;
     (*state).stop = StopInfo { line, in_script, is_count_event, breakpoint_called };
     let top = ffi::lua_gettop(l);
     loop {

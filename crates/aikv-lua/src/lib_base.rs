@@ -246,7 +246,8 @@ unsafe extern "C-unwind" fn read_chunk(l: LuaState, data: *mut c_void, len: *mut
     let remaining: *mut &[u8] = data.cast();
     let code: &[u8] = *remaining;
     let (chunk, rest) = code.split_at(code.len().min(CHUNK_BYTES));
-    (*remaining, *len) = (rest, chunk.len());
+    *remaining = rest;
+    *len = chunk.len();
     charge(l, chunk.len() / 4);
     chunk.as_ptr().cast()
 }

@@ -190,15 +190,15 @@ unsafe fn has_one_string_arg(l: LuaState) -> bool {
 }
 
 unsafe extern "C-unwind" fn error_reply(l: LuaState) -> c_int {
-    match has_one_string_arg(l) {
-        false => push_error(l, b"wrong number or type of arguments"),
-        true if bytes_at(l, 1).first() == Some(&b'-') => push_error(l, bytes_at(l, 1)),
-        true => {
-            push(l, b"-");
-            ffi::lua_insert(l, 1);
-            ffi::lua_concat(l, 2);
-            push_error(l, bytes_at(l, 1));
-        }
+    if !has_one_string_arg(l) {
+        push_error(l, b"wrong number or type of arguments");
+    } else if bytes_at(l, 1).first() == Some(&b'-') {
+        push_error(l, bytes_at(l, 1));
+    } else {
+        push(l, b"-");
+        ffi::lua_insert(l, 1);
+        ffi::lua_concat(l, 2);
+        push_error(l, bytes_at(l, 1));
     }
     1
 }

@@ -80,7 +80,8 @@ impl<'a> Matcher<'a> {
     /// Starts a new match of the pattern from `p` against the text at `s`. Returns the end offset of the
     /// match.
     unsafe fn match_at(&mut self, s: usize, p: usize) -> Option<usize> {
-        (self.level, self.depth) = (0, 0);
+        self.level = 0;
+        self.depth = 0;
         self.run(s, p)
     }
 
@@ -106,7 +107,8 @@ impl<'a> Matcher<'a> {
                 (b'$', 0) => break (s == self.text.len()).then_some(s),
                 (ESCAPE, b'b') => {
                     let Some(end) = self.balanced(s, p + 2) else { break None };
-                    (s, p) = (end, p + 4);
+                    s = end;
+                    p += 4;
                     continue;
                 }
                 (ESCAPE, b'f') => {
@@ -116,7 +118,8 @@ impl<'a> Matcher<'a> {
                 }
                 (ESCAPE, digit @ b'0'..=b'9') => {
                     let Some(end) = self.back_reference(s, digit) else { break None };
-                    (s, p) = (end, p + 2);
+                    s = end;
+                    p += 2;
                     continue;
                 }
                 _ => {}
@@ -136,7 +139,10 @@ impl<'a> Matcher<'a> {
                     }
                     p = end + 1;
                 }
-                _ if self.matches_char(s, p, end) => (s, p) = (s + 1, end),
+                _ if self.matches_char(s, p, end) => {
+                    s += 1;
+                    p = end;
+                }
                 _ => break None,
             }
         };

@@ -145,7 +145,8 @@ unsafe extern "C-unwind" fn luaS_resize(l: LuaState, size: c_int) {
     std::ptr::write_bytes(buckets, 0, size as usize);
     let global = global(l);
     let (old, old_size) = ((*global).buckets, (*global).size);
-    ((*global).buckets, (*global).size) = (buckets, size);
+    (*global).buckets = buckets;
+    (*global).size = size;
     for i in 0..old_size as usize {
         let mut text = *old.add(i);
         while !text.is_null() {

@@ -291,7 +291,9 @@ impl Vm {
         // SAFETY: The state is idle, so no script is using the context. `json` was set during sandbox setup
         // and stays reachable from the globals.
         unsafe {
-            ((*ctx).resp, (*ctx).repl, (*ctx).killed) = (2, lib_redis::REPL_ALL, None);
+            (*ctx).resp = 2;
+            (*ctx).repl = lib_redis::REPL_ALL;
+            (*ctx).killed = None;
             (*ctx).interruptible = interruptible;
             *(*ctx).json = crate::lib_cjson::CjsonSettings::default();
             if (*ctx).debug.active {
@@ -442,7 +444,8 @@ impl Vm {
         unsafe {
             let l = self.main();
             ffi::lua_settop(l, base_slot::TOP);
-            (self.cursor, self.kill_reason) = (ReplyCursor::default(), None);
+            self.cursor = ReplyCursor::default();
+            self.kill_reason = None;
             state::trim_buffer(self.context);
             // No object outlives an EVAL script, but function libraries can retain large objects.
             let kept_max =

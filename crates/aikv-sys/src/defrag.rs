@@ -211,7 +211,8 @@ impl Bin {
             let (slabs, nonfull) = (read(&self.curslabs).unwrap_or(0), read(&self.nonfull).unwrap_or(0));
             // jemalloc counts the current slab as neither full nor non-full.
             let others = slabs.saturating_sub(usize::from(current != 0));
-            (self.slice, self.full_slabs) = (slice, others.saturating_sub(nonfull));
+            self.slice = slice;
+            self.full_slabs = others.saturating_sub(nonfull);
         } else if self.current != current {
             self.full_slabs += 1;
         }

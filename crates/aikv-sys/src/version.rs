@@ -17,7 +17,10 @@ const fn pack_version(text: &[u8]) -> u32 {
     let (mut packed, mut part, mut at) = (0, 0, 0);
     while at < text.len() {
         match text[at] {
-            b'.' => (packed, part) = ((packed | part) << 8, 0),
+            b'.' => {
+                packed = (packed | part) << 8;
+                part = 0;
+            }
             digit => part = part * 10 + (digit - b'0') as u32,
         }
         at += 1;

@@ -266,17 +266,12 @@ fn copy(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.db == to_db && from.bytes == to.bytes {
         return Err(error::SAME_OBJECT);
     }
-    let copied = copy_key(ctx, from, (to_db, to), replace);
+    let copied = copy_key(ctx, from, to_db, to, replace);
     ctx.reply.int(i64::from(copied));
     Ok(Outcome::Done)
 }
 
-fn copy_key(
-    ctx: &mut Ctx<'_>,
-    from: HashedKey<'_>,
-    (to_db, to): (usize, HashedKey<'_>),
-    replace: bool,
-) -> bool {
+fn copy_key(ctx: &mut Ctx<'_>, from: HashedKey<'_>, to_db: usize, to: HashedKey<'_>, replace: bool) -> bool {
     if ctx.ks.read(ctx.db, from).is_none() {
         return false;
     }

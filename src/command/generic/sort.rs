@@ -182,7 +182,8 @@ fn parse<'a>(ctx: &Ctx<'a>, store: Store) -> Result<Plan<'a>, CmdError> {
         } else if cursor.take_keyword("alpha") {
             plan.alpha = true;
         } else if remaining >= 2 && cursor.take_keyword("limit") {
-            (plan.offset, plan.count) = (cursor.int()?, cursor.int()?);
+            plan.offset = cursor.int()?;
+            plan.count = cursor.int()?;
         } else if store == Store::Allowed && remaining >= 1 && cursor.take_keyword("store") {
             plan.store = Some(cursor.take()?);
         } else if remaining >= 1 && cursor.take_keyword("by") {
@@ -297,7 +298,8 @@ impl Elements {
 /// Resolves a pattern for one element and passes the value to the callback. `name` is a scratch buffer for
 /// the key.
 fn look_up(
-    (ks, db): (&mut Keyspace, usize),
+    ks: &mut Keyspace,
+    db: usize,
     pattern: Pattern<'_>,
     element: &[u8],
     name: &mut Vec<u8>,
@@ -353,7 +355,7 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
     for i in 0..elements.items.len() {
         let element = elements.items[i].element.clone();
         let (mut exists, mut weight) = (false, Ok(0.0));
-        look_up((ctx.ks, ctx.db), by, elements.of(&element), &mut name, &mut |value| {
+        look_up(ctx.ks, ctx.db, by, elements.of(&element), &mut name, &mut |value| {
             let Some(value) = value else { return };
             exists = true;
             match value {
@@ -374,7 +376,8 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
             (None, Some(_)) => Some(elements.add(&found)),
         };
         let item = &mut elements.items[i];
-        (item.score, item.text) = (weight?, text);
+        item.score = weight?;
+        item.text = text;
     }
     Ok(())
 }
@@ -453,7 +456,9 @@ fn load_elements(
     // The iteration order of a set differs between servers and restarts, so sort to get a deterministic
     // result.
     if !needs_sort && kind == ValueType::Set && (plan.store.is_some() || ctx.in_script) {
-        (needs_sort, plan.alpha, plan.by) = (true, true, None);
+        needs_sort = true;
+        plan.alpha = true;
+        plan.by = None;
     }
     let len = crate::value::len(&entry);
     let range = limit(plan, len);
@@ -474,7 +479,7 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) {
             ctx.reply.bulk(element);
         }
         for pattern in &plan.get {
-            look_up((ctx.ks, ctx.db), *pattern, element, &mut name, &mut |value| match value {
+            look_up(ctx.ks, ctx.db, *pattern, element, &mut name, &mut |value| match value {
                 Some(value) => reply(value, ctx.reply),
                 None => ctx.reply.null(),
             });
@@ -492,7 +497,7 @@ fn store_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements, destina
             add(element);
         }
         for pattern in &plan.get {
-            look_up((ctx.ks, ctx.db), *pattern, element, &mut name, &mut |value| match value {
+            look_up(ctx.ks, ctx.db, *pattern, element, &mut name, &mut |value| match value {
                 Some(value) => add(value.bytes(&mut DigitBuffer::default())),
                 None => add(b""),
             });

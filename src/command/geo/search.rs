@@ -351,7 +351,8 @@ impl<'a> Query<'a> {
         let vertices =
             (0..count).map(|_| parse_point(cursor.take()?, cursor.take()?)).collect::<Result<_, _>>()?;
         let polygon = Polygon::new(vertices);
-        (self.center, self.shape) = (Some(polygon.center), Some(polygon.bounding_circle().0));
+        self.center = Some(polygon.center);
+        self.shape = Some(polygon.bounding_circle().0);
         self.polygon = Some(polygon);
         Ok(())
     }

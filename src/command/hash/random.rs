@@ -68,20 +68,20 @@ fn hrandfield(ctx: &mut Ctx<'_>) -> CmdResult {
             Some(item) => value::reply(item.field, ctx.reply),
             None => ctx.reply.null(),
         },
-        Some(RandFieldArgs { count: count @ 0.., with_values: values }) => {
+        Some(RandFieldArgs { count: count @ 0.., with_values }) => {
             let count = usize::try_from(*count).unwrap_or(usize::MAX).min(hash.live_len());
-            reply_header(ctx.reply, count, *values);
-            hash.sample(count, &mut rng, &mut |item| reply_item(ctx.reply, item, *values));
+            reply_header(ctx.reply, count, *with_values);
+            hash.sample(count, &mut rng, &mut |item| reply_item(ctx.reply, item, *with_values));
         }
-        Some(RandFieldArgs { count, with_values: values }) => {
+        Some(RandFieldArgs { count, with_values }) => {
             let picks = if hash.live_len() == 0 { 0 } else { repeated_count(*count)? };
-            reply_header(ctx.reply, picks, *values);
+            reply_header(ctx.reply, picks, *with_values);
             for _ in 0..picks {
                 if ctx.reply.pending_bytes() > bytes_max {
                     break;
                 }
                 let item = hash.random(&mut rng).expect("the hash is not empty");
-                reply_item(ctx.reply, item, *values);
+                reply_item(ctx.reply, item, *with_values);
             }
         }
     }

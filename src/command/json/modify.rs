@@ -118,7 +118,7 @@ pub(super) fn number(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
         reply_text(&result, ctx.reply);
     } else {
         let (layout, mut out) = (PrintOptions::default(), Vec::with_capacity(24));
-        print_list(results.iter(), (b'[', b']'), &layout, 0, &mut out, |result, out| {
+        print_list(results.iter(), b'[', b']', &layout, 0, &mut out, |result, out| {
             print(result.as_ref().unwrap_or(&Node::NULL), &layout, 1, out);
         });
         ctx.reply.bulk(&out);

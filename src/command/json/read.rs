@@ -42,7 +42,7 @@ fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node) -> Result<&'d Node, Cmd
 fn print_found(found: &[&Node], legacy: bool, layout: &PrintOptions<'_>, level: usize, out: &mut Vec<u8>) {
     match found {
         [first, ..] if legacy => print(first, layout, level, out),
-        _ => print_list(found.iter(), (b'[', b']'), layout, level, out, |node, out| {
+        _ => print_list(found.iter(), b'[', b']', layout, level, out, |node, out| {
             print(node, layout, level + 1, out);
         }),
     }
@@ -133,7 +133,7 @@ fn print_paths(
             all.push((path_arg.raw, found));
         }
     }
-    print_list(all.iter(), (b'{', b'}'), layout, 0, out, |(path, found), out| {
+    print_list(all.iter(), b'{', b'}', layout, 0, out, |(path, found), out| {
         print_key(path.as_bytes(), layout, out);
         print_found(found, legacy, layout, 1, out);
     });

@@ -162,7 +162,7 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
         let entry = ctx.ks.peek(db, source).filter(|_| is_rotation && count == len);
         let expiry = entry.and_then(|entry| entry.expiry());
         ctx.propagate =
-            Propagate::As(propagated_commands(request, (source.bytes, target.bytes), &moved, expiry));
+            Propagate::As(propagated_commands(request, source.bytes, target.bytes, &moved, expiry));
     }
     Ok(true)
 }
@@ -170,7 +170,8 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
 /// Builds the commands to propagate: a pop, a push and, if `expiry` is set, a PEXPIREAT.
 fn propagated_commands(
     request: &MoveArgs,
-    (source, target): (&[u8], &[u8]),
+    source: &[u8],
+    target: &[u8],
     moved: &[Box<[u8]>],
     expiry: Option<i64>,
 ) -> Vec<OwnedArgs> {

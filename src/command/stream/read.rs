@@ -471,7 +471,7 @@ impl GroupRead<'_> {
                 let inner = ctx.reply.mark();
                 claimed = self.claim(ctx.reply, stream, key.bytes, consumer, now_ms);
                 if has_new_entries {
-                    delivered = self.deliver(ctx.reply, stream, key.bytes, (consumer, claimed), now_ms);
+                    delivered = self.deliver(ctx.reply, stream, key.bytes, consumer, claimed, now_ms);
                 }
                 let found = claimed + delivered;
                 match found {
@@ -546,7 +546,8 @@ impl GroupRead<'_> {
         reply: &mut Reply,
         stream: &mut Stream,
         key: &[u8],
-        (consumer, claimed): (ConsumerId, usize),
+        consumer: ConsumerId,
+        claimed: usize,
         now_ms: i64,
     ) -> usize {
         let (noack, claims) = (self.read.noack, self.read.claim_ms.is_some());

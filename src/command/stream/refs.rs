@@ -141,7 +141,8 @@ pub(crate) fn removal_commands(key: &[u8], stream: &Stream, removed: &RemovedIds
 /// entry turns out not to exist.
 fn delete_all(
     ctx: &mut Ctx<'_>,
-    (refs, ids): (RefPolicy, Vec<StreamId>),
+    refs: RefPolicy,
+    ids: Vec<StreamId>,
     mut take: impl FnMut(&mut Stream, StreamId, &mut RemovedIds) -> Option<i64>,
 ) {
     let (key, propagating) = (ctx.key(1), ctx.is_propagating());
@@ -185,7 +186,7 @@ fn xdelex(ctx: &mut Ctx<'_>) -> CmdResult {
         return reply_all_missing(ctx, ids.len());
     }
     let ids = parse_ids(ctx.args, ids)?;
-    delete_all(ctx, (refs, ids), |_, _, _| Some(MISSING));
+    delete_all(ctx, refs, ids, |_, _, _| Some(MISSING));
     Ok(Outcome::Done)
 }
 
@@ -197,7 +198,7 @@ fn xackdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let Some(at) = group else { return reply_all_missing(ctx, ids.len()) };
     let ids = parse_ids(ctx.args, ids)?;
     // An ID that is not pending in this group gets -1, whether or not the entry exists.
-    delete_all(ctx, (refs, ids), |stream, id, removed| {
+    delete_all(ctx, refs, ids, |stream, id, removed| {
         let group = stream.group_mut(name).expect("the group was checked above");
         let acknowledged = group.acknowledge(id).is_some();
         removed.pending.extend(acknowledged.then_some((at, id)));

@@ -175,7 +175,8 @@ impl Table {
         let mut path = Path { text: Vec::new(), matches: Vec::new() };
         while i > 0 && j > 0 {
             if a[i - 1] == b[j - 1] {
-                (i, j) = (i - 1, j - 1);
+                i -= 1;
+                j -= 1;
                 path.text.push(a[i]);
                 path.prepend(i, j);
             } else if self.at(i - 1, j) > self.at(i, j - 1) {
@@ -195,7 +196,8 @@ impl Path {
     fn prepend(&mut self, i: usize, j: usize) {
         match self.matches.last_mut() {
             Some(last) if last.a.start == i + 1 && last.b.start == j + 1 => {
-                (last.a.start, last.b.start) = (i, j);
+                last.a.start = i;
+                last.b.start = j;
             }
             _ => self.matches.push(Match { a: i..i + 1, b: j..j + 1 }),
         }

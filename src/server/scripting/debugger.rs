@@ -86,8 +86,8 @@ impl Server {
     /// Handles a line event of the script being debugged and returns the script's next step.
     pub(crate) fn debug_line(&mut self) -> ScriptStep {
         let mut session = self.scripting.session.take().expect("only a debugged script stops at lines");
-        let DebugSession { debugger, conn: wire } = &mut *session;
-        let mut next = debugger.on_line(self.scripting.scripts.vm(), wire, &self.time.clock);
+        let DebugSession { debugger, conn } = &mut *session;
+        let mut next = debugger.on_line(self.scripting.scripts.vm(), conn, &self.time.clock);
         let step = loop {
             match next {
                 DebuggerAction::Step(step) => break step,
@@ -95,8 +95,8 @@ impl Server {
                     self.scripting.session = Some(session);
                     self.run_for_debugger(&args);
                     session = self.scripting.session.take().expect("commands do not end the session");
-                    let DebugSession { debugger, conn: wire } = &mut *session;
-                    next = debugger.on_command_done(self.scripting.scripts.vm(), wire, &self.time.clock);
+                    let DebugSession { debugger, conn } = &mut *session;
+                    next = debugger.on_command_done(self.scripting.scripts.vm(), conn, &self.time.clock);
                 }
             }
         };

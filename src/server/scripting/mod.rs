@@ -162,7 +162,8 @@ impl Server {
     pub(super) fn run_script(
         &mut self,
         client: &mut Client,
-        (command, args): (&'static Command, Args<'_>),
+        command: &'static Command,
+        args: Args<'_>,
         target: ScriptTarget,
         flags: ScriptFlags,
         read_only: bool,
@@ -379,11 +380,11 @@ impl Server {
         can_suspend: bool,
     ) -> CmdResult {
         let result = loop {
-            let ScriptState { scripts, reply_has_error: failed, .. } = &mut self.scripting;
+            let ScriptState { scripts, reply_has_error, .. } = &mut self.scripting;
             match scripts.finish(&mut ClientReplyWriter {
                 reply: &mut client.reply,
                 stats: &mut self.stats,
-                has_error: failed,
+                has_error: reply_has_error,
             }) {
                 Some(result) => break result,
                 None if can_suspend && self.poll_should_yield() => return Ok(Outcome::Suspend),

@@ -105,7 +105,8 @@ fn defrag_subtree(
             *cursor = child + radix * child_cursor;
             return false;
         }
-        (child, child_cursor) = (child + 1, 0);
+        child += 1;
+        child_cursor = 0;
         if *budget == 0 && cursor_limit > 0 {
             *cursor = child;
             return false;

@@ -439,7 +439,8 @@ impl<'d> Evaluator<'_, 'd> {
         let mut one = None;
         let mut count = 0;
         let mut found = |node: &'d Node, _: &PathStack<'_, 'd>| {
-            (one, count) = (Some(node), count + 1);
+            one = Some(node);
+            count += 1;
             Ok(())
         };
         let mut evaluator = Evaluator { root: self.root, budget: self.budget, on_match: &mut found };

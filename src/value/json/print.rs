@@ -48,12 +48,12 @@ pub fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec
         JsonView::Float(n) => push_double(n, out),
         JsonView::Text(text) => quote(text, out),
         JsonView::Array(elements) => {
-            print_list(elements.iter(), (b'[', b']'), layout, level, out, |element, out| {
+            print_list(elements.iter(), b'[', b']', layout, level, out, |element, out| {
                 print(element, layout, level + 1, out);
             });
         }
         JsonView::JsonObjectView(object) => {
-            print_list(object.members(), (b'{', b'}'), layout, level, out, |(key, value), out| {
+            print_list(object.members(), b'{', b'}', layout, level, out, |(key, value), out| {
                 print_key(key.bytes(), layout, out);
                 print(value, layout, level + 1, out);
             });
@@ -64,7 +64,8 @@ pub fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec
 /// Appends comma-separated elements between the given brackets.
 pub fn print_list<T>(
     elements: impl ExactSizeIterator<Item = T>,
-    (open, close): (u8, u8),
+    open: u8,
+    close: u8,
     layout: &PrintOptions<'_>,
     level: usize,
     out: &mut Vec<u8>,

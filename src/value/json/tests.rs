@@ -315,7 +315,8 @@ fn large_document_is_estimated_and_defragged_incrementally() {
     assert!(node.memory_bytes().abs_diff(exact) < exact / 5, "{} of {exact}", node.memory_bytes());
     let (mut defragger, mut at, mut steps) = (Defragger::new(DefragSelection::All), Some(0), 0);
     while let Some(cursor) = at {
-        (at, steps) = (node.defrag_step(cursor, &mut defragger), steps + 1);
+        at = node.defrag_step(cursor, &mut defragger);
+        steps += 1;
     }
     assert!(steps >= 50_000 / 250, "{steps} steps");
     assert_eq!(to_json_text(&node), text.as_bytes());

@@ -546,7 +546,8 @@ impl Stream {
     /// groups. Returns the group and slot at which to resume, or `None` when done.
     pub(super) fn defrag_group(
         &mut self,
-        (group, slot): (usize, usize),
+        group: usize,
+        slot: usize,
         defragger: &mut Defragger,
     ) -> Option<(usize, usize)> {
         if (group, slot) == (0, 0) {

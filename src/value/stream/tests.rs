@@ -200,7 +200,8 @@ fn consumer_group_matches_model() {
             _ => {
                 group.redeliver(id, round);
                 if let Some((_, time, count)) = model.get_mut(&id) {
-                    (*time, *count) = (round, *count + 1);
+                    *time = round;
+                    *count += 1;
                 }
             }
         }

@@ -298,7 +298,8 @@ impl Segment {
         let mut segment = Segment { base, length: (word >> 48) as u32, depth: word as u32 & 0x3f, salt: 0 };
         if segment.length == SALTED {
             let Header { length, salt, .. } = *segment.header();
-            (segment.length, segment.salt) = (length, salt);
+            segment.length = length;
+            segment.salt = salt;
         }
         segment
     }
@@ -446,7 +447,8 @@ impl Segment {
         let mut distance = i64::from(self.probe_distance(word, index));
         while let Some((from, from_lane, shift)) = self.find_overflowed(index) {
             self.bucket_mut(index).words[lane as usize] = self.bucket(from).words[from_lane as usize];
-            (index, lane) = (from, from_lane);
+            index = from;
+            lane = from_lane;
             distance += i64::from(shift);
         }
         self.bucket_mut(index).vacate(lane);

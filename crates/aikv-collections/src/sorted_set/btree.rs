@@ -274,7 +274,8 @@ impl BTree {
                 // SAFETY: the path consists of live inner nodes, and the tree is mutably borrowed.
                 let entries = &mut unsafe { inner(node.cast()) }.entries;
                 entries.counts[0] += now.len() as u32;
-                (entries.scores[0], entries.firsts[0]) = (score, Some(first));
+                entries.scores[0] = score;
+                entries.firsts[0] = Some(first);
             }
             run = later;
         }
@@ -597,7 +598,8 @@ impl BTree {
         // SAFETY: all pointers refer to live leaves of this tree, which is mutably borrowed.
         unsafe {
             let next = (*left.as_ptr()).next;
-            ((*new.as_ptr()).prev, (*new.as_ptr()).next) = (Some(left), next);
+            (*new.as_ptr()).prev = Some(left);
+            (*new.as_ptr()).next = next;
             (*left.as_ptr()).next = Some(new);
             if let Some(next) = next {
                 (*next.as_ptr()).prev = Some(new);
@@ -609,7 +611,8 @@ impl BTree {
         // SAFETY: all pointers refer to live leaves of this tree, which is mutably borrowed.
         unsafe {
             let prev = (*right.as_ptr()).prev;
-            ((*new.as_ptr()).prev, (*new.as_ptr()).next) = (prev, Some(right));
+            (*new.as_ptr()).prev = prev;
+            (*new.as_ptr()).next = Some(right);
             (*right.as_ptr()).prev = Some(new);
             if let Some(prev) = prev {
                 (*prev.as_ptr()).next = Some(new);

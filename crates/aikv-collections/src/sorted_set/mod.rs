@@ -135,7 +135,8 @@ impl SortedSet {
             let link = self.members.insert_new(hash, ScoredMember::new(bytes, score)).link();
             // SAFETY: both links point to members that the table owns.
             if first.is_none_or(|first| unsafe { btree::is_before(link, first) }) {
-                (first, _) = (Some(link), run.push((link, score)));
+                first = Some(link);
+                run.push((link, score));
                 continue;
             }
             self.tree.prepend(&run);
@@ -279,7 +280,8 @@ impl<'a> Iterator for SortedSetIter<'a> {
                 prefetch_link(leaf, self.slot + PREFETCH_DISTANCE);
                 self.slot += 1;
                 if self.slot == leaf.len() {
-                    (self.leaf, self.slot) = (leaf.next, 0);
+                    self.leaf = leaf.next;
+                    self.slot = 0;
                 }
             }
             Direction::Backward => {

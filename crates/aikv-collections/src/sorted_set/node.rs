@@ -95,7 +95,8 @@ impl Leaf {
         open_gap(&mut self.keys, len, 0, n);
         open_gap(&mut self.links, len, 0, n);
         for (slot, (link, score)) in run.iter().rev().enumerate() {
-            (self.keys[slot], self.links[slot]) = (*score as f32, Some(*link));
+            self.keys[slot] = *score as f32;
+            self.links[slot] = Some(*link);
         }
         self.len += n as u32;
     }

@@ -442,7 +442,8 @@ impl TimingWheel {
         }
         chains.sort_by_key(|&(event, _)| event);
         self.rescheduling.chains.extend(chains);
-        (self.overflow_event, self.next_event) = (i64::MAX, i64::MAX);
+        self.overflow_event = i64::MAX;
+        self.next_event = i64::MAX;
     }
 
     /// Returns the minimum of `time_of(level, unit)` over all occupied slots.

@@ -202,26 +202,26 @@ impl RealClock {
     #[inline]
     fn mono_ns(&self) -> u64 {
         match &self.source {
-            ClockSource::Tsc { mapping: line, calibrated: tuned, .. } => {
+            ClockSource::Tsc { mapping, calibrated, .. } => {
                 let count = read_tsc();
-                if count + MAX_TSC_SKEW < line.get().base_count {
-                    rebase_after_tsc_reset(line, tuned);
+                if count + MAX_TSC_SKEW < mapping.get().base_count {
+                    rebase_after_tsc_reset(mapping, calibrated);
                 }
-                line.get().at(count)
+                mapping.get().at(count)
             }
             ClockSource::System => system_ns(REFERENCE_CLOCK) as u64,
         }
     }
 
     fn recalibrate(&self) {
-        let ClockSource::Tsc { mapping: line, calibrated: tuned, .. } = &self.source else {
+        let ClockSource::Tsc { mapping, calibrated, .. } = &self.source else {
             return;
         };
         let (count, system_ns) = read_both();
-        let last = tuned.get();
+        let last = calibrated.get();
         if system_ns.saturating_sub(last.system_ns) >= MIN_CALIBRATION_INTERVAL_NS && count > last.count {
-            line.set(adjust_mapping(line.get(), last, count, system_ns));
-            tuned.set(CalibrationPoint { count, system_ns });
+            mapping.set(adjust_mapping(mapping.get(), last, count, system_ns));
+            calibrated.set(CalibrationPoint { count, system_ns });
         }
     }
 }

@@ -55,7 +55,8 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
             None => match retry {
                 Some((after_star, start)) => {
                     retry = Some((after_star, start + 1));
-                    (p, t) = (after_star, start + 1);
+                    p = after_star;
+                    t = start + 1;
                 }
                 None => return false,
             },

@@ -279,7 +279,7 @@ fn run(ctx: &mut ServerCtx<'_>, id: ScriptId, key_count: usize, mode: ScriptMode
     let (keys, rest) = ((first..last).map(|i| args.get(i)), (last..args.len()).map(|i| args.get(i)));
     cache.prepare_call(id, keys, rest, interruptible);
     cache.touch(id);
-    server.run_script(ctx.client, (ctx.command, args), ScriptTarget::Script(id), flags, read_only)
+    server.run_script(ctx.client, ctx.command, args, ScriptTarget::Script(id), flags, read_only)
 }
 
 fn debug(ctx: &mut ServerCtx<'_>) -> CmdResult {

@@ -188,7 +188,7 @@ fn call(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
     let (keys, rest) = ((first..last).map(|i| args.get(i)), (last..args.len()).map(|i| args.get(i)));
     let prepared = server.scripting.scripts.functions.prepare_call(&name, keys, rest, interruptible);
     assert!(prepared, "the function was looked up above");
-    server.run_script(ctx.client, (ctx.command, args), ScriptTarget::Function(name), flags, read_only)
+    server.run_script(ctx.client, ctx.command, args, ScriptTarget::Function(name), flags, read_only)
 }
 
 /// Returns true once a library's code has exceeded its load timeout.
