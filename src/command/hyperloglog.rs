@@ -3,8 +3,7 @@
 
 use super::args::is_keyword;
 use super::error::{CmdError, CmdResult};
-use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key, range};
-use super::string::WRITE_DENYOOM;
+use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, WRITE_DENYOOM, access, key, range};
 use super::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class};
 use crate::value::hyperloglog::{self as hll, CorruptHll, HllEncoding, REGISTERS, Registers, SparseRun};

@@ -86,6 +86,7 @@ pub const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     string::lcs::COMMANDS,
     bitmap::COMMANDS,
     bitmap::bitfield::COMMANDS,
+    stream::add::COMMANDS,
     stream::COMMANDS,
     stream::read::COMMANDS,
     stream::group::COMMANDS,

@@ -394,6 +394,15 @@ pub enum FindKeys {
     Unknown,
 }
 
+/// Flags of a read command that runs in constant or logarithmic time.
+pub const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
+/// Flags of a write command that runs in constant or logarithmic time and is allowed above `maxmemory`.
+pub const WRITES_FAST: Flags = Flags::WRITE.with(Flags::FAST);
+/// Flags of a write command that may allocate memory.
+pub const WRITE_DENYOOM: Flags = Flags::WRITE.with(Flags::DENYOOM);
+/// Key specs of a command that reads a single key.
+pub const READS_KEY: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
+
 /// Returns a key spec for a single key at argument `index`.
 pub const fn key(index: i32, access: u32) -> KeySpec {
     range(index, 0, 1, access)

@@ -1,9 +1,9 @@
 //! BITFIELD and BITFIELD_RO: integers of arbitrary width at arbitrary bit offsets in a string.
 
-use super::{BITMAP, READS_KEY, SETBIT_EVENT, len_for_bit, parse_bit_offset};
+use super::{BITMAP, SETBIT_EVENT, len_for_bit, parse_bit_offset};
 use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, KeySpec, Spec, access, key};
+use crate::command::spec::{Flags, KeySpec, READS_KEY, Spec, access, key};
 use crate::command::string::range::{LengthChange, modify_padded};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::resp::{Args, Reply};

@@ -5,7 +5,7 @@ pub mod bitfield;
 
 use super::args::{ArgCursor, int, int_in, is_keyword};
 use super::error::{self, CmdError, CmdResult};
-use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key, range};
+use super::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key, range};
 use super::string::range::{LengthChange, modify_padded};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class, event};
@@ -24,8 +24,6 @@ const SET_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "set");
 
 /// Spec defaults for bitmap commands.
 pub(super) const BITMAP: Spec = Spec { group: "bitmap", acl: Acl::BITMAP, ..SPEC };
-/// Key specs of a command that reads a single key.
-pub(super) const READS_KEY: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
 
 const UNIT_HISTORY: &[(&str, &str)] = &[("7.0.0", "Added the `BYTE|BIT` option.")];
 

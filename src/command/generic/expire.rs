@@ -3,7 +3,7 @@
 
 use crate::command::args;
 use crate::command::error::{CmdError, CmdResult, invalid_expire};
-use crate::command::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
+use crate::command::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key};
 use crate::command::{Ctx, DataFn, Outcome};
 use crate::keyspace::DeleteReason;
 use crate::keyspace::change_log::{KeyspaceEvent, class, event};
@@ -24,7 +24,6 @@ const SET_TTL: Spec = Spec {
     history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
     ..SPEC
 };
-const READS_KEY: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
 const GET_EXPIRE_TIME: Spec = Spec {
     arity: 2,
     flags: Flags::READONLY.with(Flags::FAST),

@@ -8,7 +8,7 @@ pub mod sort;
 
 use super::args::{ArgCursor, db_index, is_keyword};
 use super::error::{self, CmdError, CmdResult};
-use super::spec::{Acl, Flags, SPEC, Spec, access, key, range};
+use super::spec::{Acl, Flags, READS_FAST, SPEC, Spec, access, key, range};
 use super::{Ctx, DataFn, Outcome, Propagate};
 use crate::keyspace::change_log::{KeyspaceEvent, class, event};
 use crate::keyspace::{DeleteReason, HashedKey};
@@ -23,7 +23,6 @@ const COPY_TO: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "copy_to");
 
 /// Command tips: a cluster client splits the keys by shard and sums the replies.
 const SUM_OVER_SHARDS: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
-const READ_FAST: Flags = Flags::READONLY.with(Flags::FAST);
 
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
@@ -61,7 +60,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "exists",
             arity: -2,
-            flags: READ_FAST,
+            flags: READS_FAST,
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RO)],
             summary: "Counts how many of the keys exist.",
@@ -77,7 +76,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "touch",
             arity: -2,
-            flags: READ_FAST,
+            flags: READS_FAST,
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RO)],
             since: "3.2.1",
@@ -93,7 +92,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "type",
             arity: 2,
-            flags: READ_FAST,
+            flags: READS_FAST,
             acl: Acl::KEYSPACE,
             keys: &[key(1, access::RO)],
             summary: "Returns the type of the value at a key.",

@@ -7,8 +7,7 @@ pub mod search;
 
 use super::args::{float, is_keyword};
 use super::error::{self, CmdError, CmdResult};
-use super::spec::{Acl, Flags, SPEC, Spec, access, key};
-use super::string::{READS_KEY, WRITE_DENYOOM};
+use super::spec::{Acl, Flags, READS_KEY, SPEC, Spec, WRITE_DENYOOM, access, key};
 use super::zset::{ZaddOptions, add};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::command::geo::geohash::{LATITUDE_MAX, LONGITUDE_MAX, Point};

@@ -6,8 +6,9 @@ use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::geo::geohash::{self, Point, Shape};
 use crate::command::geo::polygon::{MAX_VERTICES, Polygon};
 use crate::command::key_specs::KeyRef;
-use crate::command::spec::{BeginSearch, Deprecated, FindKeys, Flags, KeySpec, Spec, access, key};
-use crate::command::string::{READS_KEY, WRITE_DENYOOM};
+use crate::command::spec::{
+    BeginSearch, Deprecated, FindKeys, Flags, KeySpec, READS_KEY, Spec, WRITE_DENYOOM, access, key,
+};
 use crate::command::zset::range::DEST_AND_SOURCE_KEYS;
 use crate::command::zset::{limits, propagate_stored, store};
 use crate::command::{Ctx, DataFn, Outcome, check_type};

@@ -5,12 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    HASH, HDEL, HSET, READS, READS_FAST, UPDATES, WRITE_DENYOOM_FAST, modify_existing, modify_or_create,
-};
+use super::{HASH, HDEL, HSET, UPDATES, WRITE_DENYOOM_FAST, modify_existing, modify_or_create};
 use crate::command::args::{ArgCursor, int, is_keyword};
 use crate::command::error::{CmdError, CmdResult, invalid_expire, wrong_arity};
-use crate::command::spec::{Flags, KeySpec, Spec, access, key};
+use crate::command::spec::{Flags, KeySpec, READS_FAST, READS_KEY, Spec, access, key};
 use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class, event};
 use crate::keyspace::{DeleteReason, HashedKey};
@@ -46,7 +44,7 @@ const SET_TTL: Spec = Spec {
 const GET_TTL: Spec = Spec {
     arity: -5,
     flags: READS_FAST,
-    keys: READS,
+    keys: READS_KEY,
     since: "7.4.0",
     complexity: "O(N) for N specified fields.",
     usage: "key FIELDS numfields field [field ...]",

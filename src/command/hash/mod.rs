@@ -9,7 +9,7 @@ pub mod random;
 pub mod scan;
 
 use super::error::{CmdError, CmdResult, wrong_arity};
-use super::spec::{Acl, Deprecated, Flags, KeySpec, SPEC, Spec, access, key};
+use super::spec::{Acl, Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, access, key};
 use super::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class, event, subscriber};
 use crate::keyspace::{DeleteReason, HashedKey};
@@ -19,15 +19,12 @@ use crate::value::{self, EncodingLimits, Entry, ListpackValue, ValueType, next_f
 
 /// Spec defaults for hash commands.
 pub(super) const HASH: Spec = Spec { group: "hash", acl: Acl::HASH, since: "2.0.0", ..SPEC };
-/// Key specs of a command that returns fields or values.
-pub(super) const READS: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
 /// Key specs of a command that returns only metadata, such as a length.
 pub(super) const READS_METADATA: &[KeySpec] = &[key(1, access::RO)];
 /// Key specs of a command that modifies its hash.
 pub(super) const UPDATES: &[KeySpec] = &[key(1, access::RW | access::UPDATE)];
 /// Flags of a fast command that may allocate memory.
 pub(super) const WRITE_DENYOOM_FAST: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST);
-pub(super) const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
 
 pub(super) const HSET: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hset");
 pub(super) const HDEL: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hdel");
@@ -97,7 +94,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             member: 2,
             arity: 3,
             flags: READS_FAST,
-            keys: READS,
+            keys: READS_KEY,
             summary: "Returns the value of a field.",
             usage: "key field",
             ..HASH
@@ -142,7 +139,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             member: 2,
             arity: -3,
             flags: READS_FAST,
-            keys: READS,
+            keys: READS_KEY,
             summary: "Returns the values of one or more fields.",
             complexity: PER_FIELD,
             usage: "key field [field ...]",
@@ -182,7 +179,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hgetall",
             arity: 2,
             flags: Flags::READONLY,
-            keys: READS,
+            keys: READS_KEY,
             summary: "Returns all fields with their values.",
             complexity: PER_HASH_FIELD,
             usage: "key",
@@ -196,7 +193,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hkeys",
             arity: 2,
             flags: Flags::READONLY,
-            keys: READS,
+            keys: READS_KEY,
             summary: "Returns all fields.",
             complexity: PER_HASH_FIELD,
             usage: "key",
@@ -210,7 +207,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hvals",
             arity: 2,
             flags: Flags::READONLY,
-            keys: READS,
+            keys: READS_KEY,
             summary: "Returns the values of all fields.",
             complexity: PER_HASH_FIELD,
             usage: "key",

@@ -1,9 +1,9 @@
 //! HRANDFIELD.
 
-use super::{HASH, READS};
+use super::HASH;
 use crate::command::args::{ArgCursor, parse_random_count, repeated_count};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, Spec};
+use crate::command::spec::{Flags, READS_KEY, Spec};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::resp::{Proto, Reply};
 use crate::value::hash::{self, FieldEntry};
@@ -14,7 +14,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[(
         name: "hrandfield",
         arity: -2,
         flags: Flags::READONLY,
-        keys: READS,
+        keys: READS_KEY,
         since: "6.2.0",
         summary: "Returns random fields of a hash.",
         complexity: "O(N) for N fields returned.",

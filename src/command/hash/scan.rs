@@ -1,9 +1,9 @@
 //! HSCAN.
 
-use super::{HASH, READS};
+use super::HASH;
 use crate::command::error::CmdResult;
 use crate::command::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
-use crate::command::spec::{Flags, Spec};
+use crate::command::spec::{Flags, READS_KEY, Spec};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::value::hash;
 use crate::value::{self, DigitBuffer, ListpackValue, ValueType};
@@ -13,7 +13,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[(
         name: "hscan",
         arity: -3,
         flags: Flags::READONLY,
-        keys: READS,
+        keys: READS_KEY,
         since: "2.8.0",
         summary: "Iterates incrementally over the fields of a hash.",
         complexity: "O(1) per call; O(N) for a full iteration over N fields.",

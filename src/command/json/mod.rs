@@ -7,8 +7,7 @@ mod read;
 mod write;
 
 use super::DataFn;
-use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key, keyword, range};
-use super::string::READS_KEY;
+use super::spec::{Acl, Flags, KeySpec, READS_KEY, SPEC, Spec, access, key, keyword, range};
 
 const JSON: Spec = Spec {
     flags: Flags::MODULE,

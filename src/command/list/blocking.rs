@@ -4,10 +4,10 @@
 //! propagated as its non-blocking equivalent.
 
 use super::lmove::{MpopArgs, PopFormat, move_element, parse_mpop, pop_first};
-use super::{GROUP, MOVE_KEYS, POPPED, WRITE_OOM, parse_end};
+use super::{GROUP, MOVE_KEYS, POPPED, parse_end};
 use crate::command::args::timeout_ms;
 use crate::command::error::CmdResult;
-use crate::command::spec::{Acl, Deprecated, Flags, OnTimeout, SPEC, Spec, keynum, range};
+use crate::command::spec::{Acl, Deprecated, Flags, OnTimeout, SPEC, Spec, WRITE_DENYOOM, keynum, range};
 use crate::command::{BlockOn, Ctx, DataFn, Outcome};
 use crate::value::ValueType;
 use crate::value::list::ListEnd;
@@ -58,7 +58,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "blmove",
             arity: 6,
-            flags: WRITE_OOM.with(Flags::BLOCKING),
+            flags: WRITE_DENYOOM.with(Flags::BLOCKING),
             acl: Acl::LIST,
             keys: MOVE_KEYS,
             group: GROUP,
@@ -74,7 +74,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "brpoplpush",
             arity: 4,
-            flags: WRITE_OOM.with(Flags::BLOCKING),
+            flags: WRITE_DENYOOM.with(Flags::BLOCKING),
             acl: Acl::LIST,
             keys: MOVE_KEYS,
             group: GROUP,

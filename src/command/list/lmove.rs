@@ -1,12 +1,12 @@
 //! LMOVE, RPOPLPUSH and LMPOP. Their blocking forms in [`super::blocking`] use the same functions.
 
 use super::{
-    GROUP, MOVE_KEYS, POPPED, Removal, WRITE_OOM, finish_removal, parse_end, pop_command, pop_elements,
-    pop_event, push_event,
+    GROUP, MOVE_KEYS, POPPED, Removal, finish_removal, parse_end, pop_command, pop_elements, pop_event,
+    push_event,
 };
 use crate::command::args::{ArgCursor, non_negative};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec, keynum};
+use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec, WRITE_DENYOOM, keynum};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::value::list::{self, ListEnd};
 use crate::value::{Entry, ValueType, reply};
@@ -17,7 +17,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "lmove",
             arity: 5,
-            flags: WRITE_OOM,
+            flags: WRITE_DENYOOM,
             acl: Acl::LIST,
             keys: MOVE_KEYS,
             group: GROUP,
@@ -32,7 +32,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "rpoplpush",
             arity: 3,
-            flags: WRITE_OOM,
+            flags: WRITE_DENYOOM,
             acl: Acl::LIST,
             keys: MOVE_KEYS,
             group: GROUP,

@@ -4,12 +4,11 @@
 use super::blocking::block_on_lists;
 use super::lmove::BAD_COUNT;
 use super::{
-    GROUP, MOVE_KEYS, Removal, WRITE_OOM, finish_removal, parse_end, pop_command, pop_event, push_command,
-    push_event,
+    GROUP, MOVE_KEYS, Removal, finish_removal, parse_end, pop_command, pop_event, push_command, push_event,
 };
 use crate::command::args::{ArgCursor, int_in, timeout_ms};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, OnTimeout, SPEC, Spec};
+use crate::command::spec::{Acl, Flags, OnTimeout, SPEC, Spec, WRITE_DENYOOM};
 use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::resp::OwnedArgs;
 use crate::value::list::{self, ListEnd};
@@ -30,7 +29,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "lmovem",
             arity: -5,
-            flags: WRITE_OOM,
+            flags: WRITE_DENYOOM,
             summary: "Pops elements from one list, pushes them to another and returns them.",
             usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT> \
                     [<COUNT count | EXACTLY count> <OBO | BULK>]",
@@ -42,7 +41,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "blmovem",
             arity: -6,
-            flags: WRITE_OOM.with(Flags::BLOCKING),
+            flags: WRITE_DENYOOM.with(Flags::BLOCKING),
             summary: "Moves elements between lists, like LMOVEM. Blocks until they are available.",
             usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout \
                     [<COUNT count | EXACTLY count> <OBO | BULK>]",

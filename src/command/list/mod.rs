@@ -27,7 +27,6 @@ const LREM: KeyspaceEvent = KeyspaceEvent::new(class::LIST, "lrem");
 const GROUP: &str = "list";
 const POPPED: u32 = access::RW | access::ACCESS | access::DELETE;
 const MOVE_KEYS: &[KeySpec] = &[key(1, POPPED), key(2, access::RW | access::INSERT)];
-const WRITE_OOM: Flags = Flags::WRITE.with(Flags::DENYOOM);
 const PUSHES: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST);
 const POPS: Flags = Flags::WRITE.with(Flags::FAST);
 const VARIADIC: &[(&str, &str)] = &[("2.4.0", "Accepts multiple `element` arguments.")];

@@ -5,7 +5,7 @@ pub mod ops;
 use super::args::{ArgCursor, int, is_keyword, parse_random_count, repeated_count};
 use super::error::{self, CmdError, CmdResult};
 use super::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
-use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
+use super::spec::{Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITES_FAST, access, key};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class, event};
 use crate::keyspace::{DeleteReason, HashedKey};
@@ -20,10 +20,7 @@ const SADD: KeyspaceEvent = KeyspaceEvent::new(class::SET, "sadd");
 const SREM: KeyspaceEvent = KeyspaceEvent::new(class::SET, "srem");
 const SPOP: KeyspaceEvent = KeyspaceEvent::new(class::SET, "spop");
 
-const READS: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
 const READS_METADATA: &[KeySpec] = &[key(1, access::RO)];
-const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
-const WRITES_FAST: Flags = Flags::WRITE.with(Flags::FAST);
 const PER_MEMBER: &str = "O(N) for N specified members.";
 
 pub const COMMANDS: &[(Spec, DataFn)] = &[
@@ -102,7 +99,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             member: 2,
             arity: -3,
             flags: READS_FAST,
-            keys: READS,
+            keys: READS_KEY,
             since: "6.2.0",
             summary: "Checks whether each of the given members belongs to a set.",
             complexity: PER_MEMBER,
@@ -133,7 +130,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "smembers",
             arity: 2,
             flags: Flags::READONLY,
-            keys: READS,
+            keys: READS_KEY,
             summary: "Returns all members.",
             complexity: "O(N) for N members of the set.",
             usage: "key",
@@ -147,7 +144,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "srandmember",
             arity: -2,
             flags: Flags::READONLY,
-            keys: READS,
+            keys: READS_KEY,
             summary: "Returns random members.",
             complexity: "O(N) for N members returned.",
             usage: "key [count]",
@@ -177,7 +174,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "sscan",
             arity: -3,
             flags: Flags::READONLY,
-            keys: READS,
+            keys: READS_KEY,
             since: "2.8.0",
             summary: "Iterates incrementally over the members of a set.",
             complexity: "O(1) per call; O(N) for a full iteration over N members.",

@@ -3,10 +3,10 @@
 
 use super::group::{CREATE_CONSUMER, no_group, set_id_command};
 use super::id;
-use super::{NONDETERMINISTIC, STREAM, WRITES_FAST, record_metadata_change, reply_entry};
+use super::{NONDETERMINISTIC, STREAM, record_metadata_change, reply_entry};
 use crate::command::args::{ArgCursor, int, int_in};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Spec, access, key};
+use crate::command::spec::{Spec, WRITES_FAST, access, key};
 use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::resp::OwnedArgs;
 use crate::value::ValueType;

@@ -1,10 +1,10 @@
 //! Consumer groups: XGROUP, XACK and XPENDING.
 
 use super::id;
-use super::{NONDETERMINISTIC, STREAM, WRITES_FAST, record_metadata_change};
+use super::{NONDETERMINISTIC, STREAM, record_metadata_change};
 use crate::command::args::{ArgCursor, int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec, access, key};
+use crate::command::spec::{Flags, SPEC, Spec, WRITES_FAST, access, key};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class};
 use crate::resp::{OwnedArgs, Reply};

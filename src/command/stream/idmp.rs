@@ -3,11 +3,11 @@
 //! An idempotent XADD is propagated as an ordinary XADD followed by XIDMPRECORD, so a server that does not
 //! support IDMP still receives the entry.
 
+use super::STREAM;
 use super::id;
-use super::{STREAM, WRITES_FAST};
 use crate::command::args::{ArgCursor, int};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, Spec, access, key};
+use crate::command::spec::{Flags, Spec, WRITES_FAST, access, key};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::config::Config;
 use crate::resp::{Args, OwnedArgs};

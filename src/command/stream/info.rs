@@ -12,7 +12,7 @@ use crate::resp::Reply;
 use crate::value::stream::{self, Consumer, ConsumerGroup, IdmpState, PendingEntry, Stream, StreamId};
 use crate::value::{Direction, ValueType};
 
-const READS_KEY: &[KeySpec] = &[key(2, access::RO | access::ACCESS)];
+const SUBCOMMAND_KEY: &[KeySpec] = &[key(2, access::RO | access::ACCESS)];
 
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
@@ -33,7 +33,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xinfo|stream",
             arity: -3,
             flags: Flags::READONLY,
-            keys: READS_KEY,
+            keys: SUBCOMMAND_KEY,
             summary: "Returns information about a stream.",
             usage: "key [FULL [COUNT count]]",
             history: &[
@@ -54,7 +54,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xinfo|groups",
             arity: 3,
             flags: Flags::READONLY,
-            keys: READS_KEY,
+            keys: SUBCOMMAND_KEY,
             summary: "Returns the consumer groups of a stream.",
             usage: "key",
             history: &[("7.0.0", "Added the `entries-read` and `lag` fields")],
@@ -67,7 +67,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xinfo|consumers",
             arity: 4,
             flags: Flags::READONLY,
-            keys: READS_KEY,
+            keys: SUBCOMMAND_KEY,
             summary: "Returns the consumers of a consumer group.",
             usage: "key group",
             tips: NONDETERMINISTIC,

@@ -3,10 +3,10 @@
 
 use super::group::no_group;
 use super::id;
-use super::{STREAM, WRITES_FAST, XDEL};
+use super::{STREAM, XDEL};
 use crate::command::args::{ArgCursor, int, int_in, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Spec, access, key};
+use crate::command::spec::{Spec, WRITES_FAST, access, key};
 use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::resp::{Args, OwnedArgs};
 use crate::value::ValueType;

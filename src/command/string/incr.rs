@@ -1,9 +1,9 @@
 //! INCR, DECR, INCRBY, DECRBY and INCRBYFLOAT.
 
-use super::{STRING, UPDATES_KEY, WRITE_DENYOOM};
+use super::{STRING, UPDATES_KEY};
 use crate::command::args::int;
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, Spec};
+use crate::command::spec::{Flags, Spec, WRITE_DENYOOM};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class};
 use crate::value::string::{self, Digits};

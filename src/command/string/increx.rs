@@ -3,10 +3,10 @@
 
 use super::incr::{INCRBY_EVENT, INCRBYFLOAT_EVENT};
 use super::options::{ExpireArg, set_command};
-use super::{STRING, UPDATES_KEY, WRITE_DENYOOM};
+use super::{STRING, UPDATES_KEY};
 use crate::command::args::{ArgCursor, int};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, Spec};
+use crate::command::spec::{Flags, Spec, WRITE_DENYOOM};
 use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::keyspace::TtlUpdate;
 use crate::keyspace::change_log::{KeyspaceEvent, class};

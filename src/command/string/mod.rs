@@ -2,6 +2,7 @@
 //! allocates only the stored value.
 
 pub mod compare;
+pub mod condition;
 pub mod incr;
 pub mod increx;
 pub mod lcs;
@@ -10,13 +11,16 @@ pub mod range;
 
 use super::args::{int_in, is_keyword};
 use super::error::{CmdError, CmdResult, wrong_arity};
-use super::spec::{Acl, BeginSearch, Deprecated, FindKeys, Flags, KeySpec, SPEC, Spec, access, key, range};
+use super::spec::{
+    Acl, BeginSearch, Deprecated, FindKeys, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITE_DENYOOM,
+    access, key, range,
+};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class, event};
 use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use crate::resp::{Args, OwnedArgs};
 use crate::value::{ValueType, entry_type, string};
-use compare::ValueCondition;
+use condition::ValueCondition;
 use options::{
     ExpireArg, MILLISECONDS, SECONDS, SetCommand, SetCondition, SetOptions, TimeUnit, propagate_set,
     set_command,
@@ -29,13 +33,8 @@ const PERSIST_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "persist
 
 /// Spec defaults for string commands.
 pub(super) const STRING: Spec = Spec { group: "string", acl: Acl::STRING, ..SPEC };
-/// Key specs of a command that reads a single key.
-pub(super) const READS_KEY: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
 /// Key specs of a command that reads and modifies a single key.
 pub(super) const UPDATES_KEY: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
-/// Flags of a write command that may allocate memory.
-pub(super) const WRITE_DENYOOM: Flags = Flags::WRITE.with(Flags::DENYOOM);
-pub(super) const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
 
 const OVERWRITES_KEY: &[KeySpec] = &[key(1, access::OW | access::UPDATE)];
 const PER_KEY_SET: &str = "O(N) where N is the number of keys to set.";

@@ -1,7 +1,7 @@
 //! The condition and expiration options of SET, GETEX, MSETEX and INCREX. Also builds the SET command that is
 //! propagated in place of these commands. That SET uses only options that older servers support.
 
-use super::compare::ValueCondition;
+use super::condition::ValueCondition;
 use crate::command::args::{ArgCursor, int, is_keyword};
 use crate::command::error::{self, CmdError, invalid_expire};
 use crate::command::{Ctx, Propagate};

@@ -1,9 +1,9 @@
 //! Commands on parts of a string: APPEND, STRLEN, SETRANGE and GETRANGE.
 
-use super::{READS_FAST, READS_KEY, STRING, WRITE_DENYOOM};
+use super::STRING;
 use crate::command::args::int;
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Deprecated, Flags, Spec, access, key};
+use crate::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class};
 use crate::keyspace::{HashedKey, Keyspace};

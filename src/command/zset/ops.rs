@@ -4,8 +4,7 @@
 use super::{Scores, ZSET, limits, propagate_stored, store};
 use crate::command::args::{ArgCursor, int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, KeySpec, Spec, access, key, keynum};
-use crate::command::string::WRITE_DENYOOM;
+use crate::command::spec::{Flags, KeySpec, Spec, WRITE_DENYOOM, access, key, keynum};
 use crate::command::{Ctx, DataFn, Outcome};
 use crate::keyspace::change_log::{KeyspaceEvent, class};
 use crate::keyspace::{HashedKey, Keyspace};

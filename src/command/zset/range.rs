@@ -4,8 +4,9 @@
 use super::{REMOVES_FROM_KEY, Scores, ZSET, limits, report_removed, store};
 use crate::command::args::{ArgCursor, int};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Deprecated, Flags, KeySpec, Spec, access, key};
-use crate::command::string::{READS_FAST, READS_KEY, WRITE_DENYOOM};
+use crate::command::spec::{
+    Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key,
+};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class};
 use crate::value::zset::{self, BoundSide, SortedBound};
