@@ -5,7 +5,7 @@
 
 use super::error::CmdError;
 use crate::config::Config;
-use crate::keyspace::change_log::subscriber;
+use crate::keyspace::change_log::Subscribers;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::value::list;
@@ -144,7 +144,7 @@ impl<'a> Ctx<'a> {
     /// Returns true if propagated commands have a consumer, such as the AOF or a replica. Otherwise a handler
     /// can skip building those commands.
     pub fn is_propagating(&self) -> bool {
-        self.ks.changes.subscriptions & subscriber::PROPAGATION != 0
+        self.ks.changes.subscriptions.contains(Subscribers::PROPAGATION)
     }
 
     /// Propagates `argv` instead of the original command. Does not allocate if propagation has no consumer.

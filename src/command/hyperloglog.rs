@@ -5,7 +5,7 @@ use super::args::is_keyword;
 use super::error::{CmdError, CmdResult};
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, WRITE_DENYOOM, access, key, range};
 use super::{Ctx, DataFn, Outcome, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::value::hyperloglog::{self as hll, CorruptHll, HllEncoding, REGISTERS, Registers, SparseRun};
 use crate::value::string::{self, Digits};
 use crate::value::{Entry, ValueType};
@@ -86,7 +86,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-const PFADD_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "pfadd");
+const PFADD_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "pfadd");
 
 const NOT_HLL: CmdError = CmdError::new("WRONGTYPE Key is not a valid HyperLogLog string value.");
 const CORRUPT: CmdError = CmdError::new("INVALIDOBJ Corrupted HLL object detected");

@@ -3,83 +3,109 @@
 //! behalf of all subscribers: WATCH, tracking, keyspace notifications, blocked clients and propagation.
 //! Changes without a subscriber are not stored, so an ordinary write only increments a counter.
 
+use crate::config::NotifyFlags;
 use crate::resp::OwnedArgs;
 
-/// Keyspace event classes, one per flag character of `notify-keyspace-events`.
-pub mod class {
-    use crate::config::NotifyFlags;
-    /// `g`: commands on keys of any type.
-    pub const GENERIC: u32 = NotifyFlags::GENERIC.bits();
-    /// `$`: strings.
-    pub const STRING: u32 = NotifyFlags::STRING.bits();
-    /// `l`: lists.
-    pub const LIST: u32 = NotifyFlags::LIST.bits();
-    /// `s`: sets.
-    pub const SET: u32 = NotifyFlags::SET.bits();
-    /// `h`: hashes.
-    pub const HASH: u32 = NotifyFlags::HASH.bits();
-    /// `z`: sorted sets.
-    pub const ZSET: u32 = NotifyFlags::ZSET.bits();
-    /// `x`: a key expired.
-    pub const EXPIRED: u32 = NotifyFlags::EXPIRED.bits();
-    /// `e`: a key was evicted.
-    pub const EVICTED: u32 = NotifyFlags::EVICTED.bits();
-    /// `t`: streams.
-    pub const STREAM: u32 = NotifyFlags::STREAM.bits();
-    /// `m`: a key was not found.
-    pub const KEY_MISS: u32 = NotifyFlags::KEY_MISS.bits();
-    /// `d`: module types.
-    pub const MODULE: u32 = NotifyFlags::MODULE.bits();
-    /// `n`: a key was created.
-    pub const NEW: u32 = NotifyFlags::NEW.bits();
+bitflags::bitflags! {
+    /// Keyspace event classes, one per flag character of `notify-keyspace-events`.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct EventClass: u32 {
+        /// `g`: commands on keys of any type.
+        const GENERIC = NotifyFlags::GENERIC.bits();
+        /// `$`: strings.
+        const STRING = NotifyFlags::STRING.bits();
+        /// `l`: lists.
+        const LIST = NotifyFlags::LIST.bits();
+        /// `s`: sets.
+        const SET = NotifyFlags::SET.bits();
+        /// `h`: hashes.
+        const HASH = NotifyFlags::HASH.bits();
+        /// `z`: sorted sets.
+        const ZSET = NotifyFlags::ZSET.bits();
+        /// `x`: a key expired.
+        const EXPIRED = NotifyFlags::EXPIRED.bits();
+        /// `e`: a key was evicted.
+        const EVICTED = NotifyFlags::EVICTED.bits();
+        /// `t`: streams.
+        const STREAM = NotifyFlags::STREAM.bits();
+        /// `m`: a key was not found.
+        const KEY_MISS = NotifyFlags::KEY_MISS.bits();
+        /// `d`: module types.
+        const MODULE = NotifyFlags::MODULE.bits();
+        /// `n`: a key was created.
+        const NEW = NotifyFlags::NEW.bits();
+    }
+}
+
+impl EventClass {
+    /// Returns the classes that `flags` publishes. The set is empty if no channel type is enabled.
+    #[inline]
+    pub const fn published(flags: NotifyFlags) -> Self {
+        Self::from_bits_retain(flags.published())
+    }
 }
 
 /// A keyspace notification event, such as `expired` or `hset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyspaceEvent {
-    /// One of the bits in [`class`].
-    pub class: u32,
+    pub class: EventClass,
     /// The name published to subscribers.
     pub name: &'static str,
 }
 
 impl KeyspaceEvent {
-    pub const fn new(class: u32, name: &'static str) -> Self {
+    pub const fn new(class: EventClass, name: &'static str) -> Self {
         KeyspaceEvent { class, name }
     }
 }
 
 /// Events that the keyspace itself generates.
 pub mod event {
-    use super::{KeyspaceEvent, class};
-    pub const EXPIRED: KeyspaceEvent = KeyspaceEvent::new(class::EXPIRED, "expired");
-    pub const EVICTED: KeyspaceEvent = KeyspaceEvent::new(class::EVICTED, "evicted");
-    pub const KEY_MISS: KeyspaceEvent = KeyspaceEvent::new(class::KEY_MISS, "keymiss");
-    pub const NEW: KeyspaceEvent = KeyspaceEvent::new(class::NEW, "new");
-    pub const FIELDS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hexpired");
+    use super::{EventClass, KeyspaceEvent};
+    pub const EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EXPIRED, "expired");
+    pub const EVICTED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EVICTED, "evicted");
+    pub const KEY_MISS: KeyspaceEvent = KeyspaceEvent::new(EventClass::KEY_MISS, "keymiss");
+    pub const NEW: KeyspaceEvent = KeyspaceEvent::new(EventClass::NEW, "new");
+    pub const FIELDS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpired");
     /// No event. Has no class, so it is never published.
-    pub const NONE: KeyspaceEvent = KeyspaceEvent::new(0, "");
-    pub const DEL: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "del");
+    pub const NONE: KeyspaceEvent = KeyspaceEvent::new(EventClass::empty(), "");
+    pub const DEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "del");
 }
 
-/// Subscribers of the change log, as bits that do not overlap the event classes.
-pub mod subscriber {
-    /// A client is watching a key.
-    pub const WATCH: u32 = 1 << 20;
-    /// A client has enabled tracking.
-    pub const TRACKING: u32 = 1 << 21;
-    /// A client is blocked on a key.
-    pub const BLOCKED_CLIENTS: u32 = 1 << 22;
-    /// Writes are propagated to the AOF or to replicas.
-    pub const PROPAGATION: u32 = 1 << 23;
-    /// Replies are held until the writes that they reveal are durable.
-    pub const DURABILITY: u32 = 1 << 24;
-    /// A writable replica must expire the keys that its own clients write.
-    pub const WRITABLE_REPLICA: u32 = 1 << 25;
-    /// Notifications for hash fields are enabled.
-    pub const FIELDS: u32 = 1 << 26;
-    /// All subscribers that need to know which keys were modified.
-    pub const MODIFIED: u32 = WATCH | TRACKING | BLOCKED_CLIENTS | DURABILITY | WRITABLE_REPLICA;
+bitflags::bitflags! {
+    /// Subscribers of the change log. The low bits are the [`EventClass`]es that have a subscriber, so that
+    /// one test decides whether a change is recorded.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Subscribers: u32 {
+        /// A client is watching a key.
+        const WATCH = 1 << 20;
+        /// A client has enabled tracking.
+        const TRACKING = 1 << 21;
+        /// A client is blocked on a key.
+        const BLOCKED_CLIENTS = 1 << 22;
+        /// Writes are propagated to the AOF or to replicas.
+        const PROPAGATION = 1 << 23;
+        /// Replies are held until the writes that they reveal are durable.
+        const DURABILITY = 1 << 24;
+        /// A writable replica must expire the keys that its own clients write.
+        const WRITABLE_REPLICA = 1 << 25;
+        /// Notifications for hash fields are enabled.
+        const FIELDS = 1 << 26;
+        /// All subscribers that need to know which keys were modified.
+        const MODIFIED = Self::WATCH.bits()
+            | Self::TRACKING.bits()
+            | Self::BLOCKED_CLIENTS.bits()
+            | Self::DURABILITY.bits()
+            | Self::WRITABLE_REPLICA.bits();
+    }
+}
+
+impl Subscribers {
+    /// Returns the subscribers of the keyspace events in `classes`.
+    #[inline]
+    pub const fn of_events(classes: EventClass) -> Self {
+        Self::from_bits_retain(classes.bits())
+    }
 }
 
 /// The kind of a key change, which determines the subscribers that see it.
@@ -122,8 +148,8 @@ pub enum KeyspaceChange {
 /// The changes made by the current execution unit.
 #[derive(Default)]
 pub struct ChangeLog {
-    /// Bit mask of the event classes and subscribers for which changes are recorded.
-    pub subscriptions: u32,
+    /// The event classes and subscribers for which changes are recorded.
+    pub subscriptions: Subscribers,
     /// Changes since the last RDB save (`rdb_changes_since_last_save` in INFO).
     pub dirty: u64,
     entries: Vec<KeyspaceChange>,
@@ -147,11 +173,11 @@ impl ChangeLog {
     #[inline]
     pub fn record(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, kind: ChangeKind) {
         let subscribers = match kind {
-            ChangeKind::EventOnly => 0,
-            ChangeKind::MetadataOnly => subscriber::DURABILITY,
-            ChangeKind::Modified | ChangeKind::Expired | ChangeKind::Silent => subscriber::MODIFIED,
+            ChangeKind::EventOnly => Subscribers::empty(),
+            ChangeKind::MetadataOnly => Subscribers::DURABILITY,
+            ChangeKind::Modified | ChangeKind::Expired | ChangeKind::Silent => Subscribers::MODIFIED,
         };
-        if self.subscriptions & (event.class | subscribers) != 0 {
+        if self.subscriptions.intersects(Subscribers::of_events(event.class) | subscribers) {
             self.entries.push(KeyspaceChange::Key { db, key: key.into(), event, kind });
         }
     }
@@ -165,7 +191,9 @@ impl ChangeLog {
         event: KeyspaceEvent,
         fields: impl IntoIterator<Item = &'a [u8]>,
     ) {
-        if self.subscriptions & subscriber::FIELDS == 0 || self.subscriptions & event.class == 0 {
+        if !self.subscriptions.contains(Subscribers::FIELDS)
+            || !self.subscriptions.intersects(Subscribers::of_events(event.class))
+        {
             return;
         }
         let fields: Vec<Box<[u8]>> = fields.into_iter().map(Box::from).collect();
@@ -176,21 +204,23 @@ impl ChangeLog {
 
     /// Records a flush or swap if it has a subscriber. A flush of all databases is always recorded.
     pub fn record_db_change(&mut self, change: KeyspaceChange) {
-        if self.subscriptions & subscriber::MODIFIED != 0 || matches!(change, KeyspaceChange::Flush(None)) {
+        if self.subscriptions.intersects(Subscribers::MODIFIED)
+            || matches!(change, KeyspaceChange::Flush(None))
+        {
             self.entries.push(change);
         }
     }
 
     /// Queues `command` (DEL or UNLINK) for propagation after a key expired or was evicted.
     pub fn record_removal(&mut self, db: usize, key: &[u8], command: &[u8]) {
-        if self.subscriptions & subscriber::PROPAGATION != 0 {
+        if self.subscriptions.contains(Subscribers::PROPAGATION) {
             self.implicit_deletes.push((db, OwnedArgs::from_slices(&[command, key])));
         }
     }
 
     /// Queues an HDEL for propagation after a hash field expired.
     pub fn record_field_removal(&mut self, db: usize, key: &[u8], field: &[u8]) {
-        if self.subscriptions & subscriber::PROPAGATION != 0 {
+        if self.subscriptions.contains(Subscribers::PROPAGATION) {
             self.implicit_deletes.push((db, OwnedArgs::from_slices(&[b"HDEL", key, field])));
         }
     }

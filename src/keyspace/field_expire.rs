@@ -144,7 +144,7 @@ impl Keyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::change_log::subscriber;
+    use crate::keyspace::change_log::Subscribers;
     use crate::keyspace::expire::tests::run_expire_cycles;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     use crate::keyspace::{LazyFreeHandle, TtlUpdate};
@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn large_hash_expires_over_several_cycles() {
         let mut ks = keyspace();
-        ks.changes.subscriptions = subscriber::PROPAGATION;
+        ks.changes.subscriptions = Subscribers::PROPAGATION;
         for i in 0..5000 {
             set(&mut ks, 0, b"h", format!("f{i}").as_bytes(), FieldTtl::At(START_MS + 10));
         }

@@ -7,7 +7,7 @@ use crate::client::AdmissionFlags;
 use crate::client::limits::{ClientLimits, client_memory_max};
 use crate::config::Appendfsync;
 use crate::keyspace::ExpirePolicy;
-use crate::keyspace::change_log::subscriber;
+use crate::keyspace::change_log::{EventClass, Subscribers};
 use std::sync::atomic::Ordering;
 
 impl Server {
@@ -121,21 +121,23 @@ impl Server {
         self.keyspace.changes.subscriptions = self.compute_change_observers();
     }
 
-    fn compute_change_observers(&self) -> u32 {
-        let mut mask = 0;
-        let mut observe = |on: bool, bits: u32| mask |= if on { bits } else { 0 };
-        observe(!self.blocked.has_no_watchers(), subscriber::WATCH);
-        observe(!self.blocked.has_no_blocked_keys(), subscriber::BLOCKED_CLIENTS);
+    fn compute_change_observers(&self) -> Subscribers {
+        let mut mask = Subscribers::empty();
+        let mut observe =
+            |on: bool, flags: Subscribers| mask |= if on { flags } else { Subscribers::empty() };
+        observe(!self.blocked.has_no_watchers(), Subscribers::WATCH);
+        observe(!self.blocked.has_no_blocked_keys(), Subscribers::BLOCKED_CLIENTS);
         // A replica forwards the primary's stream unchanged and does not propagate local writes.
         let propagates = !self.lifecycle.is_loading() && !self.lifecycle.is_replica();
-        observe(self.repl_stream.has_sinks() && propagates, subscriber::PROPAGATION);
-        observe(self.is_writable_replica(), subscriber::WRITABLE_REPLICA);
-        observe(self.repl_stream.is_holding_replies(), subscriber::DURABILITY);
-        observe(!self.tracking.is_empty(), subscriber::TRACKING);
+        observe(self.repl_stream.has_sinks() && propagates, Subscribers::PROPAGATION);
+        observe(self.is_writable_replica(), Subscribers::WRITABLE_REPLICA);
+        observe(self.repl_stream.is_holding_replies(), Subscribers::DURABILITY);
+        observe(!self.tracking.is_empty(), Subscribers::TRACKING);
         // Keyspace events are not recorded while they have no subscriber.
-        observe(!self.pubsub.has_no_event_subscribers(), self.config.notify_keyspace_events.published());
+        let published = EventClass::published(self.config.notify_keyspace_events);
+        observe(!self.pubsub.has_no_event_subscribers(), Subscribers::of_events(published));
         let fields = self.config.notify_keyspace_events.has_field_channels();
-        observe(!self.pubsub.has_no_event_subscribers() && fields, subscriber::FIELDS);
+        observe(!self.pubsub.has_no_event_subscribers() && fields, Subscribers::FIELDS);
         mask
     }
 
@@ -168,7 +170,7 @@ impl Server {
         // changes are recorded. DURABILITY stays enabled if the server stops holding replies because of an
         // acknowledgment. WATCH stays enabled if the AOF contains a WATCH command.
         let observers = self.keyspace.changes.subscriptions;
-        let lingering = observers & (subscriber::DURABILITY | subscriber::WATCH);
+        let lingering = observers & (Subscribers::DURABILITY | Subscribers::WATCH);
         assert_eq!(observers, self.compute_change_observers() | lingering, "stale change observers");
     }
 }

@@ -8,7 +8,7 @@ use super::error::{self, CmdError, CmdResult};
 use super::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key, range};
 use super::string::range::{LengthChange, modify_padded};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use crate::resp::OwnedArgs;
 use crate::value::string::{self, Digits};
@@ -19,8 +19,8 @@ use aikv_sys::util::bits::{self, Bit, BitOp};
 use aikv_sys::util::num::parse_i64;
 
 /// The keyspace event for SETBIT and BITFIELD.
-pub(super) const SETBIT_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "setbit");
-const SET_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "set");
+pub(super) const SETBIT_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "setbit");
+const SET_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "set");
 
 /// Spec defaults for bitmap commands.
 pub(super) const BITMAP: Spec = Spec { group: "bitmap", acl: Acl::BITMAP, ..SPEC };

@@ -6,10 +6,10 @@ use crate::command::error::{CmdError, CmdResult, invalid_expire};
 use crate::command::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key};
 use crate::command::{Ctx, DataFn, Outcome};
 use crate::keyspace::DeleteReason;
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 
-const EXPIRE: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "expire");
-const PERSIST: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "persist");
+const EXPIRE: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "expire");
+const PERSIST: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "persist");
 
 /// The reply of TTL and its variants for a key without a TTL.
 const NO_EXPIRY: i64 = -1;

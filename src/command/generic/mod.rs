@@ -10,16 +10,16 @@ use super::args::{ArgCursor, db_index, is_keyword};
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Acl, Flags, READS_FAST, SPEC, Spec, access, key, range};
 use super::{Ctx, DataFn, Outcome, Propagate};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::OwnedArgs;
 use crate::value::entry_type;
 
-const RENAME_FROM: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "rename_from");
-const RENAME_TO: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "rename_to");
-const MOVE_FROM: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "move_from");
-const MOVE_TO: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "move_to");
-const COPY_TO: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "copy_to");
+const RENAME_FROM: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "rename_from");
+const RENAME_TO: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "rename_to");
+const MOVE_FROM: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "move_from");
+const MOVE_TO: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "move_to");
+const COPY_TO: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "copy_to");
 
 /// Command tips: a cluster client splits the keys by shard and sums the replies.
 const SUM_OVER_SHARDS: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];

@@ -7,7 +7,7 @@ use crate::command::args::ArgCursor;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use crate::command::{Ctx, DataFn, Outcome, Propagate};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
 use crate::resp::{Args, OwnedArgs};
 use crate::value::list::{self, ListEnd};
@@ -21,7 +21,7 @@ use aikv_sys::util::num;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-const SORTSTORE: KeyspaceEvent = KeyspaceEvent::new(class::LIST, "sortstore");
+const SORTSTORE: KeyspaceEvent = KeyspaceEvent::new(EventClass::LIST, "sortstore");
 const SORTED: Acl = Acl::SET.with(Acl::SORTEDSET).with(Acl::LIST).with(Acl::DANGEROUS);
 const COMPLEXITY: &str = "O(N+M*log(M)) for N elements of which M are returned; O(N) without sorting.";
 

@@ -13,7 +13,7 @@ use crate::command::zset::range::DEST_AND_SOURCE_KEYS;
 use crate::command::zset::{limits, propagate_stored, store};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::HashedKey;
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::resp::{Args, Reply};
 use crate::value::zset::{BoundSide, SortedBound};
 use crate::value::{Direction, ValueType, empty_entry, zset};
@@ -213,8 +213,8 @@ struct SearchVariant {
     with_option_error: CmdError,
 }
 
-const RADIUS_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "georadiusstore");
-const SEARCH_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "geosearchstore");
+const RADIUS_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::ZSET, "georadiusstore");
+const SEARCH_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::ZSET, "geosearchstore");
 const RADIUS_STORE_CONFLICT: CmdError = CmdError::new(
     "ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options",
 );

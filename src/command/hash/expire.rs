@@ -10,14 +10,14 @@ use crate::command::args::{ArgCursor, int, is_keyword};
 use crate::command::error::{CmdError, CmdResult, invalid_expire, wrong_arity};
 use crate::command::spec::{Flags, KeySpec, READS_FAST, READS_KEY, Spec, access, key};
 use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::{Args, OwnedArgs};
 use crate::value::hash::{self, FieldTtl};
 use crate::value::{self, Entry, ValueType};
 
-const HEXPIRE: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hexpire");
-const HPERSIST: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hpersist");
+const HEXPIRE: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpire");
+const HPERSIST: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hpersist");
 
 /// The latest allowed expire time of a field, as Unix time in ms. Files store it in 46 bits.
 const MAX_EXPIRE_TIME_MS: i64 = (1 << 46) - 1;

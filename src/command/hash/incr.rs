@@ -4,14 +4,14 @@ use super::{HASH, WRITE_DENYOOM_FAST, get_field_for_write, modify_or_create};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{KeySpec, Spec, access, key};
 use crate::command::{Ctx, DataFn, Outcome};
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::resp::OwnedArgs;
 use crate::value::DigitBuffer;
 use crate::value::hash::{self, FieldTtl};
 use aikv_sys::util::num::LongDouble;
 
-const HINCRBY: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hincrby");
-const HINCRBYFLOAT: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hincrbyfloat");
+const HINCRBY: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hincrby");
+const HINCRBYFLOAT: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hincrbyfloat");
 
 const INCR_KEY: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
 

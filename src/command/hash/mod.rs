@@ -11,7 +11,7 @@ pub mod scan;
 use super::error::{CmdError, CmdResult, wrong_arity};
 use super::spec::{Acl, Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, access, key};
 use super::{Ctx, DataFn, Outcome, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event, subscriber};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, Subscribers, event};
 use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::Reply;
 use crate::value::hash::{self, FieldTtl};
@@ -26,8 +26,8 @@ pub(super) const UPDATES: &[KeySpec] = &[key(1, access::RW | access::UPDATE)];
 /// Flags of a fast command that may allocate memory.
 pub(super) const WRITE_DENYOOM_FAST: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST);
 
-pub(super) const HSET: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hset");
-pub(super) const HDEL: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hdel");
+pub(super) const HSET: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hset");
+pub(super) const HDEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hdel");
 
 const PER_FIELD: &str = "O(N) for N fields.";
 const PER_HASH_FIELD: &str = "O(N) for N fields in the hash.";
@@ -323,7 +323,7 @@ pub(super) fn get_field_for_write<R>(
 fn hdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
     let (track_fields, mut removed_fields) =
-        (ctx.ks.changes.subscriptions & subscriber::FIELDS != 0, Vec::new());
+        (ctx.ks.changes.subscriptions.contains(Subscribers::FIELDS), Vec::new());
     let found = modify_existing(ctx, key, |entry, _| {
         let mut removed = 0;
         for field in args.iter().skip(2) {

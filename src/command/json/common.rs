@@ -3,7 +3,7 @@
 
 use crate::command::args::is_keyword;
 use crate::command::error::CmdError;
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::value::json::NodeExt;
 use crate::value::json::{self, DEPTH_MAX, JsonError, JsonPath, Node, NodeLocation};
 use crate::value::module_type::ModuleValue;
@@ -20,7 +20,7 @@ const TOO_LARGE: CmdError = CmdError::new("ERR the change would add more than pr
 
 /// Returns the keyspace event with this name, in the module event class.
 pub(super) const fn event(name: &'static str) -> KeyspaceEvent {
-    KeyspaceEvent::new(class::MODULE, name)
+    KeyspaceEvent::new(EventClass::MODULE, name)
 }
 
 impl From<JsonError> for CmdError {

@@ -7,7 +7,7 @@ use super::error::{self, CmdError, CmdResult};
 use super::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
 use super::spec::{Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITES_FAST, access, key};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::OwnedArgs;
 use crate::value::set::{self, Probe};
@@ -16,9 +16,9 @@ use crate::value::{self, DigitBuffer, EncodingLimits, Entry, ListpackValue, Valu
 /// Spec defaults for set commands.
 pub(super) const SET: Spec = Spec { group: "set", acl: Acl::SET, ..SPEC };
 
-const SADD: KeyspaceEvent = KeyspaceEvent::new(class::SET, "sadd");
-const SREM: KeyspaceEvent = KeyspaceEvent::new(class::SET, "srem");
-const SPOP: KeyspaceEvent = KeyspaceEvent::new(class::SET, "spop");
+const SADD: KeyspaceEvent = KeyspaceEvent::new(EventClass::SET, "sadd");
+const SREM: KeyspaceEvent = KeyspaceEvent::new(EventClass::SET, "srem");
+const SPOP: KeyspaceEvent = KeyspaceEvent::new(EventClass::SET, "spop");
 
 const READS_METADATA: &[KeySpec] = &[key(1, access::RO)];
 const PER_MEMBER: &str = "O(N) for N specified members.";

@@ -8,7 +8,7 @@ use crate::command::args::{self, ArgCursor};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, KeySpec, Spec, access, key, keynum, range};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
 use crate::resp::Args;
 use crate::value::hyperloglog;
@@ -139,7 +139,7 @@ impl SetOp {
             SetOp::Union => "sunionstore",
             SetOp::Difference => "sdiffstore",
         };
-        KeyspaceEvent::new(class::SET, name)
+        KeyspaceEvent::new(EventClass::SET, name)
     }
 }
 

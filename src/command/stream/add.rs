@@ -8,7 +8,7 @@ use crate::command::error::{self, CmdError, CmdResult, wrong_arity};
 use crate::command::spec::{Flags, KeySpec, Spec, access, key};
 use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::config::Config;
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::resp::{Args, OwnedArgs};
 use crate::value::ValueType;
 use crate::value::stream::{
@@ -16,8 +16,8 @@ use crate::value::stream::{
     TrimStrategy,
 };
 
-const XADD: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xadd");
-const XTRIM: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xtrim");
+const XADD: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xadd");
+const XTRIM: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xtrim");
 
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (

@@ -6,16 +6,17 @@ use crate::command::args::{ArgCursor, int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec, WRITES_FAST, access, key};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::resp::{OwnedArgs, Reply};
 use crate::value::ValueType;
 use crate::value::stream::{self, ConsumerGroup, PendingEntry, Stream, StreamId, StreamMeta};
 
-const CREATE: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-create");
-const SETID: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-setid");
-const DESTROY: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-destroy");
-const DELETE_CONSUMER: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-delconsumer");
-pub(crate) const CREATE_CONSUMER: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-createconsumer");
+const CREATE: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xgroup-create");
+const SETID: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xgroup-setid");
+const DESTROY: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xgroup-destroy");
+const DELETE_CONSUMER: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xgroup-delconsumer");
+pub(crate) const CREATE_CONSUMER: KeyspaceEvent =
+    KeyspaceEvent::new(EventClass::STREAM, "xgroup-createconsumer");
 
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (

@@ -14,13 +14,13 @@ use super::error::{self, CmdError, CmdResult};
 use super::spec::{Acl, Flags, KeySpec, READS_KEY, SPEC, Spec, WRITES_FAST, access, key};
 use super::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::Keyspace;
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::resp::Reply;
 use crate::value::stream::{self, StreamEntry, StreamId};
 use crate::value::{self, Direction, ValueType};
 
-pub(super) const XDEL: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xdel");
-const XSETID: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xsetid");
+pub(super) const XDEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xdel");
+const XSETID: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xsetid");
 
 /// Spec defaults for stream commands.
 pub(super) const STREAM: Spec = Spec { group: "stream", acl: Acl::STREAM, since: "5.0.0", ..SPEC };

@@ -5,14 +5,14 @@ use crate::command::args::int;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, Spec, WRITE_DENYOOM};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::value::string::{self, Digits};
 use crate::value::{Entry, ValueType};
 use aikv_collections::entry::NewPayload;
 use aikv_sys::util::num::LongDouble;
 
-pub(crate) const INCRBY_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "incrby");
-pub(crate) const INCRBYFLOAT_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "incrbyfloat");
+pub(crate) const INCRBY_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "incrby");
+pub(crate) const INCRBYFLOAT_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "incrbyfloat");
 
 /// Spec defaults for the commands in this file.
 const COUNTER: Spec = Spec { flags: WRITE_DENYOOM.with(Flags::FAST), keys: UPDATES_KEY, ..STRING };

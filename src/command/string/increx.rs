@@ -9,7 +9,7 @@ use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, Spec, WRITE_DENYOOM};
 use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::keyspace::TtlUpdate;
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::value::string::{self, Digits};
 use crate::value::{Entry, ValueType};
 use aikv_collections::entry::NewPayload;
@@ -31,8 +31,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[(
     increx,
 )];
 
-const EXPIRE: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "expire");
-const PERSIST: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "persist");
+const EXPIRE: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "expire");
+const PERSIST: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "persist");
 
 const ENX_WITHOUT_TTL: CmdError = CmdError::new("ERR ENX flag requires an expiration");
 const INVERTED_BOUNDS: CmdError = CmdError::new("ERR LBOUND can't be greater than UBOUND");

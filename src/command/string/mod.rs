@@ -16,7 +16,7 @@ use super::spec::{
     access, key, range,
 };
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use crate::resp::{Args, OwnedArgs};
 use crate::value::{ValueType, entry_type, string};
@@ -27,9 +27,9 @@ use options::{
 };
 use std::ops::Range;
 
-const SET_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "set");
-const EXPIRE_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "expire");
-const PERSIST_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "persist");
+const SET_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "set");
+const EXPIRE_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "expire");
+const PERSIST_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "persist");
 
 /// Spec defaults for string commands.
 pub(super) const STRING: Spec = Spec { group: "string", acl: Acl::STRING, ..SPEC };

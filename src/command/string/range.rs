@@ -5,14 +5,14 @@ use crate::command::args::int;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::{ValueType, string};
 use aikv_collections::entry::NewPayload;
 use std::ops::Range;
 
-const APPEND_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "append");
-const SETRANGE_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "setrange");
+const APPEND_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "append");
+const SETRANGE_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "setrange");
 
 /// Spec defaults for GETRANGE and its deprecated alias SUBSTR.
 const GETRANGE: Spec = Spec {

@@ -12,7 +12,7 @@ use super::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_scan};
 use super::spec::{Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITE_DENYOOM, access, key};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::config::Config;
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use crate::resp::reply::Proto;
 use crate::resp::{Args, OwnedArgs, Reply};
@@ -183,9 +183,9 @@ const RANK: Spec = Spec {
     ..ZSET
 };
 
-pub(super) const ZADD_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "zadd");
-const ZINCR_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "zincr");
-pub(super) const ZREM_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "zrem");
+pub(super) const ZADD_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::ZSET, "zadd");
+const ZINCR_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::ZSET, "zincr");
+pub(super) const ZREM_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::ZSET, "zrem");
 
 const NX_WITH_XX: CmdError = CmdError::new("ERR XX and NX options at the same time are not compatible");
 const ORDER_CLASH: CmdError =

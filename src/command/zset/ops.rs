@@ -6,7 +6,7 @@ use crate::command::args::{ArgCursor, int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, KeySpec, Spec, WRITE_DENYOOM, access, key, keynum};
 use crate::command::{Ctx, DataFn, Outcome};
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::Args;
 use crate::value::set::{self, Probe};
@@ -125,10 +125,11 @@ struct Operation {
 }
 
 const UNION: Operation =
-    Operation { op: SetOp::Union, event: KeyspaceEvent::new(class::ZSET, "zunionstore") };
+    Operation { op: SetOp::Union, event: KeyspaceEvent::new(EventClass::ZSET, "zunionstore") };
 const INTER: Operation =
-    Operation { op: SetOp::Inter, event: KeyspaceEvent::new(class::ZSET, "zinterstore") };
-const DIFF: Operation = Operation { op: SetOp::Diff, event: KeyspaceEvent::new(class::ZSET, "zdiffstore") };
+    Operation { op: SetOp::Inter, event: KeyspaceEvent::new(EventClass::ZSET, "zinterstore") };
+const DIFF: Operation =
+    Operation { op: SetOp::Diff, event: KeyspaceEvent::new(EventClass::ZSET, "zdiffstore") };
 
 /// The AGGREGATE option: how to combine the scores of a member that is in several inputs.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, KeySpec, OnTimeout, Spec, access, key, keynum, range};
 use crate::command::{BlockOn, Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::HashedKey;
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::resp::reply::Proto;
 use crate::value::{Direction, ValueType, zset};
 use aikv_sys::util::num;
@@ -118,12 +118,12 @@ struct End {
 
 const MIN: End = End {
     direction: Direction::Forward,
-    event: KeyspaceEvent::new(class::ZSET, "zpopmin"),
+    event: KeyspaceEvent::new(EventClass::ZSET, "zpopmin"),
     command: b"ZPOPMIN",
 };
 const MAX: End = End {
     direction: Direction::Backward,
-    event: KeyspaceEvent::new(class::ZSET, "zpopmax"),
+    event: KeyspaceEvent::new(EventClass::ZSET, "zpopmax"),
     command: b"ZPOPMAX",
 };
 

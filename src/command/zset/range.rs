@@ -8,7 +8,7 @@ use crate::command::spec::{
     Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key,
 };
 use crate::command::{Ctx, DataFn, Outcome, check_type};
-use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::value::zset::{self, BoundSide, SortedBound};
 use crate::value::{DigitBuffer, Direction, ValueType, empty_entry};
 use aikv_sys::util::num;
@@ -151,7 +151,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key start stop",
             ..REMOVE
         },
-        |ctx| remove(ctx, RangeType::Rank, KeyspaceEvent::new(class::ZSET, "zremrangebyrank")),
+        |ctx| remove(ctx, RangeType::Rank, KeyspaceEvent::new(EventClass::ZSET, "zremrangebyrank")),
     ),
     (
         Spec {
@@ -160,7 +160,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Removes the members of a sorted set within a range of scores.",
             ..REMOVE
         },
-        |ctx| remove(ctx, RangeType::Score, KeyspaceEvent::new(class::ZSET, "zremrangebyscore")),
+        |ctx| remove(ctx, RangeType::Score, KeyspaceEvent::new(EventClass::ZSET, "zremrangebyscore")),
     ),
     (
         Spec {
@@ -169,11 +169,11 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Removes the members of a sorted set within a lexicographic range.",
             ..REMOVE
         },
-        |ctx| remove(ctx, RangeType::Lex, KeyspaceEvent::new(class::ZSET, "zremrangebylex")),
+        |ctx| remove(ctx, RangeType::Lex, KeyspaceEvent::new(EventClass::ZSET, "zremrangebylex")),
     ),
 ];
 
-const STORE_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "zrangestore");
+const STORE_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::ZSET, "zrangestore");
 
 const NOT_A_SCORE: CmdError = CmdError::new("ERR min or max is not a float");
 const NOT_LEX: CmdError = CmdError::new("ERR min or max not valid string range item");

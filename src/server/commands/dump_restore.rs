@@ -4,7 +4,7 @@ use crate::command::args::{self, ArgCursor};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
 use crate::command::{Outcome, Propagate};
-use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey};
 use crate::rdb::{Compression, dump};
 use crate::resp::OwnedArgs;
@@ -75,7 +75,7 @@ const BAD_TTL: CmdError = CmdError::new("ERR Invalid TTL value, must be >= 0");
 const BAD_IDLE: CmdError = CmdError::new("ERR Invalid IDLETIME value, must be >= 0");
 const BAD_FREQUENCY: CmdError = CmdError::new("ERR Invalid FREQ value, must be >= 0 and <= 255");
 
-const RESTORED: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "restore");
+const RESTORED: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "restore");
 
 fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let compression = Compression::from_enabled(ctx.server.config.rdbcompression);

@@ -2,7 +2,7 @@
 //! are propagated and the change log is processed once: notifications are sent, watched keys are marked and
 //! blocked clients are served.
 
-use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, subscriber};
+use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers};
 use crate::persistence::Persistence;
 use crate::propagation::{Atomicity, SinkId, SinkKind};
 use crate::server::Server;
@@ -93,7 +93,7 @@ impl Server {
             }
             self.blocked.on_change(&change, &self.keyspace);
             if let KeyspaceChange::Key { db, key, kind: ChangeKind::Modified, .. } = &change
-                && self.keyspace.changes.subscriptions & subscriber::WRITABLE_REPLICA != 0
+                && self.keyspace.changes.subscriptions.contains(Subscribers::WRITABLE_REPLICA)
                 && !self.lifecycle.is_applying()
             {
                 self.track_local_expire(*db, key);
@@ -127,7 +127,7 @@ impl Server {
     /// Returns true if writes are being propagated.
     #[inline]
     pub(crate) fn is_propagating(&self) -> bool {
-        self.keyspace.changes.subscriptions & subscriber::PROPAGATION != 0
+        self.keyspace.changes.subscriptions.contains(Subscribers::PROPAGATION)
     }
 
     /// Registers a consumer of the replication stream, starting at its current end.

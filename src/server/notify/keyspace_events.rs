@@ -1,7 +1,7 @@
 //! Publishes keyspace events (`notify-keyspace-events`) on their pub/sub channels.
 
 use crate::config::NotifyFlags;
-use crate::keyspace::change_log::KeyspaceEvent;
+use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
 
@@ -9,7 +9,7 @@ impl Server {
     /// Publishes a keyspace event on the channels enabled by `notify-keyspace-events`.
     pub(crate) fn notify_keyspace_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         let flags = self.config.notify_keyspace_events;
-        if flags.published() & event.class == 0 {
+        if !EventClass::published(flags).intersects(event.class) {
             return;
         }
         let name = event.name.as_bytes();
