@@ -109,7 +109,7 @@ impl Loader {
         }
         let default = Config::default();
         for (option, location) in std::mem::take(&mut self.seen) {
-            if let Some(note) = option.note.filter(|_| !(option.same)(&self.config, &default)) {
+            if let Some(note) = option.note.filter(|_| !(option.is_equal)(&self.config, &default)) {
                 self.warn(&location, option.name, format!("accepted but ignored: {note}"));
             }
         }

@@ -137,7 +137,7 @@ impl Config {
         let mut found = Vec::new();
         for option in OPTIONS {
             for name in option.names().filter(|name| is_match(name, option.has(HIDDEN))) {
-                found.push((name, (option.show)(self)));
+                found.push((name, (option.format_value)(self)));
             }
         }
         found
@@ -200,7 +200,8 @@ impl Config {
         for (name, value) in pairs {
             let option = lookup(name).ok_or_else(|| SetError::Unknown(lossy(name)))?;
             let reject = |reason: &str| SetError::Failed { option: lossy(name), reason: reason.to_owned() };
-            let is_same_value = || option.has(ALLOW_SAME_VALUE) && (option.show)(self).as_bytes() == *value;
+            let is_same_value =
+                || option.has(ALLOW_SAME_VALUE) && (option.format_value)(self).as_bytes() == *value;
             if option.has(IMMUTABLE) && !is_same_value() {
                 return Err(reject("can't set immutable config"));
             }
@@ -270,7 +271,7 @@ mod tests {
         let default = Config::default();
         for option in OPTIONS {
             let mut config = default.clone();
-            let text = (option.show)(&default);
+            let text = (option.format_value)(&default);
             let args: Vec<&[u8]> = if option.has(MULTI_ARG) && !text.is_empty() {
                 text.split(' ').map(str::as_bytes).collect()
             } else {

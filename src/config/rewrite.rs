@@ -44,7 +44,7 @@ impl Config {
 
     /// Returns true if `option` must be added to a file that does not mention it.
     fn should_add(&self, option: &OptionSpec, scope: RewriteScope) -> bool {
-        scope == RewriteScope::All || !(option.same)(self, &self.defaults())
+        scope == RewriteScope::All || !(option.is_equal)(self, &self.defaults())
     }
 
     /// Returns the ACL users that belong in the configuration file: none if `aclfile` is set.
@@ -73,10 +73,10 @@ fn rewrite_conf(config: &Config, old: &str, scope: RewriteScope) -> String {
             |line: &LineKind| matches!(line, LineKind::Option(found) if found.name == option.name);
         let indexes: Vec<usize> = (0..lines.len()).filter(|index| sets_option(&lines[*index])).collect();
         let wanted: Vec<String> =
-            (option.conf)(config).iter().map(|args| format!("{} {args}", option.name)).collect();
+            (option.conf_args)(config).iter().map(|args| format!("{} {args}", option.name)).collect();
         if indexes.is_empty() {
             added.extend(wanted.into_iter().filter(|_| config.should_add(option, scope)));
-        } else if !(option.same)(&loaded.config, config) || indexes.len() > wanted.len() {
+        } else if !(option.is_equal)(&loaded.config, config) || indexes.len() > wanted.len() {
             replace(&mut text, &indexes, wanted);
         }
     }
@@ -158,12 +158,12 @@ fn rewrite_toml(config: &Config, old: &str, scope: RewriteScope) -> Result<Strin
             let mut keys = table.iter().map(|(key, _)| key.to_owned());
             keys.find(|key| is_key_of(key, option))
         });
-        let needed = !(option.conf)(config).is_empty();
+        let needed = !(option.conf_args)(config).is_empty();
         match (table, key) {
             (Some(table), Some(key)) if !needed => {
                 table.remove(&key);
             }
-            (Some(table), Some(key)) if !(option.same)(&loaded.config, config) => {
+            (Some(table), Some(key)) if !(option.is_equal)(&loaded.config, config) => {
                 let item = table.get_mut(&key).expect("the key was found in this table");
                 set_value(item, value((option.literal)(config)));
             }
@@ -342,7 +342,7 @@ include other.conf
         };
         let check = |text: &str, syntax, config: &Config| {
             let back = read(text, syntax);
-            let lost = OPTIONS.iter().find(|option| !(option.same)(&back, config));
+            let lost = OPTIONS.iter().find(|option| !(option.is_equal)(&back, config));
             assert_eq!(lost.map(|option| option.name), None, "{text}");
             assert_eq!(back.users, config.users, "{text}");
         };

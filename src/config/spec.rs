@@ -141,13 +141,13 @@ pub struct OptionSpec {
     /// Parses and stores a value.
     pub set: SetFn,
     /// Formats the value for CONFIG GET.
-    pub show: fn(&Config) -> String,
+    pub format_value: fn(&Config) -> String,
     /// Converts the value for a TOML file.
     pub literal: fn(&Config) -> TomlValue,
     /// Formats the arguments for redis.conf, one string per line.
-    pub conf: fn(&Config) -> Vec<String>,
+    pub conf_args: fn(&Config) -> Vec<String>,
     /// Returns true if the option has the same value in both configurations.
-    pub same: fn(&Config, &Config) -> bool,
+    pub is_equal: fn(&Config, &Config) -> bool,
     /// Describes the accepted values.
     pub describe: fn() -> String,
 }
@@ -165,10 +165,10 @@ impl OptionSpec {
         note: None,
         doc: &[],
         set: |_, _, _| Ok(false),
-        show: |_| String::new(),
+        format_value: |_| String::new(),
         literal: |_| TomlValue::Bool(false),
-        conf: |_| Vec::new(),
-        same: |_, _| true,
+        conf_args: |_| Vec::new(),
+        is_equal: |_, _| true,
         describe: String::new,
     };
 
@@ -237,10 +237,10 @@ macro_rules! options {
                 config.$field = value;
                 Ok(changed)
             },
-            show: |config| $kind.show(&config.$field),
+            format_value: |config| $kind.show(&config.$field),
             literal: |config| $kind.literal(&config.$field),
-            conf: |config| $kind.conf(&config.$field),
-            same: |one, other| one.$field == other.$field,
+            conf_args: |config| $kind.conf(&config.$field),
+            is_equal: |one, other| one.$field == other.$field,
             describe: || Setting::<$type>::describe(&$kind),
             $( $attribute: $value, )*
             ..super::OptionSpec::BASE

@@ -82,21 +82,23 @@ pub fn view(entry: &Entry) -> SetView<'_> {
 }
 
 /// An iterator over the members of a set, in storage order.
-pub enum Iter<'a> {
+pub enum SetIter<'a> {
     Intset(&'a [u8], std::ops::Range<usize>),
     Listpack(listpack::ListpackIter<'a>),
     Table(dict::DictIter<'a, SetMember>),
 }
 
-impl<'a> Iterator for Iter<'a> {
+impl<'a> Iterator for SetIter<'a> {
     type Item = ListpackValue<'a>;
 
     #[inline]
     fn next(&mut self) -> Option<ListpackValue<'a>> {
         match self {
-            Iter::Intset(bytes, indexes) => indexes.next().map(|i| ListpackValue::Int(intset::get(bytes, i))),
-            Iter::Listpack(values) => values.next(),
-            Iter::Table(members) => members.next().map(|member| ListpackValue::Str(member.into_bytes())),
+            SetIter::Intset(bytes, indexes) => {
+                indexes.next().map(|i| ListpackValue::Int(intset::get(bytes, i)))
+            }
+            SetIter::Listpack(values) => values.next(),
+            SetIter::Table(members) => members.next().map(|member| ListpackValue::Str(member.into_bytes())),
         }
     }
 }
@@ -134,11 +136,11 @@ impl<'a> SetView<'a> {
     }
 
     /// Iterates over the members. The hash table encoding yields strings even for integer members.
-    pub fn iter(self) -> Iter<'a> {
+    pub fn iter(self) -> SetIter<'a> {
         match self {
-            SetView::Intset(bytes) => Iter::Intset(bytes, 0..intset::len(bytes)),
-            SetView::Listpack(bytes) => Iter::Listpack(listpack::iter(bytes)),
-            SetView::Table(table) => Iter::Table(table.iter()),
+            SetView::Intset(bytes) => SetIter::Intset(bytes, 0..intset::len(bytes)),
+            SetView::Listpack(bytes) => SetIter::Listpack(listpack::iter(bytes)),
+            SetView::Table(table) => SetIter::Table(table.iter()),
         }
     }
 

@@ -115,23 +115,23 @@ impl NodeTree {
     }
 
     /// Iterates over the nodes, starting with the one whose range contains `start`.
-    pub fn iter(&self, start: StreamId) -> Iter<'_> {
+    pub fn iter(&self, start: StreamId) -> NodeIter<'_> {
         let first = self.full.range(..=start).next_back().map_or(StreamId::MIN, |(id, _)| *id);
         let only_tail = self.tail.as_ref().is_some_and(|(id, _)| *id <= start);
         let full = if only_tail { self.full.range(StreamId::MAX..) } else { self.full.range(first..) };
-        Iter { full, tail: self.tail() }
+        NodeIter { full, tail: self.tail() }
     }
 
     /// Returns the nodes up to the one whose range contains `end`, for iterating backward.
-    pub fn iter_back(&self, end: StreamId) -> Iter<'_> {
-        Iter { full: self.full.range(..=end), tail: self.tail().filter(|(id, _)| *id <= end) }
+    pub fn iter_back(&self, end: StreamId) -> NodeIter<'_> {
+        NodeIter { full: self.full.range(..=end), tail: self.tail().filter(|(id, _)| *id <= end) }
     }
 
     /// Iterates over the live entries from `start` to `end`, inclusive.
     pub fn range(&self, start: StreamId, end: StreamId, direction: Direction) -> EntryRange<'_> {
         let nodes = match direction {
             // An inverted range selects no nodes.
-            _ if start > end => Iter { full: self.full.range(StreamId::MAX..), tail: None },
+            _ if start > end => NodeIter { full: self.full.range(StreamId::MAX..), tail: None },
             Direction::Forward => self.iter(start),
             Direction::Backward => self.iter_back(end),
         };
@@ -166,12 +166,12 @@ impl NodeTree {
 
 /// A double-ended iterator over the master ID and listpack of each node.
 #[derive(Clone)]
-pub struct Iter<'a> {
+pub struct NodeIter<'a> {
     full: btree_map::Range<'a, StreamId, Box<[u8]>>,
     tail: Option<(StreamId, &'a [u8])>,
 }
 
-impl<'a> Iterator for Iter<'a> {
+impl<'a> Iterator for NodeIter<'a> {
     type Item = (StreamId, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -179,7 +179,7 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-impl DoubleEndedIterator for Iter<'_> {
+impl DoubleEndedIterator for NodeIter<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
         self.tail.take().or_else(|| self.full.next_back().map(|(id, lp)| (*id, &**lp)))
     }
@@ -188,7 +188,7 @@ impl DoubleEndedIterator for Iter<'_> {
 /// An iterator over the live entries of a stream in an ID range.
 #[derive(Clone)]
 pub struct EntryRange<'a> {
-    nodes: Iter<'a>,
+    nodes: NodeIter<'a>,
     cursor: Option<NodeCursor<'a>>,
     start: StreamId,
     end: StreamId,

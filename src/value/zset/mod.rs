@@ -49,26 +49,26 @@ pub fn view(entry: &Entry) -> ZsetView<'_> {
 }
 
 /// An iterator over members and scores in rank order.
-pub enum Iter<'a> {
+pub enum ZsetIter<'a> {
     Listpack(listpack::ListpackIter<'a>, Direction),
     Skiplist(sorted_set::SortedSetIter<'a>),
 }
 
-impl<'a> Iterator for Iter<'a> {
+impl<'a> Iterator for ZsetIter<'a> {
     type Item = (ListpackValue<'a>, f64);
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         match self {
-            Iter::Listpack(values, Direction::Forward) => {
+            ZsetIter::Listpack(values, Direction::Forward) => {
                 let member = values.next()?;
                 Some((member, pairs::score(values.next()?)))
             }
-            Iter::Listpack(values, Direction::Backward) => {
+            ZsetIter::Listpack(values, Direction::Backward) => {
                 let score = pairs::score(values.next_back()?);
                 Some((values.next_back()?, score))
             }
-            Iter::Skiplist(members) => {
+            ZsetIter::Skiplist(members) => {
                 members.next().map(|(bytes, score)| (ListpackValue::Str(bytes), score))
             }
         }
@@ -127,19 +127,19 @@ impl<'a> ZsetView<'a> {
     }
 
     /// Iterates over the members with these ranks, clamped to the length.
-    pub fn range(self, ranks: Range<usize>, direction: Direction) -> Iter<'a> {
+    pub fn range(self, ranks: Range<usize>, direction: Direction) -> ZsetIter<'a> {
         match self {
-            ZsetView::Skiplist(set) => Iter::Skiplist(set.range(ranks, direction)),
+            ZsetView::Skiplist(set) => ZsetIter::Skiplist(set.range(ranks, direction)),
             ZsetView::Listpack(bytes) => {
                 let front = pairs::seek(bytes, ranks.start);
                 let (back, _) = listpack::advance(bytes, front, 2 * ranks.len().min(self.len()));
-                Iter::Listpack(pairs::range(bytes, front, back), direction)
+                ZsetIter::Listpack(pairs::range(bytes, front, back), direction)
             }
         }
     }
 
     /// Iterates over all members in ascending order.
-    pub fn iter(self) -> Iter<'a> {
+    pub fn iter(self) -> ZsetIter<'a> {
         self.range(0..self.len(), Direction::Forward)
     }
 
@@ -298,7 +298,7 @@ pub(super) fn load(new_key: NewKey<'_>, limits: &ZsetLimits, bytes: &[u8]) -> Re
 /// converting it to a tree.
 fn is_sorted(lp: &[u8]) -> bool {
     let mut before: Option<(ListpackValue<'_>, f64)> = None;
-    Iter::Listpack(listpack::iter(lp), Direction::Forward).all(|(member, score)| {
+    ZsetIter::Listpack(listpack::iter(lp), Direction::Forward).all(|(member, score)| {
         let mut digits = DigitBuffer::default();
         let bound = SortedBound::Member(score, member.bytes(&mut digits));
         let is_ordered = before.is_none_or(|(other, score)| pairs::is_before(other, score, &bound));
