@@ -506,23 +506,23 @@ mod tests {
         init(options.clone()).unwrap();
         set_level(LevelFilter::Info);
         let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
-        log::info!("first");
+        log::info!(target: "aikv::net", "first");
         log::debug!("hidden");
         let moved = dir.path().join("moved");
         fs::rename(&path, &moved).unwrap();
         request_reopen();
         set_level(LevelFilter::Debug);
-        log::debug!("second");
+        log::debug!(target: "aikv::net", "second");
         assert!(read(&moved).contains("INFO  aikv: first\n") && !read(&moved).contains("hidden"));
-        assert!(read(&path).contains("DEBUG self::tests: second\n"));
+        assert!(read(&path).contains("DEBUG aikv::net: second\n"));
         let child = fork::fork(|| {
             log::info!("from the child");
             0
         });
         fork::wait(child.unwrap()).unwrap();
         assert!(read(&path).contains("from the child"));
-        set_filter("error,crate=trace");
-        log::trace!("third");
+        set_filter("error,aikv::net=trace");
+        log::trace!(target: "aikv::net", "third");
         log::info!(target: "other", "hidden");
         assert!(read(&path).contains("third") && !read(&path).contains("hidden"));
         let bad = LogOptions { file: Some(dir.path().join("no/dir")), ..options.clone() };
