@@ -1,5 +1,5 @@
 //! Entry point of the `aikv` binary. Startup is implemented in the library's `startup` module.
 
 fn main() -> std::process::ExitCode {
-    aikv::startup::main()
+    aikv::main()
 }

@@ -15,7 +15,7 @@ fn is_interactive() -> bool {
 }
 
 /// A reader that draws a progress bar on standard error as it is consumed.
-pub struct ProgressReader<R> {
+pub(crate) struct ProgressReader<R> {
     source: R,
     bar: Option<ProgressBar>,
 }
@@ -29,7 +29,7 @@ struct ProgressBar {
 
 impl<R: Read> ProgressReader<R> {
     /// Wraps a source of `total` bytes.
-    pub fn new(source: R, total: u64) -> ProgressReader<R> {
+    pub(crate) fn new(source: R, total: u64) -> ProgressReader<R> {
         let bar = |clock: Clock| ProgressBar { done: 0, total, drawn_ns: clock.mono_ns(), clock };
         ProgressReader { source, bar: is_interactive().then(|| bar(Clock::real())) }
     }
@@ -66,14 +66,14 @@ fn render(done: u64, total: u64) -> String {
 }
 
 /// A standard output writer that erases the progress bar before each line.
-pub struct ProgressStdout {
+pub(crate) struct ProgressStdout {
     interactive: bool,
     /// True if the next write starts a line, where the bar may be showing.
     at_line_start: bool,
 }
 
 impl ProgressStdout {
-    pub fn new() -> ProgressStdout {
+    pub(crate) fn new() -> ProgressStdout {
         ProgressStdout { interactive: is_interactive(), at_line_start: true }
     }
 }

@@ -159,7 +159,7 @@ fn config_failure(error: &ConfigError) -> StartupError {
 }
 
 /// Returns the output of `aikv --version`. Test harnesses of client libraries parse `v=X.Y.Z`.
-pub fn version_line() -> String {
+pub(crate) fn version_line() -> String {
     let sha = env!("AIKV_GIT_SHA1");
     format!("AiKv server v={REDIS_VERSION} aikv={AIKV_VERSION} sha={sha}:0 malloc=jemalloc bits=64")
 }
@@ -383,7 +383,7 @@ impl Config {
     }
 
     /// Returns the settings of the server log.
-    pub fn log_options(&self) -> logger::LogOptions {
+    pub(crate) fn log_options(&self) -> logger::LogOptions {
         let to_file = !self.logfile.is_empty();
         logger::LogOptions {
             level: self.loglevel.filter(),

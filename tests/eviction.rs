@@ -3,10 +3,10 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
-use aikv::client::ConnInfo;
-use aikv::client_id::ClientIndex;
-use aikv::config::Config;
-use aikv::server::Server;
+use aikv::testing::client::ConnInfo;
+use aikv::testing::client_id::ClientIndex;
+use aikv::testing::config::Config;
+use aikv::testing::server::Server;
 use aikv_collections::hash::seed_hashes;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;

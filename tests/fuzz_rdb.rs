@@ -3,14 +3,16 @@
 //! `AIKV_SEED` to repeat a run and `AIKV_ROUNDS` to change its length. For the long run, use `cargo test
 //! --test fuzz_rdb -- --ignored`.
 
-use aikv::config::Config;
-use aikv::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use aikv::keyspace::{Keyspace, LazyFreeHandle};
-use aikv::rdb::read::{ChecksumMode, RejectReason};
-use aikv::rdb::{self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump};
-use aikv::value::digest::value_digest;
-use aikv::value::stream::{self, IdSpec, Stream};
-use aikv::value::{
+use aikv::testing::config::Config;
+use aikv::testing::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use aikv::testing::keyspace::{Keyspace, LazyFreeHandle};
+use aikv::testing::rdb::read::{ChecksumMode, RejectReason};
+use aikv::testing::rdb::{
+    self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump,
+};
+use aikv::testing::value::digest::value_digest;
+use aikv::testing::value::stream::{self, IdSpec, Stream};
+use aikv::testing::value::{
     EncodingLimits, Entry, VALUE_TYPES, ValueType, empty_entry, hash, list, set, string, zset,
 };
 use aikv_collections::hash::seed_hashes;

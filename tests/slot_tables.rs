@@ -2,14 +2,16 @@
 //! separate test binary because embedding the slot in key hashes is a process-wide setting that must precede
 //! the first key.
 
-use aikv::config::Config;
-use aikv::keyspace::defrag::KeyspaceDefrag;
-use aikv::keyspace::evict::{EvictionOrder, EvictionScope};
-use aikv::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use aikv::keyspace::{DeleteReason, HashedKey, Keyspace, LazyFreeHandle, TtlUpdate};
-use aikv::rdb::read::{ChecksumMode, RejectReason};
-use aikv::rdb::{self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions};
-use aikv::value::{EncodingLimits, Entry, ValueType};
+use aikv::testing::config::Config;
+use aikv::testing::keyspace::defrag::KeyspaceDefrag;
+use aikv::testing::keyspace::evict::{EvictionOrder, EvictionScope};
+use aikv::testing::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use aikv::testing::keyspace::{DeleteReason, HashedKey, Keyspace, LazyFreeHandle, TtlUpdate};
+use aikv::testing::rdb::read::{ChecksumMode, RejectReason};
+use aikv::testing::rdb::{
+    self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions,
+};
+use aikv::testing::value::{EncodingLimits, Entry, ValueType};
 use aikv_collections::entry::NewPayload;
 use aikv_collections::hash::enable_slot_hashes;
 use aikv_sys::defrag::{DefragSelection, Defragger};

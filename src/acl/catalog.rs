@@ -5,7 +5,7 @@ use crate::command::spec::{ACL_NAMES, Acl, Spec};
 use std::collections::HashMap;
 
 /// The index of a command in the command table.
-pub type CommandId = usize;
+pub(crate) type CommandId = usize;
 
 /// An index of all commands by name, category and container command.
 pub struct CommandCatalog {
@@ -52,12 +52,12 @@ impl CommandCatalog {
     }
 
     /// Finds a category by name, ignoring case.
-    pub fn category(name: &[u8]) -> Option<Acl> {
+    pub(crate) fn category(name: &[u8]) -> Option<Acl> {
         ACL_NAMES.iter().find(|(_, known)| name.eq_ignore_ascii_case(known.as_bytes())).map(|(acl, _)| *acl)
     }
 
     /// Returns the commands and subcommands in a category, in table order.
-    pub fn in_category(&self, category: Acl) -> impl Iterator<Item = CommandId> {
+    pub(crate) fn in_category(&self, category: Acl) -> impl Iterator<Item = CommandId> {
         let specs = self.specs.iter().enumerate();
         specs.filter(move |(_, spec)| spec.acl_categories().any(category)).map(|(id, _)| id)
     }

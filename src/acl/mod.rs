@@ -8,10 +8,10 @@ mod selector;
 mod tests;
 mod user;
 
-pub use catalog::{CommandCatalog, CommandId};
-pub use log::{AclLog, AclLogEntry, DenialContext, DenialEvent, DenialReason};
-pub use selector::{ChannelMatch, Selector};
-pub use user::{RuleContext, User};
+pub(crate) use catalog::CommandCatalog;
+pub(crate) use log::{AclLog, DenialContext, DenialEvent, DenialReason};
+pub(crate) use selector::Selector;
+pub(crate) use user::{RuleContext, User};
 
 use aikv_sys::util::quote::split_args;
 use std::collections::BTreeMap;
@@ -19,11 +19,11 @@ use std::fmt;
 use std::sync::Arc;
 
 /// The user that a new connection starts as.
-pub const DEFAULT_USER: &[u8] = b"default";
+pub(crate) const DEFAULT_USER: &[u8] = b"default";
 
 /// The result of a failed permission check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Denial {
+pub(crate) struct Denial {
     pub reason: DenialReason,
     /// Argument index of the denied key or channel, or 0 if the command itself is denied.
     pub index: usize,
@@ -31,7 +31,7 @@ pub struct Denial {
 
 /// The reason why one ACL rule is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RuleError {
+pub(crate) enum RuleError {
     /// Unknown command or category.
     Unknown,
     Syntax,
@@ -72,7 +72,7 @@ impl fmt::Display for RuleError {
 
 /// The reason why a list of ACL rules was rejected. The user is left unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RuleListError {
+pub(crate) enum RuleListError {
     /// The selector that starts with this argument has no closing parenthesis.
     Unmatched(Vec<u8>),
     /// The invalid rule and its error.
@@ -80,7 +80,7 @@ pub enum RuleListError {
 }
 
 /// Users by name.
-pub type Users = BTreeMap<Vec<u8>, Arc<User>>;
+pub(crate) type Users = BTreeMap<Vec<u8>, Arc<User>>;
 
 /// The server's ACL state: users, the command catalog and the ACL log.
 pub struct Acl {
@@ -116,7 +116,7 @@ impl Acl {
         &self.catalog
     }
 
-    pub fn users(&self) -> &Users {
+    pub(crate) fn users(&self) -> &Users {
         &self.users
     }
 
@@ -124,25 +124,25 @@ impl Acl {
         self.users.get(name)
     }
 
-    pub fn default_user(&self) -> &Arc<User> {
+    pub(crate) fn default_user(&self) -> &Arc<User> {
         &self.users[DEFAULT_USER]
     }
 
     /// Returns true if the default user has a password or is disabled, so that new connections must
     /// authenticate.
-    pub fn must_authenticate(&self) -> bool {
+    pub(crate) fn must_authenticate(&self) -> bool {
         let default = self.default_user();
         !default.nopass || !default.enabled
     }
 
     /// Returns the user if it is enabled and the password matches.
-    pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
+    pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
         self.users.get(name).filter(|user| user.check_password(password))
     }
 
     /// Returns a copy of the named user, or a new user, with the rules in `args` applied. The stored user is
     /// not modified.
-    pub fn user_with_rules(
+    pub(crate) fn user_with_rules(
         &self,
         name: &[u8],
         args: &[&[u8]],
@@ -164,7 +164,7 @@ impl Acl {
     }
 
     /// Replaces all users. If `users` has no default user, adds one with all permissions and `password`.
-    pub fn replace_all(&mut self, mut users: Users, password: &[u8]) {
+    pub(crate) fn replace_all(&mut self, mut users: Users, password: &[u8]) {
         if !users.contains_key(DEFAULT_USER) {
             let user = self.with_password(self.unrestricted_default_user(), password);
             users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
@@ -183,7 +183,7 @@ impl Acl {
 
     /// Returns a copy of the default user with `password` as its only password, or with `nopass` if it is
     /// empty. Implements `requirepass`.
-    pub fn default_with_password(&self, password: &[u8]) -> User {
+    pub(crate) fn default_with_password(&self, password: &[u8]) -> User {
         self.with_password(User::clone(self.default_user()), password)
     }
 
@@ -203,7 +203,7 @@ impl Acl {
     }
 
     /// Adds the users declared by `user` directives. Each line holds a name followed by rules.
-    pub fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), String> {
+    pub(crate) fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), String> {
         let mut seen: Vec<Vec<u8>> = Vec::new();
         for line in lines {
             let args = split_args(line.as_bytes()).unwrap_or_default();
@@ -245,7 +245,7 @@ impl Acl {
     }
 
     /// Parses the text of an ACL file. The error lists every invalid line.
-    pub fn parse_file(&self, file: &str, text: &[u8], all_channels: bool) -> Result<Users, String> {
+    pub(crate) fn parse_file(&self, file: &str, text: &[u8], all_channels: bool) -> Result<Users, String> {
         let rules = self.rule_context(all_channels);
         let mut users = Users::new();
         let mut errors = String::new();
@@ -340,6 +340,6 @@ fn merge_selector_args(args: &[&[u8]]) -> Result<Vec<Vec<u8>>, usize> {
 }
 
 /// Returns true if `text` contains whitespace or NUL, which an ACL line cannot represent.
-pub fn has_spaces(text: &[u8]) -> bool {
+pub(crate) fn has_spaces(text: &[u8]) -> bool {
     text.iter().any(|b| b.is_ascii_whitespace() || matches!(b, 0 | 0x0b))
 }

@@ -10,9 +10,9 @@ use aikv_sys::util::glob::{self, Case};
 use std::collections::HashMap;
 
 /// Key permission bit for `%R`.
-pub const READ: u8 = 1;
+pub(super) const READ: u8 = 1;
 /// Key permission bit for `%W`.
-pub const WRITE: u8 = 2;
+pub(super) const WRITE: u8 = 2;
 
 /// A glob pattern and the permissions for the keys that match it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ struct KeyPattern {
 
 /// One set of command, key and channel permissions of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Selector {
+pub(crate) struct Selector {
     /// Whether the rules start with `+@all` instead of `-@all`.
     starts_with_all: bool,
     /// The command rules that follow, in order: the sign (true for `+`) and a command or `@category`. Used
@@ -43,28 +43,28 @@ pub struct Selector {
 
 impl Selector {
     /// Creates a selector that allows nothing, except all channels if `acl-pubsub-default` grants them.
-    pub fn new(rules: RuleContext<'_>) -> Selector {
+    pub(crate) fn new(rules: RuleContext<'_>) -> Selector {
         let allowed = vec![0; rules.catalog.len().div_ceil(64)];
         Selector { all_channels: rules.all_channels, allowed, ..Selector::default() }
     }
 
     /// Returns true if all commands, keys and channels are allowed.
-    pub fn is_unrestricted(&self) -> bool {
+    pub(crate) fn is_unrestricted(&self) -> bool {
         self.all_commands && self.all_keys && self.all_channels
     }
 
-    pub fn has_all_channels(&self) -> bool {
+    pub(crate) fn has_all_channels(&self) -> bool {
         self.all_channels
     }
 
-    pub fn channels(&self) -> &[Vec<u8>] {
+    pub(crate) fn channels(&self) -> &[Vec<u8>] {
         &self.channels
     }
 
     // ---- Applying rules ----
 
     /// Applies one rule.
-    pub fn apply(&mut self, rule: &[u8], catalog: &CommandCatalog) -> Result<(), RuleError> {
+    pub(crate) fn apply(&mut self, rule: &[u8], catalog: &CommandCatalog) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {
             b"allkeys" | b"~*" => self.set_all_keys(true),
             b"resetkeys" => self.set_all_keys(false),
@@ -205,7 +205,7 @@ impl Selector {
     // ---- Permission checks ----
 
     /// Checks the command, then its keys, then its channels.
-    pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
+    pub(crate) fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
         if !self.all_commands && !spec.flags.has(Flags::NO_AUTH) && !self.allows_command(id, spec, args) {
             return Err(Denial { reason: DenialReason::Command, index: 0 });
         }
@@ -265,7 +265,7 @@ impl Selector {
     }
 
     /// Returns true if the channel or channel pattern is allowed.
-    pub fn allows_channel(&self, name: &[u8], match_as: ChannelMatch) -> bool {
+    pub(crate) fn allows_channel(&self, name: &[u8], match_as: ChannelMatch) -> bool {
         let matches = |allowed: &Vec<u8>| match match_as {
             ChannelMatch::Pattern => allowed == name,
             ChannelMatch::Literal => glob::matches(allowed, name, Case::Sensitive),
@@ -274,7 +274,7 @@ impl Selector {
     }
 
     /// Returns true if every key may be read.
-    pub fn can_read_all_keys(&self) -> bool {
+    pub(crate) fn can_read_all_keys(&self) -> bool {
         let reads_all = |p: &KeyPattern| p.permissions & READ != 0 && p.pattern == b"*";
         self.all_keys || self.keys.iter().any(reads_all)
     }
@@ -282,7 +282,7 @@ impl Selector {
     // ---- Formatting ----
 
     /// Returns the `commands` field of ACL GETUSER.
-    pub fn commands_text(&self) -> String {
+    pub(crate) fn commands_text(&self) -> String {
         let mut text = String::from(if self.starts_with_all { "+@all" } else { "-@all" });
         for (on, rule) in &self.rules {
             text.push_str(if *on { " +" } else { " -" });
@@ -292,7 +292,7 @@ impl Selector {
     }
 
     /// Returns the `keys` field of ACL GETUSER.
-    pub fn keys_text(&self) -> Vec<u8> {
+    pub(crate) fn keys_text(&self) -> Vec<u8> {
         if self.all_keys {
             return b"~*".to_vec();
         }
@@ -308,7 +308,7 @@ impl Selector {
     }
 
     /// Returns the `channels` field of ACL GETUSER.
-    pub fn channels_text(&self) -> Vec<u8> {
+    pub(crate) fn channels_text(&self) -> Vec<u8> {
         if self.all_channels {
             return b"&*".to_vec();
         }
@@ -316,7 +316,7 @@ impl Selector {
     }
 
     /// Returns a line of rules that recreates this selector.
-    pub fn describe(&self) -> Vec<u8> {
+    pub(crate) fn describe(&self) -> Vec<u8> {
         let mut parts = vec![self.keys_text()];
         if !self.all_channels {
             parts.push(b"resetchannels".to_vec());
@@ -330,7 +330,7 @@ impl Selector {
 
 /// How an argument is compared with a selector's channel patterns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChannelMatch {
+pub(crate) enum ChannelMatch {
     /// The argument is a channel name, which must match an allowed pattern.
     Literal,
     /// The argument is a PSUBSCRIBE pattern, which must be equal to an allowed pattern.

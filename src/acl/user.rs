@@ -48,21 +48,21 @@ impl User {
     }
 
     /// Returns the selectors, starting with the root selector.
-    pub fn selectors(&self) -> &[Selector] {
+    pub(crate) fn selectors(&self) -> &[Selector] {
         &self.selectors
     }
 
-    pub fn passwords(&self) -> &[String] {
+    pub(crate) fn passwords(&self) -> &[String] {
         &self.passwords
     }
 
     /// Returns true if permission checks can be skipped for this user.
-    pub fn is_unrestricted(&self) -> bool {
+    pub(crate) fn is_unrestricted(&self) -> bool {
         self.selectors.iter().any(Selector::is_unrestricted)
     }
 
     /// Returns true if the user is enabled and `password` is valid. Hashes are compared in constant time.
-    pub fn check_password(&self, password: &[u8]) -> bool {
+    pub(crate) fn check_password(&self, password: &[u8]) -> bool {
         if !self.enabled {
             return false;
         }
@@ -81,7 +81,7 @@ impl User {
 
     /// Checks whether any selector allows the command. If none does, returns the denial of the selector that
     /// passed the most checks.
-    pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
+    pub(crate) fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
         let mut closest: Option<Denial> = None;
         for selector in &self.selectors {
             let Err(denied) = selector.check(id, spec, args) else { return Ok(()) };
@@ -94,13 +94,13 @@ impl User {
 
     /// Returns true if one selector allows both the command and reading every key, as SORT with BY or GET
     /// requires.
-    pub fn can_read_all_keys_in(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
+    pub(crate) fn can_read_all_keys_in(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
         self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(id, spec, args).is_ok())
     }
 
     /// Returns true if replacing this user with `new` revokes one of `subscriptions`. Such a client must be
     /// disconnected.
-    pub fn loses_channels(&self, new: &User, subscriptions: &Subscriptions) -> bool {
+    pub(crate) fn loses_channels(&self, new: &User, subscriptions: &Subscriptions) -> bool {
         if new.selectors.iter().any(Selector::has_all_channels) {
             return false;
         }
@@ -125,7 +125,7 @@ impl User {
     // ---- Applying rules ----
 
     /// Applies one rule. A parenthesized selector counts as one rule.
-    pub fn apply(&mut self, rule: &[u8], rules: RuleContext<'_>) -> Result<(), RuleError> {
+    pub(crate) fn apply(&mut self, rule: &[u8], rules: RuleContext<'_>) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {
             b"" => {}
             b"on" => self.enabled = true,

@@ -20,7 +20,7 @@ struct IndexEntry {
 
 /// A replication offset and the file offset that corresponds to it, found while loading an AOF file.
 #[derive(Clone, Copy, Debug)]
-pub struct LoadedOffset {
+pub(crate) struct LoadedOffset {
     pub repl_offset: u64,
     pub file_offset: u64,
 }
@@ -28,7 +28,7 @@ pub struct LoadedOffset {
 /// A sparse index from replication offsets to AOF file offsets. The stream is on disk without gaps from the
 /// first entry on.
 #[derive(Default)]
-pub struct AofOffsetIndex {
+pub(crate) struct AofOffsetIndex {
     entries: Vec<IndexEntry>,
     /// The offsets collected while the last incr file was loaded. They become entries when that file is
     /// opened for appending.
@@ -39,7 +39,7 @@ impl AofOffsetIndex {
     /// Records that the stream continues at `file_offset`. An entry is added only for a new file, after
     /// [`INDEX_INTERVAL_BYTES`], or if `force` is set. The caller sets `force` when the preceding bytes of
     /// the file are not part of the stream.
-    pub fn record(&mut self, repl_offset: u64, file_offset: u64, file: &Arc<AofWriter>, force: bool) {
+    pub(crate) fn record(&mut self, repl_offset: u64, file_offset: u64, file: &Arc<AofWriter>, force: bool) {
         let needs_entry = |last: &IndexEntry| {
             repl_offset >= last.repl_offset + INDEX_INTERVAL_BYTES || !Arc::ptr_eq(&last.file, file)
         };
@@ -50,7 +50,7 @@ impl AofOffsetIndex {
     }
 
     /// Builds the index from the offsets collected during loading, now that their file is open.
-    pub fn attach_loaded(&mut self, file: &Arc<AofWriter>) {
+    pub(crate) fn attach_loaded(&mut self, file: &Arc<AofWriter>) {
         let loaded = std::mem::take(&mut self.loaded);
         self.entries = loaded
             .into_iter()
@@ -63,29 +63,29 @@ impl AofOffsetIndex {
     }
 
     /// Stores the offsets collected while the last incr file was loaded.
-    pub fn set_loaded(&mut self, loaded: Vec<LoadedOffset>) {
+    pub(crate) fn set_loaded(&mut self, loaded: Vec<LoadedOffset>) {
         self.loaded = loaded;
     }
 
     /// Discards the index. Called when the AOF has a gap in the stream.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.entries.clear();
     }
 
     /// Keeps only the entries that refer to `file`, which releases all other files. `None` drops all entries.
-    pub fn retain_file(&mut self, file: Option<&Arc<AofWriter>>) {
+    pub(crate) fn retain_file(&mut self, file: Option<&Arc<AofWriter>>) {
         self.entries.retain(|entry| file.is_some_and(|file| Arc::ptr_eq(&entry.file, file)));
     }
 
     /// Updates the offset at which `catch_up` must seek again. The stream may have moved to another file
     /// since the reader was created.
-    pub fn update_limit(&self, catch_up: &mut AofCatchUp) {
+    pub(crate) fn update_limit(&self, catch_up: &mut AofCatchUp) {
         let next = self.entries.partition_point(|entry| entry.repl_offset <= catch_up.entry_offset);
         catch_up.limit = self.entries.get(next).map_or(u64::MAX, |next| next.repl_offset);
     }
 
     /// Returns a reader that starts at the replication offset `from`, or `None` if the index starts later.
-    pub fn catch_up_from(&self, from: u64) -> Option<AofCatchUp> {
+    pub(crate) fn catch_up_from(&self, from: u64) -> Option<AofCatchUp> {
         let next = self.entries.partition_point(|entry| entry.repl_offset <= from);
         let entry = &self.entries[next.checked_sub(1)?];
         let source = FileCursor { file: Arc::clone(&entry.file), file_offset: entry.file_offset };
@@ -102,7 +102,7 @@ impl AofOffsetIndex {
 
 /// Appends `(repl_offset, file_offset)` to the offsets collected during loading, if the stream has advanced
 /// by at least [`INDEX_INTERVAL_BYTES`] since the last pair. Does nothing if `index` is empty.
-pub fn record_loaded_offset(index: &mut Vec<LoadedOffset>, repl_offset: u64, file_offset: u64) {
+pub(crate) fn record_loaded_offset(index: &mut Vec<LoadedOffset>, repl_offset: u64, file_offset: u64) {
     if index.last().is_some_and(|last| repl_offset >= last.repl_offset + INDEX_INTERVAL_BYTES) {
         index.push(LoadedOffset { repl_offset, file_offset });
     }
@@ -147,7 +147,7 @@ impl AofCatchUp {
     }
 
     /// Returns true if the reader has reached the next index entry and must be replaced.
-    pub fn is_at_limit(&self) -> bool {
+    pub(crate) fn is_at_limit(&self) -> bool {
         self.repl_offset >= self.limit
     }
 

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 /// The action that `--check-aof` takes in addition to validating.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckMode {
+pub(crate) enum CheckMode {
     /// Changes nothing.
     ReadOnly,
     /// Truncates the last file at the first error (`--fix`).
@@ -31,7 +31,7 @@ pub enum CheckMode {
 
 /// The result of `--check-aof`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckResult {
+pub(crate) enum CheckResult {
     /// The AOF is valid, or was repaired.
     Valid,
     /// The AOF is invalid and was not repaired.
@@ -57,7 +57,7 @@ impl FileRole {
 }
 
 /// Validates one AOF and optionally truncates it.
-pub struct AofChecker<'a> {
+pub(crate) struct AofChecker<'a> {
     pub mode: CheckMode,
     /// Receives the report.
     pub out: &'a mut dyn Write,
@@ -81,7 +81,7 @@ struct FileScan {
 }
 
 impl<'a> AofChecker<'a> {
-    pub fn new(
+    pub(crate) fn new(
         mode: CheckMode,
         out: &'a mut dyn Write,
         confirm: &'a mut dyn FnMut() -> bool,
@@ -91,7 +91,7 @@ impl<'a> AofChecker<'a> {
 
     /// Checks the AOF at `path`. Invalid content is reported through the result; `Err` means that a file
     /// could not be found, locked, read or written.
-    pub fn run(&mut self, path: &Path) -> io::Result<CheckResult> {
+    pub(crate) fn run(&mut self, path: &Path) -> io::Result<CheckResult> {
         let path = resolve_path(path)?;
         if is_manifest(&path)? {
             self.check_multi_part(&path)

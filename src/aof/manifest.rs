@@ -36,7 +36,7 @@ impl AofFileKind {
 
 /// One entry of the manifest (`aofInfo` in Redis).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AofFile {
+pub(crate) struct AofFile {
     /// File name within the AOF directory.
     pub name: String,
     /// Sequence number. Base and incr files are numbered separately.
@@ -46,14 +46,14 @@ pub struct AofFile {
 
 /// The encoding of a base file, selected by `aof-use-rdb-preamble`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BaseFormat {
+pub(crate) enum BaseFormat {
     Rdb,
     Commands,
 }
 
 /// The list of files that make up a multi-part AOF (`aofManifest` in Redis).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     pub base: Option<AofFile>,
     /// Incr files, oldest first.
     pub incrs: Vec<AofFile>,
@@ -67,7 +67,7 @@ pub struct Manifest {
 
 /// A syntax or consistency error in a manifest.
 #[derive(Debug, PartialEq, Eq)]
-pub struct ManifestError {
+pub(crate) struct ManifestError {
     /// One-based line number, or 0 if the error concerns the whole file.
     pub line: usize,
     /// The first 100 characters of that line.
@@ -87,7 +87,7 @@ impl fmt::Display for ManifestError {
 
 /// The error returned by [`Manifest::load`].
 #[derive(Debug)]
-pub enum ManifestLoadError {
+pub(crate) enum ManifestLoadError {
     Io(io::Error),
     /// The file was read, but is not a valid manifest.
     Invalid(ManifestError),
@@ -95,12 +95,12 @@ pub enum ManifestLoadError {
 
 impl Manifest {
     /// Returns the manifest's file name for the given `appendfilename`.
-    pub fn file_name(aof_name: &str) -> String {
+    pub(crate) fn file_name(aof_name: &str) -> String {
         format!("{aof_name}.manifest")
     }
 
     /// Reads and parses a manifest. Returns `None` if the file does not exist.
-    pub fn load(path: &Path) -> Result<Option<Manifest>, ManifestLoadError> {
+    pub(crate) fn load(path: &Path) -> Result<Option<Manifest>, ManifestLoadError> {
         match std::fs::read(path) {
             Ok(text) => Manifest::parse(&text).map(Some).map_err(ManifestLoadError::Invalid),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -108,7 +108,7 @@ impl Manifest {
         }
     }
 
-    pub fn parse(text: &[u8]) -> Result<Manifest, ManifestError> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Manifest, ManifestError> {
         let mut manifest = Manifest::default();
         let mut rest = text;
         let mut line_number = 0;
@@ -190,7 +190,7 @@ impl Manifest {
     }
 
     /// Serializes the manifest.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for entry in self.base.iter().chain(&self.history).chain(&self.incrs) {
             out.extend_from_slice(b"file ");
@@ -210,18 +210,18 @@ impl Manifest {
 
     /// Replaces the manifest file atomically. After an error, the file contains either the old or the new
     /// manifest; see [`Manifest::is_stored_at`].
-    pub fn store(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn store(&self, path: &Path) -> io::Result<()> {
         file::write_atomically(path, &self.to_bytes())
     }
 
     /// Returns true if the file at `path` contains this manifest. That can be the case even after
     /// [`Manifest::store`] failed, although the new file might then not survive a power failure.
-    pub fn is_stored_at(&self, path: &Path) -> bool {
+    pub(crate) fn is_stored_at(&self, path: &Path) -> bool {
         std::fs::read(path).is_ok_and(|text| text == self.to_bytes())
     }
 
     /// Returns the base and incr files in load order.
-    pub fn files(&self) -> impl Iterator<Item = &AofFile> {
+    pub(crate) fn files(&self) -> impl Iterator<Item = &AofFile> {
         self.base.iter().chain(&self.incrs)
     }
 
@@ -231,12 +231,12 @@ impl Manifest {
     }
 
     /// Returns true if there is no file to load.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.base.is_none() && self.incrs.is_empty()
     }
 
     /// Adds a new base file, moves the old one to the history and returns the new file name.
-    pub fn new_base(&mut self, aof_name: &str, format: BaseFormat) -> String {
+    pub(crate) fn new_base(&mut self, aof_name: &str, format: BaseFormat) -> String {
         if let Some(old) = self.base.take() {
             self.history.insert(0, AofFile { kind: AofFileKind::History, ..old });
         }
@@ -247,7 +247,7 @@ impl Manifest {
     }
 
     /// Adds a new incr file and returns its name.
-    pub fn new_incr(&mut self, aof_name: &str) -> String {
+    pub(crate) fn new_incr(&mut self, aof_name: &str) -> String {
         self.incr_seq += 1;
         let name = incr_name(aof_name, self.incr_seq);
         self.incrs.push(AofFile { name: name.clone(), seq: self.incr_seq, kind: AofFileKind::Incr });
@@ -255,7 +255,7 @@ impl Manifest {
     }
 
     /// Moves all but the last `keep` incr files to the history, once a new base contains their data.
-    pub fn retire_incrs(&mut self, keep: usize) {
+    pub(crate) fn retire_incrs(&mut self, keep: usize) {
         let retired = self.incrs.len().saturating_sub(keep);
         for entry in self.incrs.drain(..retired) {
             self.history.insert(0, AofFile { kind: AofFileKind::History, ..entry });
@@ -263,7 +263,7 @@ impl Manifest {
     }
 
     /// Returns a manifest whose base is the single-file AOF written by Redis before version 7.
-    pub fn for_legacy_file(aof_name: &str) -> Manifest {
+    pub(crate) fn for_legacy_file(aof_name: &str) -> Manifest {
         let base = AofFile { name: aof_name.to_owned(), seq: 1, kind: AofFileKind::Base };
         Manifest { base: Some(base), base_seq: 1, ..Manifest::default() }
     }
@@ -302,7 +302,7 @@ fn parse_file_name(bytes: &[u8]) -> Result<String, &'static str> {
 
 /// The location and naming of an AOF's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AofDir {
+pub(crate) struct AofDir {
     pub data_dir: PathBuf,
     /// `appenddirname`.
     pub dir_name: String,
@@ -312,22 +312,22 @@ pub struct AofDir {
 
 impl AofDir {
     /// Returns the path of a file in the AOF directory.
-    pub fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.path().join(name)
     }
 
     /// Returns the path of the AOF directory.
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.data_dir.join(&self.dir_name)
     }
 
     /// Returns the path of the manifest.
-    pub fn manifest_path(&self) -> PathBuf {
+    pub(crate) fn manifest_path(&self) -> PathBuf {
         self.file(&Manifest::file_name(&self.aof_name))
     }
 
     /// Returns an error if a running server holds the lock on the last incr file.
-    pub fn check_unused(&self) -> io::Result<()> {
+    pub(crate) fn check_unused(&self) -> io::Result<()> {
         // An invalid manifest is reported later, when the AOF is loaded.
         let manifest = Manifest::load(&self.manifest_path()).ok().flatten().unwrap_or_default();
         let Some(last) = manifest.incrs.last() else { return Ok(()) };
@@ -338,29 +338,29 @@ impl AofDir {
     }
 
     /// Returns the path of a pre-Redis 7 AOF, which is a single file in the data directory.
-    pub fn legacy_file(&self) -> PathBuf {
+    pub(crate) fn legacy_file(&self) -> PathBuf {
         self.data_dir.join(&self.aof_name)
     }
 
     /// Returns the path of the incr file used while the first base is being written.
-    pub fn temporary_incr(&self) -> PathBuf {
+    pub(crate) fn temporary_incr(&self) -> PathBuf {
         self.file(&format!("temp-{}.incr.aof", self.aof_name))
     }
 
     /// Returns the path that the first base has until it is complete.
-    pub fn temporary_base(&self) -> PathBuf {
+    pub(crate) fn temporary_base(&self) -> PathBuf {
         self.file(&format!("temp-{}.base", self.aof_name))
     }
 
     /// Returns the names of this AOF's base and incr files that exist but are not in the manifest.
-    pub fn orphans(&self, manifest: &Manifest) -> Vec<String> {
+    pub(crate) fn orphans(&self, manifest: &Manifest) -> Vec<String> {
         let entries = std::fs::read_dir(self.path()).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         names.filter(|name| is_aof_file_name(&self.aof_name, name) && !manifest.contains(name)).collect()
     }
 
     /// Deletes the orphans and temporary files that crashed servers left in the AOF directory.
-    pub fn remove_orphans(&self, manifest: &Manifest) {
+    pub(crate) fn remove_orphans(&self, manifest: &Manifest) {
         file::remove_stale_temp_files(&self.path(), |pid| {
             file::temp_path_for_pid(&self.manifest_path(), pid)
         });
@@ -374,12 +374,12 @@ impl AofDir {
 
     /// Returns the path of the archived manifest. A manifest is archived when the RDB file is more complete
     /// than the AOF.
-    pub fn archived_manifest(&self) -> PathBuf {
+    pub(crate) fn archived_manifest(&self) -> PathBuf {
         archived_path(self.manifest_path())
     }
 
     /// Deletes the archived AOF. Called after a new AOF has been created from the RDB file.
-    pub fn remove_archived(&self) {
+    pub(crate) fn remove_archived(&self) {
         let Ok(Some(old)) = Manifest::load(&self.archived_manifest()) else { return };
         let files = old.files().chain(&old.history).map(|entry| self.file(&archived_name(&entry.name)));
         // A file that does not exist was never archived.
@@ -392,7 +392,7 @@ impl AofDir {
     /// Renames AOF files found without a manifest, so that they cannot be overwritten or deleted as orphans:
     /// they may be the only copy of the data. Files of an archived manifest get the prefix `old-`, and all
     /// others get `lost-<now_s>-`.
-    pub fn archive_orphans(&self, now_s: i64) -> io::Result<()> {
+    pub(crate) fn archive_orphans(&self, now_s: i64) -> io::Result<()> {
         let old = Manifest::load(&self.archived_manifest()).ok().flatten().unwrap_or_default();
         // If `old-<name>` exists, the original file is already archived. The file now called `name` is then a
         // different one, created by an interrupted startup.
@@ -415,7 +415,7 @@ impl AofDir {
     }
 
     /// Creates the AOF directory if it does not exist.
-    pub fn create(&self) -> io::Result<()> {
+    pub(crate) fn create(&self) -> io::Result<()> {
         match std::fs::create_dir(self.path()) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => Ok(()),
@@ -426,7 +426,7 @@ impl AofDir {
 /// Returns the archive path for a manifest or legacy AOF. Moving the file there makes the next start load the
 /// RDB file. An AOF archived this way is later deleted, so the suffix is one that an operator would not
 /// choose for a manual backup.
-pub fn archived_path(path: PathBuf) -> PathBuf {
+pub(crate) fn archived_path(path: PathBuf) -> PathBuf {
     let mut path = path.into_os_string();
     path.push(".replaced-by-snapshot");
     path.into()

@@ -16,10 +16,10 @@
 //! - `#AT:<replid>:<offset>[:<db>]`: the replication ID and offset at this point. An RDB base stores these in
 //!   aux fields instead, as Redis does.
 
-pub mod catch_up;
-pub mod check;
-pub mod manifest;
-pub mod reader;
-pub mod rewrite;
+pub(crate) mod catch_up;
+pub(crate) mod check;
+pub(crate) mod manifest;
+pub(crate) mod reader;
+pub(crate) mod rewrite;
 mod truncation_report;
-pub mod writer;
+pub(crate) mod writer;

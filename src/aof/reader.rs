@@ -12,15 +12,15 @@ const READ_CHUNK_BYTES: usize = 256 * 1024;
 /// Length limit for a RESP header or an annotation, including the line ending.
 const MAX_LINE_BYTES: usize = 1024;
 /// Prefix of a checksum annotation.
-pub const CHECKSUM_PREFIX: &[u8] = b"#CRC:";
+pub(crate) const CHECKSUM_PREFIX: &[u8] = b"#CRC:";
 /// Prefix of a timestamp annotation.
-pub const TIMESTAMP_PREFIX: &[u8] = b"#TS:";
+pub(crate) const TIMESTAMP_PREFIX: &[u8] = b"#TS:";
 /// Prefix of a [`ReplAnnotation`].
 const REPL_PREFIX: &[u8] = b"#AT:";
 
 /// One item of an AOF file, returned by [`AofReader::read`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AofItem {
+pub(crate) enum AofItem {
     /// A command. Its arguments are in the caller's buffer.
     Command,
     /// The Unix time in seconds at which the following commands were written.
@@ -37,7 +37,7 @@ pub enum AofItem {
 
 /// A position in an AOF file, ordered by offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FilePosition {
+pub(crate) struct FilePosition {
     pub offset: u64,
     /// One-based line number.
     pub line: u64,
@@ -45,7 +45,7 @@ pub struct FilePosition {
 
 /// An `#AT` annotation, which ties a point in an AOF file to a replication ID and offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplAnnotation {
+pub(crate) struct ReplAnnotation {
     pub replid: String,
     /// Replication offset of the next command.
     pub offset: u64,
@@ -56,7 +56,7 @@ pub struct ReplAnnotation {
 
 impl ReplAnnotation {
     /// Returns the annotation line and, if `db` is set, the `SELECT` that follows it.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let ReplAnnotation { replid, offset, db } = self;
         let mut lines = [REPL_PREFIX, format!("{replid}:{offset}").as_bytes()].concat();
         let Some(db) = db.map(|db| db.to_string()) else { return [&lines[..], b"\r\n"].concat() };
@@ -76,7 +76,7 @@ impl ReplAnnotation {
 
 /// An error in an AOF file, with its location.
 #[derive(Debug)]
-pub struct AofError {
+pub(crate) struct AofError {
     /// File offset at which the invalid command or line starts. For a checksum mismatch, the offset after the
     /// last matching checksum.
     pub valid_up_to: u64,
@@ -89,7 +89,7 @@ pub struct AofError {
 
 /// The cause of an [`AofError`].
 #[derive(Debug)]
-pub enum AofErrorKind {
+pub(crate) enum AofErrorKind {
     /// The file ends inside a command or transaction.
     UnexpectedEof,
     /// The bytes are not a valid RESP command or annotation.
@@ -122,7 +122,7 @@ impl fmt::Display for AofError {
 
 /// Whether an [`AofReader`] verifies checksum annotations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AofChecksumMode {
+pub(crate) enum AofChecksumMode {
     /// A mismatch is an error.
     Verify,
     /// Checksum annotations are accepted without comparison.
@@ -130,7 +130,7 @@ pub enum AofChecksumMode {
 }
 
 /// A buffered parser for one AOF file in RESP format.
-pub struct AofReader<R: Read> {
+pub(crate) struct AofReader<R: Read> {
     source: R,
     buffer: Vec<u8>,
     /// Index of the next unread byte in `buffer`.
@@ -154,7 +154,7 @@ pub struct AofReader<R: Read> {
 
 impl<R: Read> AofReader<R> {
     /// Creates a reader at the start of a file of `length` bytes.
-    pub fn new(source: R, length: u64, verify: AofChecksumMode) -> Self {
+    pub(crate) fn new(source: R, length: u64, verify: AofChecksumMode) -> Self {
         AofReader {
             source,
             buffer: Vec::new(),
@@ -173,7 +173,7 @@ impl<R: Read> AofReader<R> {
     /// Creates a reader that starts at `offset`, for example after an RDB preamble. `buffered` holds the
     /// bytes from that offset on that were already read from `source`. Checksums are not verified, because
     /// the preceding bytes are unknown.
-    pub fn starting_at(source: R, buffered: Vec<u8>, offset: u64, length: u64) -> Self {
+    pub(crate) fn starting_at(source: R, buffered: Vec<u8>, offset: u64, length: u64) -> Self {
         let mut reader = AofReader::new(source, length, AofChecksumMode::Skip);
         reader.buffer = buffered;
         reader.buffer_offset = offset;
@@ -184,18 +184,18 @@ impl<R: Read> AofReader<R> {
     }
 
     /// Returns the file offset of the next unread byte.
-    pub fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.buffer_offset + self.next as u64
     }
 
     /// Returns the current one-based line number.
-    pub fn line(&self) -> u64 {
+    pub(crate) fn line(&self) -> u64 {
         self.line
     }
 
     /// Returns the file offset and line number at which a repair should truncate. In a corrupt file with
     /// checksums, that is the last matching checksum: later commands may be corrupt even though they parse.
-    pub fn repair_point(&self, error: &AofError, tail: TailState) -> FilePosition {
+    pub(crate) fn repair_point(&self, error: &AofError, tail: TailState) -> FilePosition {
         let has_checksums = match error.kind {
             AofErrorKind::Checksum | AofErrorKind::UnexpectedEof => true,
             AofErrorKind::Format(_) => self.verified.offset > 0,
@@ -208,13 +208,13 @@ impl<R: Read> AofReader<R> {
     }
 
     /// Returns the checksum of all bytes consumed, or `None` if reading did not start at offset 0.
-    pub fn checksum(&mut self) -> Option<u64> {
+    pub(crate) fn checksum(&mut self) -> Option<u64> {
         self.update_crc();
         self.crc.as_ref().map(Crc64::value)
     }
 
     /// Parses the next item. For a command, replaces the contents of `args` with its arguments.
-    pub fn read(&mut self, args: &mut OwnedArgs) -> Result<AofItem, AofError> {
+    pub(crate) fn read(&mut self, args: &mut OwnedArgs) -> Result<AofItem, AofError> {
         self.item_offset = self.position();
         if self.fill(1)? == 0 {
             return Ok(AofItem::Eof);
@@ -388,7 +388,7 @@ fn parse_checksum(text: &[u8]) -> Option<(u64, u64)> {
 
 /// Classifies the part of an AOF file that follows an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TailState {
+pub(crate) enum TailState {
     /// The last write was incomplete (a torn write), so the tail can be removed safely.
     Truncated,
     /// The file is corrupt, and removing the tail may lose completed writes.
@@ -401,7 +401,7 @@ pub enum TailState {
 /// searches past the error for a checksum annotation whose recorded offset matches its actual position. Such
 /// an annotation proves that the file was once complete up to there, so the file is corrupt. A zero-filled
 /// tail counts as truncated, because some file systems leave one after a power failure.
-pub fn classify_tail(mut file: impl Read + Seek, error: &AofError) -> io::Result<TailState> {
+pub(crate) fn classify_tail(mut file: impl Read + Seek, error: &AofError) -> io::Result<TailState> {
     match error.kind {
         AofErrorKind::UnexpectedEof => {
             file.seek(SeekFrom::Start(error.valid_up_to))?;

@@ -23,7 +23,7 @@ const WRITE_CHUNK_BYTES: usize = 256 * 1024;
 
 /// Selects the annotations of a base file in command format.
 #[derive(Clone, Debug)]
-pub struct RewriteOptions {
+pub(crate) struct RewriteOptions {
     /// The replication ID and offset that the data corresponds to.
     pub repl_position: ReplAnnotation,
     /// Unix time for a leading `#TS` annotation; `None` omits it.
@@ -36,7 +36,7 @@ pub struct RewriteOptions {
 ///
 /// # Errors
 /// Returns write errors, and `Interrupted` if the observer cancels.
-pub fn write(
+pub(crate) fn write(
     sink: &mut impl Write,
     keyspace: &Keyspace,
     libraries: &[&[u8]],

@@ -17,18 +17,18 @@ const READ_CHUNK_BYTES: usize = 256 * 1024;
 
 /// Estimates the number of distinct keys seen, by storing their hashes.
 #[derive(Default)]
-pub struct KeyCounter {
+pub(super) struct KeyCounter {
     hasher: RandomState,
     keys: HashSet<u64>,
 }
 
 impl KeyCounter {
-    pub fn record(&mut self, key: Option<&[u8]>) {
+    pub(crate) fn record(&mut self, key: Option<&[u8]>) {
         self.keys.extend(key.map(|key| self.hasher.hash_one(key)));
     }
 
     /// Returns the number of distinct keys seen.
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.keys.len()
     }
 }
@@ -59,7 +59,7 @@ impl rdb::RdbVisitor for KeyCounter {
 }
 
 /// Estimates the number of commands after `offset` by counting the lines that start with `*`.
-pub fn count_commands_after(path: &Path, offset: u64) -> io::Result<u64> {
+pub(super) fn count_commands_after(path: &Path, offset: u64) -> io::Result<u64> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(offset))?;
     let (mut chunk, mut last, mut count) = (vec![0; READ_CHUNK_BYTES], b'\n', 0);
@@ -76,7 +76,7 @@ pub fn count_commands_after(path: &Path, offset: u64) -> io::Result<u64> {
 }
 
 /// An RDB file that could be loaded instead of a corrupt AOF.
-pub struct RdbCandidate {
+pub(super) struct RdbCandidate {
     pub path: PathBuf,
     /// Number of distinct keys in the file.
     pub keys: usize,
@@ -84,7 +84,7 @@ pub struct RdbCandidate {
 
 /// Returns the valid RDB file with the most keys in the directory of `aof_path` or in its parent. One of the
 /// two is the data directory.
-pub fn find_best_rdb(aof_path: &Path) -> Option<RdbCandidate> {
+pub(super) fn find_best_rdb(aof_path: &Path) -> Option<RdbCandidate> {
     let dir = std::fs::canonicalize(file::directory_of(aof_path)).ok()?;
     let files = [Some(dir.as_path()), dir.parent()].into_iter().flatten();
     let files = files.filter_map(|directory| std::fs::read_dir(directory).ok()).flatten().flatten();
@@ -109,7 +109,7 @@ fn count_keys(path: &Path) -> Option<usize> {
 }
 
 /// Copies the bytes from `offset` on to a new file `<path>.cut-<n>` and returns its path.
-pub fn save_tail(path: &Path, offset: u64) -> io::Result<PathBuf> {
+pub(super) fn save_tail(path: &Path, offset: u64) -> io::Result<PathBuf> {
     let mut source = File::open(path)?;
     source.seek(SeekFrom::Start(offset))?;
     for number in 1.. {

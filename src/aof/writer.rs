@@ -19,12 +19,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Number of bytes after which the next checksum annotation is due.
-pub const CHECKSUM_INTERVAL_BYTES: u64 = 4096;
+pub(crate) const CHECKSUM_INTERVAL_BYTES: u64 = 4096;
 
 /// An AOF file open for appending. The main thread and the fsync thread share it, but only one of them writes
 /// at a time.
 #[derive(Debug)]
-pub struct AofWriter {
+pub(crate) struct AofWriter {
     file: File,
     /// Current path. Only the fsync thread renames the file.
     path: Mutex<PathBuf>,
@@ -38,13 +38,13 @@ pub struct AofWriter {
 
 impl AofWriter {
     /// Creates the file, or truncates an existing one.
-    pub fn create(path: &Path) -> io::Result<AofWriter> {
+    pub(crate) fn create(path: &Path) -> io::Result<AofWriter> {
         drop(file::create(path)?);
         AofWriter::open(path, 0)
     }
 
     /// Opens a file for appending and locks it as in use. `size` must be its current length.
-    pub fn open(path: &Path, size: u64) -> io::Result<AofWriter> {
+    pub(crate) fn open(path: &Path, size: u64) -> io::Result<AofWriter> {
         let file = file::open_append(path)?;
         file::mark_in_use(&file);
         Ok(AofWriter {
@@ -58,11 +58,11 @@ impl AofWriter {
 
     /// Releases the file lock, so that another server can use this AOF even while replicas still read the
     /// file.
-    pub fn unlock(&self) {
+    pub(crate) fn unlock(&self) {
         drop(self.file.unlock());
     }
 
-    pub fn rename(&self, to: &Path) -> io::Result<()> {
+    pub(crate) fn rename(&self, to: &Path) -> io::Result<()> {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         file::rename(&path, to)?;
         *path = to.to_owned();
@@ -71,7 +71,7 @@ impl AofWriter {
 
     /// Checks that the file is still at its path, where a restart would look for it. If the file was deleted
     /// or its directory moved, marks it as broken and returns an error.
-    pub fn check_path(&self) -> io::Result<()> {
+    pub(crate) fn check_path(&self) -> io::Result<()> {
         let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         if file::is_at_path(&self.file, &path) {
             return Ok(());
@@ -82,28 +82,28 @@ impl AofWriter {
     }
 
     /// Returns the length in bytes after the last successful write.
-    pub fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.size.load(Ordering::Acquire)
     }
 
     /// Reads from a file offset. Returns the number of bytes read, which is 0 at the end of the file.
-    pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    pub(crate) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         FileExt::read_at(&self.file, buffer, offset)
     }
 
     /// Makes all later writes and fsyncs fail.
-    pub fn mark_broken(&self) {
+    pub(crate) fn mark_broken(&self) {
         self.broken.store(true, Ordering::Release);
     }
 
     /// Returns true if the file can no longer be written or fsynced.
-    pub fn is_broken(&self) -> bool {
+    pub(crate) fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
     }
 
     /// Appends the entire buffer or nothing. A partial write is undone by truncation; if that fails too, the
     /// file is broken.
-    pub fn write(&self, buffer: &AofBuffer) -> io::Result<()> {
+    pub(crate) fn write(&self, buffer: &AofBuffer) -> io::Result<()> {
         if self.is_broken() || self.halted.load(Ordering::Acquire) {
             return Err(broken_error());
         }
@@ -121,14 +121,14 @@ impl AofWriter {
     }
 
     /// Allows writes again after a failed write.
-    pub fn resume(&self) {
+    pub(crate) fn resume(&self) {
         self.halted.store(false, Ordering::Release);
     }
 
     /// Calls `fdatasync` and checks that the file is still at its path. A failure breaks the file
     /// permanently: the kernel may have dropped the dirty pages, so a later successful fsync would prove
     /// nothing.
-    pub fn fsync(&self) -> io::Result<()> {
+    pub(crate) fn fsync(&self) -> io::Result<()> {
         if self.is_broken() {
             return Err(broken_error());
         }
@@ -147,7 +147,7 @@ fn broken_error() -> io::Error {
 /// Bytes waiting to be appended to the AOF: shared views of the replication stream, interleaved with
 /// annotations.
 #[derive(Debug, Default)]
-pub struct AofBuffer {
+pub(crate) struct AofBuffer {
     chunks: Vec<Chunk>,
     bytes: usize,
 }
@@ -169,34 +169,34 @@ impl Chunk {
 
 impl AofBuffer {
     /// Appends a view of the replication stream without copying it.
-    pub fn push_commands(&mut self, view: BlockView) {
+    pub(crate) fn push_commands(&mut self, view: BlockView) {
         self.bytes += view.len();
         self.chunks.push(Chunk::Commands(view));
     }
 
     /// Appends an annotation, unless it is `None` or empty.
-    pub fn push_annotation(&mut self, line: Option<Vec<u8>>) {
+    pub(crate) fn push_annotation(&mut self, line: Option<Vec<u8>>) {
         self.bytes += line.as_ref().map_or(0, Vec::len);
         self.chunks.extend(line.filter(|line| !line.is_empty()).map(Chunk::Annotation));
     }
 
     /// Moves the contents of `other` to the end of this buffer.
-    pub fn append(&mut self, other: &mut AofBuffer) {
+    pub(crate) fn append(&mut self, other: &mut AofBuffer) {
         self.bytes += std::mem::take(&mut other.bytes);
         self.chunks.append(&mut other.chunks);
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.chunks.clear();
         self.bytes = 0;
     }
 
     /// Returns the length in bytes.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.bytes
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
@@ -208,7 +208,7 @@ impl AofBuffer {
 /// One write and fsync to be performed by the fsync thread. If the write fails, the main thread takes the
 /// buffer back and retries.
 #[derive(Debug)]
-pub struct WriteBatch {
+pub(crate) struct WriteBatch {
     pub file: Arc<AofWriter>,
     pub buffer: AofBuffer,
     /// Artificial delay before the write (`DEBUG AOF-FLUSH-SLEEP`).
@@ -217,7 +217,7 @@ pub struct WriteBatch {
 
 /// The outcome of a [`WriteBatch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriteResult {
+pub(crate) enum WriteResult {
     /// The bytes are on disk.
     Fsynced,
     /// None of the bytes were written.
@@ -228,7 +228,7 @@ pub enum WriteResult {
 
 impl WriteBatch {
     /// Writes the buffer and fsyncs the file. Blocks the calling thread.
-    pub fn write_and_fsync(&self) -> (WriteResult, io::Result<()>) {
+    pub(crate) fn write_and_fsync(&self) -> (WriteResult, io::Result<()>) {
         if !self.delay.is_zero() {
             std::thread::sleep(self.delay);
         }
@@ -244,7 +244,7 @@ impl WriteBatch {
 
 /// Generates the annotations of one AOF file and maintains its running checksum.
 #[derive(Debug)]
-pub struct Annotator {
+pub(crate) struct Annotator {
     /// File length in bytes, including buffered bytes that are not written yet.
     pub length: u64,
     /// Checksum of the whole file. `None` if unknown, which disables checksum annotations.
@@ -257,12 +257,12 @@ pub struct Annotator {
 
 impl Annotator {
     /// Creates an annotator for a file that already contains `length` bytes with the given checksum.
-    pub fn new(length: u64, checksum: Option<u64>) -> Annotator {
+    pub(crate) fn new(length: u64, checksum: Option<u64>) -> Annotator {
         Annotator { length, crc: checksum.map(Crc64::resume), bytes_since_checksum: 0, last_timestamp_s: 0 }
     }
 
     /// Adds bytes to the length and the checksum. Every byte appended to the file must pass through here.
-    pub fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         if let Some(sum) = &mut self.crc {
             sum.update(bytes);
         }
@@ -271,13 +271,13 @@ impl Annotator {
     }
 
     /// Accounts for an annotation built by the caller and returns it for appending.
-    pub fn custom_line(&mut self, custom_line: Vec<u8>) -> Option<Vec<u8>> {
+    pub(crate) fn custom_line(&mut self, custom_line: Vec<u8>) -> Option<Vec<u8>> {
         self.update(&custom_line);
         Some(custom_line)
     }
 
     /// Returns a `#TS` line to append, or `None` if `unix_seconds` is not later than the last timestamp.
-    pub fn timestamp_line(&mut self, unix_seconds: i64) -> Option<Vec<u8>> {
+    pub(crate) fn timestamp_line(&mut self, unix_seconds: i64) -> Option<Vec<u8>> {
         if unix_seconds <= self.last_timestamp_s {
             return None;
         }
@@ -290,12 +290,12 @@ impl Annotator {
     }
 
     /// Returns the number of bytes since the last checksum annotation.
-    pub fn bytes_since_checksum(&self) -> u64 {
+    pub(crate) fn bytes_since_checksum(&self) -> u64 {
         self.bytes_since_checksum
     }
 
     /// Returns a `#CRC` line to append, or `None` if there are no new bytes or the checksum is unknown.
-    pub fn checksum_line(&mut self) -> Option<Vec<u8>> {
+    pub(crate) fn checksum_line(&mut self) -> Option<Vec<u8>> {
         let sum = self.crc.as_ref().filter(|_| self.bytes_since_checksum > 0)?;
         let mut line = CHECKSUM_PREFIX.to_vec();
         line.extend_from_slice(format!("{:016x}@", sum.value()).as_bytes());

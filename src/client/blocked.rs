@@ -14,7 +14,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 /// A database index and a key.
-pub type DbKey = (usize, Box<[u8]>);
+pub(crate) type DbKey = (usize, Box<[u8]>);
 
 /// A sequence number that orders blocked clients first in, first out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl KeyWaiters {
 
 /// The keys that one client watches.
 #[derive(Default)]
-pub struct WatchedKeys {
+pub(crate) struct WatchedKeys {
     /// The watched keys. The `bool` is true if the key existed and was not expired at the time of WATCH.
     keys: Vec<(DbKey, bool)>,
     /// Total length of the keys.
@@ -88,21 +88,17 @@ pub struct WatchedKeys {
 }
 
 impl WatchedKeys {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.keys.len()
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.keys.is_empty()
-    }
-
     /// Returns the database index of each watched key.
-    pub fn databases(&self) -> impl Iterator<Item = usize> + '_ {
+    pub(crate) fn databases(&self) -> impl Iterator<Item = usize> + '_ {
         self.keys.iter().map(|((db, _), _)| *db)
     }
 
     /// Returns the heap usage.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.keys.len() * size_of::<(DbKey, bool)>() + self.keys_bytes
     }
 }
@@ -144,28 +140,28 @@ impl BlockedClients {
         self.stats
     }
 
-    pub fn has_no_blocked_keys(&self) -> bool {
+    pub(crate) fn has_no_blocked_keys(&self) -> bool {
         self.stats.keys == 0
     }
 
-    pub fn has_no_watchers(&self) -> bool {
+    pub(crate) fn has_no_watchers(&self) -> bool {
         self.watching.is_empty()
     }
 
     /// Returns the number of clients that watch at least one key.
-    pub fn watching_clients(&self) -> usize {
+    pub(crate) fn watching_clients(&self) -> usize {
         self.watching.len()
     }
 
     /// Returns the number of blocked clients that have a timeout.
-    pub fn deadline_count(&self) -> usize {
+    pub(crate) fn deadline_count(&self) -> usize {
         self.deadlines.len()
     }
 
     // ---- Blocking ----
 
     /// Blocks a client and adds it to the indexes.
-    pub fn block(&mut self, client: &mut Client, mut reason: BlockReason) {
+    pub(crate) fn block(&mut self, client: &mut Client, mut reason: BlockReason) {
         if let BlockReason::Keys(blocked) = &mut reason {
             self.last_seq = self.last_seq.next();
             blocked.seq = self.last_seq;
@@ -184,7 +180,7 @@ impl BlockedClients {
     }
 
     /// Unblocks a client, so that its buffered requests can run, and returns the reason why it was blocked.
-    pub fn unblock(&mut self, client: &mut Client) -> Option<BlockReason> {
+    pub(crate) fn unblock(&mut self, client: &mut Client) -> Option<BlockReason> {
         let reason = *client.blocked.take()?;
         client.wake();
         match &reason {
@@ -239,24 +235,24 @@ impl BlockedClients {
     }
 
     /// Returns the client with the earliest deadline, if that has passed.
-    pub fn next_timed_out(&self, now: MonoMs) -> Option<ClientId> {
+    pub(crate) fn next_timed_out(&self, now: MonoMs) -> Option<ClientId> {
         self.deadlines.first().filter(|(at, _)| *at <= now).map(|(_, id)| *id)
     }
 
     /// Returns the earliest timeout or retry time.
-    pub fn next_deadline(&self) -> Option<MonoMs> {
+    pub(crate) fn next_deadline(&self) -> Option<MonoMs> {
         self.deadlines.first().into_iter().chain(self.retries.first()).map(|(at, _)| *at).min()
     }
 
     /// Removes and returns a client whose retry time has passed.
-    pub fn pop_due_retry(&mut self, now: MonoMs) -> Option<ClientId> {
+    pub(crate) fn pop_due_retry(&mut self, now: MonoMs) -> Option<ClientId> {
         let due = *self.retries.first().filter(|(at, _)| *at <= now)?;
         self.retries.remove(&due);
         Some(due.1)
     }
 
     /// Sets or clears the retry time of a client that stays blocked.
-    pub fn set_retry(&mut self, id: ClientId, blocked: &mut BlockedOnKeys, at: Option<MonoMs>) {
+    pub(crate) fn set_retry(&mut self, id: ClientId, blocked: &mut BlockedOnKeys, at: Option<MonoMs>) {
         if let Some(old) = std::mem::replace(&mut blocked.retry_at, at) {
             self.retries.remove(&(old, id));
         }
@@ -264,19 +260,19 @@ impl BlockedClients {
     }
 
     /// Returns the clients that wait for a local fsync and whose target offset is at most `offset`.
-    pub fn aof_waiters_up_to(&self, offset: ReplOffset) -> Vec<ClientId> {
+    pub(crate) fn aof_waiters_up_to(&self, offset: ReplOffset) -> Vec<ClientId> {
         self.aof_waiters.range(..=(offset, ClientId::MAX)).map(|(_, id)| *id).collect()
     }
 
     /// Returns the clients that wait for replica acknowledgments and whose target offset is at most `offset`.
-    pub fn replica_waiters_up_to(&self, offset: ReplOffset) -> Vec<ClientId> {
+    pub(crate) fn replica_waiters_up_to(&self, offset: ReplOffset) -> Vec<ClientId> {
         self.replica_waiters.range(..=(offset, ClientId::MAX)).map(|(_, id)| *id).collect()
     }
 
     // ---- Ready keys ----
 
     /// Removes and returns the next key whose blocked clients should be served.
-    pub fn pop_ready_key(&mut self) -> Option<DbKey> {
+    pub(crate) fn pop_ready_key(&mut self) -> Option<DbKey> {
         let (db, key) = self.ready.pop_front()?;
         if let Some(entry) = self.by_key[db].get_mut(&key) {
             entry.ready = false;
@@ -285,13 +281,13 @@ impl BlockedClients {
     }
 
     /// Returns the last sequence number assigned. Clients that block later get higher ones.
-    pub fn last_seq(&self) -> BlockSeq {
+    pub(crate) fn last_seq(&self) -> BlockSeq {
         self.last_seq
     }
 
     /// Returns the first client that is woken by a value of type `found`, skipping clients with a sequence
     /// number below `from`. `found` is `None` if the key does not exist.
-    pub fn next_waiter(
+    pub(crate) fn next_waiter(
         &self,
         db_key: &DbKey,
         found: Option<ValueType>,
@@ -327,7 +323,7 @@ impl BlockedClients {
     // ---- WATCH ----
 
     /// Watches a key in the client's selected database.
-    pub fn watch(&mut self, client: &Client, keyspace: &Keyspace, key: &[u8]) {
+    pub(crate) fn watch(&mut self, client: &Client, keyspace: &Keyspace, key: &[u8]) {
         let entry = entry_for(&mut self.by_key, client.db, key);
         if entry.watchers.contains_key(&client.id) {
             return;
@@ -341,7 +337,7 @@ impl BlockedClients {
     }
 
     /// Removes all watches of a client.
-    pub fn unwatch(&mut self, id: ClientId) {
+    pub(crate) fn unwatch(&mut self, id: ClientId) {
         let Some(watching) = self.watching.remove(&id) else { return };
         for ((db, key), _) in watching.keys {
             let Some(entry) = self.by_key[db].get_mut(&key) else { continue };
@@ -354,12 +350,12 @@ impl BlockedClients {
         }
     }
 
-    pub fn watching(&self, id: ClientId) -> Option<&WatchedKeys> {
+    pub(crate) fn watching(&self, id: ClientId) -> Option<&WatchedKeys> {
         self.watching.get(&id)
     }
 
     /// Returns true if a watched key was modified, or existed at the time of WATCH and has since expired.
-    pub fn has_watched_key_changed(&self, id: ClientId, keyspace: &Keyspace) -> bool {
+    pub(crate) fn has_watched_key_changed(&self, id: ClientId, keyspace: &Keyspace) -> bool {
         let has_expired =
             |((db, key), existed): &(DbKey, bool)| *existed && keyspace.is_expired(*db, HashedKey::new(key));
         self.watching
@@ -387,7 +383,7 @@ impl BlockedClients {
 
     /// Handles a keyspace change: marks the clients that watch the key, and queues the key if clients are
     /// blocked on it.
-    pub fn on_change(&mut self, change: &KeyspaceChange, keyspace: &Keyspace) {
+    pub(crate) fn on_change(&mut self, change: &KeyspaceChange, keyspace: &Keyspace) {
         match change {
             KeyspaceChange::Key { kind: ChangeKind::EventOnly | ChangeKind::MetadataOnly, .. }
             | KeyspaceChange::Fields { .. } => {}
@@ -405,7 +401,7 @@ impl BlockedClients {
     }
 
     /// Handles a replacement of the whole dataset: fails all watches and marks all blocked keys as ready.
-    pub fn on_dataset_replaced(&mut self) {
+    pub(crate) fn on_dataset_replaced(&mut self) {
         self.watching.values_mut().for_each(|watching| watching.changed = true);
         (0..self.by_key.len()).for_each(|db| self.mark_db_ready(db));
     }

@@ -53,7 +53,7 @@ impl Fieldsets {
     }
 
     /// Returns the approximate heap usage.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes
     }
 }

@@ -16,7 +16,7 @@ const FIXED_BUFFER_BYTES: usize = 16 * 1024;
 
 /// The client types of CLIENT LIST TYPE and CLIENT KILL TYPE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClientType {
+pub(crate) enum ClientType {
     /// Ordinary clients and monitors.
     Normal,
     Replica,
@@ -26,7 +26,7 @@ pub enum ClientType {
 
 impl ClientType {
     /// Parses a type name, ignoring case.
-    pub fn parse(name: &[u8]) -> Result<ClientType, CmdError> {
+    pub(crate) fn parse(name: &[u8]) -> Result<ClientType, CmdError> {
         const NAMES: [(&str, ClientType); 6] = [
             ("normal", ClientType::Normal),
             ("slave", ClientType::Replica),
@@ -41,7 +41,7 @@ impl ClientType {
             .ok_or_else(|| CmdError::text([&b"ERR Unknown client type '"[..], name, b"'"].concat()))
     }
 
-    pub fn of(client: &Client) -> ClientType {
+    pub(crate) fn of(client: &Client) -> ClientType {
         match client.role {
             ClientRole::Replica => ClientType::Replica,
             ClientRole::Primary => ClientType::Primary,
@@ -55,7 +55,7 @@ impl ClientType {
 
 /// The inputs for a CLIENT LIST line that are not stored in the client.
 #[derive(Clone, Copy)]
-pub struct ClientInfoCtx<'a> {
+pub(crate) struct ClientInfoCtx<'a> {
     /// Set for the calling client, whose query buffer is taken out while its command runs.
     pub running: Option<RunningCommand>,
     pub now: MonoMs,
@@ -67,13 +67,13 @@ pub struct ClientInfoCtx<'a> {
 
 /// Information about the command that a client is executing.
 #[derive(Clone, Copy, Debug)]
-pub struct RunningCommand {
+pub(crate) struct RunningCommand {
     /// Total size of the arguments.
     pub argv_bytes: usize,
 }
 
 /// Appends a client's line, including the newline.
-pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
+pub(crate) fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     let ClientInfoCtx { running, now, tracker, watching, write_pending } = ctx;
     let stats = &client.buffer_stats;
     let (qbuf, qbuf_capacity) = match running {
@@ -164,10 +164,10 @@ impl OutputStats {
 }
 
 /// All characters of the `flags` field, except `N`, which means that no flag is set.
-pub const FLAG_CHARS: &str = "OSMPxtRBbdcAUreT";
+pub(crate) const FLAG_CHARS: &str = "OSMPxtRBbdcAUreT";
 
 /// Returns the `flags` field of CLIENT LIST.
-pub fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&WatchedKeys>) -> String {
+pub(crate) fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&WatchedKeys>) -> String {
     let all_flags = [
         ('O', client.role == ClientRole::Monitor),
         ('S', client.role == ClientRole::Replica),

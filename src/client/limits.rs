@@ -50,7 +50,7 @@ impl BufferStats {
 
     /// Records the size of the query buffer, which has been taken out of the client to run requests.
     #[inline]
-    pub fn record_query_buffer(&mut self, input: &QueryBuffer) {
+    pub(crate) fn record_query_buffer(&mut self, input: &QueryBuffer) {
         self.saved_query_len = input.pending_bytes();
         self.saved_query_capacity = input.buffer_capacity();
         self.query_capacity_peak = self.query_capacity_peak.max(self.saved_query_capacity);
@@ -58,19 +58,19 @@ impl BufferStats {
     }
 
     #[inline]
-    pub fn is_over_soft_limit(&self) -> bool {
+    pub(crate) fn is_over_soft_limit(&self) -> bool {
         self.soft_limit_since.is_some()
     }
 
     /// Returns the memory currently counted for this client in the total of all clients.
-    pub fn accounted_bytes(&self) -> usize {
+    pub(crate) fn accounted_bytes(&self) -> usize {
         self.accounted_bytes
     }
 }
 
 /// The sizes of a query buffer and an output buffer, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BufferSizes {
+pub(crate) struct BufferSizes {
     pub input: usize,
     pub output: usize,
 }
@@ -105,7 +105,7 @@ impl BufferPeaks {
     }
 
     /// Returns the peaks of the current and the previous period combined.
-    pub fn largest(&self) -> BufferSizes {
+    pub(crate) fn largest(&self) -> BufferSizes {
         self.current.max(self.previous)
     }
 }
@@ -156,7 +156,7 @@ pub struct ClientMemory {
 const MIN_CLIENT_MEMORY_LIMIT: u64 = 128 * 1024;
 
 /// Returns `maxmemory-clients` in bytes, or 0 if there is no limit.
-pub fn client_memory_max(config: &Config) -> u64 {
+pub(crate) fn client_memory_max(config: &Config) -> u64 {
     let max = match config.maxmemory_clients {
         MemoryOrPercent::Bytes(bytes) => bytes,
         MemoryOrPercent::Percent(percent) => {
@@ -181,7 +181,7 @@ impl Clients {
     /// Marks a client for closing if its output exceeds the hard limit, or has exceeded the soft limit for
     /// too long.
     #[inline]
-    pub fn check_output(&mut self, client: &mut Client) {
+    pub(crate) fn check_output(&mut self, client: &mut Client) {
         let pending = client.reply.pending_bytes();
         self.peaks.record(0, pending);
         client.buffer_stats.reply_peak = client.buffer_stats.reply_peak.max(pending);
@@ -221,14 +221,14 @@ impl Clients {
 
     /// Returns true if the client's output has reached the hard limit, so that it will be closed.
     #[inline]
-    pub fn is_over_output_limit(&self, client: &Client) -> bool {
+    pub(crate) fn is_over_output_limit(&self, client: &Client) -> bool {
         let pending = client.reply.pending_bytes();
         pending > UNLIMITED_OUTPUT_BYTES && pending >= client.output_max(&self.limits.output)
     }
 
     /// Discards the output of a client that has reached the hard limit. Called between the commands of a
     /// transaction, because the remaining commands must still run.
-    pub fn drop_excess_output(&mut self, client: &mut Client) {
+    pub(crate) fn drop_excess_output(&mut self, client: &mut Client) {
         if self.is_over_output_limit(client) {
             self.check_output(client);
             client.reply.clear();
@@ -236,7 +236,7 @@ impl Clients {
     }
 
     /// Resets the soft limit timer if a write has brought the output below the limit.
-    pub fn on_output_written(&mut self, index: ClientIndex) {
+    pub(crate) fn on_output_written(&mut self, index: ClientIndex) {
         let output = self.limits.output;
         if let Some(client) = self.get_mut(index)
             && (client.reply.pending_bytes() as u64) < client.output_limit(&output).soft
@@ -269,7 +269,7 @@ impl Clients {
 
     /// Visits a tenth of the clients to close idle ones, resize buffers and update memory accounting. Called
     /// every 100 ms, so each client is visited about once per second.
-    pub fn cron(&mut self, tracking: &Tracking, blocked: &BlockedClients) {
+    pub(crate) fn cron(&mut self, tracking: &Tracking, blocked: &BlockedClients) {
         self.peaks.rotate(self.limits.now);
         let count = (self.len() / 10).max(5);
         for index in self.next_indexes(self.cron_cursor, count) {
@@ -345,13 +345,17 @@ impl Clients {
     }
 
     /// Marks all clients for recomputation. Called when a limit is first set.
-    pub fn mark_all_memory_dirty(&mut self) {
+    pub(crate) fn mark_all_memory_dirty(&mut self) {
         self.memory.changed = if self.limits.memory_max > 0 { self.indexes() } else { Vec::new() };
     }
 
     /// Updates the accounting, and returns the largest clients that must be closed to get within
     /// `maxmemory-clients`.
-    pub fn clients_to_evict(&mut self, tracking: &Tracking, blocked: &BlockedClients) -> Vec<ClientIndex> {
+    pub(crate) fn clients_to_evict(
+        &mut self,
+        tracking: &Tracking,
+        blocked: &BlockedClients,
+    ) -> Vec<ClientIndex> {
         for index in std::mem::take(&mut self.memory.changed) {
             let Some(client) = self.get_mut(index) else { continue };
             let bytes = memory_of(client, tracking, blocked);

@@ -5,17 +5,17 @@
 //! whose presence also serves as the flag.
 
 mod admission_flags;
-pub mod blocked;
-pub mod fieldsets;
-pub mod info;
-pub mod limits;
-pub mod multi;
-pub mod push;
-pub mod registry;
+pub(crate) mod blocked;
+pub(crate) mod fieldsets;
+pub(crate) mod info;
+pub(crate) mod limits;
+pub(crate) mod multi;
+pub(crate) mod push;
+pub(crate) mod registry;
 
-pub use admission_flags::AdmissionFlags;
-pub use blocked::BlockedClients;
-pub use registry::Clients;
+pub(crate) use admission_flags::AdmissionFlags;
+pub(crate) use blocked::BlockedClients;
+pub(crate) use registry::Clients;
 
 use self::blocked::BlockSeq;
 use self::fieldsets::Fieldsets;
@@ -123,7 +123,7 @@ pub struct ClientFlags {
 /// A range of a client's output that must not be sent until a replication offset is durable. The range
 /// extends to the next `HeldReply`, or to the end of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldReply {
+pub(crate) struct HeldReply {
     /// Offset of the first held byte, measured from the first byte ever written to the client.
     pub output_offset: u64,
     /// The replication offset that must be durable.
@@ -165,7 +165,7 @@ pub enum BlockReason {
 
 impl BlockReason {
     /// Returns the time of the timeout, if there is one.
-    pub fn deadline(&self) -> Option<MonoMs> {
+    pub(crate) fn deadline(&self) -> Option<MonoMs> {
         match self {
             BlockReason::Keys(blocked) => blocked.deadline,
             BlockReason::Acks(wait) => wait.deadline,
@@ -174,7 +174,7 @@ impl BlockReason {
     }
 
     /// Returns the approximate memory usage, including the entries in the index of blocked keys.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         const KEY_BYTES: usize = 200;
         let BlockReason::Keys(blocked) = self else { return size_of::<BlockReason>() };
         let key = |key: &Vec<u8>| 2 * key.len() + KEY_BYTES;
@@ -185,13 +185,13 @@ impl BlockReason {
 
     /// Returns true if the wait depends on other clients or servers and may never end, as opposed to work
     /// that this server is doing.
-    pub fn is_indefinite(&self) -> bool {
+    pub(crate) fn is_indefinite(&self) -> bool {
         matches!(self, BlockReason::Keys(_) | BlockReason::Postponed | BlockReason::Acks(_))
     }
 
     /// Returns true if the client counts toward `blocked_clients` in INFO: its command blocks by design, not
     /// because of the server's state.
-    pub fn counts_as_blocked(&self) -> bool {
+    pub(crate) fn counts_as_blocked(&self) -> bool {
         matches!(
             self,
             BlockReason::Keys(_) | BlockReason::LazyFree | BlockReason::Shutdown | BlockReason::Acks(_)
@@ -240,7 +240,7 @@ pub enum AckWaitKind {
 
 impl AckWaitKind {
     /// Returns the durability that a replica must report in order to be counted.
-    pub fn durability(self) -> Durability {
+    pub(crate) fn durability(self) -> Durability {
         if self == AckWaitKind::Wait { Durability::Written } else { Durability::Fsynced }
     }
 }
@@ -347,7 +347,7 @@ impl Client {
     }
 
     #[inline]
-    pub fn is_authenticated(&self) -> bool {
+    pub(crate) fn is_authenticated(&self) -> bool {
         self.authenticated
     }
 
@@ -359,38 +359,38 @@ impl Client {
 
     /// Returns the admission checks that apply to this client, in addition to the server-wide ones.
     #[inline]
-    pub fn active_checks(&self) -> AdmissionFlags {
+    pub(crate) fn active_checks(&self) -> AdmissionFlags {
         self.active_checks
     }
 
     /// Returns true if part of the output waits for a replication offset to become durable.
     #[inline]
-    pub fn has_held_output(&self) -> bool {
+    pub(crate) fn has_held_output(&self) -> bool {
         !self.held.is_empty()
     }
 
     /// Makes [`Clients::check_in`] schedule the client's buffered requests.
-    pub fn wake(&mut self) {
+    pub(crate) fn wake(&mut self) {
         self.woken = true;
     }
 
     /// Makes ASKING apply to the next command.
-    pub fn set_asking(&mut self) {
+    pub(crate) fn set_asking(&mut self) {
         self.asking_until = self.commands + 1;
     }
 
     /// Returns true if ASKING applies to the command that is about to be admitted.
-    pub fn is_asking_for_next_command(&self) -> bool {
+    pub(crate) fn is_asking_for_next_command(&self) -> bool {
         self.commands < self.asking_until
     }
 
     /// Returns true if ASKING applies to the current command.
-    pub fn is_asking(&self) -> bool {
+    pub(crate) fn is_asking(&self) -> bool {
         self.commands <= self.asking_until
     }
 
     /// Opens a transaction. A preceding ASKING applies until the transaction ends.
-    pub fn begin_multi(&mut self, queue: MultiQueue) {
+    pub(crate) fn begin_multi(&mut self, queue: MultiQueue) {
         if self.is_asking() {
             self.asking_until = u64::MAX;
         }
@@ -398,36 +398,36 @@ impl Client {
     }
 
     /// Closes and returns the open transaction, if any.
-    pub fn end_multi(&mut self) -> Option<Box<MultiState>> {
+    pub(crate) fn end_multi(&mut self) -> Option<Box<MultiState>> {
         self.asking_until = self.asking_until.min(self.commands);
         self.multi.take()
     }
 
     /// Marks the client for immediate closing, overriding a close after the reply.
-    pub fn close_now(&mut self) {
+    pub(crate) fn close_now(&mut self) {
         self.close = Some(CloseMode::Now);
     }
 
     /// Enables or disables an admission check for this client.
-    pub fn set_check(&mut self, check: AdmissionFlags, on: bool) {
+    pub(crate) fn set_check(&mut self, check: AdmissionFlags, on: bool) {
         self.active_checks.set(check, on);
     }
 
     /// Sets the ACL user. The ACL check is enabled only if the user has restrictions.
-    pub fn set_user(&mut self, user: Arc<User>) {
+    pub(crate) fn set_user(&mut self, user: Arc<User>) {
         self.set_check(AdmissionFlags::ACL, !user.is_unrestricted());
         self.user = Some(user);
     }
 
     /// Sets the authentication state and updates the matching admission check.
-    pub fn set_authenticated(&mut self, authenticated: bool) {
+    pub(crate) fn set_authenticated(&mut self, authenticated: bool) {
         self.authenticated = authenticated;
         self.set_check(AdmissionFlags::AUTH, !authenticated);
     }
 
     /// Copies the state that a script's commands depend on from the calling client to this internal client.
     #[inline]
-    pub fn inherit_from(&mut self, caller: &Client) {
+    pub(crate) fn inherit_from(&mut self, caller: &Client) {
         self.db = caller.db;
         self.flags.is_tracking = caller.flags.is_tracking;
         self.flags.readonly = caller.flags.readonly;
@@ -450,7 +450,7 @@ impl Client {
     }
 
     /// Returns the client's memory usage, including its buffers.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Client>()
             + self.query_buf.memory_bytes()
             + self.reply.memory_bytes()
@@ -466,7 +466,7 @@ impl Client {
     }
 
     /// Returns the `client-output-buffer-limit` for the client's class.
-    pub fn output_limit(&self, limits: &BufferLimits) -> BufferLimit {
+    pub(crate) fn output_limit(&self, limits: &BufferLimits) -> BufferLimit {
         match self.subscriptions {
             // A replica's unsent data stays in the replication buffer, which enforces the limit.
             _ if matches!(self.role, ClientRole::Replica | ClientRole::Primary) => BufferLimit::NONE,
@@ -477,7 +477,7 @@ impl Client {
 
     /// Returns the hard limit of the output buffer in bytes, or `usize::MAX` if there is none.
     #[inline]
-    pub fn output_max(&self, limits: &BufferLimits) -> usize {
+    pub(crate) fn output_max(&self, limits: &BufferLimits) -> usize {
         match self.output_limit(limits).hard {
             // No limit is configured, or the client is internal.
             0 => usize::MAX,
@@ -489,7 +489,7 @@ impl Client {
     /// Returns the offset at which the pending output ends, measured from the first byte ever written to the
     /// client.
     #[inline]
-    pub fn output_end(&self) -> u64 {
+    pub(crate) fn output_end(&self) -> u64 {
         self.bytes_out + self.reply.pending_bytes() as u64
     }
 

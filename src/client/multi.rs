@@ -50,30 +50,30 @@ impl MultiQueue {
     }
 
     /// Returns the next command to run and advances past it.
-    pub fn take_next(&mut self) -> Option<(&'static Command, Args<'_>, KeyHashHint)> {
+    pub(crate) fn take_next(&mut self) -> Option<(&'static Command, Args<'_>, KeyHashHint)> {
         self.next += 1;
         self.get(self.next - 1)
     }
 
     /// Returns the total size of all arguments.
-    pub fn args_bytes(&self) -> usize {
+    pub(crate) fn args_bytes(&self) -> usize {
         self.args.bytes()
     }
 
     /// Returns the memory in use, excluding spare capacity.
-    pub fn used_bytes(&self) -> usize {
+    pub(crate) fn used_bytes(&self) -> usize {
         self.commands.len() * size_of::<QueuedCommand>()
             + self.args.len() * size_of::<usize>()
             + self.args.bytes()
     }
 
     /// Returns the heap usage, including spare capacity.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.commands.capacity() * size_of::<QueuedCommand>() + self.args.memory_bytes()
     }
 
     /// Returns an empty queue that reuses this one's allocations unless they are large.
-    pub fn recycle(mut self) -> MultiQueue {
+    pub(crate) fn recycle(mut self) -> MultiQueue {
         if self.memory_bytes() > REUSE_MAX_BYTES {
             return MultiQueue::default();
         }

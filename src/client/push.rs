@@ -136,7 +136,7 @@ impl<'a> EncodedPush<'a> {
 }
 
 /// A push for a checked-out client. It is delivered after the reply to the current command.
-pub struct PendingPush {
+pub(crate) struct PendingPush {
     pub(super) index: ClientIndex,
     resp2: Bytes,
     resp3: Bytes,
@@ -146,12 +146,12 @@ pub struct PendingPush {
 
 impl PendingPush {
     /// Returns the size of the larger encoding.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.resp2.len().max(self.resp3.len()) as u64
     }
 
     /// Appends the push to the client's output if the client can receive it now.
-    pub fn write_to(&self, client: &mut Client) {
+    pub(crate) fn write_to(&self, client: &mut Client) {
         if client.close.is_none() && can_receive(client, self.needs_subscription) {
             let is_resp2 = client.reply.proto == Proto::Resp2;
             client.reply.encoded(if is_resp2 { &self.resp2 } else { &self.resp3 });

@@ -71,7 +71,7 @@ impl Clients {
     }
 
     /// Creates an internal client, which has no connection and is not registered.
-    pub fn internal(now: MonoMs) -> Box<Client> {
+    pub(crate) fn internal(now: MonoMs) -> Box<Client> {
         let mut client = Client::new(ClientId::INTERNAL, ClientIndex::INTERNAL, ConnInfo::default(), now);
         client.role = ClientRole::Internal;
         client.set_authenticated(true);
@@ -97,7 +97,7 @@ impl Clients {
     }
 
     /// Returns the index of the client with this ID.
-    pub fn index_of(&self, id: ClientId) -> Option<ClientIndex> {
+    pub(crate) fn index_of(&self, id: ClientId) -> Option<ClientIndex> {
         self.by_id.get(&id).copied()
     }
 
@@ -112,7 +112,7 @@ impl Clients {
     }
 
     /// Returns a copy of all indexes in use, so that the caller can modify clients while iterating.
-    pub fn indexes(&self) -> Vec<ClientIndex> {
+    pub(crate) fn indexes(&self) -> Vec<ClientIndex> {
         self.slab.iter().map(|(index, _)| ClientIndex::new(index)).collect()
     }
 
@@ -125,7 +125,7 @@ impl Clients {
 
     /// Prefetches the fields of a client that a push touches.
     #[inline]
-    pub fn prefetch(&self, index: ClientIndex) {
+    pub(crate) fn prefetch(&self, index: ClientIndex) {
         if let Some(client) = self.get(index) {
             prefetch(&raw const client.close);
             prefetch(&raw const client.reply);
@@ -137,7 +137,7 @@ impl Clients {
 
     /// Prefetches the end of the client's output buffer. Call this some time after [`Clients::prefetch`].
     #[inline]
-    pub fn prefetch_output(&self, index: ClientIndex) {
+    pub(crate) fn prefetch_output(&self, index: ClientIndex) {
         if let Some(client) = self.get(index) {
             let end = client.reply.write_ptr();
             prefetch(end);
@@ -149,18 +149,18 @@ impl Clients {
 
     /// Moves a client out of the registry. The caller must check it in again or remove it.
     #[inline]
-    pub fn check_out(&mut self, index: ClientIndex) -> Option<Box<Client>> {
+    pub(crate) fn check_out(&mut self, index: ClientIndex) -> Option<Box<Client>> {
         self.slab.get_mut(index.get())?.client.take()
     }
 
     /// Checks out a client by ID.
-    pub fn check_out_by_id(&mut self, id: ClientId) -> Option<Box<Client>> {
+    pub(crate) fn check_out_by_id(&mut self, id: ClientId) -> Option<Box<Client>> {
         self.check_out(self.index_of(id)?)
     }
 
     /// Returns a client to the registry and schedules the I/O that it needs.
     #[inline]
-    pub fn check_in(&mut self, mut client: Box<Client>) {
+    pub(crate) fn check_in(&mut self, mut client: Box<Client>) {
         self.schedule_io(&mut client);
         let entry = &mut self.slab[client.index.get()];
         assert!(entry.client.is_none(), "a client is checked in only once");
@@ -215,7 +215,7 @@ impl Clients {
     // ---- Interface for the network layer ----
 
     /// Returns true if any client has output to write or requests to resume.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.pending_io.write.is_empty() || !self.pending_io.resume.is_empty()
     }
 
@@ -235,7 +235,7 @@ impl Clients {
     }
 
     /// Schedules another write for a client, if it still exists.
-    pub fn schedule_write(&mut self, index: ClientIndex) {
+    pub(crate) fn schedule_write(&mut self, index: ClientIndex) {
         if self.slab.contains(index.get()) {
             self.mark_write_pending(index);
         }
@@ -243,7 +243,7 @@ impl Clients {
 
     /// Returns true if the client's output will be written in this iteration, as opposed to waiting for a
     /// writable socket.
-    pub fn is_write_pending(&self, index: ClientIndex) -> bool {
+    pub(crate) fn is_write_pending(&self, index: ClientIndex) -> bool {
         self.slab.get(index.get()).is_some_and(|entry| entry.write_pending)
     }
 
@@ -296,13 +296,13 @@ impl Clients {
 
     /// Returns true if any checked-out client has pending pushes.
     #[inline]
-    pub fn has_pending_pushes(&self) -> bool {
+    pub(crate) fn has_pending_pushes(&self) -> bool {
         !self.pending_pushes.is_empty()
     }
 
     /// Takes the pushes queued for a checked-out client. Returns `None` if they exceeded its output limit.
     #[cold]
-    pub fn take_pending_pushes(&mut self, index: ClientIndex) -> Option<Vec<PendingPush>> {
+    pub(crate) fn take_pending_pushes(&mut self, index: ClientIndex) -> Option<Vec<PendingPush>> {
         let pushes: Vec<PendingPush> =
             self.pending_pushes.extract_if(.., |pending| pending.index == index).collect();
         self.pending_push_bytes -= pushes.iter().map(PendingPush::bytes).sum::<u64>();
@@ -314,7 +314,7 @@ impl Clients {
 
     /// Holds a range of a client's output until its replication offset is durable. Does nothing for internal
     /// clients.
-    pub fn hold(&mut self, client: &mut Client, held: HeldReply) {
+    pub(crate) fn hold(&mut self, client: &mut Client, held: HeldReply) {
         if client.index == ClientIndex::INTERNAL {
             return;
         }
@@ -325,12 +325,12 @@ impl Clients {
     }
 
     /// Returns the number of clients with held output.
-    pub fn held_count(&self) -> usize {
+    pub(crate) fn held_count(&self) -> usize {
         self.held.len()
     }
 
     /// Releases the output held for offsets up to `durable` and schedules it for writing.
-    pub fn release_held_replies(&mut self, durable: ReplOffset) {
+    pub(crate) fn release_held_replies(&mut self, durable: ReplOffset) {
         let mut held = std::mem::take(&mut self.held);
         held.retain(|index| {
             let Some(entry) = self.slab.get_mut(index.get()) else { return false };
@@ -348,13 +348,17 @@ impl Clients {
     }
 
     /// Returns the indexes of the clients with held output.
-    pub fn held_indexes(&self) -> Vec<ClientIndex> {
+    pub(crate) fn held_indexes(&self) -> Vec<ClientIndex> {
         self.held.iter().copied().collect()
     }
 
     /// Returns the clients with an unacknowledged write: either the reply is held for an offset past
     /// `durable`, or output is pending and the client's last write lies past `written`.
-    pub fn unacknowledged_writers(&self, durable: ReplOffset, written: ReplOffset) -> Vec<ClientIndex> {
+    pub(crate) fn unacknowledged_writers(
+        &self,
+        durable: ReplOffset,
+        written: ReplOffset,
+    ) -> Vec<ClientIndex> {
         let is_unacknowledged = |client: &&Client| {
             let held = client.held.iter().any(|range| range.wrote && range.repl_offset > durable);
             held || (client.write_offset > written && !client.reply.is_empty())
@@ -364,7 +368,7 @@ impl Clients {
 
     /// Clamps each client's write offset after the dataset and the replication stream were replaced. The
     /// client's earlier writes are in neither the new dataset nor the new stream.
-    pub fn clamp_write_offsets(&mut self, offset: ReplOffset) {
+    pub(crate) fn clamp_write_offsets(&mut self, offset: ReplOffset) {
         for client in self.iter_mut() {
             client.write_offset = client.write_offset.min(offset);
         }
@@ -373,16 +377,16 @@ impl Clients {
     // ---- Monitors ----
 
     #[inline]
-    pub fn has_monitors(&self) -> bool {
+    pub(crate) fn has_monitors(&self) -> bool {
         !self.monitors.is_empty()
     }
 
-    pub fn monitors(&self) -> Vec<ClientIndex> {
+    pub(crate) fn monitors(&self) -> Vec<ClientIndex> {
         self.monitors.iter().copied().collect()
     }
 
     /// Makes a client a monitor, or a normal client again.
-    pub fn set_monitor(&mut self, client: &mut Client, on: bool) {
+    pub(crate) fn set_monitor(&mut self, client: &mut Client, on: bool) {
         if on {
             client.role = ClientRole::Monitor;
             self.monitors.insert(client.index);
@@ -393,7 +397,7 @@ impl Clients {
     }
 
     /// Clears the monitor set. Used in a fork child, which has no client connections.
-    pub fn clear_monitors(&mut self) {
+    pub(crate) fn clear_monitors(&mut self) {
         self.monitors.clear();
     }
 }

@@ -104,18 +104,18 @@ impl<'a> Ctx<'a> {
 
     /// Returns the number of pending output bytes beyond which a handler may abandon its reply, because the
     /// client will be disconnected anyway.
-    pub fn max_reply_bytes(&self) -> usize {
+    pub(crate) fn max_reply_bytes(&self) -> usize {
         if self.in_script { usize::MAX } else { self.max_output_bytes }
     }
 
     /// Parses argument `i` as an integer.
-    pub fn int(&self, i: usize) -> Result<i64, CmdError> {
+    pub(crate) fn int(&self, i: usize) -> Result<i64, CmdError> {
         super::args::int(self.args.get(i))
     }
 
     /// Returns the maximum length of a value in bytes. Commands from the AOF or the primary have no limit,
     /// because they passed the check when they first ran.
-    pub fn max_value_bytes(&self) -> usize {
+    pub(crate) fn max_value_bytes(&self) -> usize {
         if self.is_applying { usize::MAX } else { self.config.proto_max_bulk_len }
     }
 
@@ -127,13 +127,13 @@ impl<'a> Ctx<'a> {
     /// Returns the Unix time in ms at or before which keys and fields count as expired. See
     /// [`Keyspace::expiry_cutoff_ms`].
     #[inline]
-    pub fn expiry_cutoff_ms(&self) -> i64 {
+    pub(crate) fn expiry_cutoff_ms(&self) -> i64 {
         self.ks.expiry_cutoff_ms()
     }
 
     /// Returns the encoding limits for lists.
     #[inline]
-    pub fn list_limits(&self) -> list::QuicklistLimits {
+    pub(crate) fn list_limits(&self) -> list::QuicklistLimits {
         list::QuicklistLimits {
             fill: self.config.list_max_listpack_size,
             compress_depth: self.config.list_compress_depth,
@@ -143,12 +143,12 @@ impl<'a> Ctx<'a> {
 
     /// Returns true if propagated commands have a consumer, such as the AOF or a replica. Otherwise a handler
     /// can skip building those commands.
-    pub fn is_propagating(&self) -> bool {
+    pub(crate) fn is_propagating(&self) -> bool {
         self.ks.changes.subscriptions.contains(Subscribers::PROPAGATION)
     }
 
     /// Propagates `argv` instead of the original command. Does not allocate if propagation has no consumer.
-    pub fn propagate_as(&mut self, argv: &[&[u8]]) {
+    pub(crate) fn propagate_as(&mut self, argv: &[&[u8]]) {
         if self.is_propagating() {
             self.propagate = Propagate::As(vec![OwnedArgs::from_slices(argv)]);
         }
@@ -156,7 +156,7 @@ impl<'a> Ctx<'a> {
 
     /// Calls `run` with the index and key of every `step`th argument, starting at `first`. Keys are hashed
     /// and prefetched in batches, so that their cache misses overlap.
-    pub fn for_each_key(
+    pub(crate) fn for_each_key(
         &mut self,
         first: usize,
         step: usize,
@@ -167,7 +167,7 @@ impl<'a> Ctx<'a> {
 
     /// Like [`Ctx::for_each_key`], but limited to a range of argument indexes.
     #[inline]
-    pub fn for_each_key_in(
+    pub(crate) fn for_each_key_in(
         &mut self,
         Range { start: first, end: argc }: Range<usize>,
         step: usize,

@@ -32,12 +32,12 @@ impl CmdError {
 
     /// Creates an error that is already counted in the error statistics, because a command in a script raised
     /// it.
-    pub fn counted(text: impl Into<Vec<u8>>) -> Self {
+    pub(crate) fn counted(text: impl Into<Vec<u8>>) -> Self {
         CmdError(ErrorText::Counted(text.into().into()))
     }
 
     /// Returns true if the error statistics already include this error.
-    pub fn is_counted(&self) -> bool {
+    pub(crate) fn is_counted(&self) -> bool {
         matches!(self.0, ErrorText::Counted(_))
     }
 
@@ -67,7 +67,7 @@ impl Eq for CmdError {}
 const MAX_CODE_BYTES: usize = 30;
 
 /// Returns the error code, which is the first word of the text. A text without a code counts as `ERR`.
-pub fn code_of(text: &[u8]) -> &[u8] {
+pub(crate) fn code_of(text: &[u8]) -> &[u8] {
     let is_end = |byte: &u8| matches!(byte, b' ' | b'\r' | b'\n');
     match text.iter().take(MAX_CODE_BYTES + 1).position(is_end) {
         Some(end) => &text[..end],
@@ -75,77 +75,81 @@ pub fn code_of(text: &[u8]) -> &[u8] {
     }
 }
 
-pub type CmdResult = Result<super::Outcome, CmdError>;
+pub(crate) type CmdResult = Result<super::Outcome, CmdError>;
 
 /// Shorthand for [`CmdError::new`].
 const fn e(text: &'static str) -> CmdError {
     CmdError::new(text)
 }
 
-pub const WRONG_TYPE: CmdError = e("WRONGTYPE Operation against a key holding the wrong kind of value");
+pub(crate) const WRONG_TYPE: CmdError =
+    e("WRONGTYPE Operation against a key holding the wrong kind of value");
 /// An unknown or misplaced option.
-pub const SYNTAX: CmdError = e("ERR syntax error");
-pub const NOT_INTEGER: CmdError = e("ERR value is not an integer or out of range");
-pub const NOT_INT32: CmdError = e("ERR value is out of range, value must between -2147483648 and 2147483647");
-pub const NOT_FLOAT: CmdError = e("ERR value is not a valid float");
+pub(crate) const SYNTAX: CmdError = e("ERR syntax error");
+pub(crate) const NOT_INTEGER: CmdError = e("ERR value is not an integer or out of range");
+pub(crate) const NOT_INT32: CmdError =
+    e("ERR value is out of range, value must between -2147483648 and 2147483647");
+pub(crate) const NOT_FLOAT: CmdError = e("ERR value is not a valid float");
 /// A negative number where none is allowed.
-pub const OUT_OF_RANGE_POSITIVE: CmdError = e("ERR value is out of range, must be positive");
-pub const OUT_OF_RANGE: CmdError = e("ERR value is out of range");
-pub const NO_SUCH_KEY: CmdError = e("ERR no such key");
+pub(crate) const OUT_OF_RANGE_POSITIVE: CmdError = e("ERR value is out of range, must be positive");
+pub(crate) const OUT_OF_RANGE: CmdError = e("ERR value is out of range");
+pub(crate) const NO_SUCH_KEY: CmdError = e("ERR no such key");
 /// INCR or DECR would overflow 64 bits.
-pub const OVERFLOW: CmdError = e("ERR increment or decrement would overflow");
+pub(crate) const OVERFLOW: CmdError = e("ERR increment or decrement would overflow");
 /// DECRBY was called with `i64::MIN`.
-pub const DECR_OVERFLOW: CmdError = e("ERR decrement would overflow");
+pub(crate) const DECR_OVERFLOW: CmdError = e("ERR decrement would overflow");
 /// The result of INCRBYFLOAT would be NaN or infinite.
-pub const NAN_OR_INFINITY: CmdError = e("ERR increment would produce NaN or Infinity");
-pub const INDEX_OUT_OF_RANGE: CmdError = e("ERR index out of range");
+pub(crate) const NAN_OR_INFINITY: CmdError = e("ERR increment would produce NaN or Infinity");
+pub(crate) const INDEX_OUT_OF_RANGE: CmdError = e("ERR index out of range");
 /// SETRANGE was called with a negative offset.
-pub const OFFSET_OUT_OF_RANGE: CmdError = e("ERR offset is out of range");
+pub(crate) const OFFSET_OUT_OF_RANGE: CmdError = e("ERR offset is out of range");
 /// A string would exceed `proto-max-bulk-len`.
-pub const STRING_TOO_LONG: CmdError = e("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
-pub const DB_OUT_OF_RANGE: CmdError = e("ERR DB index is out of range");
-pub const INVALID_CURSOR: CmdError = e("ERR invalid cursor");
+pub(crate) const STRING_TOO_LONG: CmdError =
+    e("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
+pub(crate) const DB_OUT_OF_RANGE: CmdError = e("ERR DB index is out of range");
+pub(crate) const INVALID_CURSOR: CmdError = e("ERR invalid cursor");
 /// The source and destination of COPY or MOVE are the same key.
-pub const SAME_OBJECT: CmdError = e("ERR source and destination objects are the same");
-pub const TIMEOUT_NEGATIVE: CmdError = e("ERR timeout is negative");
-pub const TIMEOUT_NOT_FLOAT: CmdError = e("ERR timeout is not a float or out of range");
-pub const TIMEOUT_OUT_OF_RANGE: CmdError = e("ERR timeout is out of range");
-pub const WRONG_PASSWORD: CmdError = e("WRONGPASS invalid username-password pair or user is disabled.");
+pub(crate) const SAME_OBJECT: CmdError = e("ERR source and destination objects are the same");
+pub(crate) const TIMEOUT_NEGATIVE: CmdError = e("ERR timeout is negative");
+pub(crate) const TIMEOUT_NOT_FLOAT: CmdError = e("ERR timeout is not a float or out of range");
+pub(crate) const TIMEOUT_OUT_OF_RANGE: CmdError = e("ERR timeout is out of range");
+pub(crate) const WRONG_PASSWORD: CmdError =
+    e("WRONGPASS invalid username-password pair or user is disabled.");
 /// The client has not authenticated.
-pub const NO_AUTH: CmdError = e("NOAUTH Authentication required.");
+pub(crate) const NO_AUTH: CmdError = e("NOAUTH Authentication required.");
 /// Used memory exceeds `maxmemory`.
-pub const OOM: CmdError = e("OOM command not allowed when used memory > 'maxmemory'.");
+pub(crate) const OOM: CmdError = e("OOM command not allowed when used memory > 'maxmemory'.");
 /// EXEC was called after a command failed to queue.
-pub const EXEC_ABORT: CmdError = e("EXECABORT Transaction discarded because of previous errors.");
+pub(crate) const EXEC_ABORT: CmdError = e("EXECABORT Transaction discarded because of previous errors.");
 /// HELLO requested an unknown protocol version.
-pub const NO_PROTO: CmdError = e("NOPROTO unsupported protocol version");
+pub(crate) const NO_PROTO: CmdError = e("NOPROTO unsupported protocol version");
 
 /// Returns the error for a wrong number of arguments to the command `name`.
-pub fn wrong_arity(name: &str) -> CmdError {
+pub(crate) fn wrong_arity(name: &str) -> CmdError {
     CmdError::text(format!("ERR wrong number of arguments for '{name}' command"))
 }
 
 /// Returns the error for an out-of-range expire time in the command `name`.
-pub fn invalid_expire(name: &str) -> CmdError {
+pub(crate) fn invalid_expire(name: &str) -> CmdError {
     CmdError::text(format!("ERR invalid expire time in '{name}' command"))
 }
 
 /// Maximum number of bytes of client input that an error message quotes.
-pub const MAX_QUOTED_BYTES: usize = 128;
+pub(crate) const MAX_QUOTED_BYTES: usize = 128;
 
 /// Truncates `bytes` to at most `max` bytes and at the first NUL, as `%.*s` does in C.
-pub fn clip(bytes: &[u8], max: usize) -> &[u8] {
+pub(crate) fn clip(bytes: &[u8], max: usize) -> &[u8] {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
     &bytes[..end.min(max)]
 }
 
 /// Returns the error for an unknown subcommand.
-pub fn unknown_subcommand(args: &Args<'_>) -> CmdError {
+pub(crate) fn unknown_subcommand(args: &Args<'_>) -> CmdError {
     subcommand_error("ERR unknown subcommand '", args)
 }
 
 /// Returns the error for a subcommand that is unknown or has the wrong number of arguments.
-pub fn wrong_subcommand(args: &Args<'_>) -> CmdError {
+pub(crate) fn wrong_subcommand(args: &Args<'_>) -> CmdError {
     subcommand_error("ERR unknown subcommand or wrong number of arguments for '", args)
 }
 

@@ -13,7 +13,7 @@ use aikv_sys::util::rng::Rng;
 
 const HLL: Spec = Spec { group: "hyperloglog", acl: Acl::HYPERLOGLOG, since: "2.8.9", ..SPEC };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "pfadd",

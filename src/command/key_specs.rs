@@ -6,11 +6,11 @@ use crate::resp::Args;
 use aikv_sys::util::num;
 
 /// The index of a key argument and its [`super::spec::access`] flags.
-pub type KeyRef = (usize, u32);
+pub(crate) type KeyRef = (usize, u32);
 
 /// Appends the keys in `args` to `out`. Returns false if the arguments do not match the specs, for example if
 /// `numkeys` is not a number or exceeds the number of arguments.
-pub fn find_keys(spec: &Spec, args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool {
+pub(crate) fn find_keys(spec: &Spec, args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool {
     if let Some(get_keys) = spec.get_keys {
         return get_keys(args, out);
     }
@@ -18,7 +18,7 @@ pub fn find_keys(spec: &Spec, args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool {
 }
 
 /// Returns the index of the key argument if the command always has exactly one key.
-pub fn single_key_index(spec: &Spec) -> Option<usize> {
+pub(crate) fn single_key_index(spec: &Spec) -> Option<usize> {
     match (spec.keys, spec.get_keys) {
         ([KeySpec { begin: BeginSearch::Index(index), find: FindKeys::Range { last: 0, .. }, .. }], None) => {
             usize::try_from(*index).ok()
@@ -28,7 +28,7 @@ pub fn single_key_index(spec: &Spec) -> Option<usize> {
 }
 
 /// Returns the index of the first key if it is fixed, or 0 otherwise. Used for prefetching.
-pub fn fixed_first_key(spec: &Spec) -> usize {
+pub(crate) fn fixed_first_key(spec: &Spec) -> usize {
     match spec.keys.first() {
         Some(KeySpec { begin: BeginSearch::Index(i), find: FindKeys::Range { .. }, .. }) => *i as usize,
         _ => 0,

@@ -3,37 +3,37 @@
 //! A data command is a `fn(&mut Ctx) -> CmdResult` declared next to its [`Spec`]. Through [`Ctx`], the
 //! handler can reach the keyspace, its arguments, its reply and the configuration, but no client.
 
-pub mod args;
-pub mod bitmap;
-pub mod ctx;
-pub mod docs;
-pub mod error;
-pub mod generic;
-pub mod geo;
-pub mod hash;
-pub mod hyperloglog;
-pub mod json;
-pub mod key_specs;
-pub mod list;
-pub mod redact;
-pub mod script_flags;
-pub mod set;
-pub mod spec;
-pub mod stream;
-pub mod string;
-pub mod table;
-pub mod usage;
-pub mod zset;
+pub(crate) mod args;
+pub(crate) mod bitmap;
+pub(crate) mod ctx;
+pub(crate) mod docs;
+pub(crate) mod error;
+pub(crate) mod generic;
+pub(crate) mod geo;
+pub(crate) mod hash;
+pub(crate) mod hyperloglog;
+pub(crate) mod json;
+pub(crate) mod key_specs;
+pub(crate) mod list;
+pub(crate) mod redact;
+pub(crate) mod script_flags;
+pub(crate) mod set;
+pub(crate) mod spec;
+pub(crate) mod stream;
+pub(crate) mod string;
+pub(crate) mod table;
+pub(crate) mod usage;
+pub(crate) mod zset;
 
-pub use ctx::{Ctx, KeyHashHint, Propagate};
-pub use error::{CmdError, CmdResult};
-pub use spec::Spec;
+pub(crate) use ctx::{Ctx, KeyHashHint, Propagate};
+pub(crate) use error::{CmdError, CmdResult};
+pub(crate) use spec::Spec;
 
 use crate::resp::OwnedArgs;
 use crate::value::{Entry, ValueType, entry_type};
 
 /// The handler of a data command.
-pub type DataFn = fn(&mut Ctx<'_>) -> CmdResult;
+pub(crate) type DataFn = fn(&mut Ctx<'_>) -> CmdResult;
 
 /// The result of a command that did not fail.
 pub enum Outcome {
@@ -72,7 +72,7 @@ pub struct BlockOn {
 }
 
 /// The specs and handlers of all data commands, by command group.
-pub const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
+pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     generic::COMMANDS,
     generic::expire::COMMANDS,
     generic::scan::COMMANDS,
@@ -122,7 +122,7 @@ pub const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
 /// # Errors
 /// Returns WRONGTYPE if the entry has another type.
 #[inline]
-pub fn check_type<E: std::ops::Deref<Target = Entry>>(
+pub(crate) fn check_type<E: std::ops::Deref<Target = Entry>>(
     entry: Option<E>,
     expected: ValueType,
 ) -> Result<Option<E>, CmdError> {
@@ -133,12 +133,12 @@ pub fn check_type<E: std::ops::Deref<Target = Entry>>(
 }
 
 /// Placeholder handler for a container command such as OBJECT. Only subcommands are executed.
-pub fn container(_: &mut Ctx<'_>) -> CmdResult {
+pub(crate) fn container(_: &mut Ctx<'_>) -> CmdResult {
     unreachable!("container commands are rejected before execution")
 }
 
 /// Writes the reply to a HELP subcommand, like `addReplyHelp` in Redis.
-pub fn help(reply: &mut crate::resp::Reply, container: &str, lines: &[&str]) {
+pub(crate) fn help(reply: &mut crate::resp::Reply, container: &str, lines: &[&str]) {
     reply.array(lines.len() + 3);
     reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
     lines.iter().for_each(|line| reply.simple(line));

@@ -10,7 +10,7 @@ const REDACTED: &[u8] = b"(redacted)";
 ///
 /// If the `usage` line of a sensitive command contains an `AUTH` option (HELLO, MIGRATE), only the arguments
 /// of that option are redacted. For other sensitive commands, all arguments are redacted.
-pub fn redact(command: &Command, args: Args<'_>) -> Vec<Vec<u8>> {
+pub(crate) fn redact(command: &Command, args: Args<'_>) -> Vec<Vec<u8>> {
     let mut redacted: Vec<Vec<u8>> = args.iter().map(<[u8]>::to_vec).collect();
     if command.has_flag(Flags::SENSITIVE_OPTIONS) {
         for pair in redacted[2.min(args.len())..].chunks_mut(2) {

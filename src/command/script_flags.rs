@@ -34,12 +34,12 @@ impl ScriptFlags {
 
     /// Returns every combination of the flags that affect [`ScriptFlags::command_flags`], ordered by
     /// [`ScriptFlags::variant`].
-    pub fn all_variants() -> impl Iterator<Item = ScriptFlags> {
+    pub(crate) fn all_variants() -> impl Iterator<Item = ScriptFlags> {
         (0..1 << 3).map(ScriptFlags)
     }
 
     /// Returns the index of this combination in [`ScriptFlags::all_variants`].
-    pub fn variant(self) -> usize {
+    pub(crate) fn variant(self) -> usize {
         usize::from(self.0 & 0b111)
     }
 
@@ -48,13 +48,13 @@ impl ScriptFlags {
         NAMES.iter().filter(move |(flag, _)| self.has(*flag)).map(|(_, name)| *name)
     }
 
-    pub fn by_name(name: &[u8]) -> Option<ScriptFlags> {
+    pub(crate) fn by_name(name: &[u8]) -> Option<ScriptFlags> {
         NAMES.iter().find(|(_, known)| name == known.as_bytes()).map(|(flag, _)| *flag)
     }
 
     /// Returns the command flags to use in admission checks. Declared script flags override the flags in the
     /// spec of the calling command, such as EVAL or FCALL.
-    pub fn command_flags(self, spec_flags: Flags) -> Flags {
+    pub(crate) fn command_flags(self, spec_flags: Flags) -> Flags {
         if self.has(ScriptFlags::UNDECLARED) {
             return spec_flags;
         }
@@ -89,7 +89,7 @@ fn error_quoting(text: &str, quoted: &[u8]) -> CmdError {
 
 /// Parses the shebang of a script. Returns the flags and the length of the line without its newline. The
 /// caller skips the line but compiles the newline, so that line numbers stay correct.
-pub fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdError> {
+pub(crate) fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdError> {
     if !body.starts_with(b"#!") {
         return Ok((ScriptFlags::UNDECLARED, 0));
     }
@@ -120,7 +120,7 @@ pub fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdErro
 
 /// The metadata in the shebang of a function library.
 #[derive(Debug, PartialEq, Eq)]
-pub struct LibraryMetadata {
+pub(crate) struct LibraryMetadata {
     pub engine: Vec<u8>,
     pub name: Vec<u8>,
     /// Length of the line in bytes, without the newline.
@@ -128,7 +128,7 @@ pub struct LibraryMetadata {
 }
 
 /// Parses the shebang of a function library.
-pub fn parse_library_shebang(code: &[u8]) -> Result<LibraryMetadata, CmdError> {
+pub(crate) fn parse_library_shebang(code: &[u8]) -> Result<LibraryMetadata, CmdError> {
     const INVALID: CmdError = CmdError::new("ERR Invalid library metadata");
     if !code.starts_with(b"#!") {
         return Err(CmdError::new("ERR Missing library metadata"));

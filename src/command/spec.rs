@@ -42,7 +42,7 @@ pub struct Spec {
 }
 
 /// Default values for struct update syntax: `Spec { name: "get", ..SPEC }`.
-pub const SPEC: Spec = Spec {
+pub(crate) const SPEC: Spec = Spec {
     name: "",
     arity: 0,
     flags: Flags(0),
@@ -96,7 +96,7 @@ pub enum OnTimeout {
 
 /// A custom key finder, like `getkeys_proc` in Redis. Pushes the index and access flags of each key, and
 /// returns false if the arguments are malformed.
-pub type GetKeys = fn(&crate::resp::Args<'_>, &mut Vec<(usize, u32)>) -> bool;
+pub(crate) type GetKeys = fn(&crate::resp::Args<'_>, &mut Vec<(usize, u32)>) -> bool;
 
 /// A set of command flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -277,7 +277,7 @@ impl Spec {
 
     /// Returns true if the command accepts `argc` arguments, including its name.
     #[inline]
-    pub const fn accepts_argc(&self, argc: usize) -> bool {
+    pub(crate) const fn accepts_argc(&self, argc: usize) -> bool {
         if self.arity >= 0 { argc == self.arity as usize } else { argc >= (-self.arity) as usize }
     }
 
@@ -292,13 +292,13 @@ impl Spec {
     }
 
     /// Returns the name without the container prefix.
-    pub fn short_name(&self) -> &'static str {
+    pub(crate) fn short_name(&self) -> &'static str {
         self.name.split_once('|').map_or(self.name, |(_, sub)| sub)
     }
 }
 
 /// Splits a `since` string into the server name and the version.
-pub fn origin(since: &'static str) -> (&'static str, &'static str) {
+pub(crate) fn origin(since: &'static str) -> (&'static str, &'static str) {
     since.strip_prefix("valkey ").map_or(("Redis", since), |version| ("Valkey", version))
 }
 
@@ -395,22 +395,22 @@ pub enum FindKeys {
 }
 
 /// Flags of a read command that runs in constant or logarithmic time.
-pub const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
+pub(crate) const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
 /// Flags of a write command that runs in constant or logarithmic time and is allowed above `maxmemory`.
-pub const WRITES_FAST: Flags = Flags::WRITE.with(Flags::FAST);
+pub(crate) const WRITES_FAST: Flags = Flags::WRITE.with(Flags::FAST);
 /// Flags of a write command that may allocate memory.
-pub const WRITE_DENYOOM: Flags = Flags::WRITE.with(Flags::DENYOOM);
+pub(crate) const WRITE_DENYOOM: Flags = Flags::WRITE.with(Flags::DENYOOM);
 /// Key specs of a command that reads a single key.
-pub const READS_KEY: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
+pub(crate) const READS_KEY: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
 
 /// Returns a key spec for a single key at argument `index`.
-pub const fn key(index: i32, access: u32) -> KeySpec {
+pub(crate) const fn key(index: i32, access: u32) -> KeySpec {
     range(index, 0, 1, access)
 }
 
 /// Returns a key spec for every `step`th argument from `first` to `last`. `last` is relative to `first` or,
 /// if negative, to the end.
-pub const fn range(first: i32, last: i32, step: i32, access: u32) -> KeySpec {
+pub(crate) const fn range(first: i32, last: i32, step: i32, access: u32) -> KeySpec {
     KeySpec {
         begin: BeginSearch::Index(first),
         find: FindKeys::Range { last, step, limit: 0 },
@@ -420,7 +420,7 @@ pub const fn range(first: i32, last: i32, step: i32, access: u32) -> KeySpec {
 }
 
 /// Returns a key spec for a key count at argument `index`, followed by the keys.
-pub const fn keynum(index: i32, access: u32) -> KeySpec {
+pub(crate) const fn keynum(index: i32, access: u32) -> KeySpec {
     KeySpec {
         begin: BeginSearch::Index(index),
         find: FindKeys::KeyNum { at: 0, first: 1, step: 1 },
@@ -430,7 +430,7 @@ pub const fn keynum(index: i32, access: u32) -> KeySpec {
 }
 
 /// Returns a key spec for a single key after a keyword.
-pub const fn keyword(token: &'static str, from: i32, access: u32) -> KeySpec {
+pub(crate) const fn keyword(token: &'static str, from: i32, access: u32) -> KeySpec {
     KeySpec {
         begin: BeginSearch::Keyword(token, from),
         find: FindKeys::Range { last: 0, step: 1, limit: 0 },

@@ -54,7 +54,7 @@ pub struct Command {
 
 impl Command {
     /// Returns true if the command only groups subcommands.
-    pub fn is_container(&self) -> bool {
+    pub(crate) fn is_container(&self) -> bool {
         matches!(self.handler, Handler::Container)
     }
 
@@ -155,7 +155,7 @@ impl CommandTable {
     /// Returns the command to execute for `args`: the subcommand if one matches, otherwise the top-level
     /// command.
     #[inline]
-    pub fn resolve(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
+    pub(crate) fn resolve(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
         let command = self.get(args.get(0))?;
         if command.subcommands.is_empty() {
             return Some(command);
@@ -166,7 +166,7 @@ impl CommandTable {
 
     /// Like [`CommandTable::resolve`], but ignores `rename-command`. An AOF can contain both original and new
     /// names.
-    pub fn resolve_original(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
+    pub(crate) fn resolve_original(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
         let command = *self.originals.get(lowercase(args.get(0)).as_str())?;
         let sub = args.try_get(1).and_then(|sub| subcommand(command, sub));
         Some(sub.unwrap_or(command))
@@ -187,7 +187,7 @@ impl CommandTable {
 }
 
 /// Looks up a subcommand by its short name, ignoring case.
-pub fn subcommand(command: &'static Command, name: &[u8]) -> Option<&'static Command> {
+pub(crate) fn subcommand(command: &'static Command, name: &[u8]) -> Option<&'static Command> {
     command.subcommands.iter().find(|(sub, _)| name.eq_ignore_ascii_case(sub.as_bytes())).map(|(_, c)| *c)
 }
 
@@ -200,7 +200,7 @@ fn data_specs() -> impl Iterator<Item = (&'static Spec, Handler)> {
 /// Returns a data command by name, for tests in lower layers that cannot import the server commands. Unlike
 /// [`CommandTable::new`], this does not initialize the process-wide table.
 #[cfg(test)]
-pub fn data_command(name: &str) -> &'static Command {
+pub(crate) fn data_command(name: &str) -> &'static Command {
     let commands = build_commands(data_specs().collect());
     commands.into_iter().find(|command| command.spec.name == name).expect("the command exists")
 }

@@ -52,7 +52,7 @@ impl UsageArg {
     }
 
     /// Returns the `type` field for COMMAND DOCS.
-    pub fn type_name(&self) -> &'static str {
+    pub(crate) fn type_name(&self) -> &'static str {
         match self.kind {
             ArgKind::Value(name) => name,
             ArgKind::PureToken => "pure-token",

@@ -17,7 +17,7 @@ fn host(arg: &[u8]) -> Result<String, ValueError> {
 }
 
 /// The `bind` address list. A leading `-` marks an address as optional: it may be unavailable on this host.
-pub struct Addresses;
+pub(super) struct Addresses;
 
 /// Matches `CONFIG_BINDADDR_MAX` in Redis.
 const ADDRESSES_MAX: usize = 16;
@@ -66,7 +66,7 @@ pub struct SavePoint {
 }
 
 /// The `save` option. An empty string means no save points, and repeated lines accumulate.
-pub struct SavePoints;
+pub(super) struct SavePoints;
 
 impl SavePoints {
     fn point(pair: &[&[u8]]) -> Option<SavePoint> {
@@ -171,7 +171,7 @@ impl BufferLimits {
 }
 
 /// Parses groups of `class hard soft seconds`. Classes that are not mentioned keep their limits.
-pub struct OutputLimits;
+pub(super) struct OutputLimits;
 
 impl OutputLimits {
     fn limit(args: &[&[u8]]) -> Option<BufferLimit> {
@@ -316,18 +316,18 @@ impl NotifyFlags {
     }
 
     /// Returns the raw bits. The class bits match the event classes of the keyspace change log.
-    pub const fn bits(self) -> u32 {
+    pub(crate) const fn bits(self) -> u32 {
         self.0
     }
 
     /// Returns the bits of the event classes that are published, or 0 if no channel type is enabled.
-    pub const fn published(self) -> u32 {
+    pub(crate) const fn published(self) -> u32 {
         let channels = NotifyFlags::KEYSPACE.0 | NotifyFlags::KEYEVENT.0 | NotifyFlags::FIELDS;
         if self.0 & channels == 0 { 0 } else { self.0 & !channels }
     }
 
     /// Returns true if any channel type for hash fields is enabled.
-    pub const fn has_field_channels(self) -> bool {
+    pub(crate) const fn has_field_channels(self) -> bool {
         self.0 & NotifyFlags::FIELDS != 0
     }
 
@@ -338,7 +338,7 @@ impl NotifyFlags {
 }
 
 /// Parses and prints [`NotifyFlags`] as flag characters.
-pub struct EventClasses;
+pub(super) struct EventClasses;
 
 impl Setting<NotifyFlags> for EventClasses {
     fn parse(
@@ -413,7 +413,7 @@ impl ShutdownFlags {
 }
 
 /// Parses and prints [`ShutdownFlags`] by name.
-pub struct OnSignal;
+pub(super) struct OnSignal;
 
 impl OnSignal {
     fn by_name(arg: &[u8]) -> Option<ShutdownFlags> {
@@ -457,7 +457,7 @@ impl Setting<ShutdownFlags> for OnSignal {
 }
 
 /// A list of percentiles, 0 to 100.
-pub struct Percentiles;
+pub(super) struct Percentiles;
 
 impl Percentiles {
     /// Formats a percentile as Redis does: at most six decimal places and no trailing zeros.
@@ -503,7 +503,7 @@ impl Setting<Vec<f64>> for Percentiles {
 }
 
 /// The OOM scores for a primary, a replica and a fork child, in that order.
-pub struct OomScores;
+pub(super) struct OomScores;
 
 impl Setting<[i32; 3]> for OomScores {
     fn parse(
@@ -544,7 +544,7 @@ pub struct PrimaryAddress {
 }
 
 /// The `replicaof` option: `<host> <port>` or `no one`.
-pub struct ReplicaOf;
+pub(super) struct ReplicaOf;
 
 impl Setting<Option<PrimaryAddress>> for ReplicaOf {
     fn parse(
@@ -580,7 +580,7 @@ impl Setting<Option<PrimaryAddress>> for ReplicaOf {
 }
 
 /// A CPU affinity list: comma-separated CPU numbers, ranges `a-b` and strided ranges `a-b:n`.
-pub struct CpuList;
+pub(super) struct CpuList;
 
 impl Setting<String> for CpuList {
     fn parse(&self, args: &[&[u8]], _old: &String, _occurrence: Occurrence) -> Result<String, ValueError> {

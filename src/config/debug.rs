@@ -22,7 +22,7 @@ pub struct DebugSettings {
 }
 
 /// Default interval at which the peak usage of a reply buffer is reset.
-pub const REPLY_PEAK_RESET_MS: u64 = 5000;
+pub(crate) const REPLY_PEAK_RESET_MS: u64 = 5000;
 
 impl Default for DebugSettings {
     fn default() -> DebugSettings {

@@ -66,7 +66,7 @@ impl ConfigError {
     }
 
     /// Returns the multi-line report in Redis' format, which the Redis test suite expects on standard error.
-    pub fn redis_report(&self) -> String {
+    pub(crate) fn redis_report(&self) -> String {
         let mut report = format!("\n*** FATAL CONFIG FILE ERROR (AiKv {REDIS_VERSION}) ***\n");
         if let (Some(line), Some(text)) = (self.line, &self.redis.line) {
             report.push_str(&format!("Reading the configuration file, at line {line}\n>>> '{text}'\n"));

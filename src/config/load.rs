@@ -14,7 +14,7 @@ const DEFAULT_FILE: &str = "config.toml";
 
 /// The syntax of a configuration file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ConfigSyntax {
+pub(crate) enum ConfigSyntax {
     /// TOML with sections.
     Toml,
     /// Redis-style `name value` lines.
@@ -24,7 +24,7 @@ pub enum ConfigSyntax {
 impl ConfigSyntax {
     /// Detects the syntax from the file extension or, failing that, from the first line that is not blank or
     /// a comment.
-    pub fn detect(path: &Path, text: &[u8]) -> ConfigSyntax {
+    pub(crate) fn detect(path: &Path, text: &[u8]) -> ConfigSyntax {
         match path.extension().and_then(|extension| extension.to_str()) {
             Some("toml") => return ConfigSyntax::Toml,
             Some("conf") => return ConfigSyntax::RedisConf,
@@ -50,13 +50,13 @@ pub(super) struct Loader {
 
 impl Loader {
     /// Starts from the defaults. Relative paths are resolved against `cwd`.
-    pub fn new(cwd: &Path) -> Loader {
+    pub(super) fn new(cwd: &Path) -> Loader {
         let config = Config { dir: cwd.to_owned(), start_dir: cwd.to_owned(), ..Config::default() };
         Loader { config, seen: Vec::new(), warnings: Vec::new(), port_zero_location: None }
     }
 
     /// Sets `option`, which was spelled `key` at `location`.
-    pub fn set(
+    pub(super) fn set(
         &mut self,
         option: &'static OptionSpec,
         key: &str,
@@ -75,7 +75,7 @@ impl Loader {
         Ok(())
     }
 
-    pub fn warn(&mut self, location: &Location, option: &str, text: impl Into<String>) {
+    pub(crate) fn warn(&mut self, location: &Location, option: &str, text: impl Into<String>) {
         let (file, line) = (location.file.clone(), location.line);
         self.warnings.push(ConfigWarning { file, line, option: option.to_owned(), text: text.into() });
     }
@@ -174,7 +174,7 @@ impl Config {
     }
 
     /// Loads a single file in either syntax, for `--check-config`.
-    pub fn check_file(path: &Path, cwd: &Path) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
+    pub(crate) fn check_file(path: &Path, cwd: &Path) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         let mut loader = Loader::new(cwd);
         loader.read_file(path, cwd)?;
         loader.finish()

@@ -6,10 +6,10 @@
 //! returns an [`ApplyHook`] that the caller must run.
 
 mod command_line;
-pub mod completion;
+pub(crate) mod completion;
 mod compound;
 mod debug;
-pub mod docs;
+pub(crate) mod docs;
 mod enums;
 mod error;
 mod load;
@@ -22,30 +22,32 @@ mod spec;
 mod text;
 mod toml_file;
 
-pub use command_line::{CliAction, CommandLine};
-pub use compound::{BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags};
-pub use debug::{DebugSettings, REPLY_PEAK_RESET_MS};
+pub(crate) use command_line::CliAction;
+pub use command_line::CommandLine;
+pub(crate) use compound::{BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags};
+pub(crate) use debug::{DebugSettings, REPLY_PEAK_RESET_MS};
 pub use enums::*;
-pub use error::{ConfigError, ConfigWarning};
-pub use load::ConfigSyntax;
-pub use oom::OomClass;
-pub use options::{Config, OPTIONS};
-pub use rewrite::RewriteScope;
-pub use setting::{Choice, MemoryOrPercent, Occurrence, Secret, TomlValue, ValueError};
-pub use spec::*;
+pub(crate) use error::{ConfigError, ConfigWarning};
+pub(crate) use load::ConfigSyntax;
+pub(crate) use oom::OomClass;
+pub use options::Config;
+pub(crate) use options::OPTIONS;
+pub(crate) use rewrite::RewriteScope;
+pub(crate) use setting::{Choice, MemoryOrPercent, Occurrence, Secret, TomlValue, ValueError};
+pub(crate) use spec::*;
 
 use aikv_sys::util::glob::{Case, matches};
 use std::fmt::{self, Display};
 
 /// Looks up an option by name or alias, ignoring case.
-pub fn lookup(name: &[u8]) -> Option<&'static OptionSpec> {
+pub(crate) fn lookup(name: &[u8]) -> Option<&'static OptionSpec> {
     OPTIONS.iter().find(|option| option.names().any(|known| name.eq_ignore_ascii_case(known.as_bytes())))
 }
 
 /// The client and server state during a CONFIG SET. This state determines whether protected and
 /// `DENY_LOADING` options may be set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ConfigCaller {
+pub(crate) struct ConfigCaller {
     /// The client is connected through the Unix socket or loopback.
     pub local: bool,
     /// The server is loading the dataset.
@@ -77,7 +79,7 @@ pub enum SetError {
 
 impl SetError {
     /// Builds the error for an apply hook that failed.
-    pub fn not_applied(pending: PendingApply, reason: &str) -> SetError {
+    pub(crate) fn not_applied(pending: PendingApply, reason: &str) -> SetError {
         SetError::Failed { option: pending.option.to_owned(), reason: reason.to_owned() }
     }
 }
@@ -98,7 +100,7 @@ impl Display for SetError {
 
 impl Config {
     /// Returns the Redis version reported to clients in INFO and HELLO.
-    pub fn announced_version(&self) -> &str {
+    pub(crate) fn announced_version(&self) -> &str {
         match &*self.announce_redis_version {
             "" => aikv_sys::version::REDIS_VERSION,
             version => version,
@@ -107,13 +109,13 @@ impl Config {
 
     /// Returns true if the announced Redis version is at least `major.minor`. Clients then expect the replies
     /// of that version.
-    pub fn is_announced_at_least(&self, major: u32, minor: u32) -> bool {
+    pub(crate) fn is_announced_at_least(&self, major: u32, minor: u32) -> bool {
         let mut numbers = self.announced_version().split('.').map(|number| number.parse().unwrap_or(0));
         (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (major, minor)
     }
 
     /// Returns true if `min-replicas-to-write` is in effect, so that writes need enough good replicas.
-    pub fn requires_replicas(&self) -> bool {
+    pub(crate) fn requires_replicas(&self) -> bool {
         self.min_replicas_to_write > 0 && self.min_replicas_max_lag > 0
     }
 
@@ -124,7 +126,7 @@ impl Config {
     }
 
     /// Returns the name and value of every option that matches any of `patterns`, without duplicates.
-    pub fn get_all(&self, patterns: &[&[u8]]) -> Vec<(&'static str, String)> {
+    pub(crate) fn get_all(&self, patterns: &[&[u8]]) -> Vec<(&'static str, String)> {
         let is_match = |name: &str, hidden: bool| {
             patterns.iter().any(|pattern| {
                 if pattern.iter().any(|byte| b"*?[".contains(byte)) {
@@ -181,7 +183,7 @@ impl Config {
 
     /// Implements CONFIG SET: checks that `caller` may set each option and that none is given twice, then
     /// calls [`Config::set`].
-    pub fn set_for(
+    pub(crate) fn set_for(
         &mut self,
         pairs: &[(&[u8], &[u8])],
         caller: ConfigCaller,
@@ -222,7 +224,7 @@ impl Config {
 
 impl YesNoLocal {
     /// Returns true if this setting permits `caller` to use the guarded feature.
-    pub fn allows(self, caller: ConfigCaller) -> bool {
+    pub(crate) fn allows(self, caller: ConfigCaller) -> bool {
         self == YesNoLocal::Yes || (self == YesNoLocal::Local && caller.local)
     }
 }

@@ -4,7 +4,7 @@ use super::{Config, OomScoreAdj};
 
 /// The role of a process, used as an index into `oom-score-adj-values`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OomClass {
+pub(crate) enum OomClass {
     /// The server, as a primary.
     Primary = 0,
     /// The server, as a replica.
@@ -19,7 +19,7 @@ const OOM_SCORE_MAX: i32 = 1000;
 impl Config {
     /// Returns the score for `class`. `base` is the process's score before any adjustment. Returns `None` if
     /// adjustment is disabled, or if it is relative and `base` is unknown.
-    pub fn oom_score(&self, class: OomClass, base: Option<i32>) -> Option<i32> {
+    pub(crate) fn oom_score(&self, class: OomClass, base: Option<i32>) -> Option<i32> {
         let value = self.oom_score_adj_values[class as usize];
         let score = match self.oom_score_adj {
             OomScoreAdj::No => return None,

@@ -13,7 +13,7 @@ use toml_edit::{Array, DocumentMut, Item, Table, Value};
 
 /// Selects the options that a rewritten configuration file contains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RewriteScope {
+pub(crate) enum RewriteScope {
     /// Options already in the file, and options that differ from their defaults.
     Changed,
     /// All options (DEBUG CONFIG-REWRITE-FORCE-ALL).
@@ -30,7 +30,7 @@ impl Config {
     ///
     /// Fails if `old` is not a valid TOML configuration. Rewriting a redis.conf never fails, because
     /// unrecognized lines are commented out.
-    pub fn rewrite(
+    pub(crate) fn rewrite(
         &self,
         old: &str,
         syntax: ConfigSyntax,

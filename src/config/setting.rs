@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 /// Parses and prints option values of type `V`. Each entry of the option table contains a `Setting` that
 /// carries the bounds, while the `Config` field holds the plain value.
-pub trait Setting<V> {
+pub(super) trait Setting<V> {
     /// Parses `args`, the arguments after the option name. `old` is the current value, for settings that
     /// update only part of it or are relative to it.
     fn parse(&self, args: &[&[u8]], old: &V, occurrence: Occurrence) -> Result<V, ValueError>;
@@ -40,7 +40,7 @@ pub trait Setting<V> {
 /// Whether a directive is the first for its option. Some options, such as `save`, accumulate repeated
 /// directives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Occurrence {
+pub(crate) enum Occurrence {
     /// The first directive, or a CONFIG SET. Replaces the old value.
     First,
     /// A later directive for the same option during startup.
@@ -49,7 +49,7 @@ pub enum Occurrence {
 
 /// An option value as written in TOML.
 #[derive(Clone, PartialEq, Debug)]
-pub enum TomlValue {
+pub(crate) enum TomlValue {
     Bool(bool),
     Int(i64),
     Text(String),
@@ -58,7 +58,7 @@ pub enum TomlValue {
 
 /// The reason an option value was rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ValueError {
+pub(crate) struct ValueError {
     /// The text for error replies and the Redis-style report. Clients and the Redis test suite match it.
     pub redis_text: String,
     /// A clearer text for the startup error, if it differs from `redis_text`.
@@ -67,13 +67,13 @@ pub struct ValueError {
 
 impl ValueError {
     /// Creates an error with the same text for replies and startup.
-    pub fn new(reply: impl Into<String>) -> ValueError {
+    pub(crate) fn new(reply: impl Into<String>) -> ValueError {
         ValueError { redis_text: reply.into(), startup_text: None }
     }
 
     /// Returns the reason for a startup error such as `port = 70000: <reason>`. The subject "argument" is
     /// dropped because the option precedes the text.
-    pub fn startup_message(&self) -> String {
+    pub(crate) fn startup_message(&self) -> String {
         if let Some(plain) = &self.startup_text {
             return plain.clone();
         }
@@ -110,7 +110,7 @@ pub(super) fn utf8(arg: &[u8]) -> Result<&str, ValueError> {
 }
 
 /// A boolean written as `yes` or `no`.
-pub struct YesNo;
+pub(super) struct YesNo;
 
 impl Setting<bool> for YesNo {
     fn parse(&self, args: &[&[u8]], _old: &bool, _occurrence: Occurrence) -> Result<bool, ValueError> {
@@ -141,14 +141,14 @@ impl Setting<bool> for YesNo {
 }
 
 /// C's `INT_MAX`, the upper bound of many options.
-pub const INT_MAX: i128 = i32::MAX as i128;
+pub(super) const INT_MAX: i128 = i32::MAX as i128;
 /// C's `UINT_MAX`.
-pub const UINT_MAX: i128 = u32::MAX as i128;
+pub(super) const UINT_MAX: i128 = u32::MAX as i128;
 /// C's `LONG_MAX` and `LLONG_MAX`.
-pub const LONG_MAX: i128 = i64::MAX as i128;
+pub(super) const LONG_MAX: i128 = i64::MAX as i128;
 
 /// A bounded integer, stored in any primitive integer type that can hold the bounds.
-pub struct Int {
+pub(super) struct Int {
     /// Smallest accepted value.
     pub min: i128,
     /// Largest accepted value.
@@ -160,12 +160,12 @@ pub struct Int {
 }
 
 /// Creates a setting for an integer in `min..=max`.
-pub const fn int(min: i128, max: i128) -> Int {
+pub(super) const fn int(min: i128, max: i128) -> Int {
     Int { min, max, clamp: None, displayed_min: None }
 }
 
 /// A TCP port. 0 is accepted and disables the listener, but the startup error does not suggest it.
-pub const PORT: Int = Int { displayed_min: Some(1), ..int(0, 65535) };
+pub(super) const PORT: Int = Int { displayed_min: Some(1), ..int(0, 65535) };
 
 fn narrow<T: TryFrom<i128>>(value: i128) -> T {
     T::try_from(value).ok().expect("the option's bounds fit its field type")
@@ -209,7 +209,7 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Int {
 }
 
 /// A size in bytes with an optional unit (`1k` = 1000, `1kb` = 1024, likewise m, mb, g, gb).
-pub struct Memory {
+pub(super) struct Memory {
     /// Smallest accepted size in bytes.
     pub min: u64,
     /// Largest accepted size in bytes.
@@ -217,7 +217,7 @@ pub struct Memory {
 }
 
 /// Upper bound for sizes that Redis stores in a signed 64-bit integer.
-pub const SIGNED_MAX: u64 = i64::MAX as u64;
+pub(super) const SIGNED_MAX: u64 = i64::MAX as u64;
 
 impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
     fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
@@ -267,7 +267,7 @@ pub enum MemoryOrPercent {
 }
 
 /// Parses a [`MemoryOrPercent`], such as `100mb` or `5%`.
-pub struct SizeOrPercent;
+pub(super) struct SizeOrPercent;
 
 impl Setting<MemoryOrPercent> for SizeOrPercent {
     fn parse(
@@ -311,7 +311,7 @@ impl Setting<MemoryOrPercent> for SizeOrPercent {
 }
 
 /// A file mode in octal digits, 0 to 777.
-pub struct OctalMode;
+pub(super) struct OctalMode;
 
 impl Setting<u32> for OctalMode {
     fn parse(&self, args: &[&[u8]], _old: &u32, _occurrence: Occurrence) -> Result<u32, ValueError> {
@@ -341,7 +341,7 @@ pub struct Secret(String);
 
 impl Secret {
     /// Returns the secret in plain text.
-    pub fn reveal(&self) -> &str {
+    pub(crate) fn reveal(&self) -> &str {
         &self.0
     }
 
@@ -369,16 +369,16 @@ impl fmt::Debug for Secret {
 }
 
 /// A string accepted by `check`, stored in a `String` or a [`Secret`].
-pub struct TextSetting {
+pub(super) struct TextSetting {
     check: fn(&str) -> Result<(), &'static str>,
     form: &'static str,
 }
 
 /// Accepts any string.
-pub const TEXT: TextSetting = TextSetting { check: |_| Ok(()), form: "text" };
+pub(super) const TEXT: TextSetting = TextSetting { check: |_| Ok(()), form: "text" };
 
 /// Creates a setting for strings that `check` accepts. `form` describes them in the documentation.
-pub const fn checked(form: &'static str, check: fn(&str) -> Result<(), &'static str>) -> TextSetting {
+pub(super) const fn checked(form: &'static str, check: fn(&str) -> Result<(), &'static str>) -> TextSetting {
     TextSetting { check, form }
 }
 
@@ -400,7 +400,7 @@ impl<T: AsRef<str> + for<'a> From<&'a str>> Setting<T> for TextSetting {
 
 /// A directory path. As with `cd`, a relative path is resolved against the previous value, which is initially
 /// the working directory.
-pub struct Directory;
+pub(super) struct Directory;
 
 impl Setting<PathBuf> for Directory {
     fn parse(&self, args: &[&[u8]], old: &PathBuf, _occurrence: Occurrence) -> Result<PathBuf, ValueError> {
@@ -426,7 +426,7 @@ fn normalize(path: &Path) -> PathBuf {
 }
 
 /// An enum whose values have names in the configuration.
-pub trait Choice: Copy + PartialEq + 'static {
+pub(crate) trait Choice: Copy + PartialEq + 'static {
     /// All names with their values. The first name of a value is the canonical one.
     const NAMES: &'static [(&'static str, Self)];
 
@@ -455,7 +455,7 @@ pub(super) fn not_one_of(names: impl Iterator<Item = &'static str>) -> ValueErro
 }
 
 /// Parses an enum that implements [`Choice`].
-pub struct OneOf;
+pub(super) struct OneOf;
 
 impl<T: Choice> Setting<T> for OneOf {
     fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {

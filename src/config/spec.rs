@@ -4,27 +4,27 @@
 use super::{Config, Occurrence, TomlValue, ValueError};
 
 /// Bit flags of an option, modeled on the `*_CONFIG` flags in Redis.
-pub type OptionFlags = u16;
+pub(crate) type OptionFlags = u16;
 /// CONFIG SET can change the option.
-pub const MODIFIABLE: OptionFlags = 0;
+pub(crate) const MODIFIABLE: OptionFlags = 0;
 /// The option can be set only at startup.
-pub const IMMUTABLE: OptionFlags = 1;
+pub(crate) const IMMUTABLE: OptionFlags = 1;
 /// The option takes several arguments.
-pub const MULTI_ARG: OptionFlags = 2;
+pub(crate) const MULTI_ARG: OptionFlags = 2;
 /// The value is hidden in logs and error messages.
-pub const SENSITIVE: OptionFlags = 4;
+pub(crate) const SENSITIVE: OptionFlags = 4;
 /// CONFIG SET requires `enable-protected-configs`.
-pub const PROTECTED: OptionFlags = 8;
+pub(crate) const PROTECTED: OptionFlags = 8;
 /// CONFIG GET returns the option only when given its exact name.
-pub const HIDDEN: OptionFlags = 16;
+pub(crate) const HIDDEN: OptionFlags = 16;
 /// CONFIG SET is rejected while the dataset is loading.
-pub const DENY_LOADING: OptionFlags = 32;
+pub(crate) const DENY_LOADING: OptionFlags = 32;
 /// The apply hook runs even if the value is unchanged, because the file that it names may have changed.
-pub const VOLATILE: OptionFlags = 64;
+pub(crate) const VOLATILE: OptionFlags = 64;
 /// Lets CONFIG SET set an `IMMUTABLE` option to its current value. Some tools write back everything that
 /// CONFIG GET returns, skipping only the options that are immutable in Redis. AiKv-specific options use this
 /// flag so that those tools work.
-pub const ALLOW_SAME_VALUE: OptionFlags = 128;
+pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
 
 /// The action needed to put a changed option into effect. The server performs the action, so that the
 /// `config` module does not depend on other subsystems. Variants are named after their option or subsystem.
@@ -70,7 +70,7 @@ pub enum ApplyHook {
 /// A section of the TOML file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs)]
-pub enum Section {
+pub(crate) enum Section {
     Server,
     Clients,
     Storage,
@@ -91,7 +91,7 @@ pub enum Section {
 
 impl Section {
     /// Every section with its TOML name and title, in the order of the generated files.
-    pub const ALL: &'static [(Section, &'static str, &'static str)] = &[
+    pub(crate) const ALL: &'static [(Section, &'static str, &'static str)] = &[
         (Section::Server, "server", "Listeners, process settings and periodic tasks"),
         (Section::Clients, "clients", "Client connections and limits"),
         (Section::Storage, "storage", "Storage engine and data directory"),
@@ -111,17 +111,17 @@ impl Section {
     ];
 
     /// Returns the section's name in the TOML file.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         let found = Section::ALL.iter().find(|(section, ..)| *section == self);
         found.expect("every section is listed").1
     }
 }
 
 /// Sets an option from its arguments and returns true if the value changed.
-pub type SetFn = fn(&mut Config, &[&[u8]], Occurrence) -> Result<bool, ValueError>;
+pub(crate) type SetFn = fn(&mut Config, &[&[u8]], Occurrence) -> Result<bool, ValueError>;
 
 /// The metadata and accessors of one configuration option.
-pub struct OptionSpec {
+pub(crate) struct OptionSpec {
     /// The name used in redis.conf, in CONFIG and, after `--`, on the command line.
     pub name: &'static str,
     /// Alternative names, accepted wherever `name` is.
@@ -173,17 +173,17 @@ impl OptionSpec {
     };
 
     /// Returns true if all of `flags` are set.
-    pub fn has(&self, flags: OptionFlags) -> bool {
+    pub(crate) fn has(&self, flags: OptionFlags) -> bool {
         self.flags & flags == flags
     }
 
     /// Returns the TOML key, with `_` in place of `-`.
-    pub fn toml_key(&self) -> String {
+    pub(crate) fn toml_key(&self) -> String {
         self.toml.unwrap_or(self.name).replace('-', "_")
     }
 
     /// Returns the name followed by the aliases.
-    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
         std::iter::once(self.name).chain(self.aliases.iter().copied())
     }
 }
@@ -226,7 +226,7 @@ macro_rules! options {
         }
 
         /// Every option, in the order of the generated files.
-        pub static OPTIONS: &[super::OptionSpec] = &[ $( $( super::OptionSpec {
+        pub(crate) static OPTIONS: &[super::OptionSpec] = &[ $( $( super::OptionSpec {
             name: $name,
             section: super::Section::$section,
             flags: $flags,

@@ -60,16 +60,16 @@ impl KeyspaceEvent {
 }
 
 /// Events that the keyspace itself generates.
-pub mod event {
+pub(crate) mod event {
     use super::{EventClass, KeyspaceEvent};
-    pub const EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EXPIRED, "expired");
-    pub const EVICTED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EVICTED, "evicted");
-    pub const KEY_MISS: KeyspaceEvent = KeyspaceEvent::new(EventClass::KEY_MISS, "keymiss");
-    pub const NEW: KeyspaceEvent = KeyspaceEvent::new(EventClass::NEW, "new");
-    pub const FIELDS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpired");
+    pub(crate) const EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EXPIRED, "expired");
+    pub(crate) const EVICTED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EVICTED, "evicted");
+    pub(crate) const KEY_MISS: KeyspaceEvent = KeyspaceEvent::new(EventClass::KEY_MISS, "keymiss");
+    pub(crate) const NEW: KeyspaceEvent = KeyspaceEvent::new(EventClass::NEW, "new");
+    pub(crate) const FIELDS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpired");
     /// No event. Has no class, so it is never published.
-    pub const NONE: KeyspaceEvent = KeyspaceEvent::new(EventClass::empty(), "");
-    pub const DEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "del");
+    pub(crate) const NONE: KeyspaceEvent = KeyspaceEvent::new(EventClass::empty(), "");
+    pub(crate) const DEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "del");
 }
 
 bitflags::bitflags! {
@@ -171,7 +171,7 @@ impl ChangeLog {
 
     /// Records a change to a key if it has a subscriber.
     #[inline]
-    pub fn record(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, kind: ChangeKind) {
+    pub(crate) fn record(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, kind: ChangeKind) {
         let subscribers = match kind {
             ChangeKind::EventOnly => Subscribers::empty(),
             ChangeKind::MetadataOnly => Subscribers::DURABILITY,
@@ -184,7 +184,7 @@ impl ChangeLog {
 
     /// Records an event for hash fields if it has a subscriber.
     #[inline]
-    pub fn record_fields<'a>(
+    pub(crate) fn record_fields<'a>(
         &mut self,
         db: usize,
         key: &[u8],
@@ -203,7 +203,7 @@ impl ChangeLog {
     }
 
     /// Records a flush or swap if it has a subscriber. A flush of all databases is always recorded.
-    pub fn record_db_change(&mut self, change: KeyspaceChange) {
+    pub(crate) fn record_db_change(&mut self, change: KeyspaceChange) {
         if self.subscriptions.intersects(Subscribers::MODIFIED)
             || matches!(change, KeyspaceChange::Flush(None))
         {
@@ -212,14 +212,14 @@ impl ChangeLog {
     }
 
     /// Queues `command` (DEL or UNLINK) for propagation after a key expired or was evicted.
-    pub fn record_removal(&mut self, db: usize, key: &[u8], command: &[u8]) {
+    pub(crate) fn record_removal(&mut self, db: usize, key: &[u8], command: &[u8]) {
         if self.subscriptions.contains(Subscribers::PROPAGATION) {
             self.implicit_deletes.push((db, OwnedArgs::from_slices(&[command, key])));
         }
     }
 
     /// Queues an HDEL for propagation after a hash field expired.
-    pub fn record_field_removal(&mut self, db: usize, key: &[u8], field: &[u8]) {
+    pub(crate) fn record_field_removal(&mut self, db: usize, key: &[u8], field: &[u8]) {
         if self.subscriptions.contains(Subscribers::PROPAGATION) {
             self.implicit_deletes.push((db, OwnedArgs::from_slices(&[b"HDEL", key, field])));
         }
@@ -235,14 +235,14 @@ impl ChangeLog {
     ///
     /// # Panics
     /// Panics if a change was recorded in between.
-    pub fn put_back(&mut self, changes: Vec<KeyspaceChange>) {
+    pub(crate) fn put_back(&mut self, changes: Vec<KeyspaceChange>) {
         assert!(self.entries.is_empty(), "change recorded while the change log was taken");
         self.entries = changes;
     }
 
     /// Drains the deletions caused by expiry or eviction, each with its database index.
     #[inline]
-    pub fn take_implicit_deletes(&mut self) -> impl Iterator<Item = (usize, OwnedArgs)> {
+    pub(crate) fn take_implicit_deletes(&mut self) -> impl Iterator<Item = (usize, OwnedArgs)> {
         self.implicit_deletes.drain(..)
     }
 }

@@ -61,7 +61,7 @@ impl Default for Db {
 
 impl Db {
     /// Creates an empty database with one table per hash slot. Key hashes must already embed the slot.
-    pub fn by_slot() -> Db {
+    pub(crate) fn by_slot() -> Db {
         assert!(hashes_embed_slots(), "slot hashes must be enabled before creating per-slot tables");
         Db { tables: DbTables::by_slot(), ..Db::default() }
     }
@@ -89,12 +89,12 @@ impl Db {
     }
 
     /// Returns the number of hashes that have fields with a TTL (`subexpiry` in INFO).
-    pub fn with_volatile_fields(&self) -> usize {
+    pub(crate) fn with_volatile_fields(&self) -> usize {
         self.totals.volatile_fields
     }
 
     /// Returns the bytes allocated for the tables and the wheel, excluding the entries.
-    pub fn overhead_bytes(&self) -> usize {
+    pub(crate) fn overhead_bytes(&self) -> usize {
         self.tables.memory_bytes() + self.wheel.as_ref().map_or(0, |w| w.memory_bytes())
     }
 

@@ -97,7 +97,7 @@ impl Keyspace {
     }
 
     /// Moves one segment of a database's tables and returns the next cursor; 0 is both the start and the end.
-    pub fn defrag_segment(&mut self, db: usize, cursor: u64, defragger: &mut Defragger) -> u64 {
+    pub(crate) fn defrag_segment(&mut self, db: usize, cursor: u64, defragger: &mut Defragger) -> u64 {
         self.dbs[db].defrag_with(cursor, |table, at| table.defrag_segment(at, defragger))
     }
 

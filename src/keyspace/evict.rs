@@ -65,7 +65,7 @@ impl FreedBytes {
 
 /// The best eviction candidates sampled so far, in ascending order of score.
 #[derive(Default)]
-pub struct EvictionPool {
+pub(crate) struct EvictionPool {
     victims: Vec<Victim>,
     next_db: usize,
 }
@@ -99,7 +99,7 @@ impl Keyspace {
     }
 
     /// Discards all candidates, for example after the policy changed.
-    pub fn clear_eviction_pool(&mut self) {
+    pub(crate) fn clear_eviction_pool(&mut self) {
         self.pool.victims.clear();
     }
 

@@ -54,19 +54,19 @@ fn is_volatile_rare(totals: KeyCounts) -> bool {
 impl ExpireWindow {
     /// Returns true if this expire time belongs in the wheel.
     #[inline]
-    pub fn covers(&self, expire_ms: i64) -> bool {
+    pub(crate) fn covers(&self, expire_ms: i64) -> bool {
         expire_ms <= self.end_ms
     }
 
     /// Returns true if the wheel holds all expire times.
     #[inline]
-    pub fn is_unbounded(&self) -> bool {
+    pub(crate) fn is_unbounded(&self) -> bool {
         self.end_ms == UNBOUNDED && self.scan.is_none()
     }
 
     /// Bounds the window if enough keys are volatile to make that worthwhile.
     #[inline]
-    pub fn maybe_bound(&mut self, totals: KeyCounts, now_ms: i64) {
+    pub(crate) fn maybe_bound(&mut self, totals: KeyCounts, now_ms: i64) {
         if self.is_unbounded()
             && totals.volatile >= MIN_VOLATILE_KEYS
             && totals.volatile * VOLATILE_RATIO >= totals.keys
@@ -77,7 +77,7 @@ impl ExpireWindow {
 
     /// Returns when the next scan step is due, no earlier than `now_ms`, or `None` if no scan is needed.
     #[inline]
-    pub fn due_ms(&self, totals: KeyCounts, now_ms: i64) -> Option<i64> {
+    pub(crate) fn due_ms(&self, totals: KeyCounts, now_ms: i64) -> Option<i64> {
         match self.scan {
             // A step is scheduled at most 1 ms ahead. Any other due time has either passed or was set before
             // the clock jumped backward, so the step is due now.
@@ -89,13 +89,13 @@ impl ExpireWindow {
     }
 
     /// Returns true if the wheel should hold all expire times but does not yet.
-    pub fn should_become_unbounded(&self, totals: KeyCounts) -> bool {
+    pub(crate) fn should_become_unbounded(&self, totals: KeyCounts) -> bool {
         !self.is_unbounded() && is_volatile_rare(totals)
     }
 
     /// Returns the scan in progress, or advances the window and starts one. Restarts the scan with an
     /// unbounded window if volatile keys have become rare.
-    pub fn start_step(&mut self, totals: KeyCounts, now_ms: i64) -> RefillScan {
+    pub(crate) fn start_step(&mut self, totals: KeyCounts, now_ms: i64) -> RefillScan {
         if let Some(scan) = &mut self.scan
             && self.end_ms != UNBOUNDED
             && is_volatile_rare(totals)
@@ -111,7 +111,7 @@ impl ExpireWindow {
 
     /// Records that a step reached `cursor`, where 0 means that the scan is complete. A scan that has fallen
     /// behind continues without the 1 ms pause.
-    pub fn end_step(&mut self, scan: RefillScan, cursor: u64, now_ms: i64) {
+    pub(crate) fn end_step(&mut self, scan: RefillScan, cursor: u64, now_ms: i64) {
         let due_ms = now_ms + i64::from(now_ms < scan.from_ms);
         self.scan = (cursor != 0).then_some(RefillScan { cursor, due_ms, ..scan });
     }

@@ -34,13 +34,19 @@ impl Keyspace {
     /// Updates the wheel after a hash was modified in place. `old` and `new` are the earliest expire time of
     /// its fields before and after the modification.
     #[inline]
-    pub fn update_field_expiry(&mut self, db: usize, key: HashedKey<'_>, old: Option<i64>, new: Option<i64>) {
+    pub(crate) fn update_field_expiry(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        old: Option<i64>,
+        new: Option<i64>,
+    ) {
         self.dbs[db].update_field_expiry(key.hash, old, new, self.now_ms);
     }
 
     /// Lazily deletes those of `fields` that have expired. Does nothing under `ExpirePolicy::Hide`. Returns
     /// false if the hash no longer exists.
-    pub fn expire_fields<'f>(
+    pub(crate) fn expire_fields<'f>(
         &mut self,
         db: usize,
         key: HashedKey<'_>,
@@ -70,7 +76,7 @@ impl Keyspace {
 
     /// Deletes all expired fields of a hash, except under `ExpirePolicy::Hide`. Returns false if the hash no
     /// longer exists.
-    pub fn expire_all_fields(&mut self, db: usize, key: HashedKey<'_>) -> bool {
+    pub(crate) fn expire_all_fields(&mut self, db: usize, key: HashedKey<'_>) -> bool {
         if self.expire_policy == ExpirePolicy::Hide {
             return true;
         }

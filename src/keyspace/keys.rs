@@ -102,11 +102,11 @@ impl Keyspace {
     }
 
     /// Returns true if the key belongs to an invisible slot.
-    pub fn is_key_invisible(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_key_invisible(&self, key: &[u8]) -> bool {
         is_key_in_slots(&self.invisible_slots, key)
     }
 
-    pub fn is_slot_invisible(&self, slot: u16) -> bool {
+    pub(crate) fn is_slot_invisible(&self, slot: u16) -> bool {
         self.invisible_slots.as_ref().is_some_and(|invisible| invisible[usize::from(slot)])
     }
 
@@ -121,7 +121,7 @@ impl Keyspace {
     }
 
     /// Estimates the mean TTL in ms from a sample of volatile keys (`avg_ttl` in INFO).
-    pub fn average_ttl_ms(&self, db: usize) -> i64 {
+    pub(crate) fn average_ttl_ms(&self, db: usize) -> i64 {
         const SAMPLES: usize = 64;
         let (mut sum, mut count) = (0i128, 0);
         sample_volatile(&self.dbs[db], &mut self.rng.clone(), SAMPLES, &mut |_, entry| {
@@ -140,7 +140,7 @@ impl Keyspace {
     }
 
     /// Replaces all databases with those of `other`, which was loaded separately. Returns the old databases.
-    pub fn replace_data(&mut self, mut other: Keyspace) -> Vec<Db> {
+    pub(crate) fn replace_data(&mut self, mut other: Keyspace) -> Vec<Db> {
         std::mem::swap(&mut self.dbs, &mut other.dbs);
         self.clear_eviction_pool();
         self.changes.record_db_change(KeyspaceChange::Flush(None));
@@ -148,13 +148,13 @@ impl Keyspace {
     }
 
     /// Returns the expire time of a key as Unix time in ms, even if it has passed.
-    pub fn expire_time(&self, db: usize, key: &[u8]) -> Option<i64> {
+    pub(crate) fn expire_time(&self, db: usize, key: &[u8]) -> Option<i64> {
         self.dbs[db].get(HashedKey::new(key))?.expiry()
     }
 
     /// Deletes a key if it has expired, even under `ExpirePolicy::Hide`. Used for keys that clients wrote to
     /// a writable replica, because the primary will never delete them.
-    pub fn force_expire(&mut self, db: usize, key: &[u8]) {
+    pub(crate) fn force_expire(&mut self, db: usize, key: &[u8]) {
         let key = HashedKey::new(key);
         if self.is_expired(db, key)
             && let Some(entry) = self.dbs[db].remove(key)
@@ -164,7 +164,7 @@ impl Keyspace {
     }
 
     /// Swaps two databases (SWAPDB).
-    pub fn swap(&mut self, a: usize, b: usize) {
+    pub(crate) fn swap(&mut self, a: usize, b: usize) {
         self.dbs.swap(a, b);
         self.changes.record_db_change(KeyspaceChange::Swap(a, b));
     }
@@ -176,7 +176,7 @@ impl Keyspace {
     }
 
     /// Changes the number of databases. The keyspace must be empty.
-    pub fn set_databases(&mut self, databases: usize) {
+    pub(crate) fn set_databases(&mut self, databases: usize) {
         assert!(
             self.dbs.iter().all(Db::is_empty),
             "keyspace must be empty to change the number of databases"

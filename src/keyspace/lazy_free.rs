@@ -29,7 +29,7 @@ impl LazyFreeHandle {
     }
 
     /// Returns the number of objects waiting to be freed.
-    pub fn pending_objects(&self) -> u64 {
+    pub(crate) fn pending_objects(&self) -> u64 {
         self.0.pending_objects()
     }
 

@@ -21,7 +21,7 @@ impl Keyspace {
     /// Like [`Keyspace::insert_restored`], but records no `new` event. Takes a precomputed hash so that the
     /// loader can prefetch buckets for many entries.
     #[inline]
-    pub fn insert_loaded(&mut self, db: usize, hash: u64, entry: Entry) -> Result<(), Entry> {
+    pub(crate) fn insert_loaded(&mut self, db: usize, hash: u64, entry: Entry) -> Result<(), Entry> {
         if self.has_key_of(db, hash, &entry) {
             return Err(entry);
         }

@@ -55,12 +55,12 @@ impl AccessClock {
 
     /// Sets the current time (Unix time in ms).
     #[inline]
-    pub fn set_now(&mut self, now_ms: i64) {
+    pub(crate) fn set_now(&mut self, now_ms: i64) {
         self.seconds = (now_ms / 1000) as u32;
     }
 
     /// Returns the current LRU clock (`lru_clock` in INFO).
-    pub fn lru(&self) -> u32 {
+    pub(crate) fn lru(&self) -> u32 {
         self.seconds & LRU_CLOCK_MAX
     }
 
@@ -70,7 +70,7 @@ impl AccessClock {
 
     /// Returns the field value for a new entry.
     #[inline]
-    pub fn initial(&self) -> u32 {
+    pub(crate) fn initial(&self) -> u32 {
         match self.policy {
             AccessPolicy::Lru | AccessPolicy::Lrm => self.lru(),
             AccessPolicy::Lfu { .. } => self.minutes() << 8 | LFU_INIT,
@@ -79,7 +79,7 @@ impl AccessClock {
 
     /// Returns the new field value for an entry that is being modified.
     #[inline]
-    pub fn after_write(&self, old: u32, rng: &mut Rng) -> u32 {
+    pub(crate) fn after_write(&self, old: u32, rng: &mut Rng) -> u32 {
         match self.policy {
             AccessPolicy::Lru | AccessPolicy::Lrm => self.lru(),
             AccessPolicy::Lfu { log_factor, .. } => self.lfu_after_access(old, log_factor, rng),
@@ -88,7 +88,7 @@ impl AccessClock {
 
     /// Returns the new field value for an entry that is being read.
     #[inline]
-    pub fn after_read(&self, old: u32, rng: &mut Rng) -> u32 {
+    pub(crate) fn after_read(&self, old: u32, rng: &mut Rng) -> u32 {
         match self.policy {
             AccessPolicy::Lru => self.lru(),
             AccessPolicy::Lrm => old,
@@ -102,12 +102,12 @@ impl AccessClock {
     }
 
     /// Returns the idle time of an entry (OBJECT IDLETIME).
-    pub fn idle_seconds(&self, clock: u32) -> u32 {
+    pub(crate) fn idle_seconds(&self, clock: u32) -> u32 {
         self.lru().wrapping_sub(clock) & LRU_CLOCK_MAX
     }
 
     /// Returns the LFU counter of an entry after decay (OBJECT FREQ).
-    pub fn frequency(&self, clock: u32) -> u32 {
+    pub(crate) fn frequency(&self, clock: u32) -> u32 {
         let counter = clock & 0xff;
         let AccessPolicy::Lfu { decay_minutes, .. } = self.policy else { return counter };
         let elapsed = self.minutes().wrapping_sub(clock >> 8) & 0xffff;
@@ -116,7 +116,7 @@ impl AccessClock {
     }
 
     /// Returns the eviction score of an entry. Entries with higher scores are evicted first.
-    pub fn idleness(&self, clock: u32) -> u64 {
+    pub(crate) fn idleness(&self, clock: u32) -> u64 {
         match self.policy {
             AccessPolicy::Lru | AccessPolicy::Lrm => u64::from(self.idle_seconds(clock)),
             AccessPolicy::Lfu { .. } => u64::from(255 - self.frequency(clock)),
@@ -124,12 +124,12 @@ impl AccessClock {
     }
 
     /// Returns the field value for an entry restored with an idle time.
-    pub fn from_idle_seconds(&self, seconds: u32) -> u32 {
+    pub(crate) fn encode_idle_seconds(&self, seconds: u32) -> u32 {
         self.lru().wrapping_sub(seconds) & LRU_CLOCK_MAX
     }
 
     /// Returns the field value for an entry restored with an LFU counter.
-    pub fn from_frequency(&self, counter: u8) -> u32 {
+    pub(crate) fn encode_frequency(&self, counter: u8) -> u32 {
         self.minutes() << 8 | u32::from(counter)
     }
 }

@@ -1,17 +1,17 @@
 //! The databases: typed access to entries, expiry, eviction and the change log. The keyspace never reads the
 //! clock; each execution unit passes its time to [`Keyspace::begin`].
 
-pub mod change_log;
+pub(crate) mod change_log;
 mod db;
-pub mod defrag;
-pub mod evict;
+pub(crate) mod defrag;
+pub(crate) mod evict;
 mod expire;
 mod expire_window;
 mod field_expire;
 mod keys;
 mod lazy_free;
 mod load;
-pub mod lru_lfu;
+pub(crate) mod lru_lfu;
 mod slot_tables;
 
 use crate::config::Config;
@@ -22,10 +22,9 @@ use aikv_collections::entry::NewPayload;
 use aikv_collections::hash::hash_key;
 use aikv_sys::util::rng::Rng;
 use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, event};
-pub use db::Db;
+pub(crate) use db::Db;
 pub use lazy_free::LazyFreeHandle;
 use lru_lfu::AccessClock;
-pub use slot_tables::SlotTable;
 
 /// A key with its precomputed hash.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +67,7 @@ pub enum ExpirePolicy {
 
 impl ExpirePolicy {
     /// Returns true if accessing an expired key deletes it.
-    pub fn deletes_on_access(self) -> bool {
+    pub(crate) fn deletes_on_access(self) -> bool {
         matches!(self, ExpirePolicy::Active | ExpirePolicy::LazyOnly)
     }
 }
@@ -188,17 +187,17 @@ impl Keyspace {
     /// Returns the time at or before which keys and hash fields count as expired. Under
     /// [`ExpirePolicy::Ignore`] this is `i64::MIN`, so nothing expires however late the AOF is replayed.
     #[inline]
-    pub fn expiry_cutoff_ms(&self) -> i64 {
+    pub(crate) fn expiry_cutoff_ms(&self) -> i64 {
         if self.expire_policy == ExpirePolicy::Ignore { i64::MIN } else { self.now_ms }
     }
 
     /// Returns true if setting this expire time should delete the key or field immediately. A replica leaves
     /// the deletion to its primary.
-    pub fn should_expire_now(&self, at_ms: i64) -> bool {
+    pub(crate) fn should_expire_now(&self, at_ms: i64) -> bool {
         at_ms <= self.now_ms && self.expire_policy.deletes_on_access()
     }
 
-    pub fn databases(&self) -> usize {
+    pub(crate) fn databases(&self) -> usize {
         self.dbs.len()
     }
 
@@ -212,14 +211,14 @@ impl Keyspace {
     }
 
     /// Pre-sizes a database that has never held keys.
-    pub fn reserve(&mut self, db: usize, keys: usize) {
+    pub(crate) fn reserve(&mut self, db: usize, keys: usize) {
         self.dbs[db].reserve(keys);
     }
 
     /// Prefetches up to [`PREFETCH_BATCH_SIZE`] keys, each given as a database index and a hash. Returns the
     /// likely entries. Their keys have not been compared, so use them only for further prefetching.
     #[inline(always)]
-    pub fn prefetch(
+    pub(crate) fn prefetch(
         &self,
         keys: impl Iterator<Item = (usize, u64)> + Clone,
     ) -> [Option<DictRef<'_, Entry>>; PREFETCH_BATCH_SIZE] {
@@ -228,7 +227,7 @@ impl Keyspace {
 
     /// Prefetches the memory needed to insert a new key.
     #[inline]
-    pub fn prefetch_insertion(&self, db: usize, hash: u64) {
+    pub(crate) fn prefetch_insertion(&self, db: usize, hash: u64) {
         self.dbs[db].prefetch_insertion(hash);
     }
 
@@ -242,12 +241,12 @@ impl Keyspace {
     }
 
     /// Like [`Keyspace::read`], but leaves the LRU or LFU field unchanged (TTL, TYPE, EXISTS).
-    pub fn read_untouched(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+    pub(crate) fn read_untouched(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
         self.read_as(db, key, LookupMode::NoTouch)
     }
 
     /// Like [`Keyspace::read_untouched`], but also records no `keymiss` event (OBJECT).
-    pub fn inspect(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+    pub(crate) fn inspect(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
         self.read_as(db, key, LookupMode::Quiet)
     }
 
@@ -305,7 +304,7 @@ impl Keyspace {
     }
 
     /// Returns true if the key is still stored but has expired. WATCH needs this distinction.
-    pub fn is_expired(&self, db: usize, key: HashedKey<'_>) -> bool {
+    pub(crate) fn is_expired(&self, db: usize, key: HashedKey<'_>) -> bool {
         let cutoff_ms = self.expiry_cutoff_ms();
         self.dbs[db].get(key).is_some_and(|e| e.expiry().is_some_and(|t| t <= cutoff_ms))
     }
@@ -432,7 +431,7 @@ impl Keyspace {
     }
 
     /// Returns the command that propagates the deletion of an expired key: DEL or UNLINK.
-    pub fn expire_command(&self) -> &'static [u8] {
+    pub(crate) fn expire_command(&self) -> &'static [u8] {
         removal_command(self.lazy_free.expire)
     }
 
@@ -467,7 +466,7 @@ impl Keyspace {
     /// Records a write and increments the dirty counter. WATCH, tracking, keyspace notifications, blocked
     /// clients and propagation all depend on this call.
     #[inline]
-    pub fn record_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
+    pub(crate) fn record_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         self.changes.dirty += 1;
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
@@ -475,24 +474,24 @@ impl Keyspace {
     /// Records a write that adds `count`, possibly 0, to the dirty counter, such as the number of elements
     /// added.
     #[inline]
-    pub fn record_writes(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, count: usize) {
+    pub(crate) fn record_writes(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, count: usize) {
         self.changes.dirty += count as u64;
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
     /// Records that an already counted write also modified this key, such as the destination of RENAME.
-    pub fn record_related_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
+    pub(crate) fn record_related_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
     /// Records an additional keyspace event for a write that was already recorded.
-    pub fn record_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
+    pub(crate) fn record_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         self.changes.record(db, key, event, ChangeKind::EventOnly);
     }
 
     /// Records an event for hash fields. Call this after recording the event for their key.
     #[inline]
-    pub fn record_field_event<'a>(
+    pub(crate) fn record_field_event<'a>(
         &mut self,
         db: usize,
         key: &[u8],
@@ -503,13 +502,13 @@ impl Keyspace {
     }
 
     /// Records that a key was modified, without a keyspace event.
-    pub fn record_silent_write(&mut self, db: usize, key: &[u8]) {
+    pub(crate) fn record_silent_write(&mut self, db: usize, key: &[u8]) {
         self.changes.record(db, key, event::NONE, ChangeKind::Silent);
     }
 
     /// Records `count` metadata changes, such as those to consumer groups, that do not affect WATCH or
     /// tracking.
-    pub fn record_metadata_writes(&mut self, db: usize, key: &[u8], count: usize) {
+    pub(crate) fn record_metadata_writes(&mut self, db: usize, key: &[u8], count: usize) {
         if count > 0 {
             self.changes.dirty += count as u64;
             self.changes.record(db, key, event::NONE, ChangeKind::MetadataOnly);
@@ -517,24 +516,24 @@ impl Keyspace {
     }
 
     /// Drops `garbage` on the background thread. `weight` is its free effort.
-    pub fn drop_later(&self, garbage: Box<dyn std::any::Any + Send>, weight: usize) {
+    pub(crate) fn drop_later(&self, garbage: Box<dyn std::any::Any + Send>, weight: usize) {
         self.free_thread.drop_later(garbage, weight);
     }
 
     /// Returns the handle to the lazy-free thread.
-    pub fn free_thread(&self) -> &LazyFreeHandle {
+    pub(crate) fn free_thread(&self) -> &LazyFreeHandle {
         &self.free_thread
     }
 
     /// Replaces the lazy-free handle and returns the old one. A fork child needs this because it has no
     /// threads.
-    pub fn replace_free_thread(&mut self, free_thread: LazyFreeHandle) -> LazyFreeHandle {
+    pub(crate) fn replace_free_thread(&mut self, free_thread: LazyFreeHandle) -> LazyFreeHandle {
         std::mem::replace(&mut self.free_thread, free_thread)
     }
 
     /// Leaks all databases just before the process exits. The kernel reclaims the memory faster than freeing
     /// each key would.
-    pub fn leak_on_exit(&mut self) {
+    pub(crate) fn leak_on_exit(&mut self) {
         std::mem::forget(std::mem::take(&mut self.dbs));
     }
 

@@ -25,14 +25,14 @@ pub(super) struct KeyCounts {
 impl KeyCounts {
     /// Returns the counts for a single entry.
     #[inline]
-    pub fn of(entry: &Entry) -> KeyCounts {
+    pub(super) fn of(entry: &Entry) -> KeyCounts {
         let volatile = usize::from(entry.expiry().is_some());
         KeyCounts { keys: 1, volatile, volatile_fields: usize::from(next_field_expiry(entry).is_some()) }
     }
 
     /// Subtracts `removed` and adds `added`.
     #[inline]
-    pub fn update(&mut self, removed: KeyCounts, added: KeyCounts) {
+    pub(crate) fn update(&mut self, removed: KeyCounts, added: KeyCounts) {
         self.keys = self.keys + added.keys - removed.keys;
         self.volatile = self.volatile + added.volatile - removed.volatile;
         self.volatile_fields = self.volatile_fields + added.volatile_fields - removed.volatile_fields;
@@ -76,7 +76,7 @@ pub(super) struct SlotCounters<'a> {
 }
 
 impl SlotCounters<'_> {
-    pub fn update(self, removed: KeyCounts, added: KeyCounts) {
+    pub(crate) fn update(self, removed: KeyCounts, added: KeyCounts) {
         self.counts.update(removed, added);
         *self.group = *self.group + added.keys - removed.keys;
     }
@@ -135,20 +135,20 @@ impl SlotTables {
 
 impl DbTables {
     /// Creates empty tables of the same variant.
-    pub fn empty_like(&self) -> DbTables {
+    pub(crate) fn empty_like(&self) -> DbTables {
         match self {
             DbTables::Single(_) => DbTables::Single(Dict::new()),
             DbTables::BySlot(_) => DbTables::by_slot(),
         }
     }
 
-    pub fn by_slot() -> DbTables {
+    pub(crate) fn by_slot() -> DbTables {
         DbTables::BySlot(SlotTables::new())
     }
 
     /// Returns the table for a key hash.
     #[inline]
-    pub fn table(&self, hash: u64) -> &Dict<Entry> {
+    pub(super) fn table(&self, hash: u64) -> &Dict<Entry> {
         match self {
             DbTables::Single(table) => table,
             DbTables::BySlot(slots) => &slots.tables[slot_of_hash(hash)],
@@ -157,7 +157,7 @@ impl DbTables {
 
     /// Returns the table for a key hash for modification, with the slot's counters in cluster mode.
     #[inline]
-    pub fn table_mut(&mut self, hash: u64) -> (&mut Dict<Entry>, Option<SlotCounters<'_>>) {
+    pub(crate) fn table_mut(&mut self, hash: u64) -> (&mut Dict<Entry>, Option<SlotCounters<'_>>) {
         match self {
             DbTables::Single(table) => (table, None),
             DbTables::BySlot(slots) => {
@@ -174,12 +174,12 @@ impl DbTables {
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = DictRef<'_, Entry>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = DictRef<'_, Entry>> {
         self.all().iter().flat_map(|table| table.iter())
     }
 
     /// Like [`Dict::scan`]. With per-slot tables, the low 14 bits of the cursor hold the slot.
-    pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
+    pub(super) fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
         let slots = match self {
             DbTables::Single(table) => return table.scan(cursor, count, &mut |entry| visit(&entry)),
             DbTables::BySlot(slots) => slots,
@@ -203,7 +203,7 @@ impl DbTables {
     }
 
     /// Returns a uniformly random entry.
-    pub fn random(&self, rng: &mut Rng) -> Option<DictRef<'_, Entry>> {
+    pub(super) fn random(&self, rng: &mut Rng) -> Option<DictRef<'_, Entry>> {
         let table = match self {
             DbTables::Single(table) => table,
             DbTables::BySlot(slots) => &slots.tables[slots.random_slot(rng)?],
@@ -212,7 +212,7 @@ impl DbTables {
     }
 
     /// Visits up to `count` adjacent entries from a random position.
-    pub fn sample(&self, rng: &mut Rng, count: usize, visit: &mut dyn FnMut(&Entry)) {
+    pub(crate) fn sample(&self, rng: &mut Rng, count: usize, visit: &mut dyn FnMut(&Entry)) {
         let slots = match self {
             DbTables::Single(table) => {
                 return table.sample(&mut || rng.next_u64(), count, &mut |e| visit(&e));
@@ -236,7 +236,11 @@ impl DbTables {
     }
 
     /// Runs a step function such as [`Dict::defrag_step`], with cursors as in [`DbTables::scan`].
-    pub fn defrag_with(&mut self, cursor: u64, step: impl FnOnce(&mut Dict<Entry>, u64) -> u64) -> u64 {
+    pub(crate) fn defrag_with(
+        &mut self,
+        cursor: u64,
+        step: impl FnOnce(&mut Dict<Entry>, u64) -> u64,
+    ) -> u64 {
         let slots = match self {
             DbTables::Single(table) => return step(table, cursor),
             DbTables::BySlot(slots) => slots,
@@ -249,7 +253,7 @@ impl DbTables {
     }
 
     /// Returns the bytes allocated for the tables, excluding the entries.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         match self {
             DbTables::Single(table) => table.memory_bytes(),
             DbTables::BySlot(slots) => {
@@ -260,27 +264,27 @@ impl DbTables {
     }
 
     /// Pre-sizes a single table. Does nothing for per-slot tables, because the slots of the keys are unknown.
-    pub fn reserve(&mut self, keys: usize) {
+    pub(crate) fn reserve(&mut self, keys: usize) {
         if let DbTables::Single(table) = self {
             table.reserve(keys);
         }
     }
 
     /// Returns the combined statistics of all non-empty tables.
-    pub fn stats(&self) -> DictStats {
+    pub(super) fn stats(&self) -> DictStats {
         let mut tables = self.all().iter().filter(|table| !table.is_empty()).map(Dict::stats);
         let first = tables.next().unwrap_or_default();
         tables.fold(first, DictStats::merge)
     }
 
     /// Returns the table and counts of a slot, or `None` if the database has no per-slot tables.
-    pub fn slot(&self, slot: u16) -> Option<(&Dict<Entry>, KeyCounts)> {
+    pub(super) fn slot(&self, slot: u16) -> Option<(&Dict<Entry>, KeyCounts)> {
         let DbTables::BySlot(slots) = self else { return None };
         Some((slots.tables.get(usize::from(slot))?, slots.counts[usize::from(slot)]))
     }
 
     /// Installs a table in a slot and returns the previous one.
-    pub fn replace_slot(&mut self, slot: u16, new: SlotTable) -> SlotTable {
+    pub(crate) fn replace_slot(&mut self, slot: u16, new: SlotTable) -> SlotTable {
         let DbTables::BySlot(slots) = self else { panic!("database has no per-slot tables") };
         let (entries, counters) = slots.slot_mut(usize::from(slot));
         let counts = *counters.counts;
@@ -289,7 +293,7 @@ impl DbTables {
     }
 
     /// Verifies the counts of every slot and group, using `count` to recount a table.
-    pub fn check(&self, count: impl Fn(&Dict<Entry>) -> KeyCounts) {
+    pub(crate) fn check(&self, count: impl Fn(&Dict<Entry>) -> KeyCounts) {
         if let DbTables::BySlot(slots) = self {
             for (table, counts) in slots.tables.iter().zip(&slots.counts) {
                 assert_eq!(count(table), *counts, "slot counts do not match the entries");

@@ -28,7 +28,7 @@ const MAX_REMEASURED_ELEMENTS: usize = 4096;
 
 /// A key found by the big-key scan.
 #[derive(Clone, Debug)]
-pub struct BigKey {
+pub(crate) struct BigKey {
     pub db: usize,
     pub key: Box<[u8]>,
     pub kind: ValueType,
@@ -50,13 +50,13 @@ pub struct BigKeys {
 
 impl BigKeys {
     /// Returns true if the pause between passes has ended. `now_ms` is monotonic time.
-    pub fn is_due(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_due(&self, now_ms: u64) -> bool {
         now_ms >= self.next_pass_ms
     }
 
     /// Continues the scan for one time slice. The scan deletes expired keys, so it must run in an execution
     /// unit.
-    pub fn scan_slice(&mut self, keyspace: &mut Keyspace, clock: &Clock) {
+    pub(crate) fn scan_slice(&mut self, keyspace: &mut Keyspace, clock: &Clock) {
         let start_ns = clock.mono_ns();
         while clock.mono_ns() - start_ns < SLICE_NS {
             let db = self.db;
@@ -73,7 +73,7 @@ impl BigKeys {
     }
 
     /// Checks the size of a key that a command accessed.
-    pub fn check_key(&mut self, keyspace: &Keyspace, db: usize, key: &[u8]) {
+    pub(crate) fn check_key(&mut self, keyspace: &Keyspace, db: usize, key: &[u8]) {
         if let Some(entry) = keyspace.peek(db, HashedKey::new(key)) {
             let known = || self.largest.iter().find(|big| big.db == db && *big.key == *key);
             self.check_entry(db, &entry, estimate_bytes(&entry, known));
@@ -103,7 +103,7 @@ impl BigKeys {
     }
 
     /// Returns the largest keys with their current sizes, largest first.
-    pub fn top(&self, keyspace: &Keyspace) -> Vec<BigKey> {
+    pub(crate) fn top(&self, keyspace: &Keyspace) -> Vec<BigKey> {
         let mut keys = remeasure(&self.largest[..self.largest.len().min(MAX_REPORTED)], keyspace);
         keys.sort_by_key(|big| std::cmp::Reverse(big.bytes));
         keys

@@ -79,7 +79,7 @@ struct DefragSettings {
 }
 
 /// The progress of a defrag pass over the keyspace, subscriptions and scripts.
-pub struct DefragPass {
+pub(crate) struct DefragPass {
     pub defragger: Defragger,
     settings: DefragSettings,
     stage: DefragStage,
@@ -102,7 +102,7 @@ enum DefragStage {
 
 /// Whether a defrag pass has more work after a step.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum DefragProgress {
+pub(crate) enum DefragProgress {
     /// More steps remain.
     More,
     /// The pass is complete.
@@ -111,7 +111,7 @@ pub enum DefragProgress {
 
 impl DefragState {
     /// Returns the total running time and the duration of the current run, in microseconds.
-    pub fn times_us(&self, now_ns: u64) -> (u64, u64) {
+    pub(crate) fn times_us(&self, now_ns: u64) -> (u64, u64) {
         let current =
             if self.cpu_percent > 0 { now_ns.saturating_sub(self.running_since_ns) / 1000 } else { 0 };
         (self.stats.total_us + current, current)
@@ -127,7 +127,7 @@ impl DefragState {
     }
 
     /// Returns the milliseconds until the next slice, or `None` if no pass is running.
-    pub fn next_slice_in_ms(&self, now_ns: u64, hz: u32) -> Option<u64> {
+    pub(crate) fn next_slice_in_ms(&self, now_ns: u64, hz: u32) -> Option<u64> {
         let due_ns = self.last_slice_ns + period_ns(self.cpu_percent, hz);
         // Return at least 1, so that the event loop still sleeps when something prevents slices from running.
         (self.cpu_percent > 0).then(|| (due_ns.saturating_sub(now_ns) / 1_000_000).max(1))
@@ -300,7 +300,7 @@ impl DefragState {
 
 impl DefragPass {
     /// Creates a pass that starts with the keyspace.
-    pub fn new(defragger: Defragger, config: &Config, now_ns: u64) -> DefragPass {
+    pub(crate) fn new(defragger: Defragger, config: &Config, now_ns: u64) -> DefragPass {
         let settings = DefragSettings::from_config(config);
         DefragPass {
             defragger,
@@ -313,7 +313,7 @@ impl DefragPass {
     }
 
     /// Runs one step, which takes a few microseconds.
-    pub fn step(&mut self, ctx: &mut DefragCtx<'_>) -> DefragProgress {
+    pub(crate) fn step(&mut self, ctx: &mut DefragCtx<'_>) -> DefragProgress {
         match &mut self.stage {
             DefragStage::Keyspace => {
                 let max_fields = ctx.config.active_defrag_max_scan_fields;

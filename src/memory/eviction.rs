@@ -82,7 +82,7 @@ impl EvictionState {
     }
 
     /// Schedules eviction for the end of this event loop iteration, for example after `maxmemory` changed.
-    pub fn schedule_eviction(&mut self) {
+    pub(crate) fn schedule_eviction(&mut self) {
         self.evicting = true;
     }
 
@@ -95,7 +95,7 @@ impl EvictionState {
     /// Starts a round if keys must be evicted. If this returns true, call
     /// [`EvictionState::perform_evictions`] in an execution unit and then [`EvictionState::finish_round`].
     #[inline]
-    pub fn start_round(&mut self, keyspace: &Keyspace, config: &Config, clock: &Clock) -> bool {
+    pub(crate) fn start_round(&mut self, keyspace: &Keyspace, config: &Config, clock: &Clock) -> bool {
         if self.excess_bytes(keyspace, config) == 0 {
             self.mark_within_limit(clock);
             return false;
@@ -111,7 +111,12 @@ impl EvictionState {
 
     /// Evicts keys until used memory is within `maxmemory` or the time limit is reached. Returns false if
     /// memory is still above the limit and no key can be evicted.
-    pub fn perform_evictions(&mut self, keyspace: &mut Keyspace, config: &Config, clock: &Clock) -> bool {
+    pub(crate) fn perform_evictions(
+        &mut self,
+        keyspace: &mut Keyspace,
+        config: &Config,
+        clock: &Clock,
+    ) -> bool {
         let result = match scope_and_order(config.maxmemory_policy) {
             Some((scope, order)) => self.evict_by(scope, order, keyspace, config, clock),
             None => EvictionResult::NothingLeft,
@@ -151,7 +156,7 @@ impl EvictionState {
     }
 
     /// Finishes a round and returns its duration in ms.
-    pub fn finish_round(&mut self, keyspace: &Keyspace, config: &Config, clock: &Clock) -> u64 {
+    pub(crate) fn finish_round(&mut self, keyspace: &Keyspace, config: &Config, clock: &Clock) -> u64 {
         if self.excess_bytes(keyspace, config) == 0 {
             self.mark_within_limit(clock);
         }
@@ -168,7 +173,7 @@ impl EvictionState {
 
     /// Returns the total time above the limit and the duration of the current period above it, in
     /// microseconds.
-    pub fn exceeded_us(&self, now_ns: u64) -> (u64, u64) {
+    pub(crate) fn exceeded_us(&self, now_ns: u64) -> (u64, u64) {
         // The limit may have been exceeded after the command read the clock.
         let current = self.exceeded_since_ns.map_or(0, |since| now_ns.saturating_sub(since) / 1000);
         (self.exceeded_us + current, current)

@@ -2,10 +2,10 @@
 //! compaction of the key tables and the scan for big keys. Callers run any work that deletes keys in an
 //! execution unit, whose change log records the deletions.
 
-pub mod big_keys;
-pub mod defrag;
-pub mod eviction;
-pub mod table_compaction;
+pub(crate) mod big_keys;
+pub(crate) mod defrag;
+pub(crate) mod eviction;
+pub(crate) mod table_compaction;
 
 use big_keys::BigKeys;
 use defrag::DefragState;
@@ -23,7 +23,7 @@ pub struct MemoryState {
 
 impl MemoryState {
     /// Resets the statistics (CONFIG RESETSTAT).
-    pub fn reset_stats(&mut self, now_ns: u64) {
+    pub(crate) fn reset_stats(&mut self, now_ns: u64) {
         self.eviction.reset_stats();
         self.defrag.reset_stats(now_ns);
     }

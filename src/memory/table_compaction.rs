@@ -38,7 +38,7 @@ struct CompactionJob {
 impl TableCompaction {
     /// Moves some segments if a compaction is due or in progress. Do not call this while a fork child shares
     /// the pages.
-    pub fn maybe_compact(&mut self, keyspace: &mut Keyspace) {
+    pub(crate) fn maybe_compact(&mut self, keyspace: &mut Keyspace) {
         let keys = (0..keyspace.databases()).map(|db| keyspace.db(db).len()).sum();
         if std::mem::replace(&mut self.last_keys, keys).abs_diff(keys) > MAX_STABLE_CHANGE {
             return;

@@ -6,7 +6,7 @@ use crate::stats::slowlog::SlowLogEntry;
 use serde::{Serialize, Serializer};
 use std::borrow::Cow;
 
-pub const HTML: &str = include_str!("dashboard.html");
+pub(super) const HTML: &str = include_str!("dashboard.html");
 
 /// The body of `/data`.
 #[derive(Serialize)]
@@ -53,7 +53,7 @@ fn serialize_info<S: Serializer>(info: &str, serializer: S) -> Result<S::Ok, S::
 
 /// Renders the body of `/data`: the history rows newer than `since_ms` (Unix time), the slow log and the
 /// current INFO fields.
-pub fn render_data(snapshot: &MetricsSnapshot, history: &MetricsHistory, since_ms: i64) -> String {
+pub(super) fn render_data(snapshot: &MetricsSnapshot, history: &MetricsHistory, since_ms: i64) -> String {
     let data = DashboardData {
         timestamp_ms: snapshot.timestamp.as_ms(),
         columns: Row::NAMES,

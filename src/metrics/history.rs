@@ -16,11 +16,11 @@ macro_rules! row {
     ($( $(#[$doc:meta])* $name:ident: $type:ty, )+) => {
         /// The metrics of one second. Counters are rates per second.
         #[derive(Clone, Copy, Debug, Default)]
-        pub struct Row { $( $(#[$doc])* pub $name: $type, )+ }
+        pub(crate) struct Row { $( $(#[$doc])* pub $name: $type, )+ }
 
         impl Row {
             /// Field names, in the order in which the values are serialized.
-            pub const NAMES: &[&str] = &[$( stringify!($name), )+];
+            pub(crate) const NAMES: &[&str] = &[$( stringify!($name), )+];
         }
 
         impl Serialize for Row {
@@ -87,14 +87,14 @@ struct Totals {
 
 /// Per-second metrics of the last ten minutes.
 #[derive(Default)]
-pub struct MetricsHistory {
+pub(crate) struct MetricsHistory {
     rows: VecDeque<Row>,
     last: Option<(Totals, Durations)>,
 }
 
 impl MetricsHistory {
     /// Appends a row for the interval since the previous snapshot. The first snapshot only sets the baseline.
-    pub fn add(&mut self, snapshot: &MetricsSnapshot) {
+    pub(crate) fn add(&mut self, snapshot: &MetricsSnapshot) {
         let (mut row, totals) = parse_snapshot(snapshot);
         if let Some((before, durations)) = &self.last {
             let seconds = totals.mono_ns.saturating_sub(before.mono_ns) as f64 / 1e9;
@@ -122,12 +122,12 @@ impl MetricsHistory {
     }
 
     /// Returns the maximum of `value` over the last minute.
-    pub fn recent_max(&self, value: impl Fn(&Row) -> f64) -> f64 {
+    pub(crate) fn recent_max(&self, value: impl Fn(&Row) -> f64) -> f64 {
         self.rows.iter().rev().take(RECENT_ROWS).map(value).fold(0.0, f64::max)
     }
 
     /// Iterates over the rows newer than `since_ms` (Unix time), oldest first.
-    pub fn rows_since(&self, since_ms: i64) -> impl Iterator<Item = &Row> {
+    pub(crate) fn rows_since(&self, since_ms: i64) -> impl Iterator<Item = &Row> {
         self.rows.iter().filter(move |row| row.timestamp_ms > since_ms)
     }
 }

@@ -4,7 +4,7 @@
 use super::prometheus::MetricType;
 
 /// An INFO field that is exported as a metric without labels.
-pub struct InfoMetric {
+pub(super) struct InfoMetric {
     pub field: &'static str,
     /// The metric name, without the `redis_` prefix.
     pub name: &'static str,
@@ -22,7 +22,7 @@ const fn counter(field: &'static str, name: &'static str, help: &'static str) ->
 }
 
 #[rustfmt::skip]
-pub const INFO_METRICS: &[InfoMetric] = &[
+pub(super) const INFO_METRICS: &[InfoMetric] = &[
     gauge("hz", "hz", "Configured frequency of periodic tasks, in runs per second."),
     gauge("configured_hz", "configured_hz", "Value of the hz option, in runs per second."),
     gauge("total_system_memory", "total_system_memory_bytes", "Physical memory of the host, in bytes."),

@@ -3,10 +3,10 @@
 //! module works on bytes; `net::http` owns the sockets.
 
 mod dashboard;
-pub mod history;
+pub(crate) mod history;
 mod info_metrics;
-pub mod prometheus;
-pub mod routes;
+pub(crate) mod prometheus;
+pub(crate) mod routes;
 
 use crate::config::Secret;
 use crate::stats::histogram::Durations;
@@ -15,7 +15,7 @@ use crate::stats::slowlog::SlowLogEntry;
 use aikv_sys::clock::UnixMs;
 
 /// A point-in-time copy of the server's statistics, passed from the main thread to the HTTP thread.
-pub struct MetricsSnapshot {
+pub(crate) struct MetricsSnapshot {
     /// The text of all INFO sections.
     pub info: String,
     /// Why the server is not ready for clients, or `None` if it is ready.
@@ -51,7 +51,7 @@ pub struct MetricsSnapshot {
 
 /// Access control settings of the HTTP port.
 #[derive(Clone, Default)]
-pub struct HttpAccess {
+pub(crate) struct HttpAccess {
     /// The value of `metrics-password`. Empty if no password is required.
     pub password: Secret,
     /// The value of `protected-mode`: without a password, only loopback connections are served.
@@ -62,7 +62,7 @@ pub struct HttpAccess {
 }
 
 /// Call count and latency distribution of one command.
-pub struct CommandMetrics {
+pub(crate) struct CommandMetrics {
     pub name: &'static str,
     pub calls: u64,
     /// Total time of all calls, in microseconds.
@@ -72,7 +72,7 @@ pub struct CommandMetrics {
 }
 
 /// Options exported to Prometheus as `redis_config_*`.
-pub const EXPORTED_OPTIONS: &[&[u8]] =
+pub(crate) const EXPORTED_OPTIONS: &[&[u8]] =
     &[b"maxclients", b"maxmemory", b"repl-backlog-size", b"io-threads", b"client-output-buffer-limit"];
 
 /// One `name:value` line of an INFO text.

@@ -10,7 +10,7 @@ use std::fmt::{Display, Write};
 
 /// A Prometheus metric type, as written in the `# TYPE` line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum MetricType {
+pub(crate) enum MetricType {
     Counter,
     Gauge,
     Histogram,
@@ -127,7 +127,7 @@ const BUCKETS: u32 = 21;
 const RETIRED_SNAPSHOT_METRIC: &str = "aikv_figures_seconds";
 
 /// Renders the body of the `/metrics` response.
-pub fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> String {
+pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> String {
     let mut text = MetricsWriter::default();
     let mut primary = PrimaryLabels::default();
     for InfoField { section, name, value } in info_fields(&snapshot.info) {

@@ -11,13 +11,13 @@ use base64ct::{Base64Unpadded, Encoding};
 use subtle::ConstantTimeEq;
 
 /// Maximum size of a request head in bytes. Request bodies are ignored.
-pub const REQUEST_MAX: usize = 8 * 1024;
+pub(crate) const REQUEST_MAX: usize = 8 * 1024;
 /// `/health` reports the main thread as stalled if the latest snapshot is older than this.
 const STALL_THRESHOLD_NS: u64 = 3_000_000_000;
 
 /// Serves HTTP requests from the latest [`MetricsSnapshot`].
 #[derive(Default)]
-pub struct Router {
+pub(crate) struct Router {
     snapshot: Option<MetricsSnapshot>,
     history: MetricsHistory,
     /// When the dashboard last polled `/data`.
@@ -113,19 +113,19 @@ impl<'a> Request<'a> {
 
 impl Router {
     /// Replaces the current snapshot and adds it to the history.
-    pub fn update(&mut self, snapshot: MetricsSnapshot) {
+    pub(crate) fn update(&mut self, snapshot: MetricsSnapshot) {
         self.history.add(&snapshot);
         self.snapshot = Some(snapshot);
     }
 
     /// Returns true if a dashboard has polled recently.
-    pub fn is_dashboard_open(&self, now: MonoMs) -> bool {
+    pub(crate) fn is_dashboard_open(&self, now: MonoMs) -> bool {
         self.last_poll.is_some_and(|last_poll| now.ms_since(last_poll) < DASHBOARD_IDLE_TIMEOUT_MS)
     }
 
     /// Returns the encoded response to the bytes received so far, or `None` if the request head is
     /// incomplete. `is_local` is true for a loopback connection.
-    pub fn respond(&mut self, received: &[u8], is_local: bool, now_ns: u64) -> Option<Vec<u8>> {
+    pub(crate) fn respond(&mut self, received: &[u8], is_local: bool, now_ns: u64) -> Option<Vec<u8>> {
         let request = match Request::parse(received) {
             Ok(request) => request,
             Err(ParseError::Incomplete) => return None,

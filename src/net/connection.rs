@@ -29,7 +29,7 @@ const LOW_WATER_MIN: usize = 64 * 1024;
 const LOW_WATER_MAX: usize = 1024 * 1024;
 
 /// A non-blocking socket: TCP, Unix domain, or TLS over TCP.
-pub enum Stream {
+pub(crate) enum Stream {
     Tcp(TcpStream),
     Unix(UnixStream),
     Tls(Box<TlsStream<TcpStream>>),
@@ -37,7 +37,7 @@ pub enum Stream {
 
 impl Stream {
     /// Returns the underlying socket, for registration with mio.
-    pub fn source(&mut self) -> &mut dyn Source {
+    pub(crate) fn source(&mut self) -> &mut dyn Source {
         match self {
             Stream::Tcp(s) => s,
             Stream::Unix(s) => s,
@@ -46,7 +46,7 @@ impl Stream {
     }
 
     /// Returns the underlying TCP socket, or `None` for a Unix socket.
-    pub fn tcp(&self) -> Option<&TcpStream> {
+    pub(crate) fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Stream::Tcp(s) => Some(s),
             Stream::Unix(_) => None,
@@ -56,7 +56,7 @@ impl Stream {
 
     /// Wraps a TCP stream in TLS: as the client if `host` is given, otherwise as the server. Other streams
     /// are returned unchanged.
-    pub fn into_tls(self, context: &TlsContext, host: Option<&str>) -> io::Result<Stream> {
+    pub(crate) fn into_tls(self, context: &TlsContext, host: Option<&str>) -> io::Result<Stream> {
         let Stream::Tcp(stream) = self else { return Ok(self) };
         let tls = match host {
             None => TlsStream::accept(stream, context),
@@ -82,19 +82,19 @@ impl Stream {
         matches!(self, Stream::Tls(s) if s.may_have_more())
     }
 
-    pub fn is_tls(&self) -> bool {
+    pub(crate) fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 
     /// Advances the TLS handshake. Returns true once it is complete, and always for a plaintext stream.
-    pub fn handshake(&mut self) -> io::Result<bool> {
+    pub(crate) fn handshake(&mut self) -> io::Result<bool> {
         match self {
             Stream::Tls(tls) if tls.is_handshaking() => tls.handshake(),
             _ => Ok(true),
         }
     }
 
-    pub fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(s) => s.read(buf),
             Stream::Unix(s) => s.read(buf),
@@ -104,7 +104,7 @@ impl Stream {
 
     /// Writes to the socket. After `WouldBlock`, the caller must retry with the same bytes (see
     /// [`TlsStream`]).
-    pub fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+    pub(crate) fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(s) => s.write(buf),
             Stream::Unix(s) => s.write(buf),
@@ -142,7 +142,7 @@ impl ByteSource for &mut Stream {
 }
 
 /// A [`Stream`] registered with epoll, plus the readiness state that edge-triggered polling requires.
-pub struct Connection {
+pub(super) struct Connection {
     stream: Stream,
     token: usize,
     /// The socket may have data to read.
@@ -166,7 +166,7 @@ pub struct Connection {
 }
 
 /// The result of a non-blocking read.
-pub enum ReadResult {
+pub(super) enum ReadResult {
     /// This many bytes were read.
     Bytes(usize),
     /// No data is available now.
@@ -177,34 +177,34 @@ pub enum ReadResult {
 
 /// The open connections, by client index.
 #[derive(Default)]
-pub struct Connections(Vec<Option<Connection>>);
+pub(super) struct Connections(Vec<Option<Connection>>);
 
 impl Connections {
     #[inline]
-    pub fn get(&self, index: ClientIndex) -> Option<&Connection> {
+    pub(super) fn get(&self, index: ClientIndex) -> Option<&Connection> {
         self.0.get(index.get())?.as_ref()
     }
 
     #[inline]
-    pub fn get_mut(&mut self, index: ClientIndex) -> Option<&mut Connection> {
+    pub(super) fn get_mut(&mut self, index: ClientIndex) -> Option<&mut Connection> {
         self.0.get_mut(index.get())?.as_mut()
     }
 
-    pub fn insert(&mut self, index: ClientIndex, connection: Connection) {
+    pub(super) fn insert(&mut self, index: ClientIndex, connection: Connection) {
         if self.0.len() <= index.get() {
             self.0.resize_with(index.get() + 1, || None);
         }
         self.0[index.get()] = Some(connection);
     }
 
-    pub fn remove(&mut self, index: ClientIndex) -> Option<Connection> {
+    pub(super) fn remove(&mut self, index: ClientIndex) -> Option<Connection> {
         self.0.get_mut(index.get())?.take()
     }
 }
 
 impl Connection {
     /// Puts the connection into normal service once it is connected and any TLS handshake is complete.
-    pub fn mark_established(&mut self) {
+    pub(crate) fn mark_established(&mut self) {
         self.connecting = false;
         self.writable = true;
         self.readable = true;
@@ -212,14 +212,14 @@ impl Connection {
 
     /// Enables Nagle's algorithm, so that the kernel coalesces small writes while earlier data is
     /// unacknowledged.
-    pub fn enable_coalescing(&self) {
+    pub(crate) fn enable_coalescing(&self) {
         if let Some(tcp) = self.stream.tcp() {
             let _gone = tcp.set_nodelay(false);
         }
     }
 
     /// Sets the TCP options and registers the stream for both read and write events.
-    pub fn register(
+    pub(super) fn register(
         mut stream: Stream,
         token: usize,
         config: &Config,
@@ -247,7 +247,7 @@ impl Connection {
     }
 
     /// Returns the result of a non-blocking connect, or `None` while it is still in progress.
-    pub fn connect_result(&mut self) -> Option<io::Result<ConnInfo>> {
+    pub(crate) fn connect_result(&mut self) -> Option<io::Result<ConnInfo>> {
         let stream = self.stream.tcp()?;
         match (stream.take_error(), stream.peer_addr()) {
             (Ok(Some(error)) | Err(error), _) => Some(Err(error)),
@@ -263,30 +263,30 @@ impl Connection {
         }
     }
 
-    pub fn is_tls(&self) -> bool {
+    pub(crate) fn is_tls(&self) -> bool {
         self.stream.is_tls()
     }
 
-    pub fn is_unix(&self) -> bool {
+    pub(crate) fn is_unix(&self) -> bool {
         matches!(self.stream, Stream::Unix(_))
     }
 
     /// Advances the TLS handshake. Returns true once it is complete.
-    pub fn handshake(&mut self) -> io::Result<bool> {
+    pub(super) fn handshake(&mut self) -> io::Result<bool> {
         self.stream.handshake()
     }
 
     /// Returns the common name (CN) of the peer's TLS certificate, if it presented one.
-    pub fn peer_common_name(&self) -> Option<Vec<u8>> {
+    pub(super) fn peer_common_name(&self) -> Option<Vec<u8>> {
         if let Stream::Tls(tls) = &self.stream { tls.peer_common_name() } else { None }
     }
 
-    pub fn token(&self) -> usize {
+    pub(super) fn token(&self) -> usize {
         self.token
     }
 
     /// Reads once into the client's query buffer. `budget` limits the bytes read, except for a big argument.
-    pub fn read(&mut self, input: &mut QueryBuffer, budget: usize) -> ReadResult {
+    pub(super) fn read(&mut self, input: &mut QueryBuffer, budget: usize) -> ReadResult {
         loop {
             match input.read_from(budget, &mut self.stream) {
                 Ok((0, _)) => return ReadResult::Closed,
@@ -308,7 +308,7 @@ impl Connection {
     }
 
     /// Updates the readiness flag after a read that returned `n` of the `requested` bytes.
-    pub fn record_read(&mut self, n: usize, requested: usize) {
+    pub(crate) fn record_read(&mut self, n: usize, requested: usize) {
         // A short read means that the socket is drained, and new data will trigger a new event. No event
         // follows the peer's close, so in that case keep reading until EOF.
         self.readable = n == requested || self.read_closed || self.stream.may_have_more();
@@ -318,7 +318,7 @@ impl Connection {
     /// Sets the receive low-water mark, so that epoll reports the socket only once `missing` more bytes have
     /// arrived or its buffer is full. Otherwise each chunk of a big argument would cost one iteration. `None`
     /// or a small value restores the default. Returns true if the mark was at its default and is now raised.
-    pub fn set_low_water_mark(&mut self, missing: Option<usize>) -> bool {
+    pub(crate) fn set_low_water_mark(&mut self, missing: Option<usize>) -> bool {
         let bytes =
             missing.filter(|bytes| *bytes >= LOW_WATER_MIN).map_or(1, |bytes| bytes.min(LOW_WATER_MAX));
         if bytes != self.low_water_mark
@@ -332,7 +332,7 @@ impl Connection {
 
     /// Returns the file descriptor if the connection is eligible for batched I/O: plaintext, established and
     /// not known to be full.
-    pub fn batchable_socket(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn batchable_socket(&self) -> Option<BorrowedFd<'_>> {
         match &self.stream {
             _ if !self.writable || self.connecting => None,
             Stream::Tcp(s) => Some(s.as_fd()),
@@ -344,7 +344,12 @@ impl Connection {
     /// Writes up to `sendable` bytes of pending output, stopping early if the socket is full or the write
     /// budget is used up. The first `already_sent` bytes were sent by a batched write. Returns the total
     /// bytes written, including those.
-    pub fn write(&mut self, reply: &mut Reply, sendable: usize, already_sent: usize) -> io::Result<usize> {
+    pub(super) fn write(
+        &mut self,
+        reply: &mut Reply,
+        sendable: usize,
+        already_sent: usize,
+    ) -> io::Result<usize> {
         if already_sent > 0 {
             reply.advance(already_sent);
         }
@@ -374,7 +379,7 @@ impl Connection {
     }
 
     /// Closes the connection, after sending a TLS `close_notify` if applicable.
-    pub fn close(mut self, registry: &Registry) {
+    pub(super) fn close(mut self, registry: &Registry) {
         if let Stream::Tls(tls) = &mut self.stream {
             tls.close();
         }
@@ -385,7 +390,7 @@ impl Connection {
 
 /// Sends an error to a rejected client on a best-effort basis and closes the socket. A TLS client gets no
 /// message, because its handshake has not happened yet.
-pub fn reject(mut stream: Stream, conn_info: &ConnInfo, text: &[u8]) {
+pub(super) fn reject(mut stream: Stream, conn_info: &ConnInfo, text: &[u8]) {
     if !conn_info.is_tls {
         let _best_effort = stream.write(text);
     }

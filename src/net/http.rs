@@ -41,7 +41,7 @@ struct Shared {
 }
 
 /// The main thread's handle to the HTTP thread. Its pipe becomes readable when a snapshot is requested.
-pub struct MetricsHandle {
+pub(super) struct MetricsHandle {
     request_rx: pipe::Receiver,
     shared: Arc<Shared>,
     pub address: SocketAddr,
@@ -50,7 +50,7 @@ pub struct MetricsHandle {
 impl MetricsHandle {
     /// Binds the metrics port and starts the HTTP thread. `token` is registered in the main thread's
     /// `registry` and fires when a snapshot is requested.
-    pub fn start(
+    pub(super) fn start(
         config: &Config,
         clock: Clock,
         registry: &Registry,
@@ -85,12 +85,12 @@ impl MetricsHandle {
     }
 
     /// Returns true while a dashboard is polling.
-    pub fn is_dashboard_open(&self) -> bool {
+    pub(crate) fn is_dashboard_open(&self) -> bool {
         self.shared.dashboard_open.load(Ordering::Relaxed)
     }
 
     /// Drains the request pipe and returns true if a snapshot was requested.
-    pub fn take_request(&mut self) -> bool {
+    pub(crate) fn take_request(&mut self) -> bool {
         let (mut buf, mut requested) = ([0; 64], false);
         while matches!(self.request_rx.read(&mut buf), Ok(1..)) {
             requested = true;
@@ -99,7 +99,7 @@ impl MetricsHandle {
     }
 
     /// Passes a snapshot to the HTTP thread.
-    pub fn publish(&self, snapshot: MetricsSnapshot) {
+    pub(super) fn publish(&self, snapshot: MetricsSnapshot) {
         *self.shared.snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
         // The wake-up fails only if the thread has exited.
         let _gone = self.shared.waker.wake();

@@ -22,7 +22,7 @@ enum Listener {
 
 /// The server's TCP, TLS and Unix listening sockets.
 #[derive(Default)]
-pub struct Listeners {
+pub(super) struct Listeners {
     /// Listener `i` has token `LISTENERS + i`, so its index must not change while it is registered.
     list: Vec<Option<Listener>>,
 }
@@ -30,7 +30,7 @@ pub struct Listeners {
 impl Listeners {
     /// Binds all configured addresses. An address with a leading `-` is skipped if this machine does not have
     /// it.
-    pub fn bind(&mut self, config: &Config, registry: &Registry) -> io::Result<()> {
+    pub(super) fn bind(&mut self, config: &Config, registry: &Registry) -> io::Result<()> {
         self.bind_tcp(config, registry)?;
         if !config.unixsocket.is_empty() {
             let path = Path::new(&config.unixsocket);
@@ -65,7 +65,12 @@ impl Listeners {
     }
 
     /// Binds the configured addresses, reusing the sockets from `old` whose address is unchanged.
-    pub fn rebind(&mut self, old: &mut Listeners, config: &Config, registry: &Registry) -> io::Result<()> {
+    pub(crate) fn rebind(
+        &mut self,
+        old: &mut Listeners,
+        config: &Config,
+        registry: &Registry,
+    ) -> io::Result<()> {
         let wanted = bind_addresses(config);
         let is_unchanged = |at: SocketAddr, tls: bool| {
             wanted.as_ref().is_ok_and(|all| all.iter().any(|w| (w.address, w.is_tls) == (at, tls)))
@@ -92,7 +97,7 @@ impl Listeners {
     }
 
     /// Returns the bound TCP addresses, both plaintext and TLS.
-    pub fn tcp_addresses(&self) -> Vec<SocketAddr> {
+    pub(crate) fn tcp_addresses(&self) -> Vec<SocketAddr> {
         [false, true].into_iter().flat_map(|is_tls| self.addresses_of(is_tls)).collect()
     }
 
@@ -105,7 +110,7 @@ impl Listeners {
     }
 
     /// Returns true if listener `i` accepts TLS connections.
-    pub fn is_tls(&self, i: usize) -> bool {
+    pub(crate) fn is_tls(&self, i: usize) -> bool {
         matches!(self.list.get(i), Some(Some(Listener::Tcp { is_tls: true, .. })))
     }
 
@@ -120,7 +125,7 @@ impl Listeners {
     }
 
     /// Accepts one connection on listener `i`. Returns `None` if none is pending.
-    pub fn accept(&self, i: usize) -> io::Result<Option<(Stream, ConnInfo)>> {
+    pub(super) fn accept(&self, i: usize) -> io::Result<Option<(Stream, ConnInfo)>> {
         let Some(Some(listener)) = self.list.get(i) else { return Ok(None) };
         loop {
             let accepted = match listener {
@@ -141,7 +146,7 @@ impl Listeners {
     }
 
     /// Re-registers listener `i`, so that epoll reports pending connections again.
-    pub fn rearm(&mut self, i: usize, registry: &Registry) {
+    pub(crate) fn rearm(&mut self, i: usize, registry: &Registry) {
         let token = Token(LISTENERS + i);
         let result = match &mut self.list[i] {
             Some(Listener::Tcp { socket, .. }) => registry.reregister(socket, token, Interest::READABLE),
@@ -154,7 +159,7 @@ impl Listeners {
     }
 
     /// Returns the listening addresses, formatted for the server log.
-    pub fn addresses(&self) -> Vec<String> {
+    pub(crate) fn addresses(&self) -> Vec<String> {
         let show = |listener: &Listener| match listener {
             Listener::Tcp { address, is_tls: true, .. } => format!("{address} (TLS)"),
             Listener::Tcp { address, .. } => address.to_string(),
@@ -164,7 +169,7 @@ impl Listeners {
     }
 
     /// Returns the values of the `listenerN` fields of INFO.
-    pub fn descriptions(&self) -> Vec<String> {
+    pub(crate) fn descriptions(&self) -> Vec<String> {
         let describe = |name: &str, addresses: Vec<SocketAddr>| {
             let binds: Vec<String> = addresses.iter().map(|a| format!("bind={}", a.ip())).collect();
             let port = addresses.first()?.port();
@@ -181,7 +186,7 @@ impl Listeners {
     }
 
     /// Removes the files of Unix sockets.
-    pub fn remove_socket_files(&self) {
+    pub(crate) fn remove_socket_files(&self) {
         for listener in self.list.iter().flatten() {
             if let Listener::Unix(_, path) = listener {
                 let _gone_already = std::fs::remove_file(path);
@@ -192,7 +197,7 @@ impl Listeners {
 
 /// Checks that the configured TCP addresses can be bound, without keeping the sockets. A conflict with one of
 /// the server's own `bound` addresses is not an error.
-pub fn probe(config: &Config, bound: &[SocketAddr]) -> io::Result<()> {
+pub(super) fn probe(config: &Config, bound: &[SocketAddr]) -> io::Result<()> {
     for BindAddress { address, optional, .. } in bind_addresses(config)? {
         let overlaps = |other: &SocketAddr| {
             let is_wildcard = other.ip().is_unspecified() || address.ip().is_unspecified();

@@ -61,7 +61,7 @@ const EVENTS_MAX: usize = 1024;
 const INDEX_BITS: u32 = 24;
 
 /// The main thread's event loop. Owns the [`Server`] and all client sockets.
-pub struct Reactor {
+pub(crate) struct Reactor {
     poll: Poll,
     server: Server,
     listeners: Listeners,
@@ -106,7 +106,7 @@ impl Reactor {
     /// # Errors
     /// Fails if a certificate cannot be loaded or an address cannot be bound. The error names the file or
     /// address.
-    pub fn new(mut server: Server, signals: Signals) -> io::Result<Reactor> {
+    pub(crate) fn new(mut server: Server, signals: Signals) -> io::Result<Reactor> {
         server.load_tls().map_err(io::Error::other)?;
         let poll = Poll::new()?;
         let mut listeners = Listeners::default();
@@ -149,17 +149,17 @@ impl Reactor {
     }
 
     /// Returns the server, for initialization before the loop starts.
-    pub fn server_mut(&mut self) -> &mut Server {
+    pub(crate) fn server_mut(&mut self) -> &mut Server {
         &mut self.server
     }
 
     /// Returns the listening addresses, formatted for the server log.
-    pub fn addresses(&self) -> Vec<String> {
+    pub(crate) fn addresses(&self) -> Vec<String> {
         self.listeners.addresses()
     }
 
     /// Returns the names of the active transports (`tcp`, `unix`, `tls`), for the server log.
-    pub fn transports(&self) -> String {
+    pub(crate) fn transports(&self) -> String {
         let descriptions = self.listeners.descriptions();
         let name = |d: &String| d.trim_start_matches("name=").split(',').next().unwrap_or("").to_string();
         descriptions.iter().map(name).collect::<Vec<_>>().join(" ")
@@ -167,7 +167,7 @@ impl Reactor {
 
     /// Runs until shutdown and returns the exit status or a fatal error. The keyspace is leaked, because the
     /// process is about to exit.
-    pub fn run(mut self) -> Result<i32, String> {
+    pub(crate) fn run(mut self) -> Result<i32, String> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         while self.exit.is_none() {
             self.run_iteration(&mut events);

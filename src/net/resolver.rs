@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 /// The result of resolving an address and starting to connect to it.
-pub struct Resolved {
+pub(super) struct Resolved {
     /// Index of the client that the connection is for.
     pub index: ClientIndex,
     /// ID of that client, to detect that its index has been reused.
@@ -25,7 +25,7 @@ pub struct Resolved {
 }
 
 /// Runs DNS lookups in the background and wakes the event loop with their results.
-pub struct Resolver {
+pub(super) struct Resolver {
     sender: Sender<Resolved>,
     receiver: Receiver<Resolved>,
     waker: Arc<Waker>,
@@ -33,19 +33,24 @@ pub struct Resolver {
 
 impl Resolver {
     /// Creates a resolver that signals finished lookups with `token`.
-    pub fn new(registry: &Registry, token: Token) -> io::Result<Resolver> {
+    pub(super) fn new(registry: &Registry, token: Token) -> io::Result<Resolver> {
         let (sender, receiver) = channel();
         Ok(Resolver { sender, receiver, waker: Arc::new(Waker::new(registry, token)?) })
     }
 
     /// Returns the event loop's waker. mio allows only one per poll, so other threads must share it.
-    pub fn waker(&self) -> Arc<Waker> {
+    pub(crate) fn waker(&self) -> Arc<Waker> {
         Arc::clone(&self.waker)
     }
 
     /// Starts connecting a client to `address`. Returns the result at once for an IP address. For a hostname,
     /// returns `None` and delivers the result through [`Resolver::take_resolved`].
-    pub fn resolve(&self, index: ClientIndex, id: ClientId, address: RemoteAddress) -> Option<Resolved> {
+    pub(crate) fn resolve(
+        &self,
+        index: ClientIndex,
+        id: ClientId,
+        address: RemoteAddress,
+    ) -> Option<Resolved> {
         let host = address.host.trim_matches(['[', ']']);
         let tls = address.tls.then(|| host.to_owned());
         if let Ok(ip) = host.parse::<IpAddr>() {
@@ -67,7 +72,7 @@ impl Resolver {
     }
 
     /// Returns the lookups that have finished since the last call.
-    pub fn take_resolved(&self) -> Vec<Resolved> {
+    pub(crate) fn take_resolved(&self) -> Vec<Resolved> {
         self.receiver.try_iter().collect()
     }
 }

@@ -21,7 +21,7 @@ const LOGGED_FAILURES_MAX: u32 = 10;
 
 /// TLS handshakes in progress, identified by their connection tokens.
 #[derive(Default)]
-pub struct TlsHandshakes {
+pub(super) struct TlsHandshakes {
     /// Handshakes that can make progress.
     ready: VecDeque<usize>,
     /// Incoming handshakes, oldest first, each with the start of its timeout.
@@ -34,7 +34,7 @@ pub struct TlsHandshakes {
 
 impl TlsHandshakes {
     /// Returns true if any handshake can make progress.
-    pub fn has_ready(&self) -> bool {
+    pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 

@@ -58,7 +58,7 @@ impl Backup {
     }
 
     /// Returns the reason for the failure, or an empty string.
-    pub fn error(&self) -> &str {
+    pub(crate) fn error(&self) -> &str {
         if let BackupState::Failed(error) = &self.phase { error } else { "" }
     }
 
@@ -68,12 +68,12 @@ impl Backup {
     }
 
     /// Returns the files created so far.
-    pub fn files(&self) -> &[PathBuf] {
+    pub(crate) fn files(&self) -> &[PathBuf] {
         &self.files
     }
 
     /// Returns true if the backup has started and is neither sealed nor failed.
-    pub fn is_in_progress(&self) -> bool {
+    pub(crate) fn is_in_progress(&self) -> bool {
         !matches!(self.phase, BackupState::Idle | BackupState::Sealed | BackupState::Failed(_))
     }
 
@@ -127,7 +127,7 @@ pub(super) fn remove_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
 
 impl Persistence {
     /// Implements `BACKUP START`.
-    pub fn start_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+    pub(crate) fn start_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         if !matches!(self.backup.phase, BackupState::Idle) {
             return Err("A backup is in progress, or has not been cleaned up".to_owned());
         }
@@ -219,7 +219,7 @@ impl Persistence {
     }
 
     /// Implements `BACKUP SEAL`.
-    pub fn seal_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+    pub(crate) fn seal_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         let BackupState::Incrementing(base) = &self.backup.phase else {
             return Err("BACKUP SEAL requires a backup in the incrementing state".to_owned());
         };
@@ -262,7 +262,7 @@ impl Persistence {
     }
 
     /// Implements `BACKUP ABORT`.
-    pub fn abort_backup(&mut self, ctx: &PersistCtx<'_>) -> Result<(), String> {
+    pub(crate) fn abort_backup(&mut self, ctx: &PersistCtx<'_>) -> Result<(), String> {
         if self.backup.is_in_progress() {
             self.fail_backup(ctx, "aborted".to_owned())
         } else {
@@ -272,7 +272,7 @@ impl Persistence {
     }
 
     /// Implements `BACKUP CLEANUP`. Deletes only the files that the backup created.
-    pub fn clean_backup(&mut self) -> Result<(), String> {
+    pub(crate) fn clean_backup(&mut self) -> Result<(), String> {
         if !matches!(self.backup.phase, BackupState::Sealed | BackupState::Failed(_)) {
             return Err("BACKUP CLEANUP requires a sealed or failed backup".to_owned());
         }

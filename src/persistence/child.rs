@@ -85,7 +85,7 @@ impl ChildInfo {
 }
 
 /// Runs in the child and sends progress reports to the parent.
-pub struct Reporter {
+pub(crate) struct Reporter {
     pipe: PipeWriter,
     clock: Clock,
     info: ChildInfo,
@@ -145,7 +145,7 @@ impl SaveObserver for Reporter {
 
 /// Sleeps after the `nth` key, for `rdb-key-save-delay` and `key-load-delay`. A positive `us` sleeps that
 /// many microseconds per key. A negative value sleeps for one microsecond once per `-us` keys.
-pub fn delay(us: i32, nth: u64) {
+pub(crate) fn delay(us: i32, nth: u64) {
     let us = match us {
         0 => return,
         1.. => us.unsigned_abs(),
@@ -202,7 +202,7 @@ impl Persistence {
     }
 
     /// Updates the fork statistics for a fork that started at `start_ns` (monotonic).
-    pub fn record_fork(&mut self, ctx: &mut PersistCtx<'_>, start_ns: u64) {
+    pub(crate) fn record_fork(&mut self, ctx: &mut PersistCtx<'_>, start_ns: u64) {
         let us = (ctx.clock.mono_ns() - start_ns) / 1000;
         ctx.stats.counters.forks += 1;
         ctx.stats.counters.latest_fork_us = us;
@@ -222,7 +222,7 @@ impl Persistence {
     }
 
     /// Reaps the child if it has exited, and handles the result (`checkChildrenDone` in Redis).
-    pub fn check_child(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn check_child(&mut self, ctx: &mut PersistCtx<'_>) {
         self.read_reports(ctx);
         let Some(child) = &self.child else { return };
         let end = match child.inline_exit.map_or_else(|| fork::try_wait(child.pid), |end| Ok(Some(end))) {
@@ -251,7 +251,7 @@ impl Persistence {
     }
 
     /// Sends `SIGKILL` to the child if it is of the given kind. The cron reaps it later.
-    pub fn kill_child(&mut self, kind: ChildKind) {
+    pub(crate) fn kill_child(&mut self, kind: ChildKind) {
         let Some(child) = self.child.as_mut().filter(|child| child.kind == kind) else { return };
         child.killed = true;
         if child.inline_exit.is_some() {
@@ -264,7 +264,7 @@ impl Persistence {
 
     /// Kills the child and waits for it to exit, typically before a shutdown or before the dataset is
     /// replaced. An interrupted AOF rewrite is rescheduled if the AOF is enabled.
-    pub fn kill_child_now(&mut self) {
+    pub(crate) fn kill_child_now(&mut self) {
         let Some(kind) = self.child.as_ref().map(|child| child.kind) else { return };
         self.kill_child(kind);
         let Some(child) = self.child.take() else { return };
@@ -319,7 +319,7 @@ fn run_child(
 }
 
 /// Applies the child's `oom_score_adj`, so that the OOM killer prefers it to the server.
-pub fn set_oom_score(config: &Config, base: Option<i32>) {
+pub(crate) fn set_oom_score(config: &Config, base: Option<i32>) {
     let score = config.oom_score(OomClass::Child, base);
     if let Some(Err(error)) = score.map(process::set_oom_score_adj) {
         log::warn!("Unable to write oom_score_adj: {error}");
@@ -327,7 +327,7 @@ pub fn set_oom_score(config: &Config, base: Option<i32>) {
 }
 
 /// Formats an I/O error without the `(os error N)` suffix. `ENOSPC` becomes "disk full".
-pub fn error_text(error: &io::Error) -> String {
+pub(crate) fn error_text(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::StorageFull {
         return "disk full".to_string();
     }

@@ -8,10 +8,10 @@
 //! - `child`: the forked process that writes an RDB file or an AOF base.
 //! - `backup`: the `BACKUP` command.
 
-pub mod aof;
-pub mod backup;
-pub mod child;
-pub mod rdb;
+pub(crate) mod aof;
+pub(crate) mod backup;
+pub(crate) mod child;
+pub(crate) mod rdb;
 
 use self::rdb::save::RdbState;
 use crate::client_id::ClientId;
@@ -22,16 +22,16 @@ use crate::scripting::functions::Functions;
 use crate::stats::Stats;
 use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, Now};
-pub use aof::failure::AofFailure;
-pub use aof::open::{StartupAof, aof_dir_in};
-pub use aof::rewrite::RewriteStatus;
-pub use aof::{Aof, AofState};
+pub(crate) use aof::failure::AofFailure;
+pub(crate) use aof::open::{StartupAof, aof_dir_in};
+pub(crate) use aof::rewrite::RewriteStatus;
+pub(crate) use aof::{Aof, AofState};
 use backup::Backup;
 use child::Child;
 use std::fs::File;
 
 /// The file that a server with the `aidb` engine locks to claim its data directory.
-pub const LOCK_FILE: &str = "aikv.lock";
+pub(crate) const LOCK_FILE: &str = "aikv.lock";
 
 /// The server state that persistence operations borrow for one call.
 pub struct PersistCtx<'a> {
@@ -55,7 +55,7 @@ pub struct PersistCtx<'a> {
 
 /// The replication ID and offset stored in an RDB file or an AOF.
 #[derive(Clone, Debug, Default)]
-pub struct StoredReplPosition {
+pub(crate) struct StoredReplPosition {
     /// Empty if the file has no replication ID.
     pub replid: String,
     pub offset: u64,
@@ -63,7 +63,7 @@ pub struct StoredReplPosition {
 
 /// A result of a persistence operation that the server must act on.
 #[derive(Debug)]
-pub enum PersistEvent {
+pub(crate) enum PersistEvent {
     /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write. A write
     /// is unacknowledged if its reply is held for an offset past `durable`, or if the write lies past
     /// `written` and the client has unsent output.
@@ -108,22 +108,22 @@ pub struct Persistence {
 impl Persistence {
     /// Removes and returns the queued events.
     #[inline]
-    pub fn take_events(&mut self) -> Vec<PersistEvent> {
+    pub(crate) fn take_events(&mut self) -> Vec<PersistEvent> {
         std::mem::take(&mut self.events)
     }
 
-    pub fn has_child(&self) -> bool {
+    pub(crate) fn has_child(&self) -> bool {
         self.child.is_some()
     }
 
     /// Returns true if a persistence error requires rejecting writes with `MISCONF`.
     #[inline]
-    pub fn should_reject_writes(&self, config: &Config) -> bool {
+    pub(crate) fn should_reject_writes(&self, config: &Config) -> bool {
         self.is_stopped_by_bgsave_error(config) || self.aof.failure().is_some() || self.is_aof_missing(config)
     }
 
     /// Returns the `MISCONF` error for rejected writes, or `None` if there is no persistence error.
-    pub fn write_rejection(&self, config: &Config) -> Option<String> {
+    pub(crate) fn write_rejection(&self, config: &Config) -> Option<String> {
         if self.is_stopped_by_bgsave_error(config) {
             Some(self::rdb::save::MISCONF.to_owned())
         } else if self.is_aof_missing(config) {
@@ -134,7 +134,7 @@ impl Persistence {
     }
 
     /// Handles the file jobs that the fsync thread has finished.
-    pub fn handle_completions(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn handle_completions(&mut self, ctx: &mut PersistCtx<'_>) {
         for completion in ctx.background.take_completions() {
             self.on_aof_job_done(ctx, completion);
         }

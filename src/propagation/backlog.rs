@@ -13,11 +13,11 @@ const MIN_BLOCK_BYTES: usize = 16 * 1024;
 /// Maximum number of released blocks kept for reuse.
 const MAX_SPARE_BLOCKS: usize = 2;
 /// Minimum distance between recorded unit boundaries. AOF annotations may be inserted only at a boundary.
-pub const UNIT_END_INTERVAL_BYTES: u64 = 4096;
+pub(super) const UNIT_END_INTERVAL_BYTES: u64 = 4096;
 
 /// The part of the replication stream that is in memory, from `start()` to `end()`.
 #[derive(Default)]
-pub struct ReplBuffer {
+pub(super) struct ReplBuffer {
     blocks: VecDeque<Block>,
     end: ReplOffset,
     /// Offsets at which execution units end, at least [`UNIT_END_INTERVAL_BYTES`] apart.
@@ -40,13 +40,13 @@ impl Block {
 
 impl ReplBuffer {
     /// Discards all bytes. The next appended byte has the given offset.
-    pub fn restart_at(&mut self, offset: ReplOffset) {
+    pub(crate) fn restart_at(&mut self, offset: ReplOffset) {
         *self = ReplBuffer { end: offset, block_bytes: self.block_bytes, ..ReplBuffer::default() };
     }
 
     /// Chooses a block size that is small relative to the backlog, so that trimming frees memory in small
     /// steps.
-    pub fn fit_blocks_to_backlog(&mut self, backlog_bytes: u64) {
+    pub(crate) fn fit_blocks_to_backlog(&mut self, backlog_bytes: u64) {
         self.block_bytes = (backlog_bytes as usize / 16).clamp(MIN_BLOCK_BYTES, BLOCK_BYTES);
         self.spares.clear();
     }
@@ -57,18 +57,18 @@ impl ReplBuffer {
 
     /// Returns the offset after the last byte.
     #[inline]
-    pub fn end(&self) -> ReplOffset {
+    pub(super) fn end(&self) -> ReplOffset {
         self.end
     }
 
     /// Returns the offset of the oldest byte in memory.
-    pub fn start(&self) -> ReplOffset {
+    pub(super) fn start(&self) -> ReplOffset {
         self.blocks.front().map_or(self.end, |block| block.start)
     }
 
     /// Appends a complete execution unit.
     #[inline]
-    pub fn append(&mut self, bytes: &[u8]) {
+    pub(super) fn append(&mut self, bytes: &[u8]) {
         let rest = match self.blocks.back_mut() {
             Some(block) => block.writer.append(bytes),
             None => bytes,
@@ -96,7 +96,7 @@ impl ReplBuffer {
     /// Returns up to `max` contiguous bytes starting at `from`, stopping at the next recorded unit boundary.
     /// The flag is true if the view ends at such a boundary or at the end of the buffer. Returns `None` if
     /// `from` is the end.
-    pub fn read(&self, from: ReplOffset, max: usize) -> Option<(BlockView, bool)> {
+    pub(super) fn read(&self, from: ReplOffset, max: usize) -> Option<(BlockView, bool)> {
         let at = self.blocks.partition_point(|block| block.end() <= from);
         let block = self.blocks.get(at)?;
         let next_boundary = self.unit_ends.partition_point(|end| *end <= from);
@@ -107,7 +107,7 @@ impl ReplBuffer {
     }
 
     /// Frees the blocks that end at or before the offset `before`.
-    pub fn trim(&mut self, before: ReplOffset) {
+    pub(super) fn trim(&mut self, before: ReplOffset) {
         let normal_size = self.block_bytes();
         while self.blocks.len() > 1 && self.blocks[0].end() <= before {
             let block = self.blocks.pop_front().expect("length was checked");
@@ -126,7 +126,7 @@ impl ReplBuffer {
     }
 
     /// Returns the memory used, including spare blocks.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let blocks = self.blocks.iter().map(|block| &block.writer).chain(&self.spares);
         let lists = self.blocks.capacity() * size_of::<Block>() + self.unit_ends.capacity() * 8;
         blocks.map(|writer| writer.capacity() + BLOCK_OVERHEAD_BYTES).sum::<usize>() + lists

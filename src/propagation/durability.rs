@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 /// The degree to which a write has been persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Durability {
+pub(crate) enum Durability {
     #[default]
     Memory,
     /// Written to the kernel: survives a process crash, but not a power failure.
@@ -18,7 +18,7 @@ pub enum Durability {
 
 /// The conditions that a write must meet before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DurabilityPolicy {
+pub(crate) struct DurabilityPolicy {
     /// Required durability in the local AOF.
     pub local: Durability,
     /// Number of replicas that must have the write.
@@ -31,7 +31,7 @@ pub struct DurabilityPolicy {
 
 impl DurabilityPolicy {
     /// Returns a policy that involves only the local AOF.
-    pub fn local(local: Durability) -> DurabilityPolicy {
+    pub(crate) fn local(local: Durability) -> DurabilityPolicy {
         DurabilityPolicy { local, ..DurabilityPolicy::default() }
     }
 
@@ -43,7 +43,7 @@ impl DurabilityPolicy {
 }
 
 /// The current policy, preceded by the earlier policies whose writes are still waiting.
-pub struct PolicyHistory {
+pub(super) struct PolicyHistory {
     /// Each policy applies from its offset to the offset of the next one. Never empty.
     ranges: VecDeque<(ReplOffset, DurabilityPolicy)>,
 }
@@ -56,12 +56,12 @@ impl Default for PolicyHistory {
 
 impl PolicyHistory {
     /// Returns the policy for new writes.
-    pub fn current(&self) -> DurabilityPolicy {
+    pub(crate) fn current(&self) -> DurabilityPolicy {
         self.ranges.back().expect("there is always a current policy").1
     }
 
     /// Sets the policy for all writes after the offset `end`.
-    pub fn set(&mut self, end: ReplOffset, policy: DurabilityPolicy) {
+    pub(super) fn set(&mut self, end: ReplOffset, policy: DurabilityPolicy) {
         if self.current() == policy {
             return;
         }
@@ -75,18 +75,18 @@ impl PolicyHistory {
     }
 
     /// Returns true if the current policy holds replies or an earlier policy is still unmet.
-    pub fn should_hold_replies(&self) -> bool {
+    pub(crate) fn should_hold_replies(&self) -> bool {
         self.ranges.len() > 1 || self.current().holds_replies()
     }
 
     /// Returns true if an earlier, unmet policy requires an fsync that the current one might not trigger.
-    pub fn needs_fsync_for_old_policy(&self) -> bool {
+    pub(crate) fn needs_fsync_for_old_policy(&self) -> bool {
         self.ranges.iter().rev().skip(1).any(|(_, policy)| policy.local == Durability::Fsynced)
     }
 
     /// Drops the earlier policies that are now met and returns the offset up to which replies may be sent.
     /// `satisfied_offset` returns the offset up to which a policy is met.
-    pub fn durable_offset(
+    pub(super) fn durable_offset(
         &mut self,
         satisfied_offset: impl Fn(DurabilityPolicy) -> ReplOffset,
     ) -> ReplOffset {
@@ -100,7 +100,7 @@ impl PolicyHistory {
     }
 
     /// Stops waiting for the writes before `end`, whose policies can no longer be met.
-    pub fn abandon_before(&mut self, end: ReplOffset) {
+    pub(crate) fn abandon_before(&mut self, end: ReplOffset) {
         let current = self.current();
         self.ranges.clear();
         self.ranges.push_back((end, current));

@@ -24,11 +24,11 @@ use crate::command::Propagate;
 use crate::command::table::Command;
 use crate::keyspace::change_log::{ChangeLog, KeyspaceChange};
 use crate::resp::{Args, OwnedArgs};
-pub use aikv_collections::append_block::BlockView;
+pub(crate) use aikv_collections::append_block::BlockView;
 use backlog::ReplBuffer;
 use durability::PolicyHistory;
-pub use durability::{Durability, DurabilityPolicy};
-pub use pending::Atomicity;
+pub(crate) use durability::{Durability, DurabilityPolicy};
+pub(crate) use pending::Atomicity;
 use pending::PendingCommands;
 use std::ops::{Add, AddAssign, Sub};
 use unsynced_keys::UnsyncedKeys;
@@ -65,7 +65,7 @@ impl Sub for ReplOffset {
 }
 
 /// A replication ID: 40 hex digits that identify one history of writes.
-pub type ReplId = String;
+pub(crate) type ReplId = String;
 
 /// A replica may start reading up to this many bytes before the oldest offset that a sink or the backlog
 /// needs, provided that those bytes are still in memory.
@@ -114,7 +114,7 @@ impl Sink {
 
 /// A sink's report of its progress, passed to [`ReplStream::ack`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SinkAck {
+pub(crate) enum SinkAck {
     /// The sink has written or received everything before this offset.
     Written(ReplOffset),
     /// The sink has fsynced everything before this offset.
@@ -165,7 +165,7 @@ impl ReplStream {
     /// Queues a command for propagation. Deletions that the keyspace has recorded in `changes` (expiry and
     /// eviction) are queued before the command, and after any commands queued earlier.
     #[inline]
-    pub fn propagate(
+    pub(crate) fn propagate(
         &mut self,
         changes: &mut ChangeLog,
         db: usize,
@@ -177,20 +177,20 @@ impl ReplStream {
     }
 
     /// Queues a command that no client executed, as `DEBUG REPLICATE` does.
-    pub fn also_propagate(&mut self, db: usize, args: OwnedArgs) {
+    pub(crate) fn also_propagate(&mut self, db: usize, args: OwnedArgs) {
         self.pending.push(db, args.as_args());
     }
 
     /// Returns true if the running execution unit has queued no commands.
     #[inline]
-    pub fn is_pending_empty(&self) -> bool {
+    pub(crate) fn is_pending_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
     /// Ends an execution unit: appends its queued commands, and any later keyspace deletions, to the stream.
     /// Returns the new end offset. Without a sink or a backlog, the commands are discarded and the offset
     /// does not advance.
-    pub fn flush_pending(&mut self, changes: &mut ChangeLog, atomicity: Atomicity) -> ReplOffset {
+    pub(crate) fn flush_pending(&mut self, changes: &mut ChangeLog, atomicity: Atomicity) -> ReplOffset {
         self.pending.flush(changes, atomicity, |bytes, db| {
             if !self.sinks.is_empty() || self.backlog_bytes > 0 {
                 self.buffer.append(bytes);
@@ -201,7 +201,7 @@ impl ReplStream {
     }
 
     /// Records a change made by the unit that was just flushed, so that reads of the key wait for that unit.
-    pub fn record_change(&mut self, change: &KeyspaceChange) {
+    pub(crate) fn record_change(&mut self, change: &KeyspaceChange) {
         self.unsynced_keys.record(change, self.buffer.end());
     }
 
@@ -217,32 +217,32 @@ impl ReplStream {
 
     /// Appends a command that changes no data, such as `PING` or `REPLCONF GETACK`. The command advances the
     /// offset like any other.
-    pub fn append_control_command(&mut self, args: &[&[u8]]) {
+    pub(crate) fn append_control_command(&mut self, args: &[&[u8]]) {
         let mut bytes = Vec::new();
         crate::resp::push_request(&mut bytes, args.iter().copied());
         self.buffer.append(&bytes);
     }
 
     /// Returns the database selected at the end of the stream.
-    pub fn selected_db(&self) -> usize {
+    pub(crate) fn selected_db(&self) -> usize {
         self.selected_db
     }
 
     /// Returns true if the stream is forwarded from a primary, so that no `SELECT` can be inserted for a new
     /// reader.
-    pub fn is_forwarding(&self) -> bool {
+    pub(crate) fn is_forwarding(&self) -> bool {
         self.forwarding
     }
 
     /// Forces a `SELECT` before the next command, so that a new reader can start there.
-    pub fn reset_selected_db(&mut self) {
+    pub(crate) fn reset_selected_db(&mut self) {
         self.pending.selected_db = None;
     }
 
     /// Switches to new replication IDs at the given offset. If the offset is the current end, the buffered
     /// bytes remain available for partial resyncs. Otherwise they are discarded and all sinks move to the
     /// offset.
-    pub fn set_repl_ids(&mut self, repl_ids: ReplIds, offset: ReplOffset) {
+    pub(crate) fn set_repl_ids(&mut self, repl_ids: ReplIds, offset: ReplOffset) {
         let end = self.buffer.end();
         self.generation += 1;
         self.forwarding = false;
@@ -273,29 +273,29 @@ impl ReplStream {
         self.policies.abandon_before(offset);
     }
 
-    pub fn repl_ids(&self) -> &ReplIds {
+    pub(crate) fn repl_ids(&self) -> &ReplIds {
         &self.repl_ids
     }
 
     /// Returns a counter that changes with every call to [`ReplStream::set_repl_ids`].
-    pub fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 
     /// Records that another server knows the current replication ID.
-    pub fn mark_shared(&mut self) {
+    pub(crate) fn mark_shared(&mut self) {
         self.replid_shared = true;
     }
 
     /// Returns true if another server may know the current or the previous replication ID.
-    pub fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         self.replid_shared || self.repl_ids.previous.is_some()
     }
 
     /// Returns the replication ID and offset to send in `PSYNC`. The previous ID is preferred as long as the
     /// current one has not been shared and nothing was written under it. Returns `None` if the stream has
     /// neither a sink nor a backlog, because writes may then be missing from it.
-    pub fn psync_point(&self) -> Option<(ReplId, ReplOffset)> {
+    pub(crate) fn psync_point(&self) -> Option<(ReplId, ReplOffset)> {
         let end = self.end_offset();
         match &self.repl_ids.previous {
             _ if !self.has_sinks() => None,
@@ -306,16 +306,16 @@ impl ReplStream {
 
     /// Returns the offset after the last command.
     #[inline]
-    pub fn end_offset(&self) -> ReplOffset {
+    pub(crate) fn end_offset(&self) -> ReplOffset {
         self.buffer.end()
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.buffer.memory_bytes()
     }
 
     /// Returns the oldest offset that is still in memory.
-    pub fn start_offset(&self) -> ReplOffset {
+    pub(crate) fn start_offset(&self) -> ReplOffset {
         self.buffer.start()
     }
 }
@@ -325,7 +325,7 @@ impl ReplStream {
 impl ReplStream {
     /// Removes all sinks, the backlog and the durability policy. Called in a forked script debugging session,
     /// whose writes must not be propagated.
-    pub fn detach_sinks(&mut self) {
+    pub(crate) fn detach_sinks(&mut self) {
         self.sinks.clear();
         self.backlog_bytes = 0;
         self.policies = PolicyHistory::default();
@@ -333,7 +333,7 @@ impl ReplStream {
     }
 
     /// Returns true if there is a sink or a backlog. Otherwise commands need not be propagated.
-    pub fn has_sinks(&self) -> bool {
+    pub(crate) fn has_sinks(&self) -> bool {
         !self.sinks.is_empty() || self.backlog_bytes > 0
     }
 
@@ -358,14 +358,14 @@ impl ReplStream {
     }
 
     /// Sets the backlog size in bytes (`repl-backlog-size`); 0 disables the backlog.
-    pub fn set_backlog_size(&mut self, bytes: u64) {
+    pub(crate) fn set_backlog_size(&mut self, bytes: u64) {
         self.backlog_bytes = bytes;
         self.buffer.fit_blocks_to_backlog(bytes);
         self.trim();
     }
 
     /// Returns the backlog size in bytes, or 0 if there is no backlog.
-    pub fn backlog_size(&self) -> u64 {
+    pub(crate) fn backlog_size(&self) -> u64 {
         self.backlog_bytes
     }
 
@@ -378,17 +378,17 @@ impl ReplStream {
     }
 
     /// Returns the offset of the next byte that the sink will read.
-    pub fn read_offset(&self, id: SinkId) -> ReplOffset {
+    pub(crate) fn read_offset(&self, id: SinkId) -> ReplOffset {
         self.sink(id).read_offset
     }
 
     /// Returns the offset up to which the sink has fsynced the stream.
-    pub fn fsynced_offset(&self, id: SinkId) -> ReplOffset {
+    pub(crate) fn fsynced_offset(&self, id: SinkId) -> ReplOffset {
         self.sink(id).fsynced
     }
 
     /// Returns the offset up to which the sink has written or received the stream.
-    pub fn written_offset(&self, id: SinkId) -> ReplOffset {
+    pub(crate) fn written_offset(&self, id: SinkId) -> ReplOffset {
         self.sink(id).written
     }
 
@@ -403,7 +403,7 @@ impl ReplStream {
     }
 
     /// Moves the sink's read offset to the end of the stream without reading.
-    pub fn skip_to_end(&mut self, id: SinkId) {
+    pub(crate) fn skip_to_end(&mut self, id: SinkId) {
         let end = self.end_offset();
         self.sink_mut(id).read_offset = end;
     }
@@ -421,7 +421,7 @@ impl ReplStream {
     }
 
     /// Records a sink's progress and recomputes the durable offset.
-    pub fn ack(&mut self, id: SinkId, ack: SinkAck) {
+    pub(crate) fn ack(&mut self, id: SinkId, ack: SinkAck) {
         match ack {
             SinkAck::Written(offset) => {
                 let sink = self.sink_mut(id);
@@ -449,12 +449,12 @@ impl ReplStream {
 impl ReplStream {
     /// Sets the durability that future writes must reach in the local AOF. Earlier writes keep the policy
     /// under which they were made.
-    pub fn set_local_durability(&mut self, local: Durability) {
+    pub(crate) fn set_local_durability(&mut self, local: Durability) {
         self.set_policy(DurabilityPolicy { local, ..self.policies.current() });
     }
 
     /// Sets whether future writes must be committed by a Raft quorum before they are acknowledged.
-    pub fn set_quorum_required(&mut self, quorum: bool) {
+    pub(crate) fn set_quorum_required(&mut self, quorum: bool) {
         self.set_policy(DurabilityPolicy { quorum, ..self.policies.current() });
     }
 
@@ -465,20 +465,20 @@ impl ReplStream {
 
     /// Stops waiting for all writes made so far, because their policies can no longer be met. The caller must
     /// disconnect the clients that wait for such a write instead of replying to them.
-    pub fn abandon_pending_writes(&mut self) {
+    pub(crate) fn abandon_pending_writes(&mut self) {
         self.policies.abandon_before(self.buffer.end());
         self.update_durable_offset();
     }
 
     /// Sets whether the AOF is currently unable to write at the end of each event-loop iteration. While
     /// `deferred` is true, replies are held under every policy.
-    pub fn set_aof_write_deferred(&mut self, deferred: bool) {
+    pub(crate) fn set_aof_write_deferred(&mut self, deferred: bool) {
         self.aof_write_deferred = deferred;
         self.update_durable_offset();
     }
 
     /// Returns the offset up to which the sinks satisfy a policy.
-    pub fn satisfied_offset(&self, policy: DurabilityPolicy) -> ReplOffset {
+    pub(crate) fn satisfied_offset(&self, policy: DurabilityPolicy) -> ReplOffset {
         satisfied_offset(&self.sinks, policy)
     }
 
@@ -490,18 +490,18 @@ impl ReplStream {
 
     /// Returns true if each reply must be held until the offset that it depends on is durable.
     #[inline]
-    pub fn is_holding_replies(&self) -> bool {
+    pub(crate) fn is_holding_replies(&self) -> bool {
         self.holding_replies
     }
 
     /// Returns true if writes made under an earlier `appendfsync always` still wait for an fsync.
-    pub fn needs_fsync_for_old_policy(&self) -> bool {
+    pub(crate) fn needs_fsync_for_old_policy(&self) -> bool {
         self.policies.needs_fsync_for_old_policy()
     }
 
     /// Returns the offset that a read of `keys` must wait for, or 0 if all writes to them are durable. A read
     /// without keys may have seen any write, so it depends on the end of the stream.
-    pub fn read_dependency<'a>(&self, db: usize, keys: impl Iterator<Item = &'a [u8]>) -> ReplOffset {
+    pub(crate) fn read_dependency<'a>(&self, db: usize, keys: impl Iterator<Item = &'a [u8]>) -> ReplOffset {
         let mut keys = keys.peekable();
         match keys.peek() {
             None => self.end_offset(),

@@ -13,7 +13,7 @@ const MAX_RETAINED_CAPACITY: usize = 1 << 20;
 
 /// Whether the commands of an execution unit must be applied atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Atomicity {
+pub(crate) enum Atomicity {
     /// Two or more commands are wrapped in `MULTI`/`EXEC`.
     Transaction,
     /// Deletions caused by expiry or eviction are propagated one by one. A unit that also contains a command
@@ -23,7 +23,7 @@ pub enum Atomicity {
 
 /// The commands that the running execution unit has queued for propagation.
 #[derive(Default)]
-pub struct PendingCommands {
+pub(super) struct PendingCommands {
     /// The commands in RESP. A leading `MULTI` or `SELECT` is inserted only when the unit ends.
     buffer: Vec<u8>,
     /// Number of commands in `buffer`.
@@ -38,7 +38,7 @@ pub struct PendingCommands {
 impl PendingCommands {
     /// See [`super::ReplStream::propagate`].
     #[inline]
-    pub fn propagate(
+    pub(crate) fn propagate(
         &mut self,
         changes: &mut ChangeLog,
         db: usize,
@@ -63,7 +63,7 @@ impl PendingCommands {
     }
 
     /// Queues a command, preceded by `SELECT` if the database changed.
-    pub fn push(&mut self, db: usize, args: Args<'_>) {
+    pub(super) fn push(&mut self, db: usize, args: Args<'_>) {
         if self.is_empty() {
             self.first_db = db;
         } else if db != self.last_db {
@@ -81,13 +81,18 @@ impl PendingCommands {
     }
 
     #[inline]
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Queues any remaining keyspace deletions and empties the buffer. If there were commands, calls `emit`
     /// with their bytes and the database selected after them.
-    pub fn flush(&mut self, changes: &mut ChangeLog, atomicity: Atomicity, emit: impl FnOnce(&[u8], usize)) {
+    pub(super) fn flush(
+        &mut self,
+        changes: &mut ChangeLog,
+        atomicity: Atomicity,
+        emit: impl FnOnce(&[u8], usize),
+    ) {
         let individual = self.is_empty() && atomicity == Atomicity::Individual;
         self.push_implicit_deletes(changes);
         if self.is_empty() {

@@ -10,7 +10,7 @@ const BUCKETS: usize = 1 << 14;
 
 /// The replication offset of the last write to each key, approximated from above.
 #[derive(Default)]
-pub struct UnsyncedKeys {
+pub(super) struct UnsyncedKeys {
     /// Indexed by a hash of the database and key. Allocated on the first write.
     buckets: Vec<ReplOffset>,
     /// Offset of the last write that affected all keys (a flush or `SWAPDB`).
@@ -23,7 +23,7 @@ fn bucket_index(db: usize, key: &[u8]) -> usize {
 
 impl UnsyncedKeys {
     /// Records a change made by the execution unit that ends at `offset`.
-    pub fn record(&mut self, change: &KeyspaceChange, offset: ReplOffset) {
+    pub(crate) fn record(&mut self, change: &KeyspaceChange, offset: ReplOffset) {
         match change {
             KeyspaceChange::Key { kind: ChangeKind::EventOnly, .. } | KeyspaceChange::Fields { .. } => {}
             KeyspaceChange::Key { db, key, .. } => {
@@ -37,7 +37,7 @@ impl UnsyncedKeys {
     }
 
     /// Returns the offset that a read of `key` depends on.
-    pub fn last_write(&self, db: usize, key: &[u8]) -> ReplOffset {
+    pub(crate) fn last_write(&self, db: usize, key: &[u8]) -> ReplOffset {
         self.buckets.get(bucket_index(db, key)).copied().unwrap_or_default().max(self.last_global_write)
     }
 }

@@ -11,7 +11,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// A channel name or pattern, shared between the registry and its subscribers.
-pub type ChannelName = Arc<[u8]>;
+pub(crate) type ChannelName = Arc<[u8]>;
 
 /// The three pub/sub namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Subscriptions {
 
     /// Returns the count used in subscribe and unsubscribe replies. Channels and patterns are counted
     /// together, shard channels separately.
-    pub fn reply_count(&self, kind: SubscriptionKind) -> usize {
+    pub(crate) fn reply_count(&self, kind: SubscriptionKind) -> usize {
         match kind {
             SubscriptionKind::Channel | SubscriptionKind::Pattern => {
                 self.len(SubscriptionKind::Channel) + self.len(SubscriptionKind::Pattern)
@@ -60,12 +60,12 @@ impl Subscriptions {
     }
 
     /// Returns the approximate heap usage.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns up to `max` names in sorted order, starting past `after`, or from the first if it is `None`.
-    pub fn names_after(
+    pub(crate) fn names_after(
         &self,
         kind: SubscriptionKind,
         after: Option<&ChannelName>,
@@ -78,7 +78,7 @@ impl Subscriptions {
 
     /// Switches to the new allocation returned by `Pubsub::defrag_name`, if the client is subscribed to that
     /// name.
-    pub fn replace_name(&mut self, kind: SubscriptionKind, name: &ChannelName) {
+    pub(crate) fn replace_name(&mut self, kind: SubscriptionKind, name: &ChannelName) {
         let names = &mut self.names[kind as usize];
         if names.contains(name) {
             names.replace(name.clone());
@@ -109,7 +109,7 @@ pub struct Subscribers {
 
 impl Subscribers {
     /// Iterates over the client indexes in ascending order.
-    pub fn indexes(&self) -> impl Iterator<Item = ClientIndex> + Clone {
+    pub(crate) fn indexes(&self) -> impl Iterator<Item = ClientIndex> + Clone {
         self.small.iter().chain(&self.large).copied()
     }
 
@@ -164,13 +164,13 @@ pub struct Pubsub {
 impl Pubsub {
     /// Returns true if no client is subscribed to a channel or pattern, so that keyspace events have no
     /// receiver.
-    pub fn has_no_event_subscribers(&self) -> bool {
+    pub(crate) fn has_no_event_subscribers(&self) -> bool {
         self.names[SubscriptionKind::Channel as usize].is_empty()
             && self.names[SubscriptionKind::Pattern as usize].is_empty()
     }
 
     /// Returns the number of clients with at least one subscription.
-    pub fn client_count(&self) -> usize {
+    pub(crate) fn client_count(&self) -> usize {
         self.clients
     }
 
@@ -180,7 +180,7 @@ impl Pubsub {
     }
 
     /// Returns the number of subscribers of a name.
-    pub fn subscriber_count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
+    pub(crate) fn subscriber_count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
         self.get(kind, name).map_or(0, Subscribers::len)
     }
 
@@ -189,7 +189,7 @@ impl Pubsub {
     }
 
     /// Returns the patterns that match a channel, each with its subscribers.
-    pub fn matching<'a>(
+    pub(crate) fn matching<'a>(
         &'a self,
         channel: &'a [u8],
     ) -> impl Iterator<Item = (&'a ChannelName, &'a Subscribers)> {
@@ -198,7 +198,7 @@ impl Pubsub {
     }
 
     /// Returns the names that have subscribers and match `pattern`, sorted.
-    pub fn active(&self, kind: SubscriptionKind, pattern: Option<&[u8]>) -> Vec<&ChannelName> {
+    pub(crate) fn active(&self, kind: SubscriptionKind, pattern: Option<&[u8]>) -> Vec<&ChannelName> {
         let is_match = |name: &&ChannelName| pattern.is_none_or(|p| glob::matches(p, name, Case::Sensitive));
         let mut names: Vec<&ChannelName> = self.names[kind as usize].keys().filter(is_match).collect();
         names.sort_unstable();
@@ -206,7 +206,7 @@ impl Pubsub {
     }
 
     /// Adds a subscription to both the registry and the client's set. Returns false if it already existed.
-    pub fn subscribe(
+    pub(crate) fn subscribe(
         &mut self,
         subscriptions: &mut Subscriptions,
         index: ClientIndex,
@@ -230,7 +230,7 @@ impl Pubsub {
     }
 
     /// Removes a subscription from both the registry and the client's set. Returns false if it did not exist.
-    pub fn unsubscribe(
+    pub(crate) fn unsubscribe(
         &mut self,
         subscriptions: &mut Subscriptions,
         index: ClientIndex,
@@ -256,7 +256,7 @@ impl Pubsub {
     /// Reallocates a name if active defrag selects it. Returns the new allocation and the indexes of the
     /// subscribers, on which the caller must call `Subscriptions::replace_name`. Names are reference counted,
     /// so a missed subscriber only keeps the old allocation alive.
-    pub fn defrag_name(
+    pub(crate) fn defrag_name(
         &mut self,
         kind: SubscriptionKind,
         name: &[u8],
@@ -278,7 +278,7 @@ impl Pubsub {
     }
 
     /// Removes all subscriptions of a client.
-    pub fn unsubscribe_all(&mut self, subscriptions: &mut Subscriptions, index: ClientIndex) {
+    pub(crate) fn unsubscribe_all(&mut self, subscriptions: &mut Subscriptions, index: ClientIndex) {
         for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
             while let Some(name) = subscriptions.names[kind as usize].first().cloned() {
                 self.unsubscribe(subscriptions, index, kind, &name);

@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 
 /// The outcome of [`check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RdbCheckResult {
+pub(crate) enum RdbCheckResult {
     /// The RDB is complete and well formed.
     Valid,
     /// The RDB is corrupt or cannot be read.
@@ -141,7 +141,7 @@ impl RdbVisitor for Checker<'_> {
 ///
 /// # Errors
 /// Returns an error only if writing the report fails. A read error yields [`RdbCheckResult::Corrupt`].
-pub fn check(
+pub(crate) fn check(
     source: impl Read,
     name: &str,
     limits: EncodingLimits,

@@ -14,7 +14,7 @@ use aikv_sys::util::checksum::crc64;
 const FOOTER_BYTES: usize = 10;
 /// Whether the checksum of a `DUMP` payload is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PayloadChecksum {
+pub(crate) enum PayloadChecksum {
     Verify,
     /// Set by `DEBUG SET-SKIP-CHECKSUM-VALIDATION`.
     Skip,
@@ -33,7 +33,7 @@ pub fn dump(entry: &Entry, compression: Compression) -> Vec<u8> {
 }
 
 /// Serializes the source code of function libraries for `FUNCTION DUMP`.
-pub fn dump_libraries(sources: &[&[u8]], compression: Compression) -> Vec<u8> {
+pub(crate) fn dump_libraries(sources: &[&[u8]], compression: Compression) -> Vec<u8> {
     let mut out = RdbOutput::new(Vec::new(), compression);
     for source in sources {
         out.byte(opcode::FUNCTION);
@@ -46,7 +46,7 @@ pub fn dump_libraries(sources: &[&[u8]], compression: Compression) -> Vec<u8> {
 }
 
 /// Extracts the library sources from a `FUNCTION DUMP` payload that has passed [`verify`].
-pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
+pub(crate) fn restore_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
     let mut input = RdbInput::from_payload(&payload[..payload.len().saturating_sub(FOOTER_BYTES)]);
     let mut sources = Vec::new();
     while !input.is_at_end()? {
@@ -64,7 +64,7 @@ pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
 }
 
 /// Returns true if a payload has a supported version and a matching checksum. Redis: `verifyDumpPayload`.
-pub fn verify(payload: &[u8], checksum: PayloadChecksum) -> bool {
+pub(crate) fn verify(payload: &[u8], checksum: PayloadChecksum) -> bool {
     let Some((body, sum)) = payload.split_last_chunk::<8>() else { return false };
     let Some((_, version)) = body.split_last_chunk::<2>() else { return false };
     // A newer version may contain encodings that this build cannot decode.

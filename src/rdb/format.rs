@@ -5,40 +5,40 @@ use aikv_sys::util::num;
 use std::fmt;
 
 /// The oldest RDB version.
-pub const VERSION_MIN: u16 = 1;
+pub(crate) const VERSION_MIN: u16 = 1;
 /// The version written unless the data needs a later one (Redis 7.0).
-pub const VERSION_DEFAULT: u16 = 10;
+pub(crate) const VERSION_DEFAULT: u16 = 10;
 /// Adds consumer active times and listpack sets (Redis 7.2).
-pub const VERSION_ACTIVE_CONSUMERS: u16 = 11;
+pub(crate) const VERSION_ACTIVE_CONSUMERS: u16 = 11;
 /// Adds hash field TTLs (Redis 7.4).
-pub const VERSION_FIELD_EXPIRY: u16 = 12;
+pub(crate) const VERSION_FIELD_EXPIRY: u16 = 12;
 /// Adds idempotency records to streams (Redis 8.6).
-pub const VERSION_IDMP: u16 = 13;
+pub(crate) const VERSION_IDMP: u16 = 13;
 /// Adds pending stream entries without an owner, created by `XNACK` (Redis 8.8).
-pub const VERSION_XNACK: u16 = 14;
+pub(crate) const VERSION_XNACK: u16 = 14;
 /// The newest version that AiKv writes.
-pub const VERSION_MAX: u16 = 14;
+pub(crate) const VERSION_MAX: u16 = 14;
 /// The newest recognized version (Redis 8.12). Unsupported types and opcodes are reported when encountered.
 const VERSION_KNOWN: u16 = 17;
 
 /// The first version that ends with a checksum.
-pub const VERSION_CHECKSUM: u16 = 5;
+pub(crate) const VERSION_CHECKSUM: u16 = 5;
 
 /// The first Valkey-specific version (Valkey 9.0), which is also the newest one recognized.
-pub const VERSION_VALKEY: u16 = 80;
+pub(crate) const VERSION_VALKEY: u16 = 80;
 
 /// The signature of Redis files and of the files that AiKv writes. Four version digits follow.
-pub const MAGIC: &[u8] = b"REDIS";
+pub(crate) const MAGIC: &[u8] = b"REDIS";
 /// The signature used since Valkey 9.0. Three version digits follow. Valkey 8.1 and earlier write the Redis
 /// 7.2 format.
 const VALKEY_MAGIC: &[u8] = b"VALKEY";
 /// Number of leading bytes that [`has_rdb_signature`] needs.
-pub const MAGIC_MAX_LEN: usize = VALKEY_MAGIC.len();
+pub(crate) const MAGIC_MAX_LEN: usize = VALKEY_MAGIC.len();
 /// Size of the signature and the version digits, in bytes.
-pub const HEADER_BYTES: usize = 9;
+pub(crate) const HEADER_BYTES: usize = 9;
 
 /// Returns true if `head`, the first bytes of a file, starts with an RDB signature.
-pub fn has_rdb_signature(head: &[u8]) -> bool {
+pub(crate) fn has_rdb_signature(head: &[u8]) -> bool {
     head.starts_with(MAGIC) || head.starts_with(VALKEY_MAGIC)
 }
 
@@ -62,7 +62,7 @@ pub struct RdbFormat {
 impl RdbFormat {
     /// Parses a file header. Returns `None` if the signature is wrong, and an error that holds the version
     /// digits if they are not a valid version.
-    pub fn from_header(head: &[u8; HEADER_BYTES]) -> Option<Result<RdbFormat, String>> {
+    pub(crate) fn from_header(head: &[u8; HEADER_BYTES]) -> Option<Result<RdbFormat, String>> {
         let (flavor, oldest, digits) = match head.strip_prefix(VALKEY_MAGIC) {
             Some(digits) => (RdbFlavor::Valkey, VERSION_VALKEY, digits),
             None => (RdbFlavor::Redis, VERSION_MIN, head.strip_prefix(MAGIC)?),
@@ -76,13 +76,13 @@ impl RdbFormat {
 
     /// Returns the format of a `DUMP` payload. Payloads have no signature, but the version ranges of the two
     /// flavors do not overlap.
-    pub fn from_payload_version(version: u16) -> RdbFormat {
+    pub(crate) fn from_payload_version(version: u16) -> RdbFormat {
         let flavor = if version < VERSION_VALKEY { RdbFlavor::Redis } else { RdbFlavor::Valkey };
         RdbFormat { flavor, version }
     }
 
     /// Returns true if the version is newer than the latest recognized version of its flavor.
-    pub fn is_newer_than_known(self) -> bool {
+    pub(crate) fn is_newer_than_known(self) -> bool {
         let newest = match self.flavor {
             RdbFlavor::Redis => VERSION_KNOWN,
             RdbFlavor::Valkey => VERSION_VALKEY,
@@ -127,99 +127,99 @@ impl RdbType {
 }
 
 /// Opcodes (`RDB_OPCODE_*`). An opcode appears in place of the type byte of the next key.
-pub mod opcode {
+pub(crate) mod opcode {
     /// Slots that were being imported into the node (Valkey).
-    pub const VALKEY_SLOT_IMPORT: u8 = 243;
+    pub(crate) const VALKEY_SLOT_IMPORT: u8 = 243;
     /// A hash slot number and its key counts.
-    pub const SLOT_INFO: u8 = 244;
+    pub(crate) const SLOT_INFO: u8 = 244;
     /// The source code of a function library.
-    pub const FUNCTION: u8 = 245;
+    pub(crate) const FUNCTION: u8 = 245;
     /// A function in the format of the Redis 7.0 release candidates.
-    pub const FUNCTION_PRE_GA: u8 = 246;
+    pub(crate) const FUNCTION_PRE_GA: u8 = 246;
     /// Module data that is not attached to a key.
-    pub const MODULE_AUX: u8 = 247;
+    pub(crate) const MODULE_AUX: u8 = 247;
     /// LRU idle time of the next key, in seconds.
-    pub const IDLE: u8 = 248;
+    pub(crate) const IDLE: u8 = 248;
     /// LFU counter of the next key.
-    pub const FREQUENCY: u8 = 249;
+    pub(crate) const FREQUENCY: u8 = 249;
     /// An aux field: a name and a value that describe the file.
-    pub const AUX: u8 = 250;
+    pub(crate) const AUX: u8 = 250;
     /// Number of keys and of keys with a TTL in the database (`RDB_OPCODE_RESIZEDB`).
-    pub const RESIZE_DB: u8 = 251;
+    pub(crate) const RESIZE_DB: u8 = 251;
     /// Expire time of the next key, as Unix time in ms.
-    pub const EXPIRE_MS: u8 = 252;
+    pub(crate) const EXPIRE_MS: u8 = 252;
     /// Expire time of the next key, as Unix time in seconds.
-    pub const EXPIRE_SECONDS: u8 = 253;
+    pub(crate) const EXPIRE_SECONDS: u8 = 253;
     /// Selects the database for the following keys.
-    pub const SELECT: u8 = 254;
+    pub(crate) const SELECT: u8 = 254;
     /// End of file. A checksum follows.
-    pub const EOF: u8 = 255;
+    pub(crate) const EOF: u8 = 255;
 }
 
 /// Value type numbers (`RDB_TYPE_*`).
-pub mod kind {
-    pub const STRING: u8 = 0;
+pub(crate) mod kind {
+    pub(crate) const STRING: u8 = 0;
     /// A list as a sequence of strings.
-    pub const LIST: u8 = 1;
+    pub(crate) const LIST: u8 = 1;
     /// A set as a sequence of strings.
-    pub const SET: u8 = 2;
+    pub(crate) const SET: u8 = 2;
     /// A sorted set with scores as text.
-    pub const ZSET: u8 = 3;
+    pub(crate) const ZSET: u8 = 3;
     /// A hash as a sequence of strings.
-    pub const HASH: u8 = 4;
+    pub(crate) const HASH: u8 = 4;
     /// A sorted set with scores as doubles.
-    pub const ZSET_2: u8 = 5;
+    pub(crate) const ZSET_2: u8 = 5;
     /// A module value in the format used before Redis 4.0.
-    pub const MODULE_PRE_GA: u8 = 6;
+    pub(crate) const MODULE_PRE_GA: u8 = 6;
     /// A module value.
-    pub const MODULE_2: u8 = 7;
+    pub(crate) const MODULE_2: u8 = 7;
     /// A small hash as a zipmap.
-    pub const HASH_ZIPMAP: u8 = 9;
+    pub(crate) const HASH_ZIPMAP: u8 = 9;
     /// A small list as a ziplist.
-    pub const LIST_ZIPLIST: u8 = 10;
+    pub(crate) const LIST_ZIPLIST: u8 = 10;
     /// A set of integers.
-    pub const SET_INTSET: u8 = 11;
+    pub(crate) const SET_INTSET: u8 = 11;
     /// A small sorted set as a ziplist.
-    pub const ZSET_ZIPLIST: u8 = 12;
+    pub(crate) const ZSET_ZIPLIST: u8 = 12;
     /// A small hash as a ziplist.
-    pub const HASH_ZIPLIST: u8 = 13;
+    pub(crate) const HASH_ZIPLIST: u8 = 13;
     /// A list as ziplists.
-    pub const LIST_QUICKLIST: u8 = 14;
+    pub(crate) const LIST_QUICKLIST: u8 = 14;
     /// A stream without deletion metadata.
-    pub const STREAM_LISTPACKS: u8 = 15;
+    pub(crate) const STREAM_LISTPACKS: u8 = 15;
     /// A small hash as a listpack.
-    pub const HASH_LISTPACK: u8 = 16;
+    pub(crate) const HASH_LISTPACK: u8 = 16;
     /// A small sorted set as a listpack.
-    pub const ZSET_LISTPACK: u8 = 17;
+    pub(crate) const ZSET_LISTPACK: u8 = 17;
     /// A list as listpacks and plain elements.
-    pub const LIST_QUICKLIST_2: u8 = 18;
+    pub(crate) const LIST_QUICKLIST_2: u8 = 18;
     /// Adds the first ID, the maximum deleted ID and the entry counters of the stream and its groups.
-    pub const STREAM_LISTPACKS_2: u8 = 19;
+    pub(crate) const STREAM_LISTPACKS_2: u8 = 19;
     /// A small set as a listpack.
-    pub const SET_LISTPACK: u8 = 20;
+    pub(crate) const SET_LISTPACK: u8 = 20;
     /// Adds consumer active times.
-    pub const STREAM_LISTPACKS_3: u8 = 21;
+    pub(crate) const STREAM_LISTPACKS_3: u8 = 21;
     /// A hash with field TTLs, as written by the Redis 7.4 release candidates.
-    pub const HASH_METADATA_PRE_GA: u8 = 22;
+    pub(crate) const HASH_METADATA_PRE_GA: u8 = 22;
     /// A listpack hash with field TTLs, as written by the Redis 7.4 release candidates.
-    pub const HASH_LISTPACK_EX_PRE_GA: u8 = 23;
+    pub(crate) const HASH_LISTPACK_EX_PRE_GA: u8 = 23;
     /// A hash with field TTLs.
-    pub const HASH_METADATA: u8 = 24;
+    pub(crate) const HASH_METADATA: u8 = 24;
     /// A small hash with field TTLs, as a listpack.
-    pub const HASH_LISTPACK_EX: u8 = 25;
+    pub(crate) const HASH_LISTPACK_EX: u8 = 25;
 
     /// A stream with idempotency (IDMP) records.
-    pub const STREAM_LISTPACKS_4: u8 = 26;
+    pub(crate) const STREAM_LISTPACKS_4: u8 = 26;
     /// A stream with pending entries released by `XNACK`.
-    pub const STREAM_LISTPACKS_5: u8 = 27;
+    pub(crate) const STREAM_LISTPACKS_5: u8 = 27;
 
     /// The first type number whose meaning differs in Valkey.
-    pub const VALKEY_FIRST_DIVERGENT: u8 = 22;
+    pub(crate) const VALKEY_FIRST_DIVERGENT: u8 = 22;
     /// A Valkey hash with field TTLs: field, value and expire time.
-    pub const VALKEY_HASH_2: u8 = 22;
+    pub(crate) const VALKEY_HASH_2: u8 = 22;
 
     /// Returns the lowest version that AiKv can write for a value of this type.
-    pub fn min_version(kind: u8) -> u16 {
+    pub(crate) fn min_version(kind: u8) -> u16 {
         match kind {
             STREAM_LISTPACKS_5 => super::VERSION_XNACK,
             STREAM_LISTPACKS_4 => super::VERSION_IDMP,
@@ -264,52 +264,52 @@ pub mod kind {
 }
 
 /// Length encodings, identified by the top two bits of the first byte or by the entire byte.
-pub mod length {
+pub(crate) mod length {
     /// The low six bits hold the length.
-    pub const BITS_6: u8 = 0;
+    pub(crate) const BITS_6: u8 = 0;
     /// The low six bits and the next byte hold the length.
-    pub const BITS_14: u8 = 1;
+    pub(crate) const BITS_14: u8 = 1;
     /// The entire first byte. A big-endian `u32` follows.
-    pub const BITS_32: u8 = 0x80;
+    pub(crate) const BITS_32: u8 = 0x80;
     /// The entire first byte. A big-endian `u64` follows.
-    pub const BITS_64: u8 = 0x81;
+    pub(crate) const BITS_64: u8 = 0x81;
     /// A specially encoded string follows instead of a length.
-    pub const SPECIAL: u8 = 3;
+    pub(crate) const SPECIAL: u8 = 3;
 }
 
 /// Special encodings of strings.
-pub mod special {
+pub(crate) mod special {
     /// A signed byte.
-    pub const INT8: u8 = 0;
+    pub(crate) const INT8: u8 = 0;
     /// A little-endian `i16`.
-    pub const INT16: u8 = 1;
+    pub(crate) const INT16: u8 = 1;
     /// A little-endian `i32`.
-    pub const INT32: u8 = 2;
+    pub(crate) const INT32: u8 = 2;
     /// The compressed length, the uncompressed length and the LZF data.
-    pub const LZF: u8 = 3;
+    pub(crate) const LZF: u8 = 3;
 }
 
 /// Container types of quicklist nodes.
-pub mod container {
+pub(crate) mod container {
     /// A single element, stored verbatim.
-    pub const PLAIN: u64 = 1;
+    pub(crate) const PLAIN: u64 = 1;
     /// A listpack.
-    pub const PACKED: u64 = 2;
+    pub(crate) const PACKED: u64 = 2;
 }
 
 /// Field opcodes in module data (`RDB_MODULE_OPCODE_*`).
-pub mod module {
-    pub const END: u64 = 0;
-    pub const SIGNED: u64 = 1;
-    pub const UNSIGNED: u64 = 2;
-    pub const FLOAT: u64 = 3;
-    pub const DOUBLE: u64 = 4;
-    pub const STRING: u64 = 5;
+pub(crate) mod module {
+    pub(crate) const END: u64 = 0;
+    pub(crate) const SIGNED: u64 = 1;
+    pub(crate) const UNSIGNED: u64 = 2;
+    pub(crate) const FLOAT: u64 = 3;
+    pub(crate) const DOUBLE: u64 = 4;
+    pub(crate) const STRING: u64 = 5;
 }
 
 /// Reserved length bytes that encode the non-finite values of a text score.
-pub mod score {
-    pub const NAN: u8 = 253;
-    pub const INFINITY: u8 = 254;
-    pub const NEG_INFINITY: u8 = 255;
+pub(crate) mod score {
+    pub(crate) const NAN: u8 = 253;
+    pub(crate) const INFINITY: u8 = 254;
+    pub(crate) const NEG_INFINITY: u8 = 255;
 }

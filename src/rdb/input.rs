@@ -15,10 +15,10 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// A buffer that grew beyond this capacity for a large string is shrunk afterwards.
 const MAX_RETAINED_BUFFER: usize = 1 << 20;
 /// Uncompressed strings of at least this many bytes are read into their final [`Blob`] chunk by chunk.
-pub const BLOB_MIN_LEN: u64 = 1 << 20;
+pub(super) const BLOB_MIN_LEN: u64 = 1 << 20;
 
 /// A buffered reader of RDB primitives.
-pub struct RdbInput<R: Read> {
+pub(super) struct RdbInput<R: Read> {
     source: R,
     buffer: Vec<u8>,
     /// Offset of the next unread byte in `buffer`.
@@ -33,14 +33,14 @@ pub struct RdbInput<R: Read> {
 
 /// A decoded RDB string, which may have been stored in an integer encoding.
 #[derive(Debug, PartialEq, Eq)]
-pub enum RdbString<'a> {
+pub(super) enum RdbString<'a> {
     Integer(i64),
     Bytes(&'a [u8]),
 }
 
 impl<'a> RdbString<'a> {
     /// Returns the bytes, formatting an integer in decimal.
-    pub fn bytes(self) -> Cow<'a, [u8]> {
+    pub(super) fn bytes(self) -> Cow<'a, [u8]> {
         match self {
             RdbString::Integer(n) => Cow::Owned(n.to_string().into_bytes()),
             RdbString::Bytes(bytes) => Cow::Borrowed(bytes),
@@ -54,11 +54,11 @@ enum Length {
     Special(u8),
 }
 
-pub type RdbResult<T> = Result<T, RdbError>;
+pub(super) type RdbResult<T> = Result<T, RdbError>;
 
 impl<R: Read> RdbInput<R> {
     /// Creates a reader. `source` does not need its own buffering.
-    pub fn new(source: R) -> Self {
+    pub(super) fn new(source: R) -> Self {
         RdbInput {
             source,
             buffer: Vec::new(),
@@ -71,54 +71,54 @@ impl<R: Read> RdbInput<R> {
     }
 
     /// Creates a reader that returns `bytes` before the contents of `source`.
-    pub fn with_bytes(bytes: Vec<u8>, source: R) -> Self {
+    pub(crate) fn with_bytes(bytes: Vec<u8>, source: R) -> Self {
         RdbInput { buffer: bytes, ..RdbInput::new(source) }
     }
 
     /// Disables the checksum computation.
-    pub fn without_checksum(mut self) -> Self {
+    pub(crate) fn without_checksum(mut self) -> Self {
         self.checksum = None;
         self
     }
 
     /// Returns the number of bytes consumed so far.
     #[inline]
-    pub fn position(&self) -> u64 {
+    pub(super) fn position(&self) -> u64 {
         self.buffer_offset + self.pos as u64
     }
 
     /// Returns the number of buffered bytes that have not been consumed.
-    pub fn buffered(&self) -> usize {
+    pub(crate) fn buffered(&self) -> usize {
         self.buffer.len() - self.pos
     }
 
     /// Returns an error at the current offset.
-    pub fn error(&self, error: RdbErrorKind) -> RdbError {
+    pub(crate) fn error(&self, error: RdbErrorKind) -> RdbError {
         RdbError { offset: self.position(), kind: error }
     }
 
     /// Returns a corruption error at the current offset.
-    pub fn corrupt(&self, message: &'static str) -> RdbError {
+    pub(crate) fn corrupt(&self, message: &'static str) -> RdbError {
         self.error(RdbErrorKind::Corrupt(Cow::Borrowed(message)))
     }
 
     /// Returns the CRC-64 of the bytes consumed so far, or 0 if the checksum is disabled.
-    pub fn checksum(&mut self) -> u64 {
+    pub(crate) fn checksum(&mut self) -> u64 {
         self.update_checksum();
         self.checksum.as_ref().map_or(0, Crc64::value)
     }
 
-    pub fn is_checksum_enabled(&self) -> bool {
+    pub(crate) fn is_checksum_enabled(&self) -> bool {
         self.checksum.is_some()
     }
 
     /// Returns true if the source is exhausted.
-    pub fn is_at_end(&mut self) -> RdbResult<bool> {
+    pub(crate) fn is_at_end(&mut self) -> RdbResult<bool> {
         Ok(self.fill(1)? == 0)
     }
 
     /// Returns the source and the bytes that were buffered but not consumed.
-    pub fn into_source(self) -> (R, Vec<u8>) {
+    pub(crate) fn into_source(self) -> (R, Vec<u8>) {
         let RdbInput { source, mut buffer, pos, .. } = self;
         buffer.drain(..pos);
         (source, buffer)
@@ -126,7 +126,7 @@ impl<R: Read> RdbInput<R> {
 
     /// Consumes the next `n` bytes.
     #[inline]
-    pub fn take(&mut self, n: usize) -> RdbResult<&[u8]> {
+    pub(super) fn take(&mut self, n: usize) -> RdbResult<&[u8]> {
         if self.buffer.len() - self.pos < n && self.fill(n)? < n {
             return Err(self.error(RdbErrorKind::UnexpectedEof));
         }
@@ -135,23 +135,23 @@ impl<R: Read> RdbInput<R> {
     }
 
     #[inline]
-    pub fn byte(&mut self) -> RdbResult<u8> {
+    pub(crate) fn byte(&mut self) -> RdbResult<u8> {
         Ok(self.take(1)?[0])
     }
 
     #[inline]
-    pub fn array<const N: usize>(&mut self) -> RdbResult<[u8; N]> {
+    pub(super) fn array<const N: usize>(&mut self) -> RdbResult<[u8; N]> {
         Ok(*self.take(N)?.first_chunk().expect("take returned N bytes"))
     }
 
     /// Reads a little-endian `u64`.
-    pub fn fixed64(&mut self) -> RdbResult<u64> {
+    pub(crate) fn fixed64(&mut self) -> RdbResult<u64> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
     /// Reads a length-encoded integer. Redis: `rdbLoadLen`.
     #[inline]
-    pub fn length(&mut self) -> RdbResult<u64> {
+    pub(super) fn length(&mut self) -> RdbResult<u64> {
         match self.length_or_special()? {
             Length::Plain(n) => Ok(n),
             Length::Special(_) => Err(self.corrupt("A length was expected, not an encoded string")),
@@ -176,7 +176,7 @@ impl<R: Read> RdbInput<R> {
 
     /// Reads a string in any encoding.
     #[inline]
-    pub fn string(&mut self) -> RdbResult<RdbString<'_>> {
+    pub(crate) fn string(&mut self) -> RdbResult<RdbString<'_>> {
         match self.length_or_special()? {
             Length::Plain(n) => {
                 let n = usize::try_from(n).map_err(|_| self.error(RdbErrorKind::UnexpectedEof))?;
@@ -188,7 +188,7 @@ impl<R: Read> RdbInput<R> {
 
     /// Reads a string into `out`, replacing its contents.
     #[inline]
-    pub fn string_into(&mut self, out: &mut Vec<u8>) -> RdbResult<()> {
+    pub(crate) fn string_into(&mut self, out: &mut Vec<u8>) -> RdbResult<()> {
         out.clear();
         match self.length_or_special()? {
             Length::Plain(n) => {
@@ -207,7 +207,7 @@ impl<R: Read> RdbInput<R> {
 
     /// Reads a string and returns the result of calling `make` on its bytes.
     #[inline]
-    pub fn with_string<T>(&mut self, make: impl FnOnce(&[u8]) -> T) -> RdbResult<T> {
+    pub(crate) fn with_string<T>(&mut self, make: impl FnOnce(&[u8]) -> T) -> RdbResult<T> {
         Ok(match self.string()? {
             RdbString::Bytes(bytes) => make(bytes),
             integer => make(&integer.bytes()),
@@ -217,7 +217,7 @@ impl<R: Read> RdbInput<R> {
     /// Reads a string. An uncompressed string of at least [`BLOB_MIN_LEN`] bytes is returned as the inner
     /// `Err(blob)`, which is not a failure.
     #[inline]
-    pub fn string_or_blob(&mut self) -> RdbResult<Result<RdbString<'_>, Blob>> {
+    pub(crate) fn string_or_blob(&mut self) -> RdbResult<Result<RdbString<'_>, Blob>> {
         match self.length_or_special()? {
             Length::Plain(n) if n >= BLOB_MIN_LEN => self.blob(n).map(Err),
             Length::Plain(n) => Ok(Ok(RdbString::Bytes(self.take(n as usize)?))),
@@ -225,7 +225,7 @@ impl<R: Read> RdbInput<R> {
         }
     }
 
-    pub fn skip_string(&mut self) -> RdbResult<()> {
+    pub(crate) fn skip_string(&mut self) -> RdbResult<()> {
         self.string_or_blob().map(drop)
     }
 
@@ -303,7 +303,7 @@ impl<R: Read> RdbInput<R> {
 
 impl RdbInput<io::Empty> {
     /// Creates a reader over a copy of a `DUMP` payload, with the checksum disabled.
-    pub fn from_payload(bytes: &[u8]) -> Self {
+    pub(crate) fn from_payload(bytes: &[u8]) -> Self {
         RdbInput::with_bytes(bytes.to_vec(), io::empty()).without_checksum()
     }
 }

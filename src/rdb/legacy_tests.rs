@@ -3,7 +3,7 @@
 
 use super::format::{container, kind as types, module, opcode};
 use super::output::{Compression, RdbOutput};
-use super::read::ChecksumMode;
+use super::read::{ChecksumMode, read};
 use super::tests::{KeyspaceVisitor, keyspace};
 use super::*;
 use crate::value::{

@@ -8,31 +8,29 @@
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
 
-pub mod check;
+pub(crate) mod check;
 mod decode;
-pub mod dump;
+pub(crate) mod dump;
 mod encode;
-pub mod format;
+pub(crate) mod format;
 mod input;
 mod legacy;
 #[cfg(test)]
 mod legacy_tests;
 mod module_value;
 mod output;
-pub mod read;
+pub(crate) mod read;
 mod stream;
-pub mod streaming_loader;
+pub(crate) mod streaming_loader;
 #[cfg(test)]
 mod tests;
-pub mod write;
+pub(crate) mod write;
 
 pub use output::Compression;
-pub use read::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor, read};
-pub use streaming_loader::StreamingLoader;
-pub use write::{
-    AccessInfoKind, RdbContent, RdbPurpose, RdbWriteOptions, RdbWriteStats, SaveObserver, Unseekable,
-    VersionPolicy, write,
-};
+pub use read::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+pub(crate) use streaming_loader::StreamingLoader;
+pub use write::{AccessInfoKind, RdbContent, RdbPurpose, RdbWriteOptions, VersionPolicy};
+pub(crate) use write::{RdbWriteStats, SaveObserver, Unseekable, write};
 
 use std::borrow::Cow;
 use std::fmt;

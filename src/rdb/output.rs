@@ -28,13 +28,13 @@ pub enum Compression {
 
 impl Compression {
     /// Converts the value of `rdbcompression`.
-    pub fn from_enabled(enabled: bool) -> Compression {
+    pub(crate) fn from_enabled(enabled: bool) -> Compression {
         if enabled { Compression::Lzf } else { Compression::Off }
     }
 }
 
 /// A buffered writer of RDB primitives.
-pub struct RdbOutput<W: Write> {
+pub(super) struct RdbOutput<W: Write> {
     sink: W,
     buffer: Vec<u8>,
     checksum: Crc64,
@@ -45,7 +45,7 @@ pub struct RdbOutput<W: Write> {
 }
 
 impl<W: Write> RdbOutput<W> {
-    pub fn new(sink: W, compression: Compression) -> Self {
+    pub(super) fn new(sink: W, compression: Compression) -> Self {
         let compressor = match compression {
             Compression::Lzf => Some(Compressor::default()),
             Compression::Off => None,
@@ -55,12 +55,12 @@ impl<W: Write> RdbOutput<W> {
     }
 
     /// Returns true if a write to the sink has failed, so that the caller can stop early.
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.error.is_some()
     }
 
     /// Returns the number of bytes written so far, including buffered bytes.
-    pub fn position(&self) -> u64 {
+    pub(super) fn position(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
 
@@ -68,7 +68,7 @@ impl<W: Write> RdbOutput<W> {
     ///
     /// # Errors
     /// Returns the first error from any write to the sink.
-    pub fn finish(mut self) -> io::Result<(W, Crc64)> {
+    pub(super) fn finish(mut self) -> io::Result<(W, Crc64)> {
         self.flush();
         match self.error {
             Some(error) => Err(error),
@@ -77,7 +77,7 @@ impl<W: Write> RdbOutput<W> {
     }
 
     /// Writes the buffer to the sink.
-    pub fn flush(&mut self) {
+    pub(super) fn flush(&mut self) {
         self.checksum.update(&self.buffer);
         self.written += self.buffer.len() as u64;
         if self.error.is_none() {
@@ -88,7 +88,7 @@ impl<W: Write> RdbOutput<W> {
 
     /// Writes raw bytes without a length prefix.
     #[inline]
-    pub fn bytes(&mut self, bytes: &[u8]) {
+    pub(super) fn bytes(&mut self, bytes: &[u8]) {
         if bytes.len() >= BUFFER_BYTES {
             // Large strings bypass the buffer to avoid a copy.
             self.flush();
@@ -106,18 +106,18 @@ impl<W: Write> RdbOutput<W> {
     }
 
     #[inline]
-    pub fn byte(&mut self, byte: u8) {
+    pub(crate) fn byte(&mut self, byte: u8) {
         self.bytes(&[byte]);
     }
 
     /// Writes a little-endian `u64`, such as a time in ms or the bits of a double.
-    pub fn fixed64(&mut self, bits: u64) {
+    pub(crate) fn fixed64(&mut self, bits: u64) {
         self.bytes(&bits.to_le_bytes());
     }
 
     /// Writes a length-encoded integer. Redis: `rdbSaveLen`.
     #[inline]
-    pub fn length(&mut self, n: u64) {
+    pub(super) fn length(&mut self, n: u64) {
         match n {
             0..0x40 => self.byte(length::BITS_6 << 6 | n as u8),
             0x40..0x4000 => self.bytes(&[length::BITS_14 << 6 | (n >> 8) as u8, n as u8]),
@@ -134,7 +134,7 @@ impl<W: Write> RdbOutput<W> {
 
     /// Writes a string in its shortest encoding. Redis: `rdbSaveRawString`.
     #[inline]
-    pub fn string(&mut self, bytes: &[u8]) {
+    pub(crate) fn string(&mut self, bytes: &[u8]) {
         if bytes.len() <= INTEGER_DIGITS_MAX
             && let Some(n) = num::parse_i64(bytes)
             && let Ok(n) = i32::try_from(n)
@@ -149,7 +149,7 @@ impl<W: Write> RdbOutput<W> {
     }
 
     /// Writes an integer as an RDB string.
-    pub fn integer(&mut self, n: i64) {
+    pub(crate) fn integer(&mut self, n: i64) {
         match i32::try_from(n) {
             Ok(n) => self.small_integer(n),
             Err(_) => {
@@ -163,7 +163,7 @@ impl<W: Write> RdbOutput<W> {
 
     /// Writes a listpack element as an RDB string.
     #[inline]
-    pub fn value(&mut self, value: ListpackValue<'_>) {
+    pub(super) fn value(&mut self, value: ListpackValue<'_>) {
         match value {
             ListpackValue::Int(n) => self.integer(n),
             ListpackValue::Str(bytes) => self.string(bytes),
@@ -171,7 +171,7 @@ impl<W: Write> RdbOutput<W> {
     }
 
     /// Writes a string that is already LZF-compressed. `len` is its uncompressed length.
-    pub fn lzf(&mut self, data: &[u8], len: usize) {
+    pub(crate) fn lzf(&mut self, data: &[u8], len: usize) {
         self.byte(length::SPECIAL << 6 | special::LZF);
         self.length(data.len() as u64);
         self.length(len as u64);

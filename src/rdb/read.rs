@@ -1,13 +1,13 @@
 //! Loads a complete RDB incrementally and passes its contents to an [`RdbVisitor`], which may reject them.
 //! `RdbLoader::read_record` shows the top-level structure of the format.
 
+use super::RdbErrorKind;
 use super::decode::PartialValue;
 use super::format::{
     HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_CHECKSUM, kind as types, module, opcode,
 };
 use super::input::{RdbInput, RdbResult};
 use super::module_value::{self, module_name};
-use super::{RdbError, RdbErrorKind};
 use crate::value::{EncodingLimits, Entry, NewKey, is_empty};
 use std::io::Read;
 
@@ -112,12 +112,12 @@ impl<R: Read> RdbLoader<R> {
     }
 
     /// Returns true if the RDB ended with a nonzero checksum. Meaningful only after loading has finished.
-    pub fn has_checksum(&self) -> bool {
+    pub(crate) fn has_checksum(&self) -> bool {
         self.has_checksum
     }
 
     /// Returns the source and the bytes that were buffered past the end of the RDB.
-    pub fn into_source(self) -> (R, Vec<u8>) {
+    pub(crate) fn into_source(self) -> (R, Vec<u8>) {
         self.input.into_source()
     }
 
@@ -291,12 +291,13 @@ impl<R: Read> RdbLoader<R> {
 }
 
 /// Loads a complete RDB in one call.
-pub fn read<R: Read>(
+#[cfg(test)]
+pub(crate) fn read<R: Read>(
     source: R,
     limits: EncodingLimits,
     verify: ChecksumMode,
     visitor: &mut impl RdbVisitor,
-) -> Result<(), RdbError> {
+) -> Result<(), super::RdbError> {
     let mut loader = RdbLoader::new(source, limits, verify);
     while loader.step(visitor, u64::MAX)? == RdbLoadStatus::More {}
     Ok(())

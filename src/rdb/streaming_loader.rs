@@ -66,7 +66,7 @@ enum SuspendReason {
 type CoroutineOutput = Result<Vec<u8>, RdbError>;
 
 /// A push-style RDB loader: supply input with [`StreamingLoader::push`], then call [`StreamingLoader::step`].
-pub struct StreamingLoader {
+pub(crate) struct StreamingLoader {
     shared: Rc<RefCell<Shared>>,
     reader: Coroutine<(), SuspendReason, CoroutineOutput>,
     pub received_bytes: u64,
@@ -76,7 +76,7 @@ pub struct StreamingLoader {
 
 impl StreamingLoader {
     /// Creates a loader. `limits` selects the encodings of the loaded values.
-    pub fn new(limits: EncodingLimits, verify: ChecksumMode) -> StreamingLoader {
+    pub(crate) fn new(limits: EncodingLimits, verify: ChecksumMode) -> StreamingLoader {
         let shared = Rc::<RefCell<Shared>>::default();
         let inner = Rc::clone(&shared);
         let reader = Coroutine::new(move |yielder: &Yielder<(), SuspendReason>, ()| -> CoroutineOutput {
@@ -90,7 +90,7 @@ impl StreamingLoader {
     }
 
     /// Appends a chunk of input.
-    pub fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.received_bytes += bytes.len() as u64;
         if let Some(rest) = &mut self.trailing {
             return rest.extend_from_slice(bytes);
@@ -102,29 +102,29 @@ impl StreamingLoader {
     }
 
     /// Marks the end of the input. If the RDB is incomplete, [`StreamingLoader::step`] then returns an error.
-    pub fn end_input(&mut self) {
+    pub(crate) fn end_input(&mut self) {
         self.shared.borrow_mut().eof = true;
     }
 
     /// Returns the number of pushed bytes that have not been consumed yet.
-    pub fn unread_bytes(&self) -> usize {
+    pub(crate) fn unread_bytes(&self) -> usize {
         let shared = self.shared.borrow();
         shared.bytes.len() - shared.consumed
     }
 
     /// Returns true if decoded items are waiting for the visitor.
-    pub fn has_items(&self) -> bool {
+    pub(crate) fn has_items(&self) -> bool {
         !self.shared.borrow().items.is_empty()
     }
 
     /// Returns the bytes received so far after the end of the RDB.
-    pub fn trailing_bytes(&self) -> &[u8] {
+    pub(crate) fn trailing_bytes(&self) -> &[u8] {
         self.trailing.as_deref().unwrap_or_default()
     }
 
     /// Decodes the available input and passes the items to `visitor`. Stops when the input runs out, the RDB
     /// ends, or `should_yield`, which is called after each item, returns true.
-    pub fn step(
+    pub(crate) fn step(
         &mut self,
         visitor: &mut impl RdbVisitor,
         mut should_yield: impl FnMut() -> bool,

@@ -1,7 +1,7 @@
 //! Round-trip tests for `DUMP` payloads and RDB files of random values, including truncation and bit flips.
 
 use super::format::{VERSION_DEFAULT, VERSION_FIELD_EXPIRY};
-use super::read::{ChecksumMode, RejectReason};
+use super::read::{ChecksumMode, RejectReason, read};
 use super::*;
 use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use crate::keyspace::{Keyspace, LazyFreeHandle};
@@ -124,7 +124,7 @@ pub(super) fn random_keyspace(rng: &mut Rng, keys: u64) -> Keyspace {
     for i in 0..keys {
         let db = rng.below(2) as usize * 3;
         let mut entry = random_entry(rng, format!("key:{i}").as_bytes(), &small_limits());
-        entry.set_clock(ks.access.from_idle_seconds(rng.below(1000) as u32));
+        entry.set_clock(ks.access.encode_idle_seconds(rng.below(1000) as u32));
         assert!(ks.insert_restored(db, entry).is_ok());
     }
     ks
@@ -173,7 +173,7 @@ impl RdbVisitor for KeyspaceVisitor<'_> {
 
     fn on_entry(&mut self, mut entry: Entry, age: AccessInfo) -> Result<(), RejectReason> {
         let idle = age.idle_seconds.unwrap_or(0) as u32;
-        entry.set_clock(self.ks.access.from_idle_seconds(idle));
+        entry.set_clock(self.ks.access.encode_idle_seconds(idle));
         self.ks.insert_restored(self.db, entry).map_err(|_| "duplicate".to_string())
     }
 

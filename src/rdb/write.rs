@@ -42,7 +42,7 @@ impl RdbContent {
 }
 
 /// Adapts a writer that cannot seek for use with [`VersionPolicy::Pinned`]. Every seek fails.
-pub struct Unseekable<W: Write>(pub W);
+pub(crate) struct Unseekable<W: Write>(pub W);
 
 impl<W: Write> Write for Unseekable<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -4,7 +4,7 @@
 use aikv_sys::clock::MonoMs;
 
 /// A replica's host and listening port.
-pub type ReplicaAddress = (String, u16);
+pub(crate) type ReplicaAddress = (String, u16);
 
 /// A `FAILOVER` in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Failover {
 
 impl Failover {
     /// Returns `master_failover_state` for `INFO`.
-    pub fn state_name(failover: Option<&Failover>) -> &'static str {
+    pub(crate) fn state_name(failover: Option<&Failover>) -> &'static str {
         match failover {
             None => "no-failover",
             Some(Failover { promoting: true, .. }) => "failover-in-progress",

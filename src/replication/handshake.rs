@@ -32,7 +32,7 @@ pub enum HandshakeStep {
 
 /// The values that a replica sends during the handshake.
 #[derive(Clone, Debug, Default)]
-pub struct HandshakeParams {
+pub(crate) struct HandshakeParams {
     /// Arguments of `AUTH`; empty to skip authentication.
     pub auth_args: Vec<Vec<u8>>,
     /// The listening port to announce.
@@ -45,7 +45,7 @@ pub struct HandshakeParams {
 
 /// The action that a handshake reply calls for.
 #[derive(Debug, PartialEq, Eq)]
-pub enum HandshakeEvent {
+pub(crate) enum HandshakeEvent {
     /// Wait for the next reply.
     Pending,
     /// Send these bytes to the primary.
@@ -60,13 +60,13 @@ pub enum HandshakeEvent {
 
 impl PrimaryLink {
     /// Starts the handshake on a new connection and returns the `PING` to send.
-    pub fn start_handshake(&mut self) -> Vec<u8> {
+    pub(crate) fn start_handshake(&mut self) -> Vec<u8> {
         self.state = LinkState::Handshake(HandshakeStep::Ping);
         request(&[b"PING"])
     }
 
     /// Advances the handshake with one reply line, without its line ending.
-    pub fn handle_reply(&mut self, line: &[u8], params: &HandshakeParams) -> HandshakeEvent {
+    pub(crate) fn handle_reply(&mut self, line: &[u8], params: &HandshakeParams) -> HandshakeEvent {
         let LinkState::Handshake(step) = self.state else { return HandshakeEvent::Pending };
         if line.is_empty() {
             // An empty line is a keepalive.

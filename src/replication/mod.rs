@@ -8,23 +8,23 @@
 //! - `primary_link`, `handshake` and `rdb_receiver`: the replica's side.
 //! - `failover`: the `FAILOVER` command.
 
-pub mod failover;
-pub mod handshake;
-pub mod primary_link;
-pub mod rdb_pipe;
-pub mod rdb_receiver;
-pub mod replicas;
+pub(crate) mod failover;
+pub(crate) mod handshake;
+pub(crate) mod primary_link;
+pub(crate) mod rdb_pipe;
+pub(crate) mod rdb_receiver;
+pub(crate) mod replicas;
 
 use crate::propagation::ReplOffset;
 use aikv_sys::clock::MonoMs;
-pub use failover::Failover;
-pub use primary_link::PrimaryLink;
+pub(crate) use failover::Failover;
+pub(crate) use primary_link::PrimaryLink;
 use rdb_pipe::RdbPipe;
 use replicas::Replicas;
 use std::collections::BTreeSet;
 
 /// Length of a replication ID, and of the EOF mark that ends a diskless RDB transfer.
-pub const ID_LENGTH: usize = 40;
+pub(crate) const ID_LENGTH: usize = 40;
 
 /// Replication counters for `INFO stats`. `CONFIG RESETSTAT` clears them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -71,7 +71,7 @@ pub struct Replication {
 
 impl Replication {
     /// Returns true on a primary, and on a replica whose link is up.
-    pub fn is_primary_or_connected(&self) -> bool {
+    pub(crate) fn is_primary_or_connected(&self) -> bool {
         self.link.as_ref().is_none_or(PrimaryLink::is_up)
     }
 }

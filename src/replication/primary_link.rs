@@ -56,7 +56,7 @@ pub struct PrimaryLink {
 }
 
 /// Base interval between attempts to connect to the primary.
-pub const RECONNECT_INTERVAL_MS: u64 = 1000;
+pub(crate) const RECONNECT_INTERVAL_MS: u64 = 1000;
 
 impl PrimaryLink {
     /// Creates a link in the `Down` state, due to connect immediately.
@@ -79,24 +79,24 @@ impl PrimaryLink {
 
     /// Delays the next attempt after a failure that would make the primary resend the same data. The delay
     /// doubles with each failure, up to 32 seconds.
-    pub fn back_off(&mut self) {
+    pub(crate) fn back_off(&mut self) {
         self.backoff_ms = RECONNECT_INTERVAL_MS << self.failures.min(5);
         self.failures += 1;
     }
 
     /// Returns true if the replica is applying the replication stream.
     #[inline]
-    pub fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         matches!(self.state, LinkState::Up)
     }
 
     /// Returns true during a full resync.
-    pub fn is_syncing(&self) -> bool {
+    pub(crate) fn is_syncing(&self) -> bool {
         matches!(self.state, LinkState::Receiving(_) | LinkState::Loading)
     }
 
     /// Returns the state as reported by `ROLE`.
-    pub fn state_name(&self) -> &'static str {
+    pub(crate) fn state_name(&self) -> &'static str {
         match self.state {
             LinkState::Down(_) => "connect",
             LinkState::Connecting => "connecting",

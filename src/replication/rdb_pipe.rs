@@ -37,12 +37,12 @@ impl RdbPipe {
     }
 
     /// Returns the header that precedes the RDB and announces its EOF mark.
-    pub fn header(&self) -> String {
+    pub(crate) fn header(&self) -> String {
         format!("$EOF:{}\r\n", self.eof_mark)
     }
 
     /// Returns the descriptor to register with the event loop.
-    pub fn fd(&self) -> RawFd {
+    pub(crate) fn fd(&self) -> RawFd {
         self.pipe.as_raw_fd()
     }
 

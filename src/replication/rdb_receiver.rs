@@ -34,7 +34,7 @@ pub struct RdbReceiver {
 
 /// The meaning of a line received before the RDB payload.
 #[derive(Debug, PartialEq, Eq)]
-pub enum HeaderLine {
+pub(crate) enum HeaderLine {
     /// An empty line: the primary is still preparing the RDB.
     Keepalive,
     /// A valid header. The payload follows.
@@ -45,7 +45,7 @@ pub enum HeaderLine {
 
 /// The result of [`RdbReceiver::write_chunk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReceiveProgress {
+pub(crate) enum ReceiveProgress {
     /// All bytes were consumed, and more are expected.
     NeedMore,
     /// The transfer is complete. Holds the number of bytes consumed from this chunk.
@@ -54,7 +54,7 @@ pub enum ReceiveProgress {
 
 impl RdbReceiver {
     /// Parses a line that precedes the payload.
-    pub fn parse_header(&mut self, line: &[u8]) -> HeaderLine {
+    pub(crate) fn parse_header(&mut self, line: &[u8]) -> HeaderLine {
         let framing = match line {
             b"" => return HeaderLine::Keepalive,
             [b'-', error @ ..] => {
@@ -80,18 +80,18 @@ impl RdbReceiver {
     }
 
     /// Creates the temporary file that receives the payload.
-    pub fn write_to(&mut self, path: PathBuf) -> io::Result<()> {
+    pub(crate) fn write_to(&mut self, path: PathBuf) -> io::Result<()> {
         self.file = Some((SequentialFile::create(&path, WritebackMode::Incremental)?, path));
         Ok(())
     }
 
     /// Returns true if the payload is written to a file rather than loaded directly.
-    pub fn has_file(&self) -> bool {
+    pub(crate) fn has_file(&self) -> bool {
         self.file.is_some()
     }
 
     /// Writes received bytes to the temporary file, up to the end of the payload.
-    pub fn write_chunk(&mut self, bytes: &[u8]) -> io::Result<ReceiveProgress> {
+    pub(crate) fn write_chunk(&mut self, bytes: &[u8]) -> io::Result<ReceiveProgress> {
         let Some((file, _)) = &mut self.file else { return Ok(ReceiveProgress::NeedMore) };
         match &mut self.framing {
             Some(RdbFraming::Length(left)) => {

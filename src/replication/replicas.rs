@@ -42,7 +42,7 @@ impl Default for SyncFilter {
 
 impl SyncFilter {
     /// Returns true if the RDB is unfiltered.
-    pub fn is_unfiltered(self) -> bool {
+    pub(crate) fn is_unfiltered(self) -> bool {
         self.keys && self.functions
     }
 }
@@ -123,7 +123,7 @@ impl Replica {
     }
 
     /// Returns true if the replica listens on this host and port.
-    pub fn has_address(&self, host: &str, port: u16) -> bool {
+    pub(crate) fn has_address(&self, host: &str, port: u16) -> bool {
         self.port == port && self.host().eq_ignore_ascii_case(host)
     }
 
@@ -136,12 +136,12 @@ impl Replica {
     }
 
     /// Returns true in the `Online` state, which excludes AOF catch-up.
-    pub fn is_online(&self) -> bool {
+    pub(crate) fn is_online(&self) -> bool {
         matches!(self.state, ReplicaState::Online { .. })
     }
 
     /// Starts sending the replication stream, from the AOF if a catch-up is pending.
-    pub fn start_streaming(&mut self) {
+    pub(crate) fn start_streaming(&mut self) {
         self.state = match self.pending_catch_up.take() {
             Some(catch_up) => ReplicaState::AofCatchUp(catch_up),
             None => ReplicaState::Online { streaming: true },
@@ -149,12 +149,12 @@ impl Replica {
     }
 
     /// Returns true if a child is writing this replica's RDB to `target`.
-    pub fn is_waiting_for_rdb(&self, target: RdbTarget) -> bool {
+    pub(crate) fn is_waiting_for_rdb(&self, target: RdbTarget) -> bool {
         matches!(self.state, ReplicaState::WaitBgsaveEnd(to) if to == target)
     }
 
     /// Returns the state as reported by `INFO replication`.
-    pub fn state_name(&self) -> &'static str {
+    pub(crate) fn state_name(&self) -> &'static str {
         match self.state {
             ReplicaState::Handshake => "none",
             ReplicaState::WaitBgsaveStart(_) | ReplicaState::WaitBgsaveEnd(_) => "wait_bgsave",
@@ -164,7 +164,7 @@ impl Replica {
     }
 
     /// Returns the offset that the replica has acknowledged.
-    pub fn acked_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
+    pub(crate) fn acked_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
         match self.state {
             ReplicaState::AofCatchUp(_) => self.start_offset,
             _ => self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink)),
@@ -236,7 +236,7 @@ impl Replicas {
     }
 
     /// Attaches a client that has sent `PSYNC` or `SYNC`. Must be called only once per client.
-    pub fn attach(&mut self, id: ClientId, state: ReplicaState) -> &mut Replica {
+    pub(crate) fn attach(&mut self, id: ClientId, state: ReplicaState) -> &mut Replica {
         self.attached += 1;
         let replica = self.all.entry(id).or_default();
         replica.state = state;
@@ -252,19 +252,19 @@ impl Replicas {
 
     /// Counts the online replicas that sent an acknowledgment within `max_lag_ms`, for
     /// `min-replicas-to-write`.
-    pub fn count_good(&self, max_lag_ms: u64, now: MonoMs) -> usize {
+    pub(crate) fn count_good(&self, max_lag_ms: u64, now: MonoMs) -> usize {
         let is_good =
             |replica: &Replica| replica.is_online() && now.ms_since(replica.last_ack_at) <= max_lag_ms;
         self.iter().filter(|(_, replica)| is_good(replica)).count()
     }
 
     /// Finds the attached replica that listens on this host and port.
-    pub fn find_by_address(&self, host: &str, port: u16) -> Option<(ClientId, &Replica)> {
+    pub(crate) fn find_by_address(&self, host: &str, port: u16) -> Option<(ClientId, &Replica)> {
         self.iter().find(|(_, replica)| replica.has_address(host, port))
     }
 
     /// Samples the stream's end offset for [`Replicas::lag_ms`].
-    pub fn sample_offset(&mut self, now: MonoMs, end: ReplOffset) {
+    pub(crate) fn sample_offset(&mut self, now: MonoMs, end: ReplOffset) {
         if self
             .offset_samples
             .back()
@@ -284,7 +284,7 @@ impl Replicas {
     }
 
     /// Returns the approximate age of the oldest write after `acked`, or 0 if there is none.
-    pub fn lag_ms(&self, acked: ReplOffset, now: MonoMs) -> u64 {
+    pub(crate) fn lag_ms(&self, acked: ReplOffset, now: MonoMs) -> u64 {
         let first_unacked = self.offset_samples.partition_point(|(_, end)| *end <= acked);
         self.offset_samples.get(first_unacked).map_or(0, |(at, _)| now.ms_since(*at))
     }

@@ -57,14 +57,14 @@ impl<'a> Args<'a> {
     }
 
     /// Returns argument `i`, or `None` if it is out of range.
-    pub fn try_get(&self, i: usize) -> Option<&'a [u8]> {
+    pub(crate) fn try_get(&self, i: usize) -> Option<&'a [u8]> {
         (i < self.args.len()).then(|| self.get(i))
     }
 
     /// Returns the shared buffer of argument `i` if it is a big argument, so that it can be stored without a
     /// copy.
     #[inline]
-    pub fn blob(&self, i: usize) -> Option<&'a Blob> {
+    pub(crate) fn blob(&self, i: usize) -> Option<&'a Blob> {
         let arg = self.args[i];
         (arg.start == Arg::BIG).then(|| &self.big[arg.len as usize])
     }
@@ -84,9 +84,9 @@ impl<'a> Args<'a> {
     }
 
     /// Returns a copy that outlives the query buffer, for queued, blocked and propagated commands.
-    pub fn to_owned(&self) -> OwnedArgs {
+    pub fn to_owned(self) -> OwnedArgs {
         let mut owned = OwnedArgs::default();
-        owned.extend(self);
+        owned.extend(&self);
         owned
     }
 }
@@ -109,7 +109,7 @@ pub struct OwnedArgs {
 
 impl OwnedArgs {
     /// Collects arguments from slices.
-    pub fn from_slices(slices: &[&[u8]]) -> Self {
+    pub(crate) fn from_slices(slices: &[&[u8]]) -> Self {
         let mut owned = OwnedArgs::default();
         slices.iter().for_each(|s| owned.push(s));
         owned
@@ -145,7 +145,7 @@ impl OwnedArgs {
     }
 
     /// Appends an argument that `write` produces directly in the buffer.
-    pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let start = self.buf.len();
         write(&mut self.buf);
         if self.buf.len() >= Arg::BIG as usize {
@@ -168,7 +168,7 @@ impl OwnedArgs {
     }
 
     /// Appends argument `i` of `args`. A big argument is shared instead of copied.
-    pub fn push_from(&mut self, args: &Args<'_>, i: usize) {
+    pub(crate) fn push_from(&mut self, args: &Args<'_>, i: usize) {
         match args.blob(i) {
             Some(blob) => self.push_blob(blob.clone()),
             None => self.push(args.get(i)),
@@ -176,14 +176,14 @@ impl OwnedArgs {
     }
 
     /// Appends a shared buffer without copying it.
-    pub fn push_blob(&mut self, blob: Blob) {
+    pub(crate) fn push_blob(&mut self, blob: Blob) {
         self.args.push(Arg { start: Arg::BIG, len: self.big.len() as u32 });
         self.big_bytes += blob.len();
         self.big.push(blob);
     }
 
     /// Returns a borrowed view of all arguments.
-    pub fn as_args(&self) -> Args<'_> {
+    pub(crate) fn as_args(&self) -> Args<'_> {
         self.slice(0..self.args.len())
     }
 
@@ -193,7 +193,7 @@ impl OwnedArgs {
     }
 
     /// Returns the heap usage in bytes, for client memory accounting.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.buf.capacity() + self.args.capacity() * size_of::<Arg>() + self.big_bytes
     }
 }

@@ -10,7 +10,7 @@ pub fn push_request<'a>(out: &mut Vec<u8>, args: impl ExactSizeIterator<Item = &
 }
 
 /// Returns the number of bytes that [`push_request`] would append.
-pub fn request_len<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> usize {
+pub(crate) fn request_len<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> usize {
     /// The type byte and CRLF around a length.
     const LINE_OVERHEAD: usize = 3;
     let digits = |n: usize| n.checked_ilog10().map_or(1, |log| log as usize + 1);
@@ -20,13 +20,13 @@ pub fn request_len<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> usize {
 
 /// Appends the array header of a command. The caller must then call [`push_arg`] `argc` times.
 #[inline]
-pub fn push_header(out: &mut Vec<u8>, argc: usize) {
+pub(crate) fn push_header(out: &mut Vec<u8>, argc: usize) {
     push_line(out, b'*', argc as i64);
 }
 
 /// Appends a bulk string. Requests and replies use the same encoding.
 #[inline]
-pub fn push_arg(out: &mut Vec<u8>, arg: &[u8]) {
+pub(crate) fn push_arg(out: &mut Vec<u8>, arg: &[u8]) {
     out.reserve(arg.len() + ARG_FRAME_MAX);
     push_line(out, b'$', arg.len() as i64);
     out.extend_from_slice(arg);

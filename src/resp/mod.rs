@@ -1,12 +1,14 @@
 //! The Redis serialization protocol (RESP2 and RESP3): request parsing, request encoding and the reply
 //! writer.
 
-pub mod args;
-pub mod encode;
-pub mod reply;
-pub mod request;
+pub(crate) mod args;
+pub(crate) mod encode;
+pub(crate) mod reply;
+pub(crate) mod request;
 
-pub use args::{Arg, Args, OwnedArgs};
-pub use encode::{push_arg, push_header, push_request, request_len};
-pub use reply::{Proto, Reply, ReplyMark};
-pub use request::{ProtocolError, QueryBuffer, Request, RequestLimits, TLS_UNEXPECTED};
+pub(crate) use args::{Args, OwnedArgs};
+pub use encode::push_request;
+pub(crate) use encode::{push_arg, push_header, request_len};
+pub(crate) use reply::{Proto, Reply, ReplyMark};
+pub use request::QueryBuffer;
+pub(crate) use request::{RequestLimits, TLS_UNEXPECTED};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 
 /// Values of at least this size are shared with the keyspace instead of copied into the buffer.
-pub const SHARED_BYTES_MIN: usize = 16 * 1024;
+pub(crate) const SHARED_BYTES_MIN: usize = 16 * 1024;
 
 /// Pushes below this size are always copied, which is cheaper than tracking a shared reference.
 const PUSH_SHARED_BYTES_MIN: usize = 128;
@@ -35,7 +35,7 @@ impl Proto {
 
 /// A position in a [`Reply`] to rewind to or measure from. The default is the start of the buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplyMark {
+pub(crate) struct ReplyMark {
     len: usize,
     shared: usize,
 }
@@ -65,7 +65,7 @@ impl Reply {
 
     /// Returns the address of the next byte to be written, for CPU prefetch.
     #[inline]
-    pub fn write_ptr(&self) -> *const u8 {
+    pub(crate) fn write_ptr(&self) -> *const u8 {
         self.buf.as_ptr_range().end
     }
 
@@ -74,50 +74,50 @@ impl Reply {
     }
 
     /// Returns the heap usage in bytes, including shared values.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.buf.capacity() + self.shared_bytes
     }
 
     /// Returns the capacity of the inline buffer in bytes.
-    pub fn buffer_capacity(&self) -> usize {
+    pub(crate) fn buffer_capacity(&self) -> usize {
         self.buf.capacity()
     }
 
     /// Returns the unsent bytes of shared values. The rest of [`Reply::pending_bytes`] is in the inline
     /// buffer.
-    pub fn shared_bytes(&self) -> usize {
+    pub(crate) fn shared_bytes(&self) -> usize {
         self.shared_bytes
     }
 
     /// Returns the number of shared values that are not completely sent.
-    pub fn shared_count(&self) -> usize {
+    pub(crate) fn shared_count(&self) -> usize {
         self.shared.len()
     }
 
     /// Returns the current write position.
     #[inline]
-    pub fn mark(&self) -> ReplyMark {
+    pub(crate) fn mark(&self) -> ReplyMark {
         ReplyMark { len: self.buf.len(), shared: self.shared.len() }
     }
 
     /// Returns true if anything was written since `mark`.
-    pub fn wrote_since(&self, mark: ReplyMark) -> bool {
+    pub(crate) fn wrote_since(&self, mark: ReplyMark) -> bool {
         self.buf.len() != mark.len || self.shared.len() != mark.shared
     }
 
     /// Returns the number of bytes written since `mark`.
-    pub fn bytes_since(&self, mark: ReplyMark) -> usize {
+    pub(crate) fn bytes_since(&self, mark: ReplyMark) -> usize {
         let shared: usize = self.shared.iter().skip(mark.shared).map(|(_, bytes)| bytes.len()).sum();
         self.buf.len().saturating_sub(mark.len) + shared
     }
 
     /// Returns true if the first reply written since `mark` is an error.
-    pub fn is_error_since(&self, mark: ReplyMark) -> bool {
+    pub(crate) fn is_error_since(&self, mark: ReplyMark) -> bool {
         self.buf.get(mark.len) == Some(&b'-')
     }
 
     /// Discards everything written since `mark`.
-    pub fn rewind(&mut self, mark: ReplyMark) {
+    pub(crate) fn rewind(&mut self, mark: ReplyMark) {
         self.buf.truncate(mark.len);
         while self.shared.len() > mark.shared {
             let (_, bytes) = self.shared.pop_back().expect("the queue is longer than the mark");
@@ -126,7 +126,7 @@ impl Reply {
     }
 
     /// Returns a contiguous copy of everything written since `mark`, including shared values.
-    pub fn copy_since(&self, mark: ReplyMark) -> Vec<u8> {
+    pub(crate) fn copy_since(&self, mark: ReplyMark) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.buf.len() - mark.len);
         let mut offset = mark.len;
         for (position, bytes) in self.shared.iter().skip(mark.shared) {
@@ -180,7 +180,7 @@ impl Reply {
 
     /// Returns the pending bytes as one slice, or `None` if there are shared values.
     #[inline]
-    pub fn as_contiguous(&self) -> Option<&[u8]> {
+    pub(crate) fn as_contiguous(&self) -> Option<&[u8]> {
         self.shared.is_empty().then(|| &self.buf[self.sent..])
     }
 
@@ -228,7 +228,7 @@ impl Reply {
     ///
     /// # Panics
     /// Panics if output is pending.
-    pub fn resize_buffer(&mut self, capacity: usize) {
+    pub(crate) fn resize_buffer(&mut self, capacity: usize) {
         assert!(self.is_empty(), "only an empty buffer is replaced");
         self.clear();
         self.buf = Vec::with_capacity(capacity);
@@ -238,14 +238,14 @@ impl Reply {
 
     /// Appends bytes that are already RESP-encoded.
     #[inline]
-    pub fn raw(&mut self, bytes: &[u8]) {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) {
         self.buf.extend_from_slice(bytes);
     }
 
     /// Appends an encoded push that is sent to many clients. The push is shared if it is large or if copying
     /// it would grow the buffer. A backlog of pushes is then stored once for all clients and freed as soon as
     /// it is sent.
-    pub fn encoded(&mut self, bytes: &Bytes) {
+    pub(crate) fn encoded(&mut self, bytes: &Bytes) {
         let spare = self.buf.capacity() - self.buf.len();
         if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= spare && bytes.len() < SHARED_BYTES_MIN {
             if !self.buf.is_empty() {
@@ -267,7 +267,7 @@ impl Reply {
     }
 
     /// Appends a simple string. `text` must not contain CR or LF.
-    pub fn simple(&mut self, text: &str) {
+    pub(crate) fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']));
         self.buf.push(b'+');
         self.raw(text.as_bytes());
@@ -280,7 +280,7 @@ impl Reply {
     }
 
     /// Appends an error. `text` includes the error code but not the leading `-`.
-    pub fn error(&mut self, text: &[u8]) {
+    pub(crate) fn error(&mut self, text: &[u8]) {
         self.sanitized_line(b'-', text);
     }
 
@@ -298,24 +298,24 @@ impl Reply {
     }
 
     #[inline]
-    pub fn int(&mut self, n: i64) {
+    pub(crate) fn int(&mut self, n: i64) {
         self.header(b':', n);
     }
 
     /// Appends a length or count as an integer.
     #[inline]
-    pub fn len_int(&mut self, n: usize) {
+    pub(crate) fn len_int(&mut self, n: usize) {
         self.int(n as i64);
     }
 
     /// Appends a bulk string by copying it.
     #[inline]
-    pub fn bulk(&mut self, bytes: &[u8]) {
+    pub(crate) fn bulk(&mut self, bytes: &[u8]) {
         push_arg(&mut self.buf, bytes);
     }
 
     /// Appends a bulk string, without copying it if it has at least [`SHARED_BYTES_MIN`] bytes.
-    pub fn bulk_shared(&mut self, bytes: Bytes) {
+    pub(crate) fn bulk_shared(&mut self, bytes: Bytes) {
         if bytes.len() < SHARED_BYTES_MIN {
             return self.bulk(&bytes);
         }
@@ -326,12 +326,12 @@ impl Reply {
     }
 
     /// Appends an integer formatted as a bulk string.
-    pub fn bulk_int(&mut self, n: i64) {
+    pub(crate) fn bulk_int(&mut self, n: i64) {
         let mut digits = itoa::Buffer::new();
         self.bulk(digits.format(n).as_bytes());
     }
 
-    pub fn bulk_str(&mut self, text: &str) {
+    pub(crate) fn bulk_str(&mut self, text: &str) {
         self.bulk(text.as_bytes());
     }
 
@@ -345,7 +345,7 @@ impl Reply {
     }
 
     /// Appends a null (RESP2: a null array).
-    pub fn null_array(&mut self) {
+    pub(crate) fn null_array(&mut self) {
         match self.proto {
             Proto::Resp2 => self.raw(b"*-1\r\n"),
             Proto::Resp3 => self.raw(b"_\r\n"),
@@ -374,7 +374,7 @@ impl Reply {
     }
 
     /// Appends the header of an attribute of `n` pairs. RESP3 only.
-    pub fn attribute(&mut self, n: usize) {
+    pub(crate) fn attribute(&mut self, n: usize) {
         debug_assert_eq!(self.proto, Proto::Resp3);
         self.header(b'|', n as i64);
     }
@@ -388,7 +388,7 @@ impl Reply {
     }
 
     /// Appends a double (RESP2: a bulk string).
-    pub fn double(&mut self, value: f64) {
+    pub(crate) fn double(&mut self, value: f64) {
         if self.proto == Proto::Resp3 {
             self.buf.push(b',');
             num::push_f64(&mut self.buf, value);
@@ -411,7 +411,7 @@ impl Reply {
     }
 
     /// Appends a preformatted double, which may have more precision than an `f64` (RESP2: a bulk string).
-    pub fn number_text(&mut self, text: &[u8]) {
+    pub(crate) fn number_text(&mut self, text: &[u8]) {
         if self.proto == Proto::Resp2 {
             return self.bulk(text);
         }
@@ -421,7 +421,7 @@ impl Reply {
     }
 
     /// Appends a boolean (RESP2: the integer 0 or 1).
-    pub fn bool(&mut self, value: bool) {
+    pub(crate) fn bool(&mut self, value: bool) {
         self.raw(match (self.proto, value) {
             (Proto::Resp2, true) => b":1\r\n",
             (Proto::Resp2, false) => b":0\r\n",
@@ -431,7 +431,7 @@ impl Reply {
     }
 
     /// Appends a big number from its decimal digits (RESP2: a bulk string).
-    pub fn big_number(&mut self, digits: &[u8]) {
+    pub(crate) fn big_number(&mut self, digits: &[u8]) {
         match self.proto {
             Proto::Resp2 => self.bulk(digits),
             Proto::Resp3 => self.sanitized_line(b'(', digits),
@@ -439,7 +439,7 @@ impl Reply {
     }
 
     /// Appends a verbatim string with a three-character format such as `txt` (RESP2: a bulk string).
-    pub fn verbatim(&mut self, format: &str, text: &[u8]) {
+    pub(crate) fn verbatim(&mut self, format: &str, text: &[u8]) {
         match self.proto {
             Proto::Resp2 => self.bulk(text),
             Proto::Resp3 => {
@@ -454,7 +454,7 @@ impl Reply {
 
     /// Calls `head` to encode a header and inserts that header at `mark`. Used for an aggregate whose length
     /// is known only after its elements are written. The counterpart of Redis' `setDeferredArrayLen`.
-    pub fn insert_header(&mut self, mark: ReplyMark, head: impl FnOnce(&mut Reply)) {
+    pub(crate) fn insert_header(&mut self, mark: ReplyMark, head: impl FnOnce(&mut Reply)) {
         let mut tmp = Reply::new(self.proto);
         head(&mut tmp);
         let added = tmp.buf.len();

@@ -12,10 +12,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Maximum number of cached scripts that were added only by EVAL.
-pub const EVAL_SCRIPTS_MAX: usize = 500;
+pub(crate) const EVAL_SCRIPTS_MAX: usize = 500;
 
 /// A SHA1 digest as 40 lowercase hex digits.
-pub type Sha = [u8; 40];
+pub(crate) type Sha = [u8; 40];
 
 /// The index of a script in the [`ScriptCache`]. Valid until the script is evicted or flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl ScriptCache {
     }
 
     /// Sets the VM's memory limit. 0 means no limit.
-    pub fn set_limit(&mut self, bytes: usize) {
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
         self.limit = bytes;
         self.vm.set_limit(bytes);
     }
@@ -98,7 +98,7 @@ impl ScriptCache {
     }
 
     /// Returns the memory used by the cache, excluding the Lua VM.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let entry = size_of::<Script>() + 2 * (size_of::<Sha>() + 2 * size_of::<usize>());
         self.body_bytes + self.scripts.capacity() * entry
     }
@@ -115,13 +115,13 @@ impl ScriptCache {
 
     /// Looks up a script by its body, without computing a digest.
     #[inline]
-    pub fn find_body(&self, body: &[u8]) -> Option<ScriptId> {
+    pub(crate) fn find_body(&self, body: &[u8]) -> Option<ScriptId> {
         self.by_body.get(body).map(|id| ScriptId(*id))
     }
 
     /// Looks up a script by its hex digest, ignoring case.
     #[inline]
-    pub fn find_sha(&self, sha: &[u8]) -> Option<ScriptId> {
+    pub(crate) fn find_sha(&self, sha: &[u8]) -> Option<ScriptId> {
         let mut key: Sha = sha.try_into().ok()?;
         key.make_ascii_lowercase();
         self.by_sha.get(&key).map(|id| ScriptId(*id))
@@ -158,13 +158,13 @@ impl ScriptCache {
     }
 
     /// Exempts a script from eviction.
-    pub fn pin(&mut self, id: ScriptId) {
+    pub(crate) fn pin(&mut self, id: ScriptId) {
         self.unlink(id.0);
     }
 
     /// Marks a script as most recently used.
     #[inline]
-    pub fn touch(&mut self, id: ScriptId) {
+    pub(crate) fn touch(&mut self, id: ScriptId) {
         if self.newest != Some(id.0) && self.scripts[id.0].links.is_some() {
             self.unlink(id.0);
             self.link(id.0);
@@ -173,7 +173,7 @@ impl ScriptCache {
 
     /// Prepares the VM to run a script. See [`Vm::prepare_call`].
     #[inline]
-    pub fn prepare_call<'a>(
+    pub(crate) fn prepare_call<'a>(
         &mut self,
         id: ScriptId,
         keys: impl ExactSizeIterator<Item = &'a [u8]>,

@@ -29,7 +29,7 @@ pub struct FunctionInfo {
 
 /// A loaded function library.
 #[derive(Debug)]
-pub struct Library {
+pub(crate) struct Library {
     /// The source code, including the `#!` line.
     pub code: Arc<[u8]>,
     /// The functions, in registration order.
@@ -69,14 +69,14 @@ impl Functions {
     }
 
     /// Sets the VM's memory limit. 0 means no limit.
-    pub fn set_limit(&mut self, bytes: usize) {
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
         self.limit = bytes;
         self.vm.set_limit(bytes);
     }
 
     /// Calls `run` with the memory limit disabled. A library that was accepted earlier, here or on the
     /// primary, must not fail to load.
-    pub fn without_limit<T>(&mut self, run: impl FnOnce(&mut Functions) -> T) -> T {
+    pub(crate) fn without_limit<T>(&mut self, run: impl FnOnce(&mut Functions) -> T) -> T {
         let limit = self.limit;
         self.set_limit(0);
         let result = run(self);
@@ -85,12 +85,12 @@ impl Functions {
     }
 
     /// Returns all libraries, sorted by name.
-    pub fn libraries(&self) -> impl Iterator<Item = (&[u8], &Library)> {
+    pub(crate) fn libraries(&self) -> impl Iterator<Item = (&[u8], &Library)> {
         self.libraries.iter().map(|(name, library)| (name.as_slice(), library))
     }
 
     /// Returns the source of every library, which is all that an RDB file stores.
-    pub fn sources(&self) -> Vec<&[u8]> {
+    pub(crate) fn sources(&self) -> Vec<&[u8]> {
         self.libraries.values().map(|library| &*library.code).collect()
     }
 
@@ -103,12 +103,12 @@ impl Functions {
     }
 
     /// Returns the number of functions in all libraries.
-    pub fn function_count(&self) -> usize {
+    pub(crate) fn function_count(&self) -> usize {
         self.names.len()
     }
 
     /// Returns the memory used by the libraries, excluding the Lua VM.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let of_function = |f: &FunctionInfo| {
             size_of::<FunctionInfo>() + 2 * f.name.len() + f.description.as_ref().map_or(0, Vec::len)
         };
@@ -128,7 +128,7 @@ impl Functions {
     }
 
     /// Prepares the VM to run a function. Returns false if no function has this name.
-    pub fn prepare_call<'a>(
+    pub(crate) fn prepare_call<'a>(
         &mut self,
         name: &[u8],
         keys: impl ExactSizeIterator<Item = &'a [u8]>,
@@ -241,7 +241,7 @@ impl Functions {
     }
 
     /// Removes a library. Returns false if no library has this name.
-    pub fn delete(&mut self, name: &[u8]) -> bool {
+    pub(crate) fn delete(&mut self, name: &[u8]) -> bool {
         let Some(library) = self.libraries.remove(name) else { return false };
         for function in library.functions {
             self.names.remove(&function.name.to_ascii_lowercase());

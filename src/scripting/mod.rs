@@ -1,16 +1,16 @@
 //! Scripting state: the EVAL script cache, the function libraries and the currently running script. The Lua
 //! VM is in the `aikv-lua` crate, and `server::scripting` executes the commands that scripts call.
 
-pub mod cache;
-pub mod debugger;
-pub mod functions;
+pub(crate) mod cache;
+pub(crate) mod debugger;
+pub(crate) mod functions;
 
 use crate::command::script_flags::ScriptFlags;
 use aikv_lua::{ScriptOutcome, Vm, WriteProgress};
 use cache::{ScriptCache, ScriptId};
 use functions::Functions;
 
-pub use aikv_lua::{CallArg, ReplyWriter, ScriptError, ScriptStep};
+pub(crate) use aikv_lua::{CallArg, ReplyWriter, ScriptError, ScriptStep};
 
 /// The error for a return value whose reply would exceed `lua-memory-limit`.
 const REPLY_TOO_LONG: &[u8] = b"ERR Script reply exceeds lua-memory-limit";
@@ -66,18 +66,18 @@ impl Scripts {
     }
 
     /// Sets the memory limit of each VM. 0 means no limit.
-    pub fn set_limit(&mut self, bytes: usize) {
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
         self.cache.set_limit(bytes);
         self.functions.set_limit(bytes);
     }
 
     /// Returns true if a script is running or suspended.
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.run.is_some()
     }
 
     /// Returns true if other clients get BUSY errors because of the running script.
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.run.as_ref().is_some_and(|run| run.busy)
     }
 
@@ -104,7 +104,7 @@ impl Scripts {
     }
 
     /// Returns the VM of the running script or function, or the EVAL VM if none is running.
-    pub fn vm(&mut self) -> &mut Vm {
+    pub(crate) fn vm(&mut self) -> &mut Vm {
         match self.run.as_ref().map(|run| &run.target) {
             Some(ScriptTarget::Function(_)) => &mut self.functions.vm,
             _ => &mut self.cache.vm,
@@ -112,7 +112,7 @@ impl Scripts {
     }
 
     /// Returns the SHA1 digest of the running script or the name of the running function, as shown in errors.
-    pub fn running_name(&self) -> Vec<u8> {
+    pub(crate) fn running_name(&self) -> Vec<u8> {
         match self.run.as_ref().map(|run| &run.target) {
             Some(ScriptTarget::Script(id)) => self.cache.get(*id).sha.to_vec(),
             Some(ScriptTarget::Function(name)) => name.clone(),

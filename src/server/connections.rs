@@ -6,7 +6,7 @@ use crate::client_id::ClientIndex;
 use aikv_sys::log;
 
 /// The error reply to send before closing a rejected connection.
-pub type RejectionReply = &'static [u8];
+pub(super) type RejectionReply = &'static [u8];
 
 /// Sent to a remote client when `protected-mode` is on and the default user has no password.
 const PROTECTED_MODE: &[u8] =
@@ -59,7 +59,7 @@ impl Server {
 
     /// Finishes accepting a TLS client after its handshake. If `name`, taken from the client certificate, is
     /// an enabled ACL user, the client is authenticated as that user.
-    pub fn on_tls_established(&mut self, index: ClientIndex, name: Option<Vec<u8>>) {
+    pub(crate) fn on_tls_established(&mut self, index: ClientIndex, name: Option<Vec<u8>>) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         if self.is_denied_by_protected_mode(&client.conn) {
             self.stats.counters.rejected_connections += 1;

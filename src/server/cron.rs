@@ -36,7 +36,7 @@ const JOBS: &[CronJob] = &[
 
 /// Scheduling state of the periodic jobs.
 #[derive(Default)]
-pub struct CronState {
+pub(crate) struct CronState {
     /// Time of each job's last run, indexed like [`JOBS`].
     last_run: Vec<MonoMs>,
     /// Number of cron runs, for INFO and tests.

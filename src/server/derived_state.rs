@@ -69,7 +69,7 @@ impl Server {
     }
 
     /// Recomputes only the expire policy. This is cheap enough for `set_applying`.
-    pub(super) fn refresh_expire_policy(&mut self) {
+    fn refresh_expire_policy(&mut self) {
         self.keyspace.expire_policy = self.compute_expire_policy();
     }
 

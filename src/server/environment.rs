@@ -137,10 +137,10 @@ pub struct ProcessInfo {
 
 /// Tests whether the configured addresses can be bound, given those that are already bound. Provided by
 /// `net`.
-pub type ListenCheck = fn(&Config, &[SocketAddr]) -> std::io::Result<()>;
+pub(crate) type ListenCheck = fn(&Config, &[SocketAddr]) -> std::io::Result<()>;
 
 /// Opens a blocking socket on a client's descriptor, bypassing the event loop. Used by the Lua debugger.
-pub type OpenBlockingSocket = fn(i32) -> Box<dyn DebuggerConn>;
+pub(crate) type OpenBlockingSocket = fn(i32) -> Box<dyn DebuggerConn>;
 
 /// The server's interface to its process and to the network layer.
 pub struct Environment {
@@ -182,7 +182,7 @@ impl Default for Environment {
 
 impl ProcessInfo {
     /// Returns the port to report where only one fits: the plaintext port, or else the TLS port.
-    pub fn any_port(&self) -> u16 {
+    pub(super) fn any_port(&self) -> u16 {
         if self.port > 0 { self.port } else { self.tls_port }
     }
 }
@@ -195,7 +195,7 @@ impl Environment {
     }
 
     /// Returns true once a fatal error has been reported with [`NetOp::Fail`].
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.has_failed
     }
 

@@ -8,7 +8,7 @@ use aikv_sys::signals::Signal;
 
 /// The source of the dataset that is being loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LoadSource {
+pub(crate) enum LoadSource {
     /// An RDB file.
     Rdb,
     /// The AOF, which records the deletion of each expired key.
@@ -41,7 +41,7 @@ pub struct Pause {
 
 /// A shutdown that is waiting for replicas to catch up.
 #[derive(Clone, Copy, Debug)]
-pub struct PendingShutdown {
+pub(crate) struct PendingShutdown {
     pub flags: ShutdownFlags,
     /// When the shutdown proceeds anyway.
     pub until: MonoMs,
@@ -67,50 +67,50 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub fn start_loading(&mut self, source: LoadSource) {
+    pub(super) fn start_loading(&mut self, source: LoadSource) {
         self.loading = Some(source);
     }
 
-    pub fn start_async_loading(&mut self) {
+    pub(super) fn start_async_loading(&mut self) {
         self.async_loading = true;
     }
 
     /// Ends both normal and async loading.
-    pub fn finish_loading(&mut self) {
+    pub(super) fn finish_loading(&mut self) {
         self.loading = None;
         self.async_loading = false;
     }
 
-    pub fn is_async_loading(&self) -> bool {
+    pub(super) fn is_async_loading(&self) -> bool {
         self.async_loading
     }
 
     #[inline]
-    pub fn is_loading(&self) -> bool {
+    pub(super) fn is_loading(&self) -> bool {
         self.loading.is_some()
     }
 
     /// Returns true while the AOF is being loaded.
-    pub fn is_replaying(&self) -> bool {
+    pub(super) fn is_replaying(&self) -> bool {
         self.loading == Some(LoadSource::Aof)
     }
 
-    pub fn set_replica(&mut self, is_replica: bool) {
+    pub(super) fn set_replica(&mut self, is_replica: bool) {
         self.is_replica = is_replica;
     }
 
     #[inline]
-    pub fn is_replica(&self) -> bool {
+    pub(super) fn is_replica(&self) -> bool {
         self.is_replica
     }
 
-    pub fn set_applying(&mut self, is_applying: bool) {
+    pub(super) fn set_applying(&mut self, is_applying: bool) {
         self.is_applying = is_applying;
     }
 
     /// Returns true while a command from the primary is executing.
     #[inline]
-    pub fn is_applying(&self) -> bool {
+    pub(crate) fn is_applying(&self) -> bool {
         self.is_applying
     }
 
@@ -122,17 +122,17 @@ impl Lifecycle {
         *current = Some(Pause { all: pause.all || old.all, until: pause.until.max(old.until) });
     }
 
-    pub fn is_paused_for(&self, reason: PauseReason) -> bool {
+    pub(super) fn is_paused_for(&self, reason: PauseReason) -> bool {
         self.pauses[reason as usize].is_some()
     }
 
     /// Ends a pause. Returns false if there was none for this reason.
-    pub fn unpause(&mut self, reason: PauseReason) -> bool {
+    pub(super) fn unpause(&mut self, reason: PauseReason) -> bool {
         self.pauses[reason as usize].take().is_some()
     }
 
     /// Ends the pauses that have timed out. Returns true if there were any.
-    pub fn end_expired_pauses(&mut self, now: MonoMs) -> bool {
+    pub(super) fn end_expired_pauses(&mut self, now: MonoMs) -> bool {
         let mut ended = false;
         for pause in &mut self.pauses {
             ended |= pause.take_if(|pause| pause.until <= now).is_some();
@@ -141,53 +141,53 @@ impl Lifecycle {
     }
 
     /// Returns the combination of all active pauses: the strictest scope and the earliest end time.
-    pub fn current_pause(&self) -> Option<Pause> {
+    pub(super) fn current_pause(&self) -> Option<Pause> {
         let combine = |a: Pause, b: Pause| Pause { all: a.all || b.all, until: a.until.min(b.until) };
         self.pauses.iter().flatten().copied().reduce(combine)
     }
 
     /// Records a shutdown signal.
-    pub fn request_shutdown(&mut self, signal: Signal) {
+    pub(super) fn request_shutdown(&mut self, signal: Signal) {
         self.shutdown_signal = Some(signal);
     }
 
     /// Returns true if a shutdown signal is pending or a shutdown is waiting for replicas.
-    pub fn is_shutting_down(&self) -> bool {
+    pub(super) fn is_shutting_down(&self) -> bool {
         self.shutdown_signal.is_some() || self.pending_shutdown.is_some()
     }
 
     /// Takes the pending shutdown signal, in order to act on it or cancel it.
-    pub fn take_shutdown_signal(&mut self) -> Option<Signal> {
+    pub(super) fn take_shutdown_signal(&mut self) -> Option<Signal> {
         self.shutdown_signal.take()
     }
 
     /// Returns the shutdown that is waiting for replicas, if any.
-    pub fn pending_shutdown(&self) -> Option<PendingShutdown> {
+    pub(super) fn pending_shutdown(&self) -> Option<PendingShutdown> {
         self.pending_shutdown
     }
 
     /// Delays a shutdown until the replicas have caught up.
-    pub fn defer_shutdown(&mut self, shutdown: PendingShutdown) {
+    pub(super) fn defer_shutdown(&mut self, shutdown: PendingShutdown) {
         self.pending_shutdown = Some(shutdown);
     }
 
     /// Cancels the shutdown that is waiting for replicas. Returns false if there is none.
-    pub fn cancel_pending_shutdown(&mut self) -> bool {
+    pub(super) fn cancel_pending_shutdown(&mut self) -> bool {
         self.pending_shutdown.take().is_some()
     }
 
     /// Records that the files are in their final state. The process exits at the end of this iteration.
-    pub fn begin_exit(&mut self) {
+    pub(super) fn begin_exit(&mut self) {
         self.is_exiting = true;
     }
 
-    pub fn is_exiting(&self) -> bool {
+    pub(super) fn is_exiting(&self) -> bool {
         self.is_exiting
     }
 
     /// Returns how expired keys must be treated in the current state. `active` is false if active expiry is
     /// disabled.
-    pub fn expire_policy(&self, active: bool) -> ExpirePolicy {
+    pub(crate) fn expire_policy(&self, active: bool) -> ExpirePolicy {
         match self.loading {
             Some(LoadSource::Aof | LoadSource::FullResync) => ExpirePolicy::Ignore,
             Some(LoadSource::Rdb) if self.is_replica => ExpirePolicy::Ignore,

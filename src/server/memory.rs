@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 impl Server {
     /// Evicts keys while used memory exceeds `maxmemory`, like `performEvictions` in Redis. Returns false if
     /// memory is still over the limit and nothing more can be evicted.
-    pub fn perform_evictions(&mut self) -> bool {
+    pub(super) fn perform_evictions(&mut self) -> bool {
         self.memory.eviction.uncounted_bytes = self.uncounted_bytes();
         if !self.memory.eviction.start_round(&self.keyspace, &self.config, &self.time.clock) {
             return true;
@@ -29,7 +29,7 @@ impl Server {
 
     /// Returns the memory that does not count toward `maxmemory`: replica output, the replication buffer
     /// beyond the backlog, unwritten AOF data and the Raft logs. Evicting keys would only make these grow.
-    pub fn uncounted_bytes(&self) -> usize {
+    pub(crate) fn uncounted_bytes(&self) -> usize {
         let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
         let output: usize = clients.map(|client| client.reply.memory_bytes()).sum();
         let raft_logs =
@@ -86,7 +86,7 @@ impl Server {
 
     /// Returns the memory used by everything except the dataset: startup allocations, clients, hash tables,
     /// scripts and the replication buffer.
-    pub fn overhead_bytes(&self) -> usize {
+    pub(super) fn overhead_bytes(&self) -> usize {
         let tables: usize =
             (0..self.keyspace.databases()).map(|db| self.keyspace.db(db).overhead_bytes()).sum();
         let scripts = &self.scripting.scripts;

@@ -26,7 +26,7 @@ const SLOWLOG_ENTRIES_MAX: usize = 32;
 impl Server {
     /// Takes a snapshot of the current metrics. While `dashboard_open` is true, commands are also sampled for
     /// hot keys.
-    pub fn metrics_snapshot(&mut self, dashboard_open: bool) -> MetricsSnapshot {
+    pub(crate) fn metrics_snapshot(&mut self, dashboard_open: bool) -> MetricsSnapshot {
         let start_ns = self.time.clock.mono_ns();
         self.stats.hot_keys.set_sampling(dashboard_open, MonoMs::from_ms(start_ns / 1_000_000));
         self.slow_threshold_ns = self.compute_slow_threshold_ns();

@@ -8,7 +8,7 @@ use std::io;
 use std::time::Duration;
 
 /// Connects to a host (name or IP address) and port with a timeout. Uses TLS if a context is passed.
-pub type Dial = fn(&str, u16, Duration, Option<&TlsContext>) -> io::Result<Box<dyn MigrateTransport>>;
+pub(crate) type Dial = fn(&str, u16, Duration, Option<&TlsContext>) -> io::Result<Box<dyn MigrateTransport>>;
 
 /// A blocking byte stream. A call fails with `TimedOut` if it makes no progress for the `idle` duration.
 pub trait MigrateTransport: Send {
@@ -19,7 +19,7 @@ pub trait MigrateTransport: Send {
 }
 
 /// The default [`Dial`], which always fails.
-pub fn no_network(
+pub(crate) fn no_network(
     _: &str,
     _: u16,
     _: Duration,
@@ -89,7 +89,7 @@ impl MigrateConn {
 
     /// Receives one line without its terminator, truncating a long one. An error marks the connection as
     /// broken.
-    pub fn receive_line(&mut self, idle: Duration) -> io::Result<Vec<u8>> {
+    pub(super) fn receive_line(&mut self, idle: Duration) -> io::Result<Vec<u8>> {
         let result = self.read_line(idle);
         self.broken |= result.is_err();
         result
@@ -148,7 +148,7 @@ impl MigrateConnCache {
 
     /// Caches a connection unless it is broken or has unread data. Evicts the least recently used one if the
     /// cache is full.
-    pub fn put(&mut self, destination: MigrateDestination, mut conn: MigrateConn, now: MonoMs) {
+    pub(crate) fn put(&mut self, destination: MigrateDestination, mut conn: MigrateConn, now: MonoMs) {
         if conn.broken || !conn.is_drained() {
             return;
         }
@@ -163,7 +163,7 @@ impl MigrateConnCache {
     }
 
     /// Closes the connections that have been idle for too long.
-    pub fn close_unused(&mut self, now: MonoMs) {
+    pub(super) fn close_unused(&mut self, now: MonoMs) {
         self.conns.retain(|_, conn| now.ms_since(conn.last_used) <= CACHE_IDLE_TIMEOUT_MS);
     }
 }

@@ -2,23 +2,23 @@
 //! parameter, so tests can drive it directly. The `net` module, or a test, accepts clients, fills their query
 //! buffers, calls `Server::process_input`, and performs the I/O that [`Clients`] has queued.
 
-pub mod cluster;
-pub mod commands;
+pub(crate) mod cluster;
+pub(crate) mod commands;
 mod connections;
-pub mod cron;
+pub(crate) mod cron;
 mod derived_state;
-pub mod environment;
-pub mod exec;
+pub(crate) mod environment;
+pub(crate) mod exec;
 mod init;
-pub mod lifecycle;
+pub(crate) mod lifecycle;
 mod memory;
 mod metrics;
-pub mod migrate_conn;
+pub(crate) mod migrate_conn;
 mod notify;
 mod persistence;
 mod process;
-pub mod replication;
-pub mod scripting;
+pub(crate) mod replication;
+pub(crate) mod scripting;
 mod shutdown;
 #[cfg(test)]
 mod tests;
@@ -52,11 +52,11 @@ use scripting::state::ScriptState;
 use std::sync::Arc;
 
 /// The handler of a command that needs the whole server instead of only the keyspace.
-pub type ServerFn = fn(&mut ServerCtx<'_>) -> CmdResult;
+pub(crate) type ServerFn = fn(&mut ServerCtx<'_>) -> CmdResult;
 
 /// How a server command is executed.
 #[derive(Clone, Copy)]
-pub enum ServerHandler {
+pub(crate) enum ServerHandler {
     Server(ServerFn),
     /// A handler that runs a script. The flags that the script declares replace those of the command spec.
     Script(ServerFn, ScriptSource),
@@ -65,7 +65,7 @@ pub enum ServerHandler {
 }
 
 /// The context passed to the handler of a server command.
-pub struct ServerCtx<'a> {
+pub(crate) struct ServerCtx<'a> {
     pub server: &'a mut Server,
     /// The calling client, checked out of [`Clients`] while the command runs.
     pub client: &'a mut Client,
@@ -138,7 +138,7 @@ impl Server {
 
     /// Returns the Unix time in µs as seen by commands. It is constant within an execution unit, except while
     /// a busy script is suspended.
-    pub fn command_time_us(&self) -> i64 {
+    fn command_time_us(&self) -> i64 {
         self.time.wall_us_at(self.unit.time_ns)
     }
 
@@ -175,7 +175,7 @@ impl Server {
             || (!self.replication.replicas.is_empty() && self.has_pending_replica_output())
     }
 
-    pub fn is_loading(&self) -> bool {
+    fn is_loading(&self) -> bool {
         self.lifecycle.is_loading()
     }
 

@@ -11,7 +11,7 @@ const WATCHDOG_MIN_MS: u64 = 500;
 
 impl Server {
     /// Updates the process title if `set-proc-title` is enabled.
-    pub fn set_process_title(&self) {
+    pub(crate) fn set_process_title(&self) {
         if self.config.set_proc_title {
             process::set_title(&self.process_title());
         }
@@ -44,7 +44,7 @@ impl Server {
     }
 
     /// Applies the process-level options at startup. Failures are logged and are not fatal.
-    pub fn tune_process(&mut self) {
+    pub(crate) fn tune_process(&mut self) {
         self.apply_watchdog();
         for applied in [self.apply_oom_score(), self.apply_jemalloc_thread()] {
             if let Err(error) = applied {

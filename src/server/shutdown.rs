@@ -29,13 +29,13 @@ pub(super) enum ShutdownResult {
 
 impl Server {
     /// Records a shutdown signal. The next cron run acts on it.
-    pub fn shutdown_by_signal(&mut self, signal: Signal) {
+    pub(crate) fn shutdown_by_signal(&mut self, signal: Signal) {
         log::warn!("Received {} scheduling shutdown...", signal_name(signal));
         self.lifecycle.request_shutdown(signal);
     }
 
     /// Starts the shutdown that a signal requested, or continues one that is waiting for replicas.
-    pub(crate) fn shutdown_cron(&mut self) {
+    pub(super) fn shutdown_cron(&mut self) {
         if self.lifecycle.pending_shutdown().is_some() {
             return self.continue_shutdown();
         }

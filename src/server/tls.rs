@@ -7,7 +7,7 @@ use aikv_sys::log;
 
 impl Server {
     /// Loads the configured certificates and keys. Established connections keep their old TLS context.
-    pub fn load_tls(&mut self) -> Result<(), String> {
+    pub(crate) fn load_tls(&mut self) -> Result<(), String> {
         // Record the file versions first, so that a change during loading triggers another reload.
         let versions = tls::file_versions(&self.config);
         self.env.tls = TlsContext::load(&self.config)?;
@@ -19,7 +19,7 @@ impl Server {
     }
 
     /// Reloads certificates and keys, and keeps the old ones on failure.
-    pub fn reload_certificates(&mut self) {
+    pub(crate) fn reload_certificates(&mut self) {
         match self.load_tls() {
             Ok(()) if self.env.tls.is_none() => {}
             Ok(()) => log::info!("Reloaded TLS certificates and keys"),
@@ -30,7 +30,7 @@ impl Server {
     }
 
     /// Reloads certificates and keys if their files have changed (`tls-auto-reload-interval`).
-    pub fn maybe_reload_certificates(&mut self) {
+    pub(super) fn maybe_reload_certificates(&mut self) {
         let period_ms = self.config.tls_auto_reload_interval * 1000;
         let now = self.time.now.mono();
         if self.env.tls.is_some() && self.env.tls_watch.poll_changed(&self.config, period_ms, now) {

@@ -28,7 +28,7 @@ impl CommandStats {
 
     /// Counts an executed call. If `track` is set, also records its duration in the histogram.
     #[inline]
-    pub fn record_call(&mut self, id: usize, ns: u64, track: bool) {
+    pub(crate) fn record_call(&mut self, id: usize, ns: u64, track: bool) {
         let c = &mut self.0[id];
         c.calls += 1;
         c.ns += ns;
@@ -37,11 +37,11 @@ impl CommandStats {
         }
     }
 
-    pub fn record_failure(&mut self, id: usize) {
+    pub(crate) fn record_failure(&mut self, id: usize) {
         self.0[id].failed += 1;
     }
 
-    pub fn record_rejection(&mut self, id: usize) {
+    pub(crate) fn record_rejection(&mut self, id: usize) {
         self.0[id].rejected += 1;
     }
 

@@ -23,7 +23,7 @@ pub struct Durations {
 }
 
 impl Durations {
-    pub fn record(&mut self, ns: u64) {
+    pub(crate) fn record(&mut self, ns: u64) {
         self.counts.record(ns);
         self.sum_ns += ns;
     }
@@ -37,7 +37,7 @@ impl Default for Histogram {
 
 impl Histogram {
     #[inline]
-    pub fn record(&mut self, ns: u64) {
+    pub(crate) fn record(&mut self, ns: u64) {
         let i = index(ns);
         self.counts[i] = self.counts[i].saturating_add(1);
         self.total += 1;
@@ -67,7 +67,7 @@ impl Histogram {
     }
 
     /// Returns the duration in nanoseconds that `percent` percent of the values do not exceed.
-    pub fn percentile(&self, percent: f64) -> u64 {
+    pub(crate) fn percentile(&self, percent: f64) -> u64 {
         let rank = ((percent / 100.0 * self.total as f64).ceil() as u64).clamp(1, self.total.max(1));
         let mut seen = 0;
         for (i, count) in self.counts.iter().enumerate() {
@@ -82,7 +82,7 @@ impl Histogram {
     /// Returns pairs of a limit in µs and the number of values at or below that limit. The limits are powers
     /// of two. The list starts at the first limit with a nonzero count and ends at the first that covers all
     /// values.
-    pub fn powers_of_two_us(&self) -> Vec<(u64, u64)> {
+    pub(crate) fn powers_of_two_us(&self) -> Vec<(u64, u64)> {
         let mut out = Vec::new();
         let (mut seen, mut i, mut limit_us) = (0, 0, 1u64);
         while seen < self.total {

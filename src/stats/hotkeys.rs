@@ -34,7 +34,7 @@ pub struct HotkeysOptions {
 }
 
 /// The keys and cost of one executed command.
-pub struct CommandUsage<'a> {
+pub(crate) struct CommandUsage<'a> {
     pub db: usize,
     pub keys: &'a [&'a [u8]],
     /// Execution time.
@@ -45,7 +45,7 @@ pub struct CommandUsage<'a> {
 
 /// The total cost of a set of commands.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CommandCost {
+pub(crate) struct CommandCost {
     /// Execution time.
     pub ns: u64,
     /// Size of the requests plus the replies.
@@ -61,7 +61,7 @@ impl CommandCost {
 
 /// The running totals of a HOTKEYS session.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SessionTotals {
+pub(crate) struct SessionTotals {
     pub all: CommandCost,
     /// The commands on the selected slots.
     pub selected: CommandCost,
@@ -71,7 +71,7 @@ pub struct SessionTotals {
 
 /// CPU time of the process.
 #[derive(Clone, Copy, Debug)]
-pub struct CpuTime {
+pub(crate) struct CpuTime {
     pub user_us: u64,
     pub sys_us: u64,
 }
@@ -115,11 +115,11 @@ impl HotkeysSession {
         &self.options
     }
 
-    pub fn start_time(&self) -> UnixMs {
+    pub(crate) fn start_time(&self) -> UnixMs {
         self.started_unix
     }
 
-    pub fn totals(&self) -> SessionTotals {
+    pub(crate) fn totals(&self) -> SessionTotals {
         self.totals
     }
 
@@ -139,7 +139,7 @@ impl HotkeysSession {
     }
 
     /// Returns the CPU time used during the session, given the current total of the process.
-    pub fn cpu_time_used(&self, current: CpuTime) -> CpuTime {
+    pub(crate) fn cpu_time_used(&self, current: CpuTime) -> CpuTime {
         if self.ended.is_some() {
             return self.cpu_time;
         }
@@ -150,7 +150,7 @@ impl HotkeysSession {
     }
 
     /// Returns how long the session has been running, or ran.
-    pub fn duration_ms(&self, now: MonoMs) -> u64 {
+    pub(crate) fn duration_ms(&self, now: MonoMs) -> u64 {
         self.ended.unwrap_or(now).ms_since(self.started)
     }
 
@@ -181,17 +181,17 @@ impl HotkeysSession {
     }
 
     /// Returns the top keys by execution time in nanoseconds.
-    pub fn by_ns(&self) -> Vec<WeightedKey> {
+    pub(crate) fn by_ns(&self) -> Vec<WeightedKey> {
         self.by_ns.top(self.options.count)
     }
 
     /// Returns the top keys by network bytes.
-    pub fn by_bytes(&self) -> Vec<WeightedKey> {
+    pub(crate) fn by_bytes(&self) -> Vec<WeightedKey> {
         self.by_bytes.top(self.options.count)
     }
 
     /// Returns the bytes attributed to all keys together.
-    pub fn key_bytes(&self) -> u64 {
+    pub(crate) fn key_bytes(&self) -> u64 {
         self.by_bytes.total()
     }
 }
@@ -212,7 +212,7 @@ impl HotKeys {
     /// Returns true while a HOTKEYS session needs every command. The server caches this in its derived state,
     /// which must be refreshed after a session is started or stopped.
     #[inline]
-    pub fn is_tracking(&self) -> bool {
+    pub(crate) fn is_tracking(&self) -> bool {
         self.tracking
     }
 
@@ -222,18 +222,18 @@ impl HotKeys {
     }
 
     /// Returns true if a session is running. Ends it first if its duration has elapsed.
-    pub fn has_active_session(&mut self, now: MonoMs, cpu_time: CpuTime) -> bool {
+    pub(crate) fn has_active_session(&mut self, now: MonoMs, cpu_time: CpuTime) -> bool {
         self.session.as_mut().is_some_and(|session| session.is_active(now, cpu_time))
     }
 
     /// Starts a session and discards the results of the previous one.
-    pub fn start_session(&mut self, options: HotkeysOptions, now: Now, cpu_time: CpuTime) {
+    pub(crate) fn start_session(&mut self, options: HotkeysOptions, now: Now, cpu_time: CpuTime) {
         self.session = Some(HotkeysSession::new(options, now, cpu_time));
         self.tracking = true;
     }
 
     /// Stops tracking and keeps the results. Returns false if no session was running.
-    pub fn stop_session(&mut self, now: MonoMs, cpu_time: CpuTime) -> bool {
+    pub(crate) fn stop_session(&mut self, now: MonoMs, cpu_time: CpuTime) -> bool {
         self.tracking = false;
         let was_active = self.has_active_session(now, cpu_time);
         if was_active && let Some(session) = &mut self.session {
@@ -243,18 +243,18 @@ impl HotKeys {
     }
 
     /// Discards the results of a session that has ended.
-    pub fn discard_session(&mut self) {
+    pub(crate) fn discard_session(&mut self) {
         self.session = None;
     }
 
     /// Returns true while sampling for the dashboard is on.
     #[inline]
-    pub fn is_sampling(&self) -> bool {
+    pub(crate) fn is_sampling(&self) -> bool {
         self.samples.is_some()
     }
 
     /// Turns sampling for the dashboard on or off. While it is on, also applies the periodic decay.
-    pub fn set_sampling(&mut self, on: bool, now: MonoMs) {
+    pub(crate) fn set_sampling(&mut self, on: bool, now: MonoMs) {
         match (on, &mut self.samples) {
             (false, samples) => *samples = None,
             (true, None) => {
@@ -283,7 +283,7 @@ impl HotKeys {
     }
 
     /// Records the keys of the command that was just counted.
-    pub fn record_keys(&mut self, usage: &CommandUsage<'_>) {
+    pub(crate) fn record_keys(&mut self, usage: &CommandUsage<'_>) {
         if let Some(samples) = &mut self.samples {
             usage.keys.iter().for_each(|key| samples.add(usage.db, key, SAMPLE_WEIGHT));
         }
@@ -293,7 +293,7 @@ impl HotKeys {
     }
 
     /// Returns the hottest recently sampled keys, each with its share of key accesses in percent.
-    pub fn hottest(&self) -> Vec<(WeightedKey, f64)> {
+    pub(crate) fn hottest(&self) -> Vec<(WeightedKey, f64)> {
         let Some(samples) = &self.samples else { return Vec::new() };
         let share = |entry: WeightedKey| {
             let percent = entry.weight as f64 * 100.0 / samples.total().max(1) as f64;

@@ -32,7 +32,7 @@ pub struct LatencyMonitor {
 
 impl LatencyMonitor {
     /// Records an event's duration if it reaches the threshold.
-    pub fn record(&mut self, event: &'static str, config: &Config, now: Now, ms: u64) {
+    pub(crate) fn record(&mut self, event: &'static str, config: &Config, now: Now, ms: u64) {
         let threshold_ms = config.latency_monitor_threshold;
         if threshold_ms > 0 && ms >= threshold_ms {
             self.add(event, now.wall_ms / 1000, ms);

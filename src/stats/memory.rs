@@ -16,7 +16,7 @@ pub struct MemoryStats {
 
 impl MemoryStats {
     /// Takes a new sample.
-    pub fn sample(&mut self) {
+    pub(crate) fn sample(&mut self) {
         self.peak = self.peak.max(alloc::used_memory());
         self.rss = process::rss_bytes();
         self.allocator = alloc::stats();

@@ -1,25 +1,25 @@
 //! Server statistics: counters, rates, the command logs, the latency monitor and hot keys. The commands that
 //! report them are in `server::commands`.
 
-pub mod commands;
-pub mod errors;
-pub mod histogram;
-pub mod hotkeys;
-pub mod latency;
-pub mod memory;
-pub mod rates;
-pub mod slots;
-pub mod slowlog;
-pub mod top_k;
+pub(crate) mod commands;
+pub(crate) mod errors;
+pub(crate) mod histogram;
+pub(crate) mod hotkeys;
+pub(crate) mod latency;
+pub(crate) mod memory;
+pub(crate) mod rates;
+pub(crate) mod slots;
+pub(crate) mod slowlog;
+pub(crate) mod top_k;
 
-pub use commands::CommandStats;
-pub use errors::ErrorStats;
-pub use hotkeys::HotKeys;
-pub use latency::LatencyMonitor;
-pub use memory::MemoryStats;
-pub use rates::Rates;
-pub use slots::SlotStats;
-pub use slowlog::SlowLog;
+pub(crate) use commands::CommandStats;
+pub(crate) use errors::ErrorStats;
+pub(crate) use hotkeys::HotKeys;
+pub(crate) use latency::LatencyMonitor;
+pub(crate) use memory::MemoryStats;
+pub(crate) use rates::Rates;
+pub(crate) use slots::SlotStats;
+pub(crate) use slowlog::SlowLog;
 
 use crate::config::Config;
 use aikv_sys::log;
@@ -109,7 +109,7 @@ pub struct Stats {
 
 impl Stats {
     /// Counts an error reply by its code.
-    pub fn count_error(&mut self, code: &[u8]) {
+    pub(crate) fn count_error(&mut self, code: &[u8]) {
         self.counters.error_replies += 1;
         if let Some(codes) = self.errors.count(code) {
             let names: Vec<_> = codes.keys().map(|code| String::from_utf8_lossy(code)).collect();
@@ -122,7 +122,7 @@ impl Stats {
     }
 
     /// Trims the three command logs to their configured lengths.
-    pub fn trim_logs(&mut self, config: &Config) {
+    pub(crate) fn trim_logs(&mut self, config: &Config) {
         self.slowlog.trim(config.slowlog_max_len);
         self.large_requests.trim(config.commandlog_large_request_max_len);
         self.large_replies.trim(config.commandlog_large_reply_max_len);

@@ -20,7 +20,7 @@ pub struct Rate {
 
 impl Rate {
     /// Samples a monotonically increasing counter.
-    pub fn sample(&mut self, now_ns: u64, value: u64) {
+    pub(crate) fn sample(&mut self, now_ns: u64, value: u64) {
         if let Some(last) = self.last {
             let elapsed = now_ns.saturating_sub(last.mono_ns);
             if elapsed == 0 {
@@ -34,7 +34,7 @@ impl Rate {
     }
 
     /// Returns the mean rate per second over the recent samples.
-    pub fn per_second(&self) -> u64 {
+    pub(crate) fn per_second(&self) -> u64 {
         self.samples.iter().sum::<u64>() / SAMPLES as u64
     }
 }

@@ -19,7 +19,7 @@ pub struct SlotStats {
 
 impl SlotStats {
     /// Adds the usage of one command.
-    pub fn record(&mut self, slot: u16, usage: SlotUsage) {
+    pub(crate) fn record(&mut self, slot: u16, usage: SlotUsage) {
         if self.slots.is_empty() {
             self.slots.resize(usize::from(SLOTS), SlotUsage::default());
         }
@@ -34,7 +34,7 @@ impl SlotStats {
     }
 
     /// Resets a slot that has moved to another node.
-    pub fn reset_slot(&mut self, slot: u16) {
+    pub(crate) fn reset_slot(&mut self, slot: u16) {
         if let Some(total) = self.slots.get_mut(usize::from(slot)) {
             *total = SlotUsage::default();
         }

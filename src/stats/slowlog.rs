@@ -65,7 +65,7 @@ impl SlowLog {
 }
 
 /// Truncates arguments as Redis does, with `... (N more arguments)` and `... (N more bytes)`.
-pub fn truncate_args<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
+pub(crate) fn truncate_args<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let len = args.len();
     let mut out = Vec::with_capacity(len.min(ARGS_MAX));
     for (i, arg) in args.enumerate() {
@@ -79,7 +79,7 @@ pub fn truncate_args<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<V
 }
 
 /// Truncates one argument or a client name.
-pub fn truncate_arg(arg: &[u8]) -> Vec<u8> {
+pub(crate) fn truncate_arg(arg: &[u8]) -> Vec<u8> {
     let Some(more) = arg.len().checked_sub(ARG_BYTES_MAX).filter(|more| *more > 0) else {
         return arg.to_vec();
     };

@@ -10,7 +10,7 @@ const NAME_MAX: usize = 1024;
 
 /// A key and its estimated weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WeightedKey {
+pub(crate) struct WeightedKey {
     pub db: usize,
     /// The key name, truncated to 1 KiB.
     pub key: Box<[u8]>,
@@ -28,7 +28,7 @@ struct KeyName {
 
 /// Estimates the keys with the highest total weight in bounded memory.
 #[derive(Clone, Debug, Default)]
-pub struct TopK {
+pub(crate) struct TopK {
     /// Stored separately from `names`, so that the scan for the minimum is fast.
     weights: Vec<u64>,
     names: Vec<KeyName>,
@@ -39,17 +39,17 @@ pub struct TopK {
 
 impl TopK {
     /// Creates a sketch with `capacity` counters.
-    pub fn new(capacity: usize) -> TopK {
+    pub(crate) fn new(capacity: usize) -> TopK {
         TopK { capacity, ..TopK::default() }
     }
 
     /// Returns the sum of all weights added, after decay.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.total
     }
 
     /// Adds to the weight of a key.
-    pub fn add(&mut self, db: usize, key: &[u8], weight: u64) {
+    pub(crate) fn add(&mut self, db: usize, key: &[u8], weight: u64) {
         self.total += weight;
         let hash = hash_key(key) ^ (db as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         if let Some(index) = self.indexes.get(&hash) {
@@ -72,7 +72,7 @@ impl TopK {
     }
 
     /// Returns up to `count` keys in order of descending weight.
-    pub fn top(&self, count: usize) -> Vec<WeightedKey> {
+    pub(crate) fn top(&self, count: usize) -> Vec<WeightedKey> {
         let mut order: Vec<usize> =
             (0..self.weights.len()).filter(|index| self.weights[*index] > 0).collect();
         order.sort_by_key(|index| std::cmp::Reverse(self.weights[*index]));
@@ -84,7 +84,7 @@ impl TopK {
     }
 
     /// Halves all weights, so that recent activity dominates.
-    pub fn decay(&mut self) {
+    pub(crate) fn decay(&mut self) {
         self.weights.iter_mut().for_each(|weight| *weight /= 2);
         self.total /= 2;
     }

@@ -79,7 +79,7 @@ static TLS13: [(&str, &SupportedCipherSuite); 3] = [
 ];
 
 /// Parses `tls-protocols`. An empty value enables TLS 1.2 and 1.3.
-pub fn versions(list: &str) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
+pub(super) fn versions(list: &str) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
     let mut versions = Vec::new();
     for entry in list.split_whitespace() {
         versions.push(match () {
@@ -98,7 +98,7 @@ pub fn versions(list: &str) -> Result<Vec<&'static SupportedProtocolVersion>, St
 ///
 /// # Errors
 /// Returns the name of the invalid option and the reason.
-pub fn provider(ciphers: &str, suites: &str) -> Result<CryptoProvider, (&'static str, String)> {
+pub(super) fn provider(ciphers: &str, suites: &str) -> Result<CryptoProvider, (&'static str, String)> {
     let mut chosen = select_tls13_suites(suites).map_err(|reason| ("tls-ciphersuites", reason))?;
     chosen.extend(select_tls12_suites(ciphers).map_err(|reason| ("tls-ciphers", reason))?);
     // Deprecated for having no post-quantum algorithms, but the other providers need a C++ compiler.

@@ -61,17 +61,17 @@ impl TlsContext {
 
 /// Identifies the contents of a file. The ctime also changes with the file's permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FileVersion {
+pub(crate) struct FileVersion {
     ctime_s: i64,
     ctime_ns: i64,
     inode: u64,
 }
 
 /// The version of each configured certificate or key file, or `None` if the file is missing.
-pub type FileVersions = Vec<Option<FileVersion>>;
+pub(crate) type FileVersions = Vec<Option<FileVersion>>;
 
 /// Reads the current versions of the configured files.
-pub fn file_versions(config: &Config) -> FileVersions {
+pub(crate) fn file_versions(config: &Config) -> FileVersions {
     let names = [
         &config.tls_cert_file,
         &config.tls_key_file,
@@ -98,13 +98,13 @@ pub struct CertWatcher {
 
 impl CertWatcher {
     /// Records the versions that were read just before a successful load.
-    pub fn mark_loaded(&mut self, versions: FileVersions) {
+    pub(crate) fn mark_loaded(&mut self, versions: FileVersions) {
         self.loaded = versions;
     }
 
     /// Returns true if the files differ from those in use and from the previous check. Checks at most once
     /// per `period_ms`; 0 disables checking.
-    pub fn poll_changed(&mut self, config: &Config, period_ms: u64, now: MonoMs) -> bool {
+    pub(crate) fn poll_changed(&mut self, config: &Config, period_ms: u64, now: MonoMs) -> bool {
         if period_ms == 0 || now < self.last_check.plus_ms(period_ms) {
             return false;
         }

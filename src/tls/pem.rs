@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 /// A PEM file and the option that refers to it.
 #[derive(Clone, Copy)]
-pub struct PemFile<'a> {
+pub(super) struct PemFile<'a> {
     pub option: &'static str,
     pub path: &'a str,
 }
 
 impl PemFile<'_> {
     /// Formats an error message about this file.
-    pub fn error(&self, reason: &str, advice: &str) -> String {
+    pub(crate) fn error(&self, reason: &str, advice: &str) -> String {
         format_error(self.option, Path::new(self.path), reason, advice)
     }
 
@@ -25,7 +25,7 @@ impl PemFile<'_> {
     }
 
     /// Returns the certificates in the file. A file without any is an error.
-    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         match certificates(&self.read()?) {
             Ok(found) if found.is_empty() => Err(self.error("no certificate found", CERTIFICATE_ADVICE)),
             Ok(found) => Ok(found),
@@ -35,7 +35,11 @@ impl PemFile<'_> {
 
     /// Returns the private key in the file. `password` decrypts an encrypted PKCS#8 key, and errors refer to
     /// it as `password_option`.
-    pub fn key(&self, password_option: &str, password: &str) -> Result<PrivateKeyDer<'static>, String> {
+    pub(super) fn key(
+        &self,
+        password_option: &str,
+        password: &str,
+    ) -> Result<PrivateKeyDer<'static>, String> {
         let text = self.read()?;
         let text = String::from_utf8_lossy(&text);
         if text.contains("Proc-Type: 4,ENCRYPTED") {
@@ -94,7 +98,10 @@ fn sections(text: &[u8], wanted: SectionKind) -> Result<Vec<Vec<u8>>, String> {
 
 /// Returns the distinct certificates in all files of a directory. Files that are not certificates are
 /// ignored.
-pub fn load_directory(option: &'static str, path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(super) fn load_directory(
+    option: &'static str,
+    path: &str,
+) -> Result<Vec<CertificateDer<'static>>, String> {
     let error_message = |reason: &str, advice: &str| format_error(option, Path::new(path), reason, advice);
     let files = std::fs::read_dir(path).map_err(|error| {
         error_message(&io_error_text(&error), "check that the server can read the directory")

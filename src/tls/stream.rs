@@ -267,11 +267,11 @@ impl<S> TlsStream<S> {
     }
 
     /// Returns the underlying stream, for registration with the event loop.
-    pub fn stream_mut(&mut self) -> &mut S {
+    pub(crate) fn stream_mut(&mut self) -> &mut S {
         &mut self.stream
     }
 
-    pub fn is_handshaking(&self) -> bool {
+    pub(crate) fn is_handshaking(&self) -> bool {
         match &self.session {
             Session::Server(session) => session.is_handshaking(),
             Session::Client(session) => session.is_handshaking(),
@@ -279,7 +279,7 @@ impl<S> TlsStream<S> {
     }
 
     /// Returns true if a read may return data even though the socket will report no event.
-    pub fn may_have_more(&self) -> bool {
+    pub(crate) fn may_have_more(&self) -> bool {
         self.may_have_more
     }
 
@@ -293,7 +293,8 @@ impl<S> TlsStream<S> {
     }
 
     /// Returns the heap usage of the connection's buffers in bytes, excluding the rustls session.
-    pub fn memory_bytes(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.incoming.capacity() + self.decrypted.capacity() + self.outgoing.capacity()
     }
 
@@ -425,7 +426,7 @@ impl<S: Read + Write> TlsStream<S> {
     }
 
     /// Like [`TlsStream::write`], but combines short slices into one record.
-    pub fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    pub(crate) fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match slices {
             [] => Ok(0),
             [only] => self.write(only),

@@ -10,7 +10,7 @@ use rustls::ticketer::TicketRotator;
 use std::sync::Arc;
 
 /// Returns a ticket producer whose tickets are valid for at least `seconds` and at most twice as long.
-pub fn rotating_ticketer(seconds: u32) -> Result<Arc<dyn ProducesTickets>, Error> {
+pub(super) fn rotating_ticketer(seconds: u32) -> Result<Arc<dyn ProducesTickets>, Error> {
     let fresh = || match Ticketer::new() {
         Ok(tickets) => Ok(Box::new(TicketerAdapter(tickets)) as Box<dyn ProducesTickets>),
         Err(_) => Err(GetRandomFailed),

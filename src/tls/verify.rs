@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 /// The certificates from `tls-ca-cert-file` and `tls-ca-cert-dir`.
 #[derive(Clone, Debug)]
-pub struct TrustStore {
+pub(super) struct TrustStore {
     /// The certificates that may sign others.
     authorities: Arc<Vec<TrustedCa>>,
     /// All configured certificates. A peer that presents one of them is trusted directly.
@@ -41,7 +41,7 @@ impl TrustStore {
     ///
     /// # Errors
     /// Returns the index of the first invalid certificate and the reason.
-    pub fn new(
+    pub(super) fn new(
         certificates: Vec<CertificateDer<'static>>,
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Result<TrustStore, (usize, Error)> {
@@ -143,7 +143,7 @@ impl TrustStore {
 
 /// Verifies the certificates of incoming connections.
 #[derive(Debug)]
-pub struct ClientVerifier {
+pub(super) struct ClientVerifier {
     trust: TrustStore,
     provider: Arc<CryptoProvider>,
     is_mandatory: bool,
@@ -152,7 +152,11 @@ pub struct ClientVerifier {
 
 impl ClientVerifier {
     /// Creates a verifier. If `is_mandatory` is false, clients may connect without a certificate.
-    pub fn new(trust: TrustStore, provider: &Arc<CryptoProvider>, is_mandatory: bool) -> ClientVerifier {
+    pub(super) fn new(
+        trust: TrustStore,
+        provider: &Arc<CryptoProvider>,
+        is_mandatory: bool,
+    ) -> ClientVerifier {
         let subjects = trust.subjects();
         ClientVerifier { trust, provider: provider.clone(), is_mandatory, subjects }
     }
@@ -219,7 +223,7 @@ impl ClientCertVerifier for ClientVerifier {
 
 /// Verifies the certificates of servers that this node connects to.
 #[derive(Debug)]
-pub struct ServerVerifier(pub TrustStore);
+pub(super) struct ServerVerifier(pub TrustStore);
 
 impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(

@@ -26,7 +26,7 @@ pub enum TrackingMode {
 
 /// The options of CLIENT TRACKING ON.
 #[derive(Clone, Debug)]
-pub struct TrackingOptions {
+pub(crate) struct TrackingOptions {
     pub mode: TrackingMode,
     /// NOLOOP: do not send invalidations for the client's own writes.
     pub noloop: bool,
@@ -72,7 +72,7 @@ impl Tracker {
     }
 
     /// Returns true if the keys of the client's current command must be tracked.
-    pub fn should_track_reads(&self) -> bool {
+    pub(crate) fn should_track_reads(&self) -> bool {
         match self.mode {
             TrackingMode::Default => true,
             TrackingMode::OptIn => self.caching,
@@ -82,24 +82,24 @@ impl Tracker {
     }
 
     /// Returns the BCAST prefixes.
-    pub fn prefixes(&self) -> &BTreeSet<Box<[u8]>> {
+    pub(crate) fn prefixes(&self) -> &BTreeSet<Box<[u8]>> {
         &self.prefixes
     }
 
     /// Returns the redirect target as CLIENT GETREDIR reports it: the client ID, or 0 if there is none.
-    pub fn reported_redirect(&self) -> i64 {
+    pub(crate) fn reported_redirect(&self) -> i64 {
         self.redirect.map_or(0, |id| id.get() as i64)
     }
 
     /// Returns the approximate memory usage.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Tracker>() + self.bytes
     }
 }
 
 /// Error: one prefix starts with another, which would cause duplicate invalidations.
 #[derive(Debug, PartialEq, Eq)]
-pub enum PrefixOverlap {
+pub(crate) enum PrefixOverlap {
     /// A new prefix and one that the client already has.
     Existing { new: Box<[u8]>, existing: Box<[u8]> },
     /// Two prefixes in the same command.
@@ -116,7 +116,7 @@ struct PrefixState {
 }
 
 /// The pending invalidations of one prefix, ready to send.
-pub struct PrefixInvalidation {
+pub(crate) struct PrefixInvalidation {
     /// The clients that registered the prefix.
     pub clients: Vec<ClientId>,
     /// The changed keys in sorted order, each with the client that changed it, if there was only one.
@@ -156,7 +156,7 @@ impl Tracking {
     }
 
     /// Returns the number of tracking clients.
-    pub fn client_count(&self) -> usize {
+    pub(crate) fn client_count(&self) -> usize {
         self.clients.len()
     }
 
@@ -168,16 +168,16 @@ impl Tracking {
     }
 
     /// Returns the number of keys in the table.
-    pub fn key_count(&self) -> usize {
+    pub(crate) fn key_count(&self) -> usize {
         self.table.len()
     }
 
     /// Returns the number of (key, client) pairs in the table.
-    pub fn item_count(&self) -> usize {
+    pub(crate) fn item_count(&self) -> usize {
         self.items
     }
 
-    pub fn prefix_count(&self) -> usize {
+    pub(crate) fn prefix_count(&self) -> usize {
         self.prefixes.len()
     }
 
@@ -193,7 +193,7 @@ impl Tracking {
     // ---- Clients ----
 
     /// Enables tracking or changes its options. Prefixes accumulate. On error, nothing is changed.
-    pub fn enable(&mut self, id: ClientId, options: TrackingOptions) -> Result<(), PrefixOverlap> {
+    pub(crate) fn enable(&mut self, id: ClientId, options: TrackingOptions) -> Result<(), PrefixOverlap> {
         let TrackingOptions { mode, noloop, redirect, mut prefixes } = options;
         if mode == TrackingMode::Broadcast {
             check_overlap(self.clients.get(&id).map(|tracker| &tracker.prefixes), &prefixes)?;
@@ -216,7 +216,7 @@ impl Tracking {
 
     /// Disables tracking for a client. Its keys stay in the table until they change or are evicted. The table
     /// is cleared when the last client stops tracking.
-    pub fn disable(&mut self, id: ClientId) {
+    pub(crate) fn disable(&mut self, id: ClientId) {
         let Some(tracker) = self.clients.remove(&id) else { return };
         for prefix in tracker.prefixes {
             let Some(state) = self.prefixes.get_mut(&prefix) else { continue };
@@ -233,7 +233,7 @@ impl Tracking {
     // ---- Keys ----
 
     /// Records that a client may have cached a key.
-    pub fn remember(&mut self, id: ClientId, key: &[u8]) {
+    pub(crate) fn remember(&mut self, id: ClientId, key: &[u8]) {
         let index = match self.indexes.get(key) {
             Some(index) => *index,
             None => {
@@ -276,7 +276,7 @@ impl Tracking {
 
     /// Records a changed key under each BCAST prefix that it matches. `by` is the client that changed it, if
     /// any.
-    pub fn record_change(&mut self, key: &[u8], by: Option<ClientId>) {
+    pub(crate) fn record_change(&mut self, key: &[u8], by: Option<ClientId>) {
         for (prefix, state) in &mut self.prefixes {
             if key.starts_with(prefix) {
                 if state.keys.is_empty() {
@@ -292,7 +292,7 @@ impl Tracking {
     }
 
     /// Takes the pending invalidations of all prefixes.
-    pub fn take_broadcasts(&mut self) -> Vec<PrefixInvalidation> {
+    pub(crate) fn take_broadcasts(&mut self) -> Vec<PrefixInvalidation> {
         let dirty_prefixes = std::mem::take(&mut self.dirty_prefixes);
         let mut take = |prefix: &[u8]| {
             let state = self.prefixes.get_mut(prefix)?;
@@ -311,7 +311,7 @@ impl Tracking {
 
     /// Evicts a bounded number of random keys if the table has more than `max` (0 means no limit). Returns
     /// each key with the clients to notify.
-    pub fn shrink(&mut self, max: usize, rng: &mut Rng) -> Vec<(Arc<[u8]>, BTreeSet<ClientId>)> {
+    pub(crate) fn shrink(&mut self, max: usize, rng: &mut Rng) -> Vec<(Arc<[u8]>, BTreeSet<ClientId>)> {
         let mut dropped = Vec::new();
         if max == 0 || self.table.len() <= max {
             self.failed_shrinks = 0;

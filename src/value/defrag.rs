@@ -11,7 +11,7 @@ use aikv_sys::defrag::Defragger;
 /// The position at which incremental defragmentation of a value resumes. Any cursor is safe with any value,
 /// so the value may change between steps; at worst, some elements are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueDefragCursor {
+pub(crate) enum ValueDefragCursor {
     Start,
     /// A chunk index in a quicklist.
     Chunk(usize),
@@ -31,7 +31,7 @@ pub enum ValueDefragCursor {
 }
 
 /// Defragments the entry and the top-level allocation of its value, but not the elements of a collection.
-pub fn defrag_entry(entry: &mut Entry, defragger: &mut Defragger) {
+pub(crate) fn defrag_entry(entry: &mut Entry, defragger: &mut Defragger) {
     entry.defrag(defragger);
     match entry.payload_mut() {
         PayloadMut::Object(Object::Hash(hash::HashObject::ListpackEx(bytes))) => {
@@ -44,7 +44,7 @@ pub fn defrag_entry(entry: &mut Entry, defragger: &mut Defragger) {
 
 /// Defragments about a hundred elements of a collection. Returns the next cursor, or `None` if the value is
 /// finished or has no separate elements. See [`super::free_effort_exceeds`].
-pub fn defrag_step(
+pub(crate) fn defrag_step(
     entry: &mut Entry,
     at: ValueDefragCursor,
     defragger: &mut Defragger,
@@ -86,7 +86,8 @@ pub fn defrag_step(
 }
 
 /// Defragments an entry and all its elements in one call.
-pub fn defrag_all(entry: &mut Entry, defragger: &mut Defragger) {
+#[cfg(test)]
+pub(crate) fn defrag_all(entry: &mut Entry, defragger: &mut Defragger) {
     defrag_entry(entry, defragger);
     let mut at = Some(ValueDefragCursor::Start);
     while let Some(cursor) = at {

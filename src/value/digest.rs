@@ -10,27 +10,27 @@ use aikv_sys::util::digest::sha1;
 use aikv_sys::util::num::push_f64;
 
 /// A SHA-1 digest.
-pub type Digest = [u8; 20];
+pub(crate) type Digest = [u8; 20];
 
 /// Combines data into a digest, with or without regard to order.
 #[derive(Clone, Copy, Default)]
-pub struct DigestBuilder(Digest);
+pub(crate) struct DigestBuilder(Digest);
 
 impl DigestBuilder {
     /// Adds an element of an unordered collection, such as a set member or a key. Redis: `xorDigest`.
-    pub fn add_unordered(&mut self, part: &[u8]) {
+    pub(crate) fn add_unordered(&mut self, part: &[u8]) {
         let digest = sha1(part);
         self.0.iter_mut().zip(digest).for_each(|(a, b)| *a ^= b);
     }
 
     /// Adds the next element of an ordered sequence. Redis: `mixDigest`.
-    pub fn add_ordered(&mut self, part: &[u8]) {
+    pub(crate) fn add_ordered(&mut self, part: &[u8]) {
         self.add_unordered(part);
         self.0 = sha1(&self.0);
     }
 
     /// Returns the digest, which is all zeros if nothing was added.
-    pub fn digest(self) -> Digest {
+    pub(crate) fn digest(self) -> Digest {
         self.0
     }
 }
@@ -116,7 +116,7 @@ fn mix_parts(parts: &[&[u8]]) -> DigestBuilder {
 
 /// Adds a database to the dataset digest (`DEBUG DIGEST`). The caller must add databases in order and skip
 /// empty ones.
-pub fn add_database<E: std::ops::Deref<Target = Entry>>(
+pub(crate) fn add_database<E: std::ops::Deref<Target = Entry>>(
     all: &mut DigestBuilder,
     db: usize,
     entries: impl Iterator<Item = E>,

@@ -10,7 +10,7 @@
 //! - The estimator is from Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
 
 /// Number of registers.
-pub const REGISTERS: usize = 1 << INDEX_BITS;
+pub(crate) const REGISTERS: usize = 1 << INDEX_BITS;
 /// Number of hash bits that select a register.
 const INDEX_BITS: u32 = 14;
 /// Number of hash bits that determine the rank.
@@ -26,14 +26,14 @@ const STALE_BYTE: usize = 15;
 const STALE: u8 = 0x80;
 const ENCODING_BYTE: usize = 4;
 /// Total size of a dense HyperLogLog.
-pub const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
+pub(crate) const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 
 /// Unpacked registers, one byte each, used for merging.
-pub type Registers = [u8; REGISTERS];
+pub(crate) type Registers = [u8; REGISTERS];
 
 /// The representation of a HyperLogLog's registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HllEncoding {
+pub(crate) enum HllEncoding {
     /// Six bits per register.
     Dense,
     /// Run-length encoded.
@@ -45,7 +45,7 @@ pub enum HllEncoding {
 pub struct CorruptHll;
 
 /// Returns the encoding, or `None` if the header or length shows that the string is not a HyperLogLog.
-pub fn encoding(bytes: &[u8]) -> Option<HllEncoding> {
+pub(crate) fn encoding(bytes: &[u8]) -> Option<HllEncoding> {
     if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
         return None;
     }
@@ -57,7 +57,7 @@ pub fn encoding(bytes: &[u8]) -> Option<HllEncoding> {
 }
 
 /// Returns an empty HyperLogLog in the sparse encoding.
-pub fn empty() -> Vec<u8> {
+pub(crate) fn empty() -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     bytes[..MAGIC.len()].copy_from_slice(MAGIC);
     bytes[ENCODING_BYTE] = 1;
@@ -66,23 +66,23 @@ pub fn empty() -> Vec<u8> {
 }
 
 /// Returns the cached estimate, or `None` if it is stale.
-pub fn cached(bytes: &[u8]) -> Option<u64> {
+pub(crate) fn cached(bytes: &[u8]) -> Option<u64> {
     let cached_bytes = bytes[8..HEADER_BYTES].try_into().expect("the cached estimate is 8 bytes");
     (bytes[STALE_BYTE] & STALE == 0).then_some(u64::from_le_bytes(cached_bytes))
 }
 
 /// Stores the cached estimate.
-pub fn set_cached(bytes: &mut [u8], estimate: u64) {
+pub(crate) fn set_cached(bytes: &mut [u8], estimate: u64) {
     bytes[8..HEADER_BYTES].copy_from_slice(&estimate.to_le_bytes());
 }
 
 /// Marks the cached estimate as stale.
-pub fn invalidate(bytes: &mut [u8]) {
+pub(crate) fn invalidate(bytes: &mut [u8]) {
     bytes[STALE_BYTE] |= STALE;
 }
 
 /// Returns the register index and the rank of an element. Redis: `hllPatLen`.
-pub fn index_and_rank(element: &[u8]) -> (usize, u8) {
+pub(crate) fn index_and_rank(element: &[u8]) -> (usize, u8) {
     let hash = murmur64a(element, 0xadc8_3b19);
     let index = hash as usize & (REGISTERS - 1);
     // The sentinel bit caps the rank if all remaining bits are zero.
@@ -113,13 +113,13 @@ fn murmur64a(bytes: &[u8], seed: u64) -> u64 {
 
 // ---- dense ----
 
-pub fn dense_register(bytes: &[u8], index: usize) -> u8 {
+pub(crate) fn dense_register(bytes: &[u8], index: usize) -> u8 {
     let (at, shift) = dense_position(index);
     let high = bytes.get(at + 1).copied().unwrap_or(0);
     (u16::from_le_bytes([bytes[at], high]) >> shift) as u8 & REGISTER_MAX
 }
 
-pub fn set_dense_register(bytes: &mut [u8], index: usize, value: u8) {
+pub(crate) fn set_dense_register(bytes: &mut [u8], index: usize, value: u8) {
     let (at, shift) = dense_position(index);
     let (mask, new) = (u16::from(REGISTER_MAX) << shift, u16::from(value) << shift);
     let high = bytes.get(at + 1).copied().unwrap_or(0);
@@ -138,7 +138,7 @@ fn dense_position(index: usize) -> (usize, usize) {
 }
 
 /// Raises a dense register to `value`. Returns true if the register changed.
-pub fn raise_dense(bytes: &mut [u8], index: usize, value: u8) -> bool {
+pub(crate) fn raise_dense(bytes: &mut [u8], index: usize, value: u8) -> bool {
     let higher = dense_register(bytes, index) < value;
     if higher {
         set_dense_register(bytes, index, value);
@@ -156,7 +156,7 @@ pub fn raise_dense(bytes: &mut [u8], index: usize, value: u8) -> bool {
 ///
 /// Lengths and values are stored minus one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SparseRun {
+pub(crate) enum SparseRun {
     /// A number of zero registers, written as ZERO or XZERO, whichever is shorter.
     Zeros(usize),
     /// A value and the number of registers that hold it.
@@ -202,7 +202,7 @@ impl SparseRun {
 
 /// Iterates over the runs of a sparse HyperLogLog. The flag is true for XZERO runs, which `PFDEBUG DECODE`
 /// prints differently.
-pub fn runs(bytes: &[u8]) -> impl Iterator<Item = (SparseRun, bool)> {
+pub(crate) fn runs(bytes: &[u8]) -> impl Iterator<Item = (SparseRun, bool)> {
     let mut at = HEADER_BYTES;
     std::iter::from_fn(move || {
         let (run, size) = (at < bytes.len()).then(|| SparseRun::read(bytes, at))?;
@@ -212,7 +212,7 @@ pub fn runs(bytes: &[u8]) -> impl Iterator<Item = (SparseRun, bool)> {
 }
 
 /// Converts a sparse HyperLogLog to the dense encoding. Does nothing if it is already dense.
-pub fn make_dense(bytes: &mut Vec<u8>) -> Result<(), CorruptHll> {
+pub(crate) fn make_dense(bytes: &mut Vec<u8>) -> Result<(), CorruptHll> {
     if encoding(bytes) == Some(HllEncoding::Dense) {
         return Ok(());
     }
@@ -242,7 +242,12 @@ fn for_each_sparse_register(bytes: &[u8], each: &mut dyn FnMut(usize, u8)) -> Re
 
 /// Raises a register to `value` and returns true if it changed. A sparse HyperLogLog becomes dense if it
 /// would exceed `sparse_max` bytes or cannot represent `value`.
-pub fn raise(bytes: &mut Vec<u8>, sparse_max: usize, index: usize, value: u8) -> Result<bool, CorruptHll> {
+pub(crate) fn raise(
+    bytes: &mut Vec<u8>,
+    sparse_max: usize,
+    index: usize,
+    value: u8,
+) -> Result<bool, CorruptHll> {
     if encoding(bytes) == Some(HllEncoding::Dense) {
         return Ok(raise_dense(bytes, index, value));
     }
@@ -336,7 +341,7 @@ fn merge_runs(bytes: &mut Vec<u8>, mut at: usize) {
 // ---- estimating ----
 
 /// Sets each register in `into` to the maximum of itself and the corresponding register in `bytes`.
-pub fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), CorruptHll> {
+pub(crate) fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), CorruptHll> {
     if encoding(bytes) == Some(HllEncoding::Dense) {
         for (index, register) in into.iter_mut().enumerate() {
             *register = dense_register(bytes, index).max(*register);
@@ -350,7 +355,7 @@ pub fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), CorruptHll> {
 type Histogram = [u32; 64];
 
 /// Computes the cardinality estimate, ignoring the cache.
-pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
+pub(crate) fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
     let mut histogram: Histogram = [0; 64];
     if encoding(bytes) == Some(HllEncoding::Dense) {
         for triple in bytes[HEADER_BYTES..].as_chunks::<3>().0 {
@@ -371,7 +376,7 @@ pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
 }
 
 /// Computes the cardinality estimate of unpacked registers.
-pub fn estimate_registers(registers: &Registers) -> u64 {
+pub(crate) fn estimate_registers(registers: &Registers) -> u64 {
     let mut histogram: Histogram = [0; 64];
     registers.iter().for_each(|value| histogram[usize::from(value & REGISTER_MAX)] += 1);
     estimate_from_histogram(&histogram)

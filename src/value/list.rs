@@ -7,7 +7,8 @@ use super::{CorruptValue, Direction, Entry, ListpackValue, NewKey, Object, Value
 use aikv_collections::buffer::Buffer;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::listpack;
-pub use aikv_collections::quicklist::{ListEnd, Quicklist, QuicklistLimits};
+pub use aikv_collections::quicklist::ListEnd;
+pub(crate) use aikv_collections::quicklist::{Quicklist, QuicklistLimits};
 
 /// A read-only view of a list in either encoding.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +40,7 @@ impl<'a> ListView<'a> {
     }
 
     /// Returns the name for `OBJECT ENCODING`.
-    pub fn encoding(self) -> &'static str {
+    pub(crate) fn encoding(self) -> &'static str {
         match self {
             ListView::Listpack(_) => "listpack",
             ListView::Quicklist(_) => "quicklist",
@@ -56,7 +57,7 @@ impl<'a> ListView<'a> {
 
     /// Calls `each` for the elements from `index` in `direction`, until it returns false.
     #[inline]
-    pub fn visit_from(
+    pub(crate) fn visit_from(
         self,
         index: usize,
         direction: Direction,
@@ -100,7 +101,7 @@ impl<'a> ListView<'a> {
 }
 
 /// Returns the payload of an empty list.
-pub fn empty() -> NewPayload<'static, Object> {
+pub(crate) fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
@@ -133,7 +134,7 @@ pub fn push<'a>(
 }
 
 /// Inserts before the element at `index`, or at the tail if `index` equals the length.
-pub fn insert(entry: &mut Entry, limits: &QuicklistLimits, index: usize, element: &[u8]) {
+pub(crate) fn insert(entry: &mut Entry, limits: &QuicklistLimits, index: usize, element: &[u8]) {
     if maybe_convert_to_quicklist(entry, limits, 1, element.len()) {
         return quicklist(entry).insert(index, element, limits);
     }
@@ -143,7 +144,7 @@ pub fn insert(entry: &mut Entry, limits: &QuicklistLimits, index: usize, element
 }
 
 /// Replaces the element at `index`, which must exist.
-pub fn replace(entry: &mut Entry, limits: &QuicklistLimits, index: usize, element: &[u8]) {
+pub(crate) fn replace(entry: &mut Entry, limits: &QuicklistLimits, index: usize, element: &[u8]) {
     if maybe_convert_to_quicklist(entry, limits, 1, element.len()) {
         quicklist(entry).replace(index, element, limits);
         return maybe_convert_to_listpack(entry, limits);
@@ -154,7 +155,7 @@ pub fn replace(entry: &mut Entry, limits: &QuicklistLimits, index: usize, elemen
 }
 
 /// Removes up to `count` elements starting at `index`, and returns the number removed.
-pub fn remove_range(entry: &mut Entry, limits: &QuicklistLimits, index: usize, count: usize) -> usize {
+pub(crate) fn remove_range(entry: &mut Entry, limits: &QuicklistLimits, index: usize, count: usize) -> usize {
     if let Some(list) = try_quicklist(entry) {
         let removed = list.remove_range(index, count, limits);
         maybe_convert_to_listpack(entry, limits);
@@ -168,7 +169,7 @@ pub fn remove_range(entry: &mut Entry, limits: &QuicklistLimits, index: usize, c
 }
 
 /// Removes up to `max` occurrences of `element`, searching in `direction`, and returns the number removed.
-pub fn remove_equal(
+pub(crate) fn remove_equal(
     entry: &mut Entry,
     limits: &QuicklistLimits,
     element: &[u8],
@@ -206,7 +207,7 @@ pub(super) fn load(
 }
 
 /// Converts the list to a quicklist, so that a loader can append nodes. Call [`finish_load`] afterwards.
-pub fn make_quicklist(entry: &mut Entry) -> &mut Quicklist {
+pub(crate) fn make_quicklist(entry: &mut Entry) -> &mut Quicklist {
     if try_quicklist(entry).is_none() {
         let mut list = Quicklist::new();
         list.push_listpack(packed::bytes(entry).expect("the list is packed").to_vec());
@@ -216,7 +217,7 @@ pub fn make_quicklist(entry: &mut Entry) -> &mut Quicklist {
 }
 
 /// Applies compression and selects the encoding for a list that was built node by node.
-pub fn finish_load(entry: &mut Entry, limits: &QuicklistLimits) {
+pub(crate) fn finish_load(entry: &mut Entry, limits: &QuicklistLimits) {
     if let Some(list) = try_quicklist(entry) {
         list.recompress_all(limits);
         let (bytes, count) = limits.sizes();

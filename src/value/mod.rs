@@ -4,22 +4,23 @@
 
 #[cfg(test)]
 mod bench;
-pub mod defrag;
-pub mod digest;
-pub mod hash;
-pub mod hyperloglog;
-pub mod json;
-pub mod list;
-pub mod module_type;
+pub(crate) mod defrag;
+pub(crate) mod digest;
+pub(crate) mod hash;
+pub(crate) mod hyperloglog;
+pub(crate) mod json;
+pub(crate) mod list;
+pub(crate) mod module_type;
 mod packed;
-pub mod set;
-pub mod stream;
-pub mod string;
+pub(crate) mod set;
+pub(crate) mod stream;
+pub(crate) mod string;
 #[cfg(test)]
 mod tests;
-pub mod zset;
+pub(crate) mod zset;
 
-pub use aikv_collections::listpack::{DigitBuffer, ListpackValue};
+pub(crate) use aikv_collections::listpack::DigitBuffer;
+pub use aikv_collections::listpack::ListpackValue;
 pub use aikv_collections::sorted_set::Direction;
 
 use module_type::{ModuleType, ModuleValue};
@@ -59,7 +60,7 @@ pub const VALUE_TYPES: [ValueType; 7] = [
 ];
 
 /// The built-in types that Redis ships as modules.
-pub const MODULE_TYPES: &[ModuleType] = &[json::TYPE];
+pub(crate) const MODULE_TYPES: &[ModuleType] = &[json::TYPE];
 
 impl ValueType {
     /// Returns the name that `TYPE` reports.
@@ -80,12 +81,12 @@ impl ValueType {
     /// # Panics
     /// Panics if the tag is unknown.
     #[inline]
-    pub fn from_tag(tag: u8) -> ValueType {
+    pub(crate) fn from_tag(tag: u8) -> ValueType {
         VALUE_TYPES[tag as usize]
     }
 
     /// Parses a type name, ignoring case, as in `SCAN ... TYPE`.
-    pub fn from_name(name: &[u8]) -> Option<ValueType> {
+    pub(crate) fn from_name(name: &[u8]) -> Option<ValueType> {
         VALUE_TYPES.into_iter().find(|k| name.eq_ignore_ascii_case(k.name().as_bytes()))
     }
 }
@@ -104,7 +105,7 @@ pub enum Object {
 
 impl Object {
     /// Returns the value as a [`ModuleValue`], or `None` if it is not of a module type.
-    pub fn as_module_value(&self) -> Option<&dyn ModuleValue> {
+    pub(crate) fn as_module_value(&self) -> Option<&dyn ModuleValue> {
         match self {
             Object::Json(document) => Some(document),
             _ => None,
@@ -112,7 +113,7 @@ impl Object {
     }
 
     /// Mutable version of [`Object::as_module_value`].
-    pub fn as_module_value_mut(&mut self) -> Option<&mut dyn ModuleValue> {
+    pub(crate) fn as_module_value_mut(&mut self) -> Option<&mut dyn ModuleValue> {
         match self {
             Object::Json(document) => Some(document),
             _ => None,
@@ -138,12 +139,12 @@ pub type Entry = aikv_collections::entry::Entry<Object>;
 
 /// Returns the type of an entry's value.
 #[inline]
-pub fn entry_type(entry: &Entry) -> ValueType {
+pub(crate) fn entry_type(entry: &Entry) -> ValueType {
     ValueType::from_tag(entry.kind())
 }
 
 /// Returns the encoding name that `OBJECT ENCODING` reports.
-pub fn encoding(entry: &Entry) -> &'static str {
+pub(crate) fn encoding(entry: &Entry) -> &'static str {
     match entry_type(entry) {
         ValueType::String => string::encoding(entry),
         ValueType::List => list::view(entry).encoding(),
@@ -157,7 +158,7 @@ pub fn encoding(entry: &Entry) -> &'static str {
 
 /// Returns the number of elements in a collection. Returns 1 for other types, including streams, because an
 /// empty stream is not deleted.
-pub fn len(entry: &Entry) -> usize {
+pub(crate) fn len(entry: &Entry) -> usize {
     match entry_type(entry) {
         ValueType::List => list::view(entry).len(),
         ValueType::Set => set::view(entry).len(),
@@ -168,13 +169,13 @@ pub fn len(entry: &Entry) -> usize {
 }
 
 /// Returns true if the value is an empty collection, which must not remain in a database.
-pub fn is_empty(entry: &Entry) -> bool {
+pub(crate) fn is_empty(entry: &Entry) -> bool {
     len(entry) == 0
 }
 
 /// Returns the earliest expire time of a hash field (Unix time in ms), or `None` if the value has no field
 /// TTLs.
-pub fn next_field_expiry(entry: &Entry) -> Option<i64> {
+pub(crate) fn next_field_expiry(entry: &Entry) -> Option<i64> {
     match entry.payload() {
         Payload::Object(Object::Hash(_)) => hash::view(entry, i64::MIN).next_expiry(),
         _ => None,
@@ -183,7 +184,7 @@ pub fn next_field_expiry(entry: &Entry) -> Option<i64> {
 
 /// The structure in which a collection looks up its members. Used for prefetching.
 #[derive(Clone, Copy)]
-pub enum MemberTable<'a> {
+pub(crate) enum MemberTable<'a> {
     /// A packed encoding that is short enough to be prefetched entirely.
     Short(&'a [u8]),
     /// A packed encoding stored inline in the entry.
@@ -198,7 +199,7 @@ pub enum MemberTable<'a> {
 impl MemberTable<'_> {
     /// Returns true if lookups use a hash table.
     #[inline]
-    pub fn is_hashed(self) -> bool {
+    pub(crate) fn is_hashed(self) -> bool {
         !matches!(self, MemberTable::Short(_) | MemberTable::Inline(..) | MemberTable::Blob(..))
     }
 
@@ -206,7 +207,7 @@ impl MemberTable<'_> {
     /// tables. Each stage reads what the previous one fetched, so callers should work on other members
     /// between stages.
     #[inline]
-    pub fn prefetch(self, stage: PrefetchStage, member: &[u8], hash: u64) {
+    pub(crate) fn prefetch(self, stage: PrefetchStage, member: &[u8], hash: u64) {
         match (self, stage) {
             (MemberTable::Short(bytes), PrefetchStage::Directory) => {
                 prefetch(bytes.as_ptr_range().end.wrapping_sub(1))
@@ -248,7 +249,7 @@ fn prefetch_packed(kind: ValueType, bytes: &[u8]) {
 
 /// The stages of prefetching a hash table lookup, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PrefetchStage {
+pub(crate) enum PrefetchStage {
     /// The directory entry that locates the bucket.
     Directory,
     Bucket,
@@ -271,7 +272,7 @@ impl PrefetchStage {
 
 /// Returns the structure in which a value looks up its members, or `None` if it has no member lookup.
 #[inline]
-pub fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Option<MemberTable<'_>> {
+pub(crate) fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Option<MemberTable<'_>> {
     match value {
         Payload::Inline(bytes) if bytes.len() > SHORT_INLINE_MAX => Some(MemberTable::Inline(kind, bytes)),
         Payload::Inline(bytes) => Some(MemberTable::Short(bytes)),
@@ -286,7 +287,7 @@ pub fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Option<Membe
 }
 
 /// Reserves capacity for `count` members in a new collection that uses a hash table. Does nothing otherwise.
-pub fn reserve_members(entry: &mut Entry, count: usize) {
+pub(crate) fn reserve_members(entry: &mut Entry, count: usize) {
     match entry.payload_mut() {
         PayloadMut::Object(Object::Set(table)) => table.reserve(count),
         PayloadMut::Object(Object::Hash(hash::HashObject::Table(table))) => table.reserve(count),
@@ -309,7 +310,7 @@ pub fn empty_entry(kind: ValueType) -> Entry {
 
 /// Returns the memory used by a key and its value, in bytes. For large collections, the element sizes are
 /// extrapolated from `samples` elements; 0 measures all of them.
-pub fn memory_bytes_sampled(entry: &Entry, samples: usize) -> usize {
+pub(crate) fn memory_bytes_sampled(entry: &Entry, samples: usize) -> usize {
     let external = match entry.payload() {
         Payload::Inline(_) | Payload::Int(_) => 0,
         Payload::Blob(blob) => blob.allocated_bytes(),
@@ -319,7 +320,7 @@ pub fn memory_bytes_sampled(entry: &Entry, samples: usize) -> usize {
 }
 
 /// Calls [`memory_bytes_sampled`] with five samples, the default of `MEMORY USAGE`.
-pub fn memory_bytes(entry: &Entry) -> usize {
+pub(crate) fn memory_bytes(entry: &Entry) -> usize {
     memory_bytes_sampled(entry, 5)
 }
 
@@ -350,7 +351,7 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
 
 /// Returns true if the value has more than `threshold` separate allocations. That number determines the cost
 /// of freeing or defragmenting it. Redis: `lazyfreeGetFreeEffort`.
-pub fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
+pub(crate) fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
     let effort = match entry.payload() {
         Payload::Object(Object::List(list)) => list.node_count(),
         Payload::Object(Object::Set(table)) => table.len(),
@@ -366,7 +367,7 @@ pub fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
 }
 
 /// Copies a value and its expire time to a new key. Blobs are shared and copied on write.
-pub fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
+pub(crate) fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
     let payload = match entry.payload() {
         Payload::Inline(bytes) => NewPayload::Inline(bytes),
         Payload::Int(n) => NewPayload::Int(n),
@@ -396,11 +397,11 @@ fn duplicate_object(object: &Object) -> Object {
 
 /// The error for serialized value data that fails validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CorruptValue;
+pub(crate) struct CorruptValue;
 
 /// The kind of value that a packed string in an RDB holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PackedKind {
+pub(crate) enum PackedKind {
     /// A list or a quicklist node.
     List,
     Intset,
@@ -413,7 +414,7 @@ pub enum PackedKind {
 
 /// The key and expire time of an entry whose value is being loaded.
 #[derive(Clone, Copy, Debug)]
-pub struct NewKey<'a> {
+pub(crate) struct NewKey<'a> {
     pub key: &'a [u8],
     /// Unix time in ms.
     pub expiry: Option<i64>,
@@ -421,7 +422,7 @@ pub struct NewKey<'a> {
 
 impl NewKey<'_> {
     /// Creates the entry with the given value.
-    pub fn entry(self, kind: ValueType, payload: NewPayload<'_, Object>) -> Entry {
+    pub(crate) fn entry(self, kind: ValueType, payload: NewPayload<'_, Object>) -> Entry {
         Entry::new(self.key, kind as u8, payload, self.expiry)
     }
 }
@@ -430,7 +431,7 @@ impl NewKey<'_> {
 ///
 /// # Errors
 /// Returns [`CorruptValue`] if the structure or ordering is invalid, or a member is duplicated.
-pub fn load(
+pub(crate) fn load(
     new_key: NewKey<'_>,
     limits: &EncodingLimits,
     kind: PackedKind,
@@ -482,7 +483,7 @@ impl EncodingLimits {
 
 /// Writes an element as a bulk string reply.
 #[inline]
-pub fn reply(value: ListpackValue<'_>, reply: &mut Reply) {
+pub(crate) fn reply(value: ListpackValue<'_>, reply: &mut Reply) {
     match value {
         ListpackValue::Int(n) => reply.bulk_int(n),
         ListpackValue::Str(bytes) => reply.bulk(bytes),

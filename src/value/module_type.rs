@@ -8,7 +8,7 @@ use aikv_collections::entry::Payload;
 use aikv_sys::defrag::Defragger;
 
 /// The operations that every value of a module type supports. Redis: `RedisModuleTypeMethods`.
-pub trait ModuleValue {
+pub(crate) trait ModuleValue {
     /// Returns a deep copy.
     fn duplicate(&self) -> Object;
     /// Returns the memory used in addition to the [`Object`] itself, in bytes. May be an estimate for very
@@ -27,7 +27,7 @@ pub trait ModuleValue {
 
 /// One field in the RDB encoding of a module value.
 #[derive(Clone, Debug, PartialEq)]
-pub enum ModuleField<'a> {
+pub(crate) enum ModuleField<'a> {
     Signed(i64),
     Unsigned(u64),
     Float(f32),
@@ -36,7 +36,7 @@ pub enum ModuleField<'a> {
 }
 
 /// Describes a module type. Its name in RDB files is the name that `TYPE` reports.
-pub struct ModuleType {
+pub(crate) struct ModuleType {
     pub kind: ValueType,
     /// The name and version of the Redis module that this type is compatible with. Clients check for them.
     pub module: (&'static str, u32),
@@ -47,7 +47,7 @@ pub struct ModuleType {
 }
 
 /// Returns the value of an entry that holds a module type, and `None` for other types.
-pub fn module_value(entry: &Entry) -> Option<&dyn ModuleValue> {
+pub(crate) fn module_value(entry: &Entry) -> Option<&dyn ModuleValue> {
     match entry.payload() {
         Payload::Object(object) => object.as_module_value(),
         _ => None,

@@ -27,7 +27,7 @@ pub struct SetLimits {
 }
 
 /// The hash table encoding of a set.
-pub type SetTable = Dict<SetMember>;
+pub(crate) type SetTable = Dict<SetMember>;
 
 /// A member to look up. Its integer form and hash are computed once and reused across sets.
 pub struct Probe<'a> {
@@ -44,7 +44,7 @@ impl<'a> Probe<'a> {
 
     /// Creates a probe from a member of another set.
     #[inline]
-    pub fn from_value(value: ListpackValue<'a>, digits: &'a mut DigitBuffer) -> Self {
+    pub(crate) fn from_value(value: ListpackValue<'a>, digits: &'a mut DigitBuffer) -> Self {
         match value {
             ListpackValue::Int(_) => Probe { bytes: value.bytes(digits), value, hash: OnceCell::new() },
             ListpackValue::Str(bytes) => Probe::new(bytes),
@@ -63,7 +63,7 @@ impl<'a> Probe<'a> {
 
 /// A read-only view of a set in any encoding.
 #[derive(Clone, Copy)]
-pub enum SetView<'a> {
+pub(crate) enum SetView<'a> {
     Intset(&'a [u8]),
     Listpack(&'a [u8]),
     Table(&'a SetTable),
@@ -71,7 +71,7 @@ pub enum SetView<'a> {
 
 /// Returns a view of the set in `entry`, which must hold a set.
 #[inline]
-pub fn view(entry: &Entry) -> SetView<'_> {
+pub(crate) fn view(entry: &Entry) -> SetView<'_> {
     match entry.payload() {
         Payload::Object(Object::Set(table)) => SetView::Table(table),
         _ => {
@@ -82,7 +82,7 @@ pub fn view(entry: &Entry) -> SetView<'_> {
 }
 
 /// An iterator over the members of a set, in storage order.
-pub enum SetIter<'a> {
+pub(crate) enum SetIter<'a> {
     Intset(&'a [u8], std::ops::Range<usize>),
     Listpack(listpack::ListpackIter<'a>),
     Table(dict::DictIter<'a, SetMember>),
@@ -105,7 +105,7 @@ impl<'a> Iterator for SetIter<'a> {
 
 impl<'a> SetView<'a> {
     #[inline]
-    pub fn len(self) -> usize {
+    pub(crate) fn len(self) -> usize {
         match self {
             SetView::Intset(bytes) => intset::len(bytes),
             SetView::Listpack(bytes) => listpack::len(bytes),
@@ -113,12 +113,12 @@ impl<'a> SetView<'a> {
         }
     }
 
-    pub fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         self.len() == 0
     }
 
     /// Returns the name for `OBJECT ENCODING`.
-    pub fn encoding(self) -> &'static str {
+    pub(crate) fn encoding(self) -> &'static str {
         match self {
             SetView::Intset(_) => "intset",
             SetView::Listpack(_) => "listpack",
@@ -127,7 +127,7 @@ impl<'a> SetView<'a> {
     }
 
     #[inline]
-    pub fn contains(self, member: &Probe<'_>) -> bool {
+    pub(crate) fn contains(self, member: &Probe<'_>) -> bool {
         match self {
             SetView::Intset(bytes) => member.value.as_int().is_some_and(|n| intset::contains(bytes, n)),
             SetView::Listpack(bytes) => find(bytes, member.value).is_some(),
@@ -136,7 +136,7 @@ impl<'a> SetView<'a> {
     }
 
     /// Iterates over the members. The hash table encoding yields strings even for integer members.
-    pub fn iter(self) -> SetIter<'a> {
+    pub(crate) fn iter(self) -> SetIter<'a> {
         match self {
             SetView::Intset(bytes) => SetIter::Intset(bytes, 0..intset::len(bytes)),
             SetView::Listpack(bytes) => SetIter::Listpack(listpack::iter(bytes)),
@@ -145,7 +145,7 @@ impl<'a> SetView<'a> {
     }
 
     /// Returns a uniformly random member, or `None` if the set is empty.
-    pub fn random(self, rng: &mut Rng) -> Option<ListpackValue<'a>> {
+    pub(crate) fn random(self, rng: &mut Rng) -> Option<ListpackValue<'a>> {
         let index = rng.below(self.len() as u64) as usize;
         match self {
             SetView::Intset(bytes) => {
@@ -159,7 +159,7 @@ impl<'a> SetView<'a> {
     }
 
     /// Calls `each` for `count` distinct random members, or for all members if there are fewer.
-    pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'a>)) {
+    pub(crate) fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'a>)) {
         let len = self.len();
         match self {
             SetView::Table(table) if count < len / 3 => {
@@ -179,7 +179,7 @@ impl<'a> SetView<'a> {
 
     /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan`. Packed
     /// encodings are returned in one call.
-    pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>)) -> u64 {
+    pub(crate) fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>)) -> u64 {
         match self {
             SetView::Table(table) => {
                 table.scan(cursor, count, &mut |member| each(ListpackValue::Str(member.bytes())))
@@ -197,14 +197,14 @@ fn find(lp: &[u8], member: ListpackValue<'_>) -> Option<usize> {
 }
 
 /// Returns the payload of an empty set.
-pub fn empty() -> NewPayload<'static, Object> {
+pub(crate) fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&intset::EMPTY)
 }
 
 /// Selects the encoding before members are inserted. `adding` is their number, and `first` is the first of
 /// them. This avoids filling an encoding that would be converted right away. Redis: `setTypeCreate` and
 /// `setTypeMaybeConvert`.
-pub fn prepare(entry: &mut Entry, limits: &SetLimits, first: &[u8], adding: usize) {
+pub(crate) fn prepare(entry: &mut Entry, limits: &SetLimits, first: &[u8], adding: usize) {
     let is_int = matches!(ListpackValue::new(first), ListpackValue::Int(_));
     match view(entry) {
         SetView::Intset(bytes) if intset::len(bytes) == 0 => {
@@ -277,7 +277,7 @@ fn intset_longest(bytes: &[u8]) -> usize {
 }
 
 /// Removes a member. Returns false if it does not exist.
-pub fn remove(entry: &mut Entry, member: &Probe<'_>) -> bool {
+pub(crate) fn remove(entry: &mut Entry, member: &Probe<'_>) -> bool {
     match view(entry) {
         SetView::Intset(_) => {
             member.value.as_int().is_some_and(|n| intset::remove(&mut PackedBuffer(entry), n))
@@ -291,7 +291,7 @@ pub fn remove(entry: &mut Entry, member: &Probe<'_>) -> bool {
 }
 
 /// Passes a random member to `each` and removes it. Does nothing if the set is empty.
-pub fn pop(entry: &mut Entry, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'_>)) {
+pub(crate) fn pop(entry: &mut Entry, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'_>)) {
     let Some(value) = view(entry).random(rng) else { return };
     each(value);
     // Copy the member, because it borrows from the set that is about to change.

@@ -10,7 +10,7 @@ use aikv_sys::util::num;
 
 /// Maximum length of a string stored inline in its entry. Inline storage saves an allocation, and a cache
 /// miss per access.
-pub const INLINE_MAX: usize = 192;
+pub(crate) const INLINE_MAX: usize = 192;
 /// Maximum length reported as `embstr`.
 const EMBSTR_MAX: usize = 44;
 /// Maximum length of an `i64` in decimal.
@@ -20,11 +20,11 @@ pub(super) const MODIFIED_IN_PLACE: EntryFlag = EntryFlag::A;
 
 /// A buffer for formatting an integer-encoded string as bytes.
 #[derive(Default)]
-pub struct Digits(itoa::Buffer);
+pub(crate) struct Digits(itoa::Buffer);
 
 /// Returns the bytes of a string value. The entry must hold a string.
 #[inline]
-pub fn bytes<'a>(entry: &'a Entry, digits: &'a mut Digits) -> &'a [u8] {
+pub(crate) fn bytes<'a>(entry: &'a Entry, digits: &'a mut Digits) -> &'a [u8] {
     match entry.payload() {
         Payload::Inline(bytes) => bytes,
         Payload::Blob(blob) => blob.as_slice(),
@@ -35,7 +35,7 @@ pub fn bytes<'a>(entry: &'a Entry, digits: &'a mut Digits) -> &'a [u8] {
 
 /// Writes the string as a bulk reply. Long strings are shared with the reply instead of copied.
 #[inline]
-pub fn reply(entry: &Entry, reply: &mut Reply) {
+pub(crate) fn reply(entry: &Entry, reply: &mut Reply) {
     match entry.payload() {
         Payload::Inline(bytes) => reply.bulk(bytes),
         Payload::Int(n) => reply.bulk_int(n),
@@ -46,13 +46,13 @@ pub fn reply(entry: &Entry, reply: &mut Reply) {
 }
 
 /// Returns the length in bytes.
-pub fn len(entry: &Entry) -> usize {
+pub(crate) fn len(entry: &Entry) -> usize {
     bytes(entry, &mut Digits::default()).len()
 }
 
 /// Returns the value as an integer, or `None` if it is not one.
 #[inline]
-pub fn as_int(entry: &Entry) -> Option<i64> {
+pub(crate) fn as_int(entry: &Entry) -> Option<i64> {
     match entry.payload() {
         Payload::Int(n) => Some(n),
         Payload::Inline(bytes) => num::parse_i64(bytes),
@@ -63,7 +63,7 @@ pub fn as_int(entry: &Entry) -> Option<i64> {
 
 /// Parses a string that is the canonical decimal form of an `i64`.
 #[inline]
-pub fn parse_canonical_int(bytes: &[u8]) -> Option<i64> {
+pub(crate) fn parse_canonical_int(bytes: &[u8]) -> Option<i64> {
     // Most strings are not numbers, and the first byte rejects nearly all of them.
     match bytes.first() {
         Some(b'0'..=b'9' | b'-') if bytes.len() <= INT_DIGITS_MAX => num::parse_i64(bytes),
@@ -85,7 +85,7 @@ pub fn payload<'a>(bytes: &'a [u8], blob: Option<&Blob>) -> NewPayload<'a, super
 }
 
 /// Returns a payload that never uses the integer encoding, as `INCRBYFLOAT` requires.
-pub fn text_payload(bytes: &[u8]) -> NewPayload<'_, super::Object> {
+pub(crate) fn text_payload(bytes: &[u8]) -> NewPayload<'_, super::Object> {
     if bytes.len() <= INLINE_MAX {
         return NewPayload::Inline(bytes);
     }
@@ -93,7 +93,7 @@ pub fn text_payload(bytes: &[u8]) -> NewPayload<'_, super::Object> {
 }
 
 /// Returns the name for `OBJECT ENCODING`.
-pub fn encoding(entry: &Entry) -> &'static str {
+pub(crate) fn encoding(entry: &Entry) -> &'static str {
     match entry.payload() {
         Payload::Int(_) => "int",
         Payload::Inline(bytes) if bytes.len() <= EMBSTR_MAX && !entry.flag(MODIFIED_IN_PLACE) => "embstr",
@@ -103,13 +103,13 @@ pub fn encoding(entry: &Entry) -> &'static str {
 
 /// Replaces the entry's value with a string payload.
 #[inline]
-pub fn set(entry: &mut Entry, payload: NewPayload<'_, super::Object>) {
+pub(crate) fn set(entry: &mut Entry, payload: NewPayload<'_, super::Object>) {
     clear_modified_flag(entry);
     entry.set_payload(ValueType::String as u8, payload);
 }
 
 /// Clears the modified-in-place flag after the value was replaced.
-pub fn clear_modified_flag(entry: &mut Entry) {
+pub(crate) fn clear_modified_flag(entry: &mut Entry) {
     if entry.flag(MODIFIED_IN_PLACE) {
         entry.set_flag(MODIFIED_IN_PLACE, false);
     }
@@ -117,7 +117,7 @@ pub fn clear_modified_flag(entry: &mut Entry) {
 
 /// Replaces the value with an integer, in place if it already is one.
 #[inline]
-pub fn set_int(entry: &mut Entry, n: i64) {
+pub(crate) fn set_int(entry: &mut Entry, n: i64) {
     if let PayloadMut::Int(old) = entry.payload_mut() {
         *old = n;
         return;
@@ -126,7 +126,7 @@ pub fn set_int(entry: &mut Entry, n: i64) {
 }
 
 /// Writes a byte range as a bulk reply. A long range is shared with the reply instead of copied.
-pub fn reply_range(entry: &Entry, range: std::ops::Range<usize>, reply: &mut Reply) {
+pub(crate) fn reply_range(entry: &Entry, range: std::ops::Range<usize>, reply: &mut Reply) {
     match entry.payload() {
         Payload::Blob(blob) if range.len() >= SHARED_BYTES_MIN => {
             reply.bulk_shared(blob.clone().into_bytes().slice(range));
@@ -136,7 +136,7 @@ pub fn reply_range(entry: &Entry, range: std::ops::Range<usize>, reply: &mut Rep
 }
 
 /// Zero-pads the string to at least `len` bytes and calls `change` to modify it in place.
-pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut [u8]) -> R) -> R {
+pub(crate) fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut [u8]) -> R) -> R {
     let old = self::len(entry);
     let len = len.max(old);
     if len > INLINE_MAX {
@@ -163,13 +163,13 @@ pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut [u8]) -
 }
 
 /// Replaces the value with a modified copy. The encoding becomes `raw`, as for an in-place change.
-pub fn replace_raw(entry: &mut Entry, bytes: &[u8]) {
+pub(crate) fn replace_raw(entry: &mut Entry, bytes: &[u8]) {
     entry.set_payload(ValueType::String as u8, text_payload(bytes));
     entry.set_flag(MODIFIED_IN_PLACE, true);
 }
 
 /// Appends to the string and returns the new length.
-pub fn append(entry: &mut Entry, tail: &[u8]) -> usize {
+pub(crate) fn append(entry: &mut Entry, tail: &[u8]) -> usize {
     let len = self::len(entry);
     if len + tail.len() <= INLINE_MAX {
         change(entry, len + tail.len(), |bytes| bytes[len..].copy_from_slice(tail));

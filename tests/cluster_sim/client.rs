@@ -3,7 +3,7 @@
 
 use crate::node::host;
 use crate::world::{ConnOwner, SimEvent, World};
-use aikv::resp::push_request;
+use aikv::testing::resp::push_request;
 use aikv_cluster::linearizability::{Op, Reply};
 use std::collections::BTreeMap;
 

@@ -2,15 +2,15 @@
 //! outgoing connections for MIGRATE.
 
 use crate::world::{self, ConnOwner, world};
-use aikv::client::{CloseMode, ConnInfo};
-use aikv::client_id::ClientIndex;
-use aikv::config::Config;
-use aikv::server::Server;
-use aikv::server::cluster::NodeBootstrap;
-use aikv::server::environment::NetOp;
-use aikv::server::exec::request::BatchResult;
-use aikv::server::migrate_conn::MigrateTransport;
-use aikv::tls::TlsContext;
+use aikv::testing::client::{CloseMode, ConnInfo};
+use aikv::testing::client_id::ClientIndex;
+use aikv::testing::config::Config;
+use aikv::testing::server::Server;
+use aikv::testing::server::cluster::NodeBootstrap;
+use aikv::testing::server::environment::NetOp;
+use aikv::testing::server::exec::request::BatchResult;
+use aikv::testing::server::migrate_conn::MigrateTransport;
+use aikv::testing::tls::TlsContext;
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;

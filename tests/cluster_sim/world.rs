@@ -6,10 +6,10 @@
 
 use crate::client::{RespReply, WORKERS, Worker, request};
 use crate::node::{LoopInput, LoopOutput, SimServer, host};
-use aikv::keyspace::HashedKey;
-use aikv::server::cluster::NodeBootstrap;
-use aikv::server::environment::{MeetRequest, NetOp};
-use aikv::value::{Direction, ListpackValue, list};
+use aikv::testing::keyspace::HashedKey;
+use aikv::testing::server::cluster::NodeBootstrap;
+use aikv::testing::server::environment::{MeetRequest, NetOp};
+use aikv::testing::value::{Direction, ListpackValue, list};
 use aikv_cluster::ids::{GroupId, MemberId, NodeId, ProposalId};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;

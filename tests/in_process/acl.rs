@@ -2,10 +2,10 @@
 //! at each key position. Further tests try to bypass key permissions, forge replies, and make the server
 //! buffer output for unauthenticated clients.
 
-use aikv::client::{CloseMode, ConnInfo};
-use aikv::client_id::ClientIndex;
-use aikv::config::Config;
-use aikv::server::Server;
+use aikv::testing::client::{CloseMode, ConnInfo};
+use aikv::testing::client_id::ClientIndex;
+use aikv::testing::config::Config;
+use aikv::testing::server::Server;
 use std::collections::BTreeMap;
 
 const START_MS: i64 = 1_767_225_600_000;

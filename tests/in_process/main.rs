@@ -12,8 +12,8 @@ mod plot;
 mod source_checks;
 mod transcripts;
 
-use aikv::config::Config;
-use aikv::server::Server;
+use aikv::testing::config::Config;
+use aikv::testing::server::Server;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 

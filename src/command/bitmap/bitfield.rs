@@ -12,7 +12,7 @@ use crate::value::string::{self, Digits};
 use aikv_sys::util::bits;
 use aikv_sys::util::num::parse_i64;
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "bitfield",

@@ -1,7 +1,7 @@
 //! Bitmap commands: SETBIT, GETBIT, BITCOUNT, BITPOS, BITRANGEINTARRAY and BITOP. The bit manipulation itself
 //! is in [`bits`].
 
-pub mod bitfield;
+pub(crate) mod bitfield;
 
 use super::args::{ArgCursor, int, int_in, is_keyword};
 use super::error::{self, CmdError, CmdResult};
@@ -27,7 +27,7 @@ pub(super) const BITMAP: Spec = Spec { group: "bitmap", acl: Acl::BITMAP, ..SPEC
 
 const UNIT_HISTORY: &[(&str, &str)] = &[("7.0.0", "Added the `BYTE|BIT` option.")];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "setbit",

@@ -21,7 +21,7 @@ const FLUSH: Spec = Spec {
     ..SPEC
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "dbsize",

@@ -38,7 +38,7 @@ const GET_TTL: Spec = Spec {
     ..GET_EXPIRE_TIME
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "expire",

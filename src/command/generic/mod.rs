@@ -1,10 +1,10 @@
 //! Commands on keys of any type: DEL, UNLINK, EXISTS, TOUCH, TYPE, RENAME, COPY and MOVE.
 
-pub mod database;
-pub mod expire;
-pub mod object;
-pub mod scan;
-pub mod sort;
+pub(crate) mod database;
+pub(crate) mod expire;
+pub(crate) mod object;
+pub(crate) mod scan;
+pub(crate) mod sort;
 
 use super::args::{ArgCursor, db_index, is_keyword};
 use super::error::{self, CmdError, CmdResult};
@@ -24,7 +24,7 @@ const COPY_TO: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "copy_to"
 /// Command tips: a cluster client splits the keys by shard and sums the replies.
 const SUM_OVER_SHARDS: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "del",

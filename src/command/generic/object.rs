@@ -20,7 +20,7 @@ const INSPECT: Spec = Spec {
     ..SPEC
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "object",

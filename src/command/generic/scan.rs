@@ -10,7 +10,7 @@ use crate::value::{ValueType, entry_type};
 use aikv_sys::util::glob::{self, Case};
 use aikv_sys::util::num;
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "scan",
@@ -59,7 +59,7 @@ const DEFAULT_COUNT: usize = 10;
 
 /// The command of the SCAN family whose options are parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScanTarget {
+pub(crate) enum ScanTarget {
     /// SCAN, which accepts TYPE.
     Keys,
     /// SSCAN.
@@ -72,7 +72,7 @@ pub enum ScanTarget {
 
 /// The options of SCAN, SSCAN, HSCAN or ZSCAN.
 #[derive(Clone, Copy, Debug)]
-pub struct ScanOptions<'a> {
+pub(crate) struct ScanOptions<'a> {
     /// COUNT: the approximate number of elements to visit.
     pub count: usize,
     /// The MATCH pattern. `None` if the option is absent or is `*`.
@@ -85,7 +85,11 @@ pub struct ScanOptions<'a> {
 
 impl<'a> ScanOptions<'a> {
     /// Parses the options, starting at argument `from`.
-    pub fn parse(args: crate::resp::Args<'a>, from: usize, target: ScanTarget) -> Result<Self, CmdError> {
+    pub(crate) fn parse(
+        args: crate::resp::Args<'a>,
+        from: usize,
+        target: ScanTarget,
+    ) -> Result<Self, CmdError> {
         let mut options = ScanOptions { count: DEFAULT_COUNT, pattern: None, kind: None, no_values: false };
         let mut cursor = ArgCursor::new(args, from);
         while !cursor.is_done() {
@@ -117,7 +121,7 @@ impl<'a> ScanOptions<'a> {
 
     /// Returns true if `name` passes the MATCH filter.
     #[inline]
-    pub fn is_match(&self, name: &[u8]) -> bool {
+    pub(crate) fn is_match(&self, name: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, name, Case::Sensitive))
     }
 }
@@ -127,7 +131,7 @@ const NOVALUES_ELSEWHERE: CmdError = CmdError::new("ERR NOVALUES option can only
 const NOSCORES_ELSEWHERE: CmdError = CmdError::new("ERR NOSCORES option can only be used in ZSCAN");
 
 /// Parses the cursor argument.
-pub fn parse_cursor(bytes: &[u8]) -> Result<u64, CmdError> {
+pub(crate) fn parse_cursor(bytes: &[u8]) -> Result<u64, CmdError> {
     num::parse_u64_lax(bytes).ok_or(error::INVALID_CURSOR)
 }
 

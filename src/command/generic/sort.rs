@@ -41,7 +41,7 @@ const STORED: KeySpec = KeySpec {
             in the argument array",
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "sort",

@@ -1,9 +1,9 @@
 //! GEOADD, GEODIST, GEOHASH, GEOPOS and helpers shared by the geo commands. A geospatial index is a sorted
 //! set whose scores are geohashes.
 
-pub mod geohash;
-pub mod polygon;
-pub mod search;
+pub(crate) mod geohash;
+pub(crate) mod polygon;
+pub(crate) mod search;
 
 use super::args::{float, is_keyword};
 use super::error::{self, CmdError, CmdResult};
@@ -29,7 +29,7 @@ const READ: Spec = Spec {
     ..GEO
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "geoadd",

@@ -4,11 +4,11 @@
 use super::geohash::{Point, Shape, distance};
 
 /// Maximum number of vertices, which bounds the cost of a search.
-pub const MAX_VERTICES: usize = 10_000;
+pub(crate) const MAX_VERTICES: usize = 10_000;
 
 /// A search area with at least three vertices.
 #[derive(Clone, Debug)]
-pub struct Polygon {
+pub(crate) struct Polygon {
     vertices: Vec<Point>,
     /// The centroid of the vertices on the sphere.
     pub center: Point,
@@ -22,7 +22,7 @@ fn unwrap_longitude(longitude: f64, other: f64) -> f64 {
 
 impl Polygon {
     /// Creates a polygon from its vertices, in order.
-    pub fn new(mut vertices: Vec<Point>) -> Polygon {
+    pub(crate) fn new(mut vertices: Vec<Point>) -> Polygon {
         let center = centroid(&vertices);
         let first = vertices[0].longitude;
         vertices.iter_mut().for_each(|vertex| vertex.longitude = unwrap_longitude(vertex.longitude, first));
@@ -31,7 +31,7 @@ impl Polygon {
 
     /// Returns true if the point is inside. A point on an edge shared by two polygons is inside at most one
     /// of them.
-    pub fn contains(&self, point: Point) -> bool {
+    pub(crate) fn contains(&self, point: Point) -> bool {
         let (x, y) = (unwrap_longitude(point.longitude, self.vertices[0].longitude), point.latitude);
         let mut inside = false;
         let mut previous = &self.vertices[self.vertices.len() - 1];
@@ -47,7 +47,7 @@ impl Polygon {
     }
 
     /// Returns a circle that encloses the polygon, and the center of that circle.
-    pub fn bounding_circle(&self) -> (Shape, Point) {
+    pub(crate) fn bounding_circle(&self) -> (Shape, Point) {
         let spread = |of: fn(&Point) -> f64| {
             let values = self.vertices.iter().map(of);
             values.fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)))

@@ -71,7 +71,7 @@ const SEARCH: Spec = Spec {
     ..GEO
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "georadius",

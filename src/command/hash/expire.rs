@@ -59,7 +59,7 @@ const GET_AND_MODIFY: Spec = Spec {
 };
 const GETEX_KEY: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "hexpire",

@@ -15,7 +15,7 @@ const HINCRBYFLOAT: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hincrb
 
 const INCR_KEY: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "hincrby",

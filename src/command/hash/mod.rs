@@ -3,10 +3,10 @@
 //! An expired field is deleted lazily when a command accesses it by name. Commands that list the entire hash
 //! skip expired fields, and only HLEN still counts them.
 
-pub mod expire;
-pub mod incr;
-pub mod random;
-pub mod scan;
+pub(crate) mod expire;
+pub(crate) mod incr;
+pub(crate) mod random;
+pub(crate) mod scan;
 
 use super::error::{CmdError, CmdResult, wrong_arity};
 use super::spec::{Acl, Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, access, key};
@@ -33,7 +33,7 @@ const PER_FIELD: &str = "O(N) for N fields.";
 const PER_HASH_FIELD: &str = "O(N) for N fields in the hash.";
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "hset",
@@ -273,7 +273,7 @@ pub(super) fn modify_existing<R>(
 
 /// Implements HSET and HMSET. Sets the field-value pairs from argument 2 on and returns the number of new
 /// fields.
-pub fn set_fields(ctx: &mut Ctx<'_>) -> Result<usize, CmdError> {
+pub(crate) fn set_fields(ctx: &mut Ctx<'_>) -> Result<usize, CmdError> {
     let args = ctx.args;
     let (pairs, rest) = ((args.len() - 2) / 2, args.len() % 2);
     if rest != 0 {

@@ -9,7 +9,7 @@ use crate::resp::{Proto, Reply};
 use crate::value::hash::{self, FieldEntry};
 use crate::value::{self, ValueType};
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[(
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
         name: "hrandfield",
         arity: -2,

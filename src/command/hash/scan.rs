@@ -8,7 +8,7 @@ use crate::command::{Ctx, DataFn, Outcome, check_type};
 use crate::value::hash;
 use crate::value::{self, DigitBuffer, ListpackValue, ValueType};
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[(
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
         name: "hscan",
         arity: -3,

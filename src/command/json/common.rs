@@ -51,9 +51,9 @@ pub(super) struct PathArg<'a> {
 
 impl<'a> PathArg<'a> {
     /// The root as a legacy path, which is the default for an omitted path.
-    pub const ROOT: PathArg<'static> = PathArg { raw: ".", path: Cow::Borrowed("$"), legacy: true };
+    pub(super) const ROOT: PathArg<'static> = PathArg { raw: ".", path: Cow::Borrowed("$"), legacy: true };
 
-    pub fn new(bytes: &'a [u8]) -> Result<PathArg<'a>, CmdError> {
+    pub(super) fn new(bytes: &'a [u8]) -> Result<PathArg<'a>, CmdError> {
         let raw = text(bytes)?;
         let path = match raw.as_bytes() {
             [b'$'] | [b'$', b'.' | b'[', ..] => {
@@ -67,25 +67,25 @@ impl<'a> PathArg<'a> {
     }
 
     /// Parses an optional path argument, defaulting to the root.
-    pub fn or_root(bytes: Option<&'a [u8]>) -> Result<PathArg<'a>, CmdError> {
+    pub(crate) fn or_root(bytes: Option<&'a [u8]>) -> Result<PathArg<'a>, CmdError> {
         bytes.map_or(Ok(PathArg::ROOT), PathArg::new)
     }
 
-    pub fn is_root(&self) -> bool {
+    pub(crate) fn is_root(&self) -> bool {
         self.path == "$"
     }
 
-    pub fn compile(&self) -> Result<JsonPath, CmdError> {
+    pub(crate) fn compile(&self) -> Result<JsonPath, CmdError> {
         Ok(JsonPath::parse(&self.path)?)
     }
 
     /// Returns the "does not exist" error, quoting the JSONPath form of the path.
-    pub fn missing(&self) -> CmdError {
+    pub(crate) fn missing(&self) -> CmdError {
         missing(&self.path)
     }
 
     /// Returns the error for a path that matches nothing or only values of the wrong type.
-    pub fn missing_or(&self, other: &str) -> CmdError {
+    pub(crate) fn missing_or(&self, other: &str) -> CmdError {
         missing_or(&self.path, other)
     }
 }
@@ -220,7 +220,7 @@ pub(super) enum ReplyFormat {
 }
 
 impl ReplyFormat {
-    pub fn parse(bytes: &[u8]) -> Result<ReplyFormat, CmdError> {
+    pub(super) fn parse(bytes: &[u8]) -> Result<ReplyFormat, CmdError> {
         match bytes {
             b"STRING" => Ok(ReplyFormat::String),
             b"STRINGS" => Ok(ReplyFormat::Strings),
@@ -231,7 +231,7 @@ impl ReplyFormat {
     }
 
     /// Returns true if the argument is the FORMAT keyword.
-    pub fn is_keyword(bytes: &[u8]) -> bool {
+    pub(crate) fn is_keyword(bytes: &[u8]) -> bool {
         is_keyword(bytes, "FORMAT")
     }
 }

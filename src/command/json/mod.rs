@@ -27,7 +27,7 @@ const WRITES: Spec = Spec { flags: JSON.flags.with(Flags::WRITE), keys: CHANGES,
 /// Spec defaults for write commands that may allocate memory.
 const WRITES_DENYOOM: Spec = Spec { flags: WRITES.flags.with(Flags::DENYOOM), ..WRITES };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "json.set",

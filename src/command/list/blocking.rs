@@ -17,7 +17,7 @@ const WRITE_BLOCKING: Flags = Flags::WRITE.with(Flags::BLOCKING);
 const TIMEOUT_HISTORY: &[(&str, &str)] =
     &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "blpop",

@@ -12,7 +12,7 @@ use crate::value::list::{self, ListEnd};
 use crate::value::{Entry, ValueType, reply};
 use std::ops::Range;
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "lmove",

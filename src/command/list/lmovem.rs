@@ -24,7 +24,7 @@ const MOVES_MANY: Spec = Spec {
     ..SPEC
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "lmovem",

@@ -1,9 +1,9 @@
 //! Commands on a single list: push, pop, read, modify and search. The encodings are implemented in
 //! `value::list`.
 
-pub mod blocking;
-pub mod lmove;
-pub mod lmovem;
+pub(crate) mod blocking;
+pub(crate) mod lmove;
+pub(crate) mod lmovem;
 
 use super::args::{ArgCursor, int, int_in, is_keyword, non_negative};
 use super::error::{self, CmdError, CmdResult};
@@ -34,7 +34,7 @@ const VARIADIC: &[(&str, &str)] = &[("2.4.0", "Accepts multiple `element` argume
 const VARIADIC_X: &[(&str, &str)] = &[("4.0.0", "Accepts multiple `element` arguments.")];
 const COUNT_HISTORY: &[(&str, &str)] = &[("6.2.0", "Added the `count` argument.")];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "lpush",

@@ -1,6 +1,6 @@
 //! Commands on the members of a single set, and SMOVE.
 
-pub mod ops;
+pub(crate) mod ops;
 
 use super::args::{ArgCursor, int, is_keyword, parse_random_count, repeated_count};
 use super::error::{self, CmdError, CmdResult};
@@ -23,7 +23,7 @@ const SPOP: KeyspaceEvent = KeyspaceEvent::new(EventClass::SET, "spop");
 const READS_METADATA: &[KeySpec] = &[key(1, access::RO)];
 const PER_MEMBER: &str = "O(N) for N specified members.";
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "sadd",

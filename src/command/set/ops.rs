@@ -49,7 +49,7 @@ const COUNTING: Spec = Spec {
     ..SET
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "sinter",

@@ -19,7 +19,7 @@ use crate::value::stream::{
 const XADD: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xadd");
 const XTRIM: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xtrim");
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "xadd",

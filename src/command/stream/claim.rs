@@ -13,7 +13,7 @@ use crate::value::ValueType;
 use crate::value::stream::{self, ConsumerGroup, ConsumerId, DeliveryCountUpdate, PendingEntry, StreamId};
 use std::ops::Bound;
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "xclaim",

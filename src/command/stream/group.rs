@@ -18,7 +18,7 @@ const DELETE_CONSUMER: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "x
 pub(crate) const CREATE_CONSUMER: KeyspaceEvent =
     KeyspaceEvent::new(EventClass::STREAM, "xgroup-createconsumer");
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "xgroup",

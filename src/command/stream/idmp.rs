@@ -16,7 +16,7 @@ use crate::value::stream::{self, IdmpRetention, IdmpState, Stream, StreamId};
 use std::borrow::Cow;
 use xxhash_rust::xxh3::xxh3_128;
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "xcfgset",
@@ -72,7 +72,7 @@ impl<'a> IdmpOption<'a> {
     /// Consumes `IDMP producer-id idempotent-id` or `IDMPAUTO producer-id`. Returns `None` if the next
     /// argument is neither. `old` is the option parsed earlier, if any. A second IDMP or IDMPAUTO option is
     /// an error.
-    pub fn take(
+    pub(crate) fn take(
         cursor: &mut ArgCursor<'a>,
         old: Option<IdmpOption<'a>>,
     ) -> Result<Option<IdmpOption<'a>>, CmdError> {
@@ -97,7 +97,7 @@ impl<'a> IdmpOption<'a> {
 
     /// Returns the idempotent ID. For IDMPAUTO, this is an order-independent hash of the field-value pairs
     /// from argument `first` on, computed as in Redis.
-    pub fn idempotent_id(&self, args: Args<'_>, first: usize) -> Cow<'a, [u8]> {
+    pub(crate) fn idempotent_id(&self, args: Args<'_>, first: usize) -> Cow<'a, [u8]> {
         if let Some(iid) = self.iid {
             return Cow::Borrowed(iid);
         }

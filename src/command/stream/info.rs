@@ -14,7 +14,7 @@ use crate::value::{Direction, ValueType};
 
 const SUBCOMMAND_KEY: &[KeySpec] = &[key(2, access::RO | access::ACCESS)];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "xinfo",

@@ -1,13 +1,13 @@
 //! XDEL, XLEN, XRANGE, XREVRANGE, XSETID and the constants and helpers that the stream commands share.
 
-pub mod add;
-pub mod claim;
-pub mod group;
-pub mod id;
-pub mod idmp;
-pub mod info;
-pub mod read;
-pub mod refs;
+pub(crate) mod add;
+pub(crate) mod claim;
+pub(crate) mod group;
+pub(crate) mod id;
+pub(crate) mod idmp;
+pub(crate) mod info;
+pub(crate) mod read;
+pub(crate) mod refs;
 
 use super::args::ArgCursor;
 use super::error::{self, CmdError, CmdResult};
@@ -32,7 +32,7 @@ const ADDED_EXCLUSIVE: &[(&str, &str)] = &[("6.2.0", "Added exclusive ranges.")]
 const DELETES: &[KeySpec] = &[key(1, access::RW | access::DELETE)];
 const UPDATES: &[KeySpec] = &[key(1, access::RW | access::UPDATE)];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "xdel",

@@ -28,7 +28,7 @@ const fn after_streams(from: i32) -> KeySpec {
 
 const LIMITS_HISTORY: (&str, &str) = ("8.10.0", "Added the `MAXCOUNT` and `MAXSIZE` options.");
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "xread",

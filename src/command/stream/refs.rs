@@ -12,7 +12,7 @@ use crate::resp::{Args, OwnedArgs};
 use crate::value::ValueType;
 use crate::value::stream::{self, RefPolicy, RemovedIds, Stream, StreamId};
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "xdelex",

@@ -20,7 +20,7 @@ const DELETES: Spec = Spec {
     ..STRING
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "digest",

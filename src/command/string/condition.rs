@@ -35,29 +35,29 @@ const BAD_DIGEST: CmdError = CmdError::new("ERR must be exactly 16 hexadecimal c
 
 impl<'a> ValueCondition<'a> {
     /// Returns the condition `IFEQ value`.
-    pub fn equal_to(value: &'a [u8]) -> Self {
+    pub(crate) fn equal_to(value: &'a [u8]) -> Self {
         ValueCondition { op: CompareOp::Equal, operand: value }
     }
 
     /// Returns true if the argument is IFEQ, IFNE, IFDEQ or IFDNE.
-    pub fn is_condition_keyword(arg: &[u8]) -> bool {
+    pub(crate) fn is_condition_keyword(arg: &[u8]) -> bool {
         KEYWORDS.iter().any(|(name, _)| is_keyword(arg, name))
     }
 
     /// Consumes a condition keyword and its operand.
-    pub fn take(cursor: &mut ArgCursor<'a>) -> Result<ValueCondition<'a>, CmdError> {
+    pub(crate) fn take(cursor: &mut ArgCursor<'a>) -> Result<ValueCondition<'a>, CmdError> {
         let arg = cursor.take()?;
         let (_, op) = *KEYWORDS.iter().find(|(name, _)| is_keyword(arg, name)).ok_or(error::SYNTAX)?;
         Ok(ValueCondition { op, operand: cursor.take()? })
     }
 
     /// Returns true if a missing key meets the condition.
-    pub fn allows_missing(self) -> bool {
+    pub(crate) fn allows_missing(self) -> bool {
         matches!(self.op, CompareOp::Different | CompareOp::OtherDigest)
     }
 
     /// Returns true if the string meets the condition. Fails if a digest operand has the wrong length.
-    pub fn is_met(self, entry: &Entry) -> Result<bool, CmdError> {
+    pub(crate) fn is_met(self, entry: &Entry) -> Result<bool, CmdError> {
         let mut digits = Digits::default();
         let bytes = string::bytes(entry, &mut digits);
         let same = match self.op {

@@ -17,7 +17,7 @@ pub(crate) const INCRBYFLOAT_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClas
 /// Spec defaults for the commands in this file.
 const COUNTER: Spec = Spec { flags: WRITE_DENYOOM.with(Flags::FAST), keys: UPDATES_KEY, ..STRING };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "incr",

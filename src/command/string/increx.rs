@@ -15,7 +15,7 @@ use crate::value::{Entry, ValueType};
 use aikv_collections::entry::NewPayload;
 use aikv_sys::util::num::LongDouble;
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[(
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
         name: "increx",
         arity: -2,

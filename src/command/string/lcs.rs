@@ -11,7 +11,7 @@ use crate::value::string::{self, Digits};
 use crate::value::{ValueType, entry_type};
 use std::ops::Range;
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[(
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
         name: "lcs",
         arity: -3,

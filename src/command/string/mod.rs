@@ -1,13 +1,13 @@
 //! String commands that get and set entire values. GET and SET are the hot path: each does one lookup and
 //! allocates only the stored value.
 
-pub mod compare;
-pub mod condition;
-pub mod incr;
-pub mod increx;
-pub mod lcs;
-pub mod options;
-pub mod range;
+pub(crate) mod compare;
+pub(crate) mod condition;
+pub(crate) mod incr;
+pub(crate) mod increx;
+pub(crate) mod lcs;
+pub(crate) mod options;
+pub(crate) mod range;
 
 use super::args::{int_in, is_keyword};
 use super::error::{CmdError, CmdResult, wrong_arity};
@@ -44,7 +44,7 @@ const fn since_2_6_12(replaced_by: &'static str) -> Option<Deprecated> {
     Some(Deprecated { since: "2.6.12", replaced_by })
 }
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "get",

@@ -66,13 +66,16 @@ const TIME_OPTIONS: &[(&str, TimeUnit, TimeBase)] = &[
 
 impl<'a> ExpireArg<'a> {
     /// Creates a time relative to now.
-    pub fn from_now(text: &'a [u8], unit: TimeUnit) -> ExpireArg<'a> {
+    pub(crate) fn from_now(text: &'a [u8], unit: TimeUnit) -> ExpireArg<'a> {
         ExpireArg { text, unit, base: TimeBase::Now }
     }
 
     /// Consumes an expiration option and its argument. `old` is the option parsed earlier, if any. Repeating
     /// the same option is allowed, but a different one is a syntax error.
-    pub fn take(cursor: &mut ArgCursor<'a>, old: Option<ExpireArg<'a>>) -> Result<ExpireArg<'a>, CmdError> {
+    pub(crate) fn take(
+        cursor: &mut ArgCursor<'a>,
+        old: Option<ExpireArg<'a>>,
+    ) -> Result<ExpireArg<'a>, CmdError> {
         let arg = cursor.take()?;
         let found = TIME_OPTIONS.iter().find(|(name, ..)| is_keyword(arg, name));
         let &(_, unit, base) = found.ok_or(error::SYNTAX)?;
@@ -83,12 +86,12 @@ impl<'a> ExpireArg<'a> {
     }
 
     /// Returns true for PXAT, which can be propagated unchanged.
-    pub fn is_pxat(&self) -> bool {
+    pub(crate) fn is_pxat(&self) -> bool {
         self.unit == MILLISECONDS && self.base == TimeBase::Epoch
     }
 
     /// Returns the expire time as Unix time in ms. `name` is the command name for the error message.
-    pub fn expire_time_ms(&self, now_ms: i64, name: &str) -> Result<i64, CmdError> {
+    pub(crate) fn expire_time_ms(&self, now_ms: i64, name: &str) -> Result<i64, CmdError> {
         let n = int(self.text)?;
         let base_ms = if self.base == TimeBase::Now { now_ms } else { 0 };
         let at = n.checked_mul(self.unit).and_then(|ms| ms.checked_add(base_ms)).filter(|_| n > 0);
@@ -99,7 +102,11 @@ impl<'a> ExpireArg<'a> {
 impl<'a> SetOptions<'a> {
     /// Parses the options from argument `first` on. An option may be repeated, but conflicting options are a
     /// syntax error.
-    pub fn parse(args: Args<'a>, first: usize, command: SetCommand) -> Result<SetOptions<'a>, CmdError> {
+    pub(crate) fn parse(
+        args: Args<'a>,
+        first: usize,
+        command: SetCommand,
+    ) -> Result<SetOptions<'a>, CmdError> {
         let mut options = SetOptions {
             condition: SetCondition::Always,
             get: false,
@@ -146,17 +153,17 @@ impl<'a> SetOptions<'a> {
     }
 
     /// Returns true if an option is present that Redis does not support before version 8.
-    pub fn needs_redis_8(&self) -> bool {
+    pub(crate) fn needs_redis_8(&self) -> bool {
         matches!(self.condition, SetCondition::If(_))
     }
 
     /// Returns the requested expire time as Unix time in ms.
-    pub fn expire_time_ms(&self, ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {
+    pub(crate) fn expire_time_ms(&self, ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {
         self.time.map(|time| time.expire_time_ms(ctx.now_ms(), ctx.name)).transpose()
     }
 
     /// Returns how the command changes the TTL of the key.
-    pub fn ttl(&self, ctx: &Ctx<'_>) -> Result<TtlUpdate, CmdError> {
+    pub(crate) fn ttl(&self, ctx: &Ctx<'_>) -> Result<TtlUpdate, CmdError> {
         Ok(match self.expire_time_ms(ctx)? {
             Some(at) => TtlUpdate::At(at),
             None if self.keep_ttl => TtlUpdate::Keep,

@@ -24,7 +24,7 @@ const GETRANGE: Spec = Spec {
     ..STRING
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "append",

@@ -1,10 +1,10 @@
 //! Basic sorted set commands (add, remove, score, rank, ZRANDMEMBER and ZSCAN) and helpers shared by all
 //! sorted set commands.
 
-pub mod ops;
-pub mod pop;
-pub mod range;
-pub mod zmove;
+pub(crate) mod ops;
+pub(crate) mod pop;
+pub(crate) mod range;
+pub(crate) mod zmove;
 
 use super::args::{is_keyword, parse_random_count, repeated_count};
 use super::error::{self, CmdError, CmdResult, wrong_arity};
@@ -27,7 +27,7 @@ pub(super) const REMOVES_FROM_KEY: &[KeySpec] = &[key(1, access::RW | access::DE
 const LOG_N: &str = "O(log(N)) for a sorted set of N members.";
 const PER_MEMBER: &str = "O(M*log(N)) for M specified members and a sorted set of N members.";
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "zadd",

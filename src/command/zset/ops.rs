@@ -29,7 +29,7 @@ const INTER_COST: &str =
     "O(N*K)+O(M*log(M)) for K sets, N members in the smallest of them and M in the result.";
 const DIFF_COST: &str = "O(N*K)+O(M*log(M)) for K sets, N members in the first of them and M in the result.";
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "zunion",

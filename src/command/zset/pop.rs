@@ -37,7 +37,7 @@ const MPOP_COST: &str = "O(K) + O(M*log(N)) for K keys and M members popped off 
 const MPOP_KEYS: &[KeySpec] = &[keynum(1, POPS)];
 const BMPOP_KEYS: &[KeySpec] = &[keynum(2, POPS)];
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "zpopmin",

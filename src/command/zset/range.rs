@@ -40,7 +40,7 @@ const fn since_6_2(replaced_by: &'static str) -> Option<Deprecated> {
 /// With XX, a missing key yields null instead of an empty array.
 const XX_HISTORY: (&str, &str) = ("valkey 9.2.0", "Added the `XX` option.");
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "zrange",
@@ -238,7 +238,7 @@ fn lex_bound(text: &[u8], end: End) -> Result<RangeBound<'_>, CmdError> {
 }
 
 impl<'a> RangeSpec<'a> {
-    pub fn parse(by: RangeType, min: &'a [u8], max: &'a [u8]) -> Result<Self, CmdError> {
+    pub(crate) fn parse(by: RangeType, min: &'a [u8], max: &'a [u8]) -> Result<Self, CmdError> {
         Ok(match by {
             RangeType::Rank => RangeSpec::Ranks(int(min)?, int(max)?),
             RangeType::Score => RangeSpec::Bounds(score_bound(min, End::Min)?, score_bound(max, End::Max)?),
@@ -247,7 +247,7 @@ impl<'a> RangeSpec<'a> {
     }
 
     /// Resolves the range to ascending ranks. Rank arguments are counted in `direction`.
-    pub fn ranks(self, view: zset::ZsetView<'_>, direction: Direction) -> Range<usize> {
+    pub(crate) fn ranks(self, view: zset::ZsetView<'_>, direction: Direction) -> Range<usize> {
         match self {
             RangeSpec::Ranks(start, stop) => {
                 let len = view.len() as i64;

@@ -24,7 +24,7 @@ const MOVE: Spec = Spec {
     ..ZSET
 };
 
-pub const COMMANDS: &[(Spec, DataFn)] = &[
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "zmove",

@@ -20,7 +20,7 @@ const PROBE_BACKOFF_US: u64 = 60_000_000;
 
 /// Node addresses learned from sources other than the topology.
 #[derive(Default)]
-pub struct AddressBook {
+pub(super) struct AddressBook {
     /// Unverified addresses, from node handshakes and `CLUSTER MEET`.
     observed: HashMap<NodeId, SocketAddr>,
     last_probe: HashMap<NodeId, Probe>,

@@ -15,13 +15,13 @@ use std::time::Duration;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A blocking connection and the timeout for each read or write.
-pub struct BlockingConn {
+pub(super) struct BlockingConn {
     transport: Box<dyn MigrateTransport>,
     pub timeout: Duration,
 }
 
 impl BlockingConn {
-    pub fn dial(
+    pub(super) fn dial(
         host: &str,
         port: u16,
         timeout: Duration,
@@ -30,11 +30,11 @@ impl BlockingConn {
         Ok(BlockingConn { transport: dial(host, port, timeout, tls)?, timeout })
     }
 
-    pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.transport.send(bytes, self.timeout)
     }
 
-    pub fn send_frame(&mut self, kind: u8, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn send_frame(&mut self, kind: u8, bytes: &[u8]) -> io::Result<()> {
         let length = (bytes.len() as u32 + 1).to_le_bytes();
         self.send(&[&length[..], &[kind]].concat())?;
         self.send(bytes)
@@ -48,7 +48,7 @@ impl Read for BlockingConn {
 }
 
 /// Everything needed to open an authenticated connection to a node.
-pub struct DialParams {
+pub(super) struct DialParams {
     pub my_id: NodeId,
     /// ID of the node that is expected at `address`.
     pub node_id: NodeId,
@@ -59,7 +59,7 @@ pub struct DialParams {
 }
 
 /// Opens a one-way connection to a node and performs the node handshake.
-pub fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Result<BlockingConn> {
+pub(super) fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Result<BlockingConn> {
     let DialParams { my_id, node_id, address, cluster_secret, tls } = params;
     let nonce = new_nonce();
     let conn = BlockingConn::dial(&address.ip().to_string(), address.port(), timeout, tls.as_ref())?;
@@ -82,7 +82,7 @@ pub fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Resu
 }
 
 /// Returns true if the expected node completes the handshake at the given address.
-pub fn probe(params: &DialParams) -> bool {
+pub(super) fn probe(params: &DialParams) -> bool {
     connect_authenticated(params, PROBE_TIMEOUT).is_ok()
 }
 

@@ -33,7 +33,7 @@ const TLS_HANDSHAKE: u8 = 22;
 
 /// TLS settings for node-to-node connections.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterTls {
+pub(crate) struct ClusterTls {
     /// The loaded certificates. If present, incoming TLS connections are accepted even when TLS is not
     /// required.
     pub context: Option<TlsContext>,
@@ -43,14 +43,14 @@ pub struct ClusterTls {
 
 impl ClusterTls {
     /// Returns the TLS context for outgoing connections, or `None` if they use plaintext.
-    pub fn outgoing(&self) -> Option<&TlsContext> {
+    pub(crate) fn outgoing(&self) -> Option<&TlsContext> {
         self.context.as_ref().filter(|_| self.required)
     }
 }
 
 /// Progress of the node handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ConnState {
+pub(crate) enum ConnState {
     /// Accepted, and waiting for the first byte to detect TLS.
     Accepted,
     /// The TCP connect or TLS handshake of an outgoing connection is in progress.
@@ -64,7 +64,7 @@ pub enum ConnState {
 }
 
 /// A connection to another node, with its handshake state and buffers.
-pub struct NodeConn {
+pub(crate) struct NodeConn {
     pub stream: Stream,
     /// When the connection was dialed or accepted, as the time since boot.
     pub created_us: u64,
@@ -88,20 +88,20 @@ pub struct NodeConn {
 
 /// One side's contribution to the node handshake.
 #[derive(Clone, Copy)]
-pub struct Hello<'a> {
+pub(super) struct Hello<'a> {
     pub node_id: &'a str,
     pub nonce: &'a str,
 }
 
 /// Computes the HMAC that proves knowledge of the cluster secret. The tag covers the role and both nonces and
 /// node IDs, so it cannot be replayed or reflected.
-pub fn auth_tag(cluster_secret: &str, role: &str, dialer: Hello<'_>, acceptor: Hello<'_>) -> String {
+pub(super) fn auth_tag(cluster_secret: &str, role: &str, dialer: Hello<'_>, acceptor: Hello<'_>) -> String {
     let text = format!("{role} {} {} {} {}", dialer.nonce, acceptor.nonce, dialer.node_id, acceptor.node_id);
     hmac_sha256_hex(cluster_secret.as_bytes(), text.as_bytes())
 }
 
 /// Returns 128 random bits from the OS, in hex.
-pub fn new_nonce() -> String {
+pub(super) fn new_nonce() -> String {
     let mut bytes = [0; 16];
     os_random(&mut bytes);
     hex(&bytes)
@@ -109,12 +109,12 @@ pub fn new_nonce() -> String {
 
 impl NodeConn {
     /// Wraps an incoming connection.
-    pub fn accepted(stream: TcpStream) -> NodeConn {
+    pub(crate) fn accepted(stream: TcpStream) -> NodeConn {
         NodeConn::new(Stream::Tcp(stream), ConnState::Accepted, NodeId::default())
     }
 
     /// Starts a non-blocking connect to the node at `to`.
-    pub fn dial(to: SocketAddr, node_id: NodeId, tls: &ClusterTls) -> io::Result<NodeConn> {
+    pub(crate) fn dial(to: SocketAddr, node_id: NodeId, tls: &ClusterTls) -> io::Result<NodeConn> {
         let stream = Stream::Tcp(TcpStream::connect(to)?);
         let stream = match tls.outgoing() {
             Some(context) => stream.into_tls(context, Some(&to.ip().to_string()))?,
@@ -142,12 +142,12 @@ impl NodeConn {
 
     /// Returns true if the connection is open and both nodes may send on it. Bulk and snapshot connections
     /// are one-way.
-    pub fn is_bidirectional(&self) -> bool {
+    pub(crate) fn is_bidirectional(&self) -> bool {
         self.state == ConnState::Open && ((self.dialed && !self.one_way) || self.listen_address.is_some())
     }
 
     /// Queues a frame. Large payloads are shared, not copied.
-    pub fn push_frame(&mut self, kind: u8, message: EncodedMessage) {
+    pub(crate) fn push_frame(&mut self, kind: u8, message: EncodedMessage) {
         let EncodedMessage { bytes, large_payloads } = message;
         let length = bytes.len() + large_payloads.iter().map(|(_, value)| value.len()).sum::<usize>();
         self.output.push_copy(&(length as u32 + 1).to_le_bytes());
@@ -163,18 +163,18 @@ impl NodeConn {
 
     /// Moves the queued frames of `other` to this connection. `other` must never have reached the `Open`
     /// state.
-    pub fn take_queue_from(&mut self, other: &mut NodeConn) {
+    pub(crate) fn take_queue_from(&mut self, other: &mut NodeConn) {
         self.output.append(&mut other.output);
         self.last_span = None;
     }
 
     /// Returns the number of bytes in the send queue.
-    pub fn queued_bytes(&self) -> usize {
+    pub(crate) fn queued_bytes(&self) -> usize {
         self.output.len()
     }
 
     /// Returns the remote address, or `None` if the socket is not connected.
-    pub fn peer_addr(&self) -> Option<SocketAddr> {
+    pub(crate) fn peer_addr(&self) -> Option<SocketAddr> {
         self.stream.tcp()?.peer_addr().ok()
     }
 
@@ -188,7 +188,7 @@ impl NodeConn {
     ///
     /// # Errors
     /// Fails if the peer uses TLS and no certificate is loaded, or uses plaintext and TLS is required.
-    pub fn detect_tls(mut self, tls: &ClusterTls) -> io::Result<NodeConn> {
+    pub(crate) fn detect_tls(mut self, tls: &ClusterTls) -> io::Result<NodeConn> {
         let mut first = [0];
         let Some(tcp) = self.stream.tcp().filter(|_| self.state == ConnState::Accepted) else {
             return Ok(self);
@@ -213,7 +213,7 @@ impl NodeConn {
     }
 
     /// Advances the TCP connect and the TLS handshake. Returns true once data can be exchanged.
-    pub fn poll_connected(&mut self) -> io::Result<bool> {
+    pub(crate) fn poll_connected(&mut self) -> io::Result<bool> {
         match self.state {
             ConnState::Open => Ok(true),
             ConnState::Accepted => Ok(false),
@@ -228,7 +228,7 @@ impl NodeConn {
 
     /// Sends the dialer's `AIKV` line if it has not been sent yet. Queued frames wait until the other node
     /// has authenticated.
-    pub fn send_hello(&mut self, my_id: &str, port: u16) -> io::Result<()> {
+    pub(crate) fn send_hello(&mut self, my_id: &str, port: u16) -> io::Result<()> {
         if self.state == ConnState::Connecting {
             let port = if self.one_way { "-".to_owned() } else { port.to_string() };
             let line = format!("AIKV {my_id} {} {port}\n", self.nonce);
@@ -242,13 +242,13 @@ impl NodeConn {
     }
 
     /// Sends queued data. Returns true if the write budget ran out and more could be sent.
-    pub fn flush(&mut self) -> io::Result<bool> {
+    pub(crate) fn flush(&mut self) -> io::Result<bool> {
         self.output.send(|bytes| self.stream.write(bytes)).map_err(explain_tls_error)
     }
 
     /// Reads the available data through `buffer`. Returns true if there may be more: reading stops at a
     /// budget, because a snapshot can arrive as fast as it is read. EOF is an error.
-    pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
+    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
         let mut left = READ_MAX;
         while left > 0 && self.prepare_read() > 0 {
             match self.receive(buffer) {
@@ -284,7 +284,7 @@ impl NodeConn {
     }
 
     /// Switches the socket to blocking mode, so that [`NodeConn::receive`] waits up to `timeout` for data.
-    pub fn set_blocking(&self, timeout: Duration) -> io::Result<()> {
+    pub(crate) fn set_blocking(&self, timeout: Duration) -> io::Result<()> {
         let Some(tcp) = self.stream.tcp() else { return Ok(()) };
         let socket = socket2::SockRef::from(tcp);
         socket.set_nonblocking(false)?;
@@ -292,7 +292,7 @@ impl NodeConn {
     }
 
     /// Reads once through `buffer` and returns the number of bytes read. EOF is an error.
-    pub fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let max_len = self.prepare_read().min(buffer.len());
         match self.stream.read(&mut buffer[..max_len]) {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
@@ -315,7 +315,7 @@ impl NodeConn {
     }
 
     /// Processes one line of the node handshake. Returns false if no complete line has arrived.
-    pub fn advance_handshake(&mut self, my_id: &str, cluster_secret: &str) -> io::Result<bool> {
+    pub(crate) fn advance_handshake(&mut self, my_id: &str, cluster_secret: &str) -> io::Result<bool> {
         let Some(line) = self.take_line()? else { return Ok(false) };
         let tokens: Vec<&str> = line.split(' ').collect();
         let auth_error =
@@ -355,7 +355,7 @@ impl NodeConn {
     }
 
     /// Returns the type and payload of the next frame, or `None` if it is incomplete.
-    pub fn take_frame(&mut self) -> io::Result<Option<(u8, Bytes)>> {
+    pub(crate) fn take_frame(&mut self) -> io::Result<Option<(u8, Bytes)>> {
         let Some(length) = self.next_frame_length() else { return Ok(None) };
         if length == 0 || length > MAX_MESSAGE_BYTES {
             return Err(io::Error::other("invalid frame length"));

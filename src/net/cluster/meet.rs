@@ -17,7 +17,7 @@ const MEET_TIMEOUT: Duration = Duration::from_secs(5);
 impl RaftThreadHandle {
     /// Sends a handshake request on a helper thread. The response arrives as a [`ClusterEvent`] with the same
     /// proposal ID.
-    pub fn send_meet(&self, meet: MeetRequest, tls: Option<TlsContext>) {
+    pub(crate) fn send_meet(&self, meet: MeetRequest, tls: Option<TlsContext>) {
         let MeetRequest { proposal_id, to, auth_args, args } = meet;
         let event_tx = self.event_tx.clone();
         let main_waker = Arc::clone(&self.main_waker);

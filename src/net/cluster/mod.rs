@@ -31,7 +31,7 @@ use aikv_cluster::node_file::{self, NodeIdentity};
 use aikv_cluster::topology::JoinTarget;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, log};
-pub use connection::ClusterTls;
+pub(super) use connection::ClusterTls;
 use connection::NodeConn;
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -61,7 +61,7 @@ const FRAME_SNAPSHOT_CHUNK: u8 = b'F';
 const FRAME_SNAPSHOT_END: u8 = b'E';
 
 /// Input to the Raft thread, from the main thread or a helper thread.
-pub enum RaftThreadMsg {
+pub(super) enum RaftThreadMsg {
     /// A request from the main thread.
     Request(ClusterRequest),
     /// From the main thread: adopt the given cluster secret and connect to the given node.
@@ -83,7 +83,7 @@ pub enum RaftThreadMsg {
 }
 
 /// The main thread's handle to the Raft thread. Dropping it stops and joins the thread.
-pub struct RaftThreadHandle {
+pub(super) struct RaftThreadHandle {
     sender: Sender<RaftThreadMsg>,
     waker: Arc<Waker>,
     /// Events from the Raft thread.
@@ -94,7 +94,7 @@ pub struct RaftThreadHandle {
 }
 
 /// The listening socket for node-to-node connections.
-pub struct ClusterListener {
+pub(super) struct ClusterListener {
     pub address: SocketAddr,
     /// `None` if binding failed. The Raft thread keeps retrying.
     listener: Option<TcpListener>,
@@ -102,7 +102,7 @@ pub struct ClusterListener {
 
 /// Binds the cluster port. The kernel may have assigned that port to an outgoing connection. In that case, if
 /// `allow_fallback` is set, any free port is used instead; other nodes learn it from the topology.
-pub fn listen(address: SocketAddr, allow_fallback: bool) -> ClusterListener {
+pub(super) fn listen(address: SocketAddr, allow_fallback: bool) -> ClusterListener {
     let listener = TcpListener::bind(address);
     if allow_fallback
         && listener.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
@@ -122,7 +122,7 @@ pub fn listen(address: SocketAddr, allow_fallback: bool) -> ClusterListener {
 impl RaftThreadHandle {
     /// Starts the Raft thread and the WAL writer. `main_waker` wakes the main thread when events are
     /// available.
-    pub fn start(
+    pub(super) fn start(
         params: RaftStartParams,
         mut listening: ClusterListener,
         tls: ClusterTls,
@@ -171,7 +171,7 @@ impl RaftThreadHandle {
     }
 
     /// Queues messages for the Raft thread and wakes it once.
-    pub fn send(&self, messages: impl Iterator<Item = RaftThreadMsg>) {
+    pub(super) fn send(&self, messages: impl Iterator<Item = RaftThreadMsg>) {
         let mut any = false;
         for message in messages {
             // Sending fails only if the thread has already exited.

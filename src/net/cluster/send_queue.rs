@@ -12,7 +12,7 @@ const IDLE_CAPACITY_MAX: usize = 256 * 1024;
 
 /// A FIFO of bytes waiting to be written to a socket.
 #[derive(Default)]
-pub struct SendQueue {
+pub(super) struct SendQueue {
     chunks: VecDeque<Bytes>,
     /// Copied bytes that follow the last chunk.
     tail: Vec<u8>,
@@ -23,18 +23,18 @@ pub struct SendQueue {
 
 impl SendQueue {
     /// Returns the number of unsent bytes.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.length
     }
 
     /// Appends a copy of `bytes`.
-    pub fn push_copy(&mut self, bytes: &[u8]) {
+    pub(crate) fn push_copy(&mut self, bytes: &[u8]) {
         self.tail.extend_from_slice(bytes);
         self.length += bytes.len();
     }
 
     /// Appends `bytes` without copying.
-    pub fn push_shared(&mut self, bytes: Bytes) {
+    pub(crate) fn push_shared(&mut self, bytes: Bytes) {
         self.seal_tail();
         self.length += bytes.len();
         self.chunks.push_back(bytes);
@@ -47,13 +47,13 @@ impl SendQueue {
     }
 
     /// Inserts `bytes` at the front. Nothing in the queue may be partly sent.
-    pub fn push_front(&mut self, bytes: Vec<u8>) {
+    pub(crate) fn push_front(&mut self, bytes: Vec<u8>) {
         self.length += bytes.len();
         self.chunks.push_front(bytes.into());
     }
 
     /// Moves all bytes from `other` to the end of this queue. Nothing in `other` may be partly sent.
-    pub fn append(&mut self, other: &mut SendQueue) {
+    pub(super) fn append(&mut self, other: &mut SendQueue) {
         self.seal_tail();
         other.seal_tail();
         self.length += std::mem::take(&mut other.length);
@@ -62,7 +62,7 @@ impl SendQueue {
 
     /// Writes until the queue is empty, the socket is full or [`SEND_MAX`] is reached. Returns true in the
     /// last case: the caller must call again without waiting for an event.
-    pub fn send(&mut self, mut write: impl FnMut(&[u8]) -> io::Result<usize>) -> io::Result<bool> {
+    pub(super) fn send(&mut self, mut write: impl FnMut(&[u8]) -> io::Result<usize>) -> io::Result<bool> {
         let mut left = SEND_MAX;
         while left > 0 && self.length > 0 {
             let first = self.chunks.front().map_or(&self.tail[..], |chunk| chunk);

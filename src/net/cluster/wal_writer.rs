@@ -30,7 +30,7 @@ const FSYNC_INTERVAL: Duration = Duration::from_secs(1);
 const BATCH_WINDOW_US: u64 = 10_000;
 
 /// The completion of one WAL batch.
-pub struct WalCompletion {
+pub(crate) struct WalCompletion {
     pub member_id: MemberId,
     /// See [`WalBatch::ready_number`].
     pub number: Option<u64>,
@@ -41,7 +41,7 @@ pub struct WalCompletion {
 }
 
 /// Work for the WAL writer thread.
-pub enum WalJob {
+pub(super) enum WalJob {
     /// Write a batch to a member's WAL.
     Write { group_id: GroupId, member_id: MemberId, kind: MemberKind, batch: Box<WalBatch> },
     /// Delete all files of a member.
@@ -51,7 +51,7 @@ pub enum WalJob {
 }
 
 /// The Raft thread's handle to the WAL writer thread.
-pub struct WalWriter {
+pub(super) struct WalWriter {
     jobs: Sender<WalJob>,
     thread: JoinHandle<bool>,
     shutting_down: Arc<AtomicBool>,
@@ -59,13 +59,13 @@ pub struct WalWriter {
 
 impl WalWriter {
     /// Queues a job. Jobs run in submission order.
-    pub fn submit(&self, job: WalJob) {
+    pub(crate) fn submit(&self, job: WalJob) {
         self.jobs.send(job).expect("the WAL writer runs until shutdown");
     }
 
     /// Stops the thread and returns true if everything was written and fsynced. A failing disk is not retried
     /// further.
-    pub fn shutdown(self) -> bool {
+    pub(super) fn shutdown(self) -> bool {
         self.shutting_down.store(true, Ordering::Relaxed);
         drop(self.jobs);
         self.thread.join().unwrap_or(false)
@@ -74,7 +74,7 @@ impl WalWriter {
 
 /// Opens the WAL of every recovered member and starts the writer thread. The recovered state is on disk when
 /// this returns.
-pub fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -> io::Result<WalWriter> {
+pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -> io::Result<WalWriter> {
     let mut files = HashMap::new();
     for RecoveredMember { group_id, member_id, kind, log } in &params.recovered {
         files.insert(*member_id, Wal::open(&params.dir, *group_id, *member_id, *kind, log)?);

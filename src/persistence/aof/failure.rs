@@ -23,7 +23,7 @@ pub enum AofFailure {
 
 impl AofFailure {
     /// Classifies a write error by whether it broke the file.
-    pub fn from_write_error(file: Option<&AofWriter>, error: io::Error) -> AofFailure {
+    pub(crate) fn from_write_error(file: Option<&AofWriter>, error: io::Error) -> AofFailure {
         match file {
             Some(file) if !file.is_broken() => AofFailure::Write(error),
             _ => AofFailure::Broken(error),
@@ -31,7 +31,7 @@ impl AofFailure {
     }
 
     /// Returns the underlying I/O error.
-    pub fn error(&self) -> &io::Error {
+    pub(crate) fn error(&self) -> &io::Error {
         match self {
             AofFailure::Write(error) | AofFailure::Broken(error) => error,
         }

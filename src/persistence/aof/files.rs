@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// The files that make up the AOF. Every byte destined for the open incr file is accounted for here, so that
 /// its length, checksum and offset index stay exact.
 #[derive(Default)]
-pub struct AofFiles {
+pub(crate) struct AofFiles {
     dir: AofDir,
     manifest: Manifest,
     /// The incr file that is open for appending.
@@ -38,26 +38,26 @@ pub struct AofFiles {
 }
 
 impl AofFiles {
-    pub fn dir(&self) -> &AofDir {
+    pub(crate) fn dir(&self) -> &AofDir {
         &self.dir
     }
 
-    pub fn manifest(&self) -> &Manifest {
+    pub(crate) fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    pub fn offset_index(&self) -> &AofOffsetIndex {
+    pub(crate) fn offset_index(&self) -> &AofOffsetIndex {
         &self.offset_index
     }
 
     /// Returns the total size in bytes of the base and incr files.
-    pub fn current_size(&self) -> u64 {
+    pub(crate) fn current_size(&self) -> u64 {
         self.closed_size + self.annotator.as_ref().map_or(0, |annotator| annotator.length)
     }
 
     /// Returns the total size in bytes after the last rewrite or load: the baseline for
     /// `auto-aof-rewrite-percentage`.
-    pub fn rewrite_base_size(&self) -> u64 {
+    pub(crate) fn rewrite_base_size(&self) -> u64 {
         self.rewrite_base_size
     }
 

@@ -28,7 +28,7 @@ impl Persistence {
     /// Counts a client toward group commit, once per batch. `previous_write` is the offset of the client's
     /// previous write.
     #[inline]
-    pub fn count_writer(&mut self, repl_stream: &ReplStream, previous_write: ReplOffset) {
+    pub(crate) fn count_writer(&mut self, repl_stream: &ReplStream, previous_write: ReplOffset) {
         let Some(sink) = self.aof.sink else { return };
         let buffer_start =
             self.aof.fsync.submitted_offset().unwrap_or_else(|| repl_stream.written_offset(sink));

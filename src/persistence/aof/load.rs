@@ -21,7 +21,7 @@ use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 
 /// A fatal load error, as a message for the operator.
-pub type LoadFailure = String;
+pub(crate) type LoadFailure = String;
 
 /// An AOF file to be loaded.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ enum Section {
 
 /// The result of one call to [`Persistence::step_aof_load`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AofLoadStep {
+pub(crate) enum AofLoadStep {
     /// A new file was opened. The caller must select database 0.
     NewFile,
     /// The caller must execute the command in [`AofLoader::args`].
@@ -116,7 +116,7 @@ impl AofLoader {
     }
 
     /// Returns the number of bytes loaded so far, over all files.
-    pub fn loaded_bytes(&self) -> u64 {
+    pub(crate) fn loaded_bytes(&self) -> u64 {
         self.done_bytes
             + self.current.as_ref().map_or(0, |current| match &current.content {
                 Section::Rdb(rdb_load) => rdb_load.position(),
@@ -133,12 +133,12 @@ impl AofLoader {
     }
 
     /// Returns the replication ID and offset reached so far. The ID is empty if unknown.
-    pub fn repl_position(&self) -> StoredReplPosition {
+    pub(crate) fn repl_position(&self) -> StoredReplPosition {
         self.repl_position.clone()
     }
 
     /// Returns the database selected at that offset.
-    pub fn stream_db(&self) -> usize {
+    pub(crate) fn stream_db(&self) -> usize {
         self.stream_db
     }
 
@@ -148,14 +148,14 @@ impl AofLoader {
     }
 
     /// Returns the file path and file offset of the last command read.
-    pub fn command_location(&self) -> (String, u64) {
+    pub(crate) fn command_location(&self) -> (String, u64) {
         let path = self.current.as_ref().map(|current| current.source.path.display().to_string());
         (path.unwrap_or_default(), self.command_offset)
     }
 
     /// Advances the replication offset past the command just executed. `db` and `in_transaction` describe the
     /// loading client after the command.
-    pub fn command_executed(&mut self, db: usize, in_transaction: bool) {
+    pub(crate) fn command_executed(&mut self, db: usize, in_transaction: bool) {
         let Some(OpenFile { source, content: Section::Commands(reader) }) = &self.current else { return };
         self.stream_db = db;
         if std::mem::take(&mut self.skip_next_in_offset) {
@@ -198,7 +198,7 @@ impl AofLoader {
 
 impl Persistence {
     /// Continues loading until the caller has to act or `until` bytes of all files have been loaded.
-    pub fn step_aof_load(
+    pub(crate) fn step_aof_load(
         &mut self,
         ctx: &mut PersistCtx<'_>,
         loader: &mut AofLoader,
@@ -374,7 +374,7 @@ fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadF
 }
 
 /// Returns the files to load, with their sizes. Fails with the name of any file that is missing.
-pub fn sources<'a>(
+pub(crate) fn sources<'a>(
     entries: impl Iterator<Item = &'a AofFile>,
     file: impl Fn(&str) -> PathBuf,
 ) -> Result<Vec<AofSource>, LoadFailure> {

@@ -19,14 +19,14 @@
 //! - [`AofFailure::Broken`]: an fsync failed, so the disk may be missing written data. Repeating the fsync
 //!   would prove nothing. Only a rewrite, which is scheduled automatically, clears this state.
 
-pub mod failure;
+pub(crate) mod failure;
 mod files;
 mod fsync;
 mod fsync_state;
-pub mod load;
-pub mod open;
-pub mod rewrite;
-pub mod toggle;
+pub(crate) mod load;
+pub(crate) mod open;
+pub(crate) mod rewrite;
+pub(crate) mod toggle;
 mod write_queue;
 
 use super::{AofFailure, PersistCtx, PersistEvent, Persistence};
@@ -35,7 +35,7 @@ use crate::config::Appendfsync;
 use crate::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use crate::stats::histogram::Durations;
 use aikv_sys::log;
-pub use files::AofFiles;
+pub(crate) use files::AofFiles;
 use fsync_state::FsyncState;
 use rewrite::AofRewrite;
 use write_queue::WriteQueue;
@@ -97,19 +97,19 @@ impl Aof {
         self.failure.as_ref()
     }
 
-    pub fn files(&self) -> &AofFiles {
+    pub(crate) fn files(&self) -> &AofFiles {
         &self.files
     }
 
     /// Returns true if an incr file is open for appending.
     #[inline]
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.files.writer().is_some()
     }
 
     /// Returns true if any propagated command or annotation still has to be written or fsynced.
     #[inline]
-    pub fn has_work(&self, repl_stream: &ReplStream) -> bool {
+    pub(crate) fn has_work(&self, repl_stream: &ReplStream) -> bool {
         let Some(sink) = self.sink else { return false };
         !self.queue.is_empty() || repl_stream.fsynced_offset(sink) != repl_stream.end_offset()
     }
@@ -121,23 +121,23 @@ impl Aof {
     }
 
     /// Returns true if a write was acknowledged to a client but has not reached the file.
-    pub fn has_unwritten_acked_writes(&self, repl_stream: &ReplStream) -> bool {
+    pub(crate) fn has_unwritten_acked_writes(&self, repl_stream: &ReplStream) -> bool {
         self.sink.is_some_and(|sink| repl_stream.written_offset(sink) < self.queue.replied_offset())
     }
 
     /// Returns the number of buffered bytes, excluding submitted batches.
-    pub fn buffered_bytes(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         self.queue.buffer().len()
     }
 
     /// Returns the number of bytes not yet in the file, including submitted batches.
-    pub fn unwritten_bytes(&self) -> usize {
+    pub(crate) fn unwritten_bytes(&self) -> usize {
         self.queue.buffer().len() + self.fsync.bytes_in_flight()
     }
 
     /// Returns true if the files on disk are missing data until a rewrite succeeds: the AOF has no base yet,
     /// could not be created, or does not contain a former replica's local writes.
-    pub fn is_incomplete(&self) -> bool {
+    pub(crate) fn is_incomplete(&self) -> bool {
         self.state == AofState::WaitRewrite
             || (self.state == AofState::Off && self.start_failed)
             || self.is_missing_writes()
@@ -145,7 +145,7 @@ impl Aof {
 
     /// Records that the dataset contains writes that are not in the AOF, and schedules a rewrite to capture
     /// them.
-    pub fn rewrite_for_unlogged_writes(&mut self) {
+    pub(crate) fn rewrite_for_unlogged_writes(&mut self) {
         self.has_unlogged_writes = true;
         self.rewrite.schedule();
     }
@@ -156,12 +156,12 @@ impl Aof {
     }
 
     /// Returns the number of unfinished AOF jobs on the fsync thread.
-    pub fn pending_fsyncs(&self) -> usize {
+    pub(crate) fn pending_fsyncs(&self) -> usize {
         self.fsync.job_count()
     }
 
     /// Returns the replication offset up to which the stream can be read back from the files.
-    pub fn written_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
+    pub(crate) fn written_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
         self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink))
     }
 
@@ -170,7 +170,7 @@ impl Aof {
     ///
     /// # Errors
     /// Fails if the AOF was disabled, a rewrite removed the needed file, or the file cannot be read.
-    pub fn read_for_catch_up(
+    pub(crate) fn read_for_catch_up(
         &self,
         repl_stream: &ReplStream,
         catch_up: &mut AofCatchUp,
@@ -188,25 +188,25 @@ impl Aof {
     }
 
     /// Requests an fsync regardless of `appendfsync`.
-    pub fn request_fsync(&mut self) {
+    pub(crate) fn request_fsync(&mut self) {
         self.fsync.request_fsync();
     }
 
     /// Returns true while a batch is delayed for group commit. The delay is shorter than the event loop's
     /// usual sleep.
     #[inline]
-    pub fn is_delaying_batch(&self) -> bool {
+    pub(crate) fn is_delaying_batch(&self) -> bool {
         self.queue.is_delaying_batch()
     }
 
     /// Returns the number of clients counted toward group commit.
     #[cfg(test)]
-    pub fn writers(&self) -> u64 {
+    pub(crate) fn writers(&self) -> u64 {
         self.queue.writers()
     }
 
     #[cfg(test)]
-    pub fn reset_writers(&mut self) {
+    pub(crate) fn reset_writers(&mut self) {
         self.queue.take_writers();
     }
 
@@ -237,7 +237,7 @@ impl Persistence {
     }
 
     /// Recomputes the durability policy for new writes from the configuration and the AOF state.
-    pub fn update_durability(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn update_durability(&mut self, ctx: &mut PersistCtx<'_>) {
         if self.required_durability(ctx) == Durability::Fsynced && !ctx.repl_stream.is_holding_replies() {
             // The replies already queued in this iteration are not held and will be sent under any policy, so
             // write their commands now.
@@ -257,7 +257,7 @@ impl Persistence {
     }
 
     /// Writes and fsyncs new commands as `appendfsync` requires (`flushAppendOnlyFile` in Redis).
-    pub fn flush_aof(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn flush_aof(&mut self, ctx: &mut PersistCtx<'_>) {
         if ctx.loading {
             // `DEBUG LOADAOF` may be reading the files.
             return;
@@ -271,7 +271,7 @@ impl Persistence {
     /// Flushes the AOF once per event-loop iteration, before replies are sent. Under `always`, applies
     /// backpressure by blocking while the buffer exceeds [`MAX_BUFFER_BYTES`]. `flush_aof` itself cannot
     /// block safely, because it also runs inside the handlers of completed jobs.
-    pub fn flush_aof_before_sleep(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn flush_aof_before_sleep(&mut self, ctx: &mut PersistCtx<'_>) {
         self.flush_aof(ctx);
         while self.aof.buffered_bytes() > MAX_BUFFER_BYTES
             && ctx.config.appendfsync == Appendfsync::Always
@@ -351,7 +351,7 @@ impl Persistence {
 
     /// Runs the periodic AOF tasks: checksumming an idle file, flushing, checking the file's path, retrying a
     /// failed write, starting due rewrites and cleaning up after backups.
-    pub fn aof_cron(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn aof_cron(&mut self, ctx: &mut PersistCtx<'_>) {
         if ctx.loading {
             return;
         }
@@ -374,7 +374,7 @@ impl Persistence {
 
     /// Writes and fsyncs everything, blocking until done. Used before shutdown, reloading or disabling the
     /// AOF. Returns false on failure.
-    pub fn flush_aof_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
+    pub(crate) fn flush_aof_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
         if !self.aof.is_open() {
             return true;
         }

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 /// The result of looking for an AOF at startup.
 #[derive(Debug)]
-pub enum StartupAof {
+pub(crate) enum StartupAof {
     /// An AOF exists, and these files must be loaded.
     Files(Vec<AofSource>),
     /// There is no AOF. The server loads the RDB file, if any, and creates an AOF from the result.
@@ -28,13 +28,16 @@ pub enum StartupAof {
 }
 
 /// Returns the configured AOF location within `data_dir`.
-pub fn aof_dir_in(data_dir: PathBuf, config: &Config) -> AofDir {
+pub(crate) fn aof_dir_in(data_dir: PathBuf, config: &Config) -> AofDir {
     AofDir { data_dir, dir_name: config.appenddirname.clone(), aof_name: config.appendfilename.clone() }
 }
 
 impl Persistence {
     /// Reads the manifest and returns the files to load. Called once at startup if `appendonly` is set.
-    pub fn find_aof_at_startup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<StartupAof, LoadFailure> {
+    pub(crate) fn find_aof_at_startup(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+    ) -> Result<StartupAof, LoadFailure> {
         self.aof.files.set_dir(self.configured_aof_dir(ctx)?);
         self.aof.state = AofState::On;
         self.aof.files.set_manifest(self.load_or_init_manifest(ctx)?);
@@ -86,7 +89,7 @@ impl Persistence {
 
     /// Archives the manifest, so that the next start loads the RDB file instead of the incomplete AOF.
     /// Returns false on failure.
-    pub fn archive_incomplete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
+    pub(crate) fn archive_incomplete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
         let archived = self.configured_aof_dir(ctx).and_then(|aof_dir| {
             if aof_dir != *self.aof.files.dir() {
                 // `dir` was changed. The RDB file is in the new directory, and an AOF there may belong to
@@ -149,7 +152,7 @@ impl Persistence {
 
     /// Opens the AOF for appending after loading. A new AOF first receives a base, so that it is complete
     /// from the start.
-    pub fn open_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadFailure> {
+    pub(crate) fn open_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadFailure> {
         if self.aof.state != AofState::On {
             return Ok(());
         }
@@ -204,7 +207,10 @@ impl Persistence {
 
     /// Empties the dataset for `DEBUG LOADAOF` and returns the files to load. A running rewrite is killed and
     /// rescheduled, because it could delete the files being read or capture a partial dataset.
-    pub fn prepare_aof_reload(&mut self, ctx: &mut PersistCtx<'_>) -> Result<Vec<AofSource>, LoadFailure> {
+    pub(crate) fn prepare_aof_reload(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+    ) -> Result<Vec<AofSource>, LoadFailure> {
         if self.aof.rewrite.is_running() {
             self.kill_rewrite(ctx);
             self.aof.rewrite.schedule();

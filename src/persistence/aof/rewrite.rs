@@ -113,7 +113,7 @@ struct PendingBase {
 
 /// The result of a successful rewrite request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RewriteStatus {
+pub(crate) enum RewriteStatus {
     /// The rewrite is running or being prepared.
     Started,
     /// The rewrite will start after the current child or execution unit has finished.
@@ -126,7 +126,7 @@ impl AofRewrite {
         self.scheduled = true;
     }
 
-    pub fn is_scheduled(&self) -> bool {
+    pub(crate) fn is_scheduled(&self) -> bool {
         self.scheduled
     }
 
@@ -156,7 +156,7 @@ impl AofRewrite {
     }
 
     /// Returns true in every phase except idle.
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         !matches!(self.phase, RewritePhase::Idle)
     }
 
@@ -166,12 +166,12 @@ impl AofRewrite {
     }
 
     /// Returns true while the child is writing the base.
-    pub fn has_child(&self) -> bool {
+    pub(crate) fn has_child(&self) -> bool {
         matches!(self.phase, RewritePhase::Running(_))
     }
 
     /// Returns the seconds since the rewrite started, or `None` if none is running. `now_ms` is Unix time.
-    pub fn elapsed_seconds(&self, now_ms: i64) -> Option<i64> {
+    pub(crate) fn elapsed_seconds(&self, now_ms: i64) -> Option<i64> {
         self.is_running().then(|| UnixMs::from_ms(now_ms).ms_since(self.started_at) / 1000)
     }
 
@@ -217,7 +217,10 @@ pub(crate) fn remove_stale_temp_bases() {
 
 impl Persistence {
     /// Implements `BGREWRITEAOF`. The error is the text of the reply.
-    pub fn request_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<RewriteStatus, &'static str> {
+    pub(crate) fn request_rewrite(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+    ) -> Result<RewriteStatus, &'static str> {
         if self.aof.rewrite.is_running() {
             return Err("Background append only file rewriting already in progress");
         }
@@ -626,7 +629,7 @@ impl Persistence {
 
     /// Registers a client to be unblocked when the child is forked. Returns false if the rewrite is not in
     /// the `Preparing` phase, in which case the caller replies immediately.
-    pub fn wait_for_rewrite(&mut self, id: ClientId) -> bool {
+    pub(crate) fn wait_for_rewrite(&mut self, id: ClientId) -> bool {
         let must_wait = matches!(self.aof.rewrite.phase, RewritePhase::Preparing { .. });
         if must_wait {
             self.aof.rewrite.blocked_clients.push(id);
@@ -704,7 +707,7 @@ impl Persistence {
     }
 
     /// Deletes the history files, unless `aof-disable-auto-gc` is set or a rewrite is running.
-    pub fn delete_history(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn delete_history(&mut self, ctx: &mut PersistCtx<'_>) {
         if !ctx.config.aof_disable_auto_gc && !self.aof.rewrite.is_running() {
             self.aof.files.delete_history();
         }

@@ -7,7 +7,7 @@ use aikv_sys::log;
 
 impl Persistence {
     /// Applies a change of `appendonly`. The error is the text of the reply.
-    pub fn apply_appendonly(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+    pub(crate) fn apply_appendonly(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         match (ctx.config.appendonly, self.aof.state) {
             (true, AofState::Off) => self.start_aof(ctx),
             (true, AofState::On | AofState::WaitRewrite) => self.make_temp_aof_permanent(),
@@ -63,7 +63,7 @@ impl Persistence {
 
     /// Prepares for the dataset to be replaced by a full resync: disables the AOF and kills any child that is
     /// writing the old dataset.
-    pub fn stop_for_full_resync(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn stop_for_full_resync(&mut self, ctx: &mut PersistCtx<'_>) {
         if self.aof.state != AofState::Off {
             self.stop_aof(ctx);
         }
@@ -77,7 +77,7 @@ impl Persistence {
 
     /// Re-enables the AOF after a full resync if `appendonly` is set (`restartAOFAfterSYNC` in Redis).
     /// Returns false on failure, after which the cron retries.
-    pub fn restart_aof_after_resync(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
+    pub(crate) fn restart_aof_after_resync(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
         if !ctx.config.appendonly || self.aof.state != AofState::Off {
             return true;
         }

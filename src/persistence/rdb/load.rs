@@ -61,7 +61,7 @@ impl RdbLoad {
     }
 
     /// Starts a diskless load from the primary. `total_bytes` is 0 if the length is unknown.
-    pub fn diskless(total_bytes: u64, ctx: &PersistCtx<'_>) -> RdbLoad {
+    pub(crate) fn diskless(total_bytes: u64, ctx: &PersistCtx<'_>) -> RdbLoad {
         let verify = if ctx.config.rdbchecksum { ChecksumMode::Verify } else { ChecksumMode::Skip };
         let loader = StreamingLoader::new(EncodingLimits::from_config(ctx.config), verify);
         let mut load = RdbLoad::new(RdbSource::Socket(loader), PathBuf::new(), total_bytes, ctx);
@@ -90,7 +90,7 @@ impl RdbLoad {
     }
 
     /// Returns the loader that receives the primary's bytes. Panics if this is not a diskless load.
-    pub fn streaming_loader(&mut self) -> &mut StreamingLoader {
+    pub(crate) fn streaming_loader(&mut self) -> &mut StreamingLoader {
         match &mut self.input {
             RdbSource::Socket(loader) => loader,
             RdbSource::File(_) => unreachable!("not a diskless load"),
@@ -98,7 +98,7 @@ impl RdbLoad {
     }
 
     /// Returns true if a diskless load cannot progress until more bytes arrive.
-    pub fn needs_input(&self) -> bool {
+    pub(crate) fn needs_input(&self) -> bool {
         match &self.input {
             RdbSource::File(_) => false,
             RdbSource::Socket(loader) => !loader.has_items() && loader.unread_bytes() == 0,
@@ -107,18 +107,18 @@ impl RdbLoad {
 
     /// Returns the function libraries received during a diskless load. The caller installs them in place of
     /// the old ones after the load has succeeded.
-    pub fn take_libraries(&mut self) -> Vec<Vec<u8>> {
+    pub(crate) fn take_libraries(&mut self) -> Vec<Vec<u8>> {
         self.stats.deferred_libraries.take().unwrap_or_default()
     }
 
     /// Returns true if the entire RDB has been loaded.
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.done
     }
 
     /// Returns the file and the bytes that were read ahead past the end of the RDB. Panics for a diskless
     /// load.
-    pub fn into_source(self) -> (File, Vec<u8>) {
+    pub(crate) fn into_source(self) -> (File, Vec<u8>) {
         match self.input {
             RdbSource::File(loader) => loader.into_source(),
             RdbSource::Socket(_) => unreachable!("a diskless load has no file"),
@@ -162,7 +162,7 @@ impl RdbLoad {
     }
 
     /// Logs a load error and returns the message with which the server exits.
-    pub fn log_failure(&self, error: &RdbError, dir: &Path) -> String {
+    pub(crate) fn log_failure(&self, error: &RdbError, dir: &Path) -> String {
         let path = dir.join(&self.path).display().to_string();
         log::error!("Loading {path}: {error}");
         match &error.kind {
@@ -174,18 +174,18 @@ impl RdbLoad {
     }
 
     /// Returns the replication ID and offset from the aux fields. The ID is empty if the RDB has none.
-    pub fn repl_position(&self) -> StoredReplPosition {
+    pub(crate) fn repl_position(&self) -> StoredReplPosition {
         self.stats.repl_position.clone()
     }
 
     /// Returns the database selected at that offset (`repl-stream-db`).
-    pub fn stream_db(&self) -> usize {
+    pub(crate) fn stream_db(&self) -> usize {
         self.stats.stream_db
     }
 
     /// Returns the database and name of each key skipped as expired. Replicas may still have these keys, so a
     /// primary must propagate their deletion.
-    pub fn take_expired_keys(&mut self) -> Vec<(usize, Box<[u8]>)> {
+    pub(crate) fn take_expired_keys(&mut self) -> Vec<(usize, Box<[u8]>)> {
         std::mem::take(&mut self.stats.expired_keys)
     }
 
@@ -322,10 +322,10 @@ impl RdbVisitor for KeyspaceInserter<'_> {
         let access = &self.keyspace.access;
         let clock = match (access.policy, age) {
             (AccessPolicy::Lru, AccessInfo { idle_seconds: Some(seconds), .. }) => {
-                access.from_idle_seconds(seconds.try_into().unwrap_or(u32::MAX))
+                access.encode_idle_seconds(seconds.try_into().unwrap_or(u32::MAX))
             }
             (AccessPolicy::Lfu { .. }, AccessInfo { frequency: Some(frequency), .. }) => {
-                access.from_frequency(frequency)
+                access.encode_frequency(frequency)
             }
             _ => access.initial(),
         };
@@ -370,7 +370,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
 
 impl Persistence {
     /// Logs the completion of an RDB load and records its statistics.
-    pub fn finish_rdb_load(&mut self, ctx: &PersistCtx<'_>, load: &RdbLoad) {
+    pub(crate) fn finish_rdb_load(&mut self, ctx: &PersistCtx<'_>, load: &RdbLoad) {
         self.record_load_stats(load);
         let seconds = (ctx.clock.mono_ns() - load.started_ns) as f64 / 1e9;
         log::info!("DB loaded from disk: {seconds:.3} seconds");
@@ -388,7 +388,7 @@ impl Persistence {
     }
 
     /// Loads the RDB file in one blocking call, for `DEBUG RELOAD`.
-    pub fn load_rdb_blocking(
+    pub(crate) fn load_rdb_blocking(
         &mut self,
         ctx: &mut PersistCtx<'_>,
         duplicates: DuplicateKeyPolicy,

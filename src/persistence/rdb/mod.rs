@@ -1,4 +1,4 @@
 //! Saves and loads RDB files. The file format itself is in [`crate::rdb`].
 
-pub mod load;
-pub mod save;
+pub(crate) mod load;
+pub(crate) mod save;

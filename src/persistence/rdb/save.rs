@@ -55,18 +55,18 @@ pub struct RdbState {
 
 impl RdbState {
     /// Marks the next flush of the keyspace as part of a reload.
-    pub fn mark_reloading(&mut self) {
+    pub(crate) fn mark_reloading(&mut self) {
         self.reloading = true;
     }
 
     /// Undoes [`RdbState::mark_reloading`] when the flush does not happen.
-    pub fn cancel_reload(&mut self) {
+    pub(crate) fn cancel_reload(&mut self) {
         self.reloading = false;
     }
 }
 
 /// The error for writes under `stop-writes-on-bgsave-error`.
-pub const MISCONF: &str = "MISCONF Redis is configured to save RDB snapshots, but it's currently unable to \
+pub(crate) const MISCONF: &str = "MISCONF Redis is configured to save RDB snapshots, but it's currently unable to \
                        persist to disk. Commands that may modify the data set are disabled, because this \
                        instance is configured to report errors during writes if RDB snapshotting fails \
                        (stop-writes-on-bgsave-error option). Please check the Redis logs for details about \
@@ -170,7 +170,7 @@ fn write_rdb_file(
 
 impl Persistence {
     /// Enables automatic saves and deletes the temporary files of crashed servers. Called at startup.
-    pub fn enable_saving(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn enable_saving(&mut self, ctx: &mut PersistCtx<'_>) {
         remove_stale_temp_files(Path::new("."), |pid| temp_rdb_path(pid as Pid));
         crate::persistence::aof::rewrite::remove_stale_temp_bases();
         self.rdb.automatic = true;
@@ -179,18 +179,18 @@ impl Persistence {
     }
 
     /// Returns `rdb_changes_since_last_save`.
-    pub fn unsaved_changes(&self, keyspace: &Keyspace) -> u64 {
+    pub(crate) fn unsaved_changes(&self, keyspace: &Keyspace) -> u64 {
         keyspace.changes.dirty - self.rdb.saved_dirty
     }
 
     /// Records that the dataset was saved or loaded when the dirty counter had the value `dirty`.
-    pub fn mark_saved(&mut self, ctx: &mut PersistCtx<'_>, dirty: u64) {
+    pub(crate) fn mark_saved(&mut self, ctx: &mut PersistCtx<'_>, dirty: u64) {
         self.rdb.saved_dirty = dirty;
         self.rdb.last_save_s = ctx.clock.wall_ms() / 1000;
     }
 
     /// Saves the RDB file on the main thread, blocking all clients (`SAVE`).
-    pub fn save_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
+    pub(crate) fn save_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
         let temp = temp_rdb_path(process::pid() as Pid);
         let path = PathBuf::from(&ctx.config.dbfilename);
         let mut observer = KeySaveDelay(ctx.config.rdb_key_save_delay);
@@ -210,7 +210,7 @@ impl Persistence {
     }
 
     /// Forks a child that saves the RDB file (`BGSAVE`).
-    pub fn save_in_background(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
+    pub(crate) fn save_in_background(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
         self.rdb.saves += 1;
         self.rdb.last_try_s = ctx.now.wall_ms / 1000;
         self.rdb.child_dirty = ctx.keyspace.changes.dirty;
@@ -234,7 +234,7 @@ impl Persistence {
     }
 
     /// Forks a child that writes the shard's Raft snapshot to `path`.
-    pub fn save_raft_snapshot(&mut self, ctx: &mut PersistCtx<'_>, path: &Path) -> io::Result<()> {
+    pub(crate) fn save_raft_snapshot(&mut self, ctx: &mut PersistCtx<'_>, path: &Path) -> io::Result<()> {
         // Keep the temporary file in the target directory, because a rename cannot cross file systems.
         let temp = path.with_extension("part.rdb");
         let temp_of = |_| temp.clone();
@@ -271,7 +271,7 @@ impl Persistence {
 
     /// Forks a child that writes an RDB for a diskless full resync, and returns the pipe to read it from. The
     /// length is not known in advance, so the child appends `eof_mark`.
-    pub fn start_diskless_transfer(
+    pub(crate) fn start_diskless_transfer(
         &mut self,
         ctx: &mut PersistCtx<'_>,
         content: RdbContent,
@@ -314,7 +314,7 @@ impl Persistence {
     }
 
     /// Starts a background save if a save point is reached or `BGSAVE SCHEDULE` is pending.
-    pub fn maybe_start_bgsave(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn maybe_start_bgsave(&mut self, ctx: &mut PersistCtx<'_>) {
         if self.child.is_some() || ctx.loading {
             return;
         }
@@ -338,7 +338,7 @@ impl Persistence {
     }
 
     /// Returns true if automatic saves are enabled and `save` is not empty.
-    pub fn has_save_points(&self, config: &Config) -> bool {
+    pub(crate) fn has_save_points(&self, config: &Config) -> bool {
         self.rdb.automatic && !config.save.is_empty()
     }
 
@@ -349,7 +349,7 @@ impl Persistence {
 
     /// Handles `FLUSHALL`: kills a child that is saving the old dataset and, if there are save points, saves
     /// the empty one.
-    pub fn on_flushall(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(crate) fn on_flushall(&mut self, ctx: &mut PersistCtx<'_>) {
         if std::mem::take(&mut self.rdb.reloading) || ctx.loading {
             return;
         }

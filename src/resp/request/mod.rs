@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use std::mem::MaybeUninit;
 
 /// Arguments of at least this size are read into their own buffer, which can then be stored without a copy.
-pub const BIG_ARG_BYTES: usize = 32 * 1024;
+pub(crate) const BIG_ARG_BYTES: usize = 32 * 1024;
 /// Maximum bytes of a big argument per read. This delays other clients by at most half a millisecond, and a
 /// value of several megabytes still needs only a few iterations.
 const BIG_READ_BYTES: usize = 1 << 20;
@@ -38,12 +38,12 @@ const READ_BYTES_MIN: usize = 16 * 1024;
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of requests parsed per batch: enough to hide memory latency, and few enough to be fair to
 /// other clients.
-pub const BATCH_REQUESTS_MAX: usize = 64;
+pub(crate) const BATCH_REQUESTS_MAX: usize = 64;
 /// The first bytes of a TLS ClientHello.
 const TLS_HELLO: &[u8] = &[0x16, 0x03];
 /// Error for a TLS client on a plaintext port. The client cannot decode the reply, so operators see it in the
 /// server log.
-pub const TLS_UNEXPECTED: &str =
+pub(crate) const TLS_UNEXPECTED: &str =
     "Protocol error: TLS handshake on a plaintext port; connect to tls-port instead";
 /// Limits on the argument count and argument length before authentication, as in Redis.
 const UNAUTHENTICATED_ARGS_MAX: i64 = 10;
@@ -60,7 +60,7 @@ pub struct RequestLimits {
 
 /// A protocol violation. The server sends the text as an error reply and closes the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProtocolError(pub String);
+pub(crate) struct ProtocolError(pub String);
 
 /// Size of the first read after a big argument: enough for the start of the next request, up to its own big
 /// argument.
@@ -89,7 +89,7 @@ enum ParseState {
 
 /// A source of bytes for a [`QueryBuffer`]. Closures implement it; sockets implement it directly to avoid
 /// zeroing memory.
-pub trait ByteSource {
+pub(crate) trait ByteSource {
     type Error;
 
     /// Reads into `buf` and returns the number of bytes read.
@@ -226,7 +226,7 @@ impl QueryBuffer {
     /// Takes the shared query buffer for the next read, unless this client has too much leftover input to
     /// copy or its own buffer is at least as large. Most requests are read and executed at once, so an idle
     /// client holds no more than a partial request.
-    pub fn borrow_shared(&mut self, shared: &mut Vec<u8>) {
+    pub(crate) fn borrow_shared(&mut self, shared: &mut Vec<u8>) {
         if self.filled <= SHARED_COPY_BYTES_MAX && self.buf.len() < shared.len() {
             shared[..self.filled].copy_from_slice(&self.buf[..self.filled]);
             self.buf = std::mem::take(shared);
@@ -235,7 +235,7 @@ impl QueryBuffer {
 
     /// Moves any remaining input to an exactly sized buffer and returns the current buffer to `shared`. If
     /// `shared` already holds a buffer, this method only calls [`QueryBuffer::compact`].
-    pub fn return_shared(&mut self, shared: &mut Vec<u8>) {
+    pub(crate) fn return_shared(&mut self, shared: &mut Vec<u8>) {
         self.compact();
         if !shared.is_empty() || self.buf.is_empty() {
             return;
@@ -247,7 +247,7 @@ impl QueryBuffer {
 
     /// Returns the number of bytes still missing from the current big argument, including its CRLF. Returns
     /// `None` if no big argument is incomplete.
-    pub fn big_arg_remaining(&self) -> Option<usize> {
+    pub(crate) fn big_arg_remaining(&self) -> Option<usize> {
         match self.state {
             ParseState::BigBody { len, .. } => {
                 let received = self.big.last().map_or(0, Blob::len);
@@ -290,7 +290,7 @@ impl QueryBuffer {
 
     /// Reads once from `source` into the query buffer or the current big argument. Returns `(bytes read,
     /// bytes requested)`. At most `budget` bytes are requested, except for a big argument.
-    pub fn read_from<S: ByteSource>(
+    pub(crate) fn read_from<S: ByteSource>(
         &mut self,
         budget: usize,
         mut source: S,
@@ -331,7 +331,7 @@ impl QueryBuffer {
 
     /// Peeks at argument 1 of the next unparsed request, which is usually a key. The request is not
     /// validated, so the result is only a prefetch hint.
-    pub fn peek_key(&self) -> Option<&[u8]> {
+    pub(crate) fn peek_key(&self) -> Option<&[u8]> {
         let bytes = &self.buf[..self.filled];
         let (_, offset) = short_header(bytes, self.parse_pos, b'*')?;
         let (name_len, offset) = short_header(bytes, offset, b'$')?;
@@ -340,12 +340,12 @@ impl QueryBuffer {
     }
 
     /// Returns true if the buffer holds unparsed bytes or a partly parsed request.
-    pub fn is_mid_request(&self) -> bool {
+    pub(crate) fn is_mid_request(&self) -> bool {
         self.state != ParseState::Start || self.parse_pos < self.filled
     }
 
     /// Returns the heap usage in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.buf.capacity()
             + self.args.capacity() * size_of::<Arg>()
             + self.requests.capacity() * size_of::<Request>()
@@ -353,20 +353,20 @@ impl QueryBuffer {
     }
 
     /// Returns the capacity of the buffers in bytes (`qbuf` + `qbuf-free` in CLIENT LIST).
-    pub fn buffer_capacity(&self) -> usize {
+    pub(crate) fn buffer_capacity(&self) -> usize {
         self.buf.capacity() + self.big_capacity()
     }
 
     /// Returns and resets the peak input size in bytes. An incomplete big argument counts with its announced
     /// length.
-    pub fn take_peak(&mut self) -> usize {
+    pub(crate) fn take_peak(&mut self) -> usize {
         let announced = if let ParseState::BigBody { len, .. } = self.state { len } else { 0 };
         std::mem::replace(&mut self.peak, self.filled - self.front).max(announced)
     }
 
     /// Releases the buffers that are mostly unused. Better-filled buffers are left alone, because more data
     /// may follow, and shrinking them repeatedly would copy a long request each time.
-    pub fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.compact();
         if self.filled - self.front < self.buf.capacity() / 2 {
             self.discard_consumed();
@@ -389,13 +389,13 @@ impl QueryBuffer {
 
     /// Returns the unparsed bytes, for data that is not a request, such as the primary's handshake replies.
     /// No request may be parsed or partly parsed.
-    pub fn unparsed(&self) -> &[u8] {
+    pub(crate) fn unparsed(&self) -> &[u8] {
         debug_assert!(self.state == ParseState::Start && self.requests.is_empty());
         &self.buf[self.parse_pos..self.filled]
     }
 
     /// Consumes the first `bytes` bytes of [`QueryBuffer::unparsed`].
-    pub fn consume(&mut self, bytes: usize) {
+    pub(crate) fn consume(&mut self, bytes: usize) {
         self.parse_pos += bytes;
         assert!(self.parse_pos <= self.filled, "cannot consume more bytes than are buffered");
         self.compact();
@@ -403,18 +403,18 @@ impl QueryBuffer {
 
     /// Sets the flag that stops further reads while buffered input cannot be used yet. [`QueryBuffer::parse`]
     /// clears it.
-    pub fn set_read_paused(&mut self, has_unparsed_requests: bool) {
+    pub(crate) fn set_read_paused(&mut self, has_unparsed_requests: bool) {
         self.has_unparsed_requests = has_unparsed_requests;
     }
 
     /// Reserves space for `bytes` more bytes, for a peer that sends in bulk.
-    pub fn reserve(&mut self, bytes: usize) {
+    pub(crate) fn reserve(&mut self, bytes: usize) {
         self.ensure_space(bytes);
     }
 
     /// Returns the encoded bytes of the requests taken from the current batch, for forwarding to replicas and
     /// the AOF.
-    pub fn taken_bytes(&self) -> Cow<'_, [u8]> {
+    pub(crate) fn taken_bytes(&self) -> Cow<'_, [u8]> {
         let Some(last) = self.next.checked_sub(1) else { return Cow::Borrowed(&[]) };
         let request = self.requests[last];
         if self.big.is_empty() || last + 1 < self.requests.len() {
@@ -436,7 +436,7 @@ impl QueryBuffer {
     }
 
     /// Puts the last request back, for example because the client is paused.
-    pub fn unget(&mut self) {
+    pub(crate) fn unget(&mut self) {
         assert!(self.next > 0, "no request was taken");
         self.next -= 1;
     }
@@ -448,7 +448,7 @@ impl QueryBuffer {
 
     /// Returns true if more requests may be available without another read. They are either already parsed,
     /// or in buffered input that did not fit in the last batch.
-    pub fn has_more(&self) -> bool {
+    pub(crate) fn has_more(&self) -> bool {
         self.has_unparsed_requests || self.next < self.requests.len()
     }
 
@@ -461,7 +461,7 @@ impl QueryBuffer {
 
     /// Takes the protocol error at which parsing stopped, but only after all earlier requests have been
     /// taken.
-    pub fn take_error(&mut self) -> Option<ProtocolError> {
+    pub(crate) fn take_error(&mut self) -> Option<ProtocolError> {
         if self.next < self.requests.len() { None } else { self.error.take() }
     }
 

@@ -102,7 +102,7 @@ enum DebuggerCommand {
 
 /// The caller's next task after the debugger returns control.
 #[derive(Debug, PartialEq, Eq)]
-pub enum DebuggerAction {
+pub(crate) enum DebuggerAction {
     /// The script was resumed and has yielded with this step.
     Step(ScriptStep),
     /// The user entered a Redis command. The caller runs it, logs it with [`Debugger::log_call`] and
@@ -130,7 +130,7 @@ enum SessionState {
 }
 
 /// One debugging session for one script.
-pub struct Debugger {
+pub(crate) struct Debugger {
     source: Vec<Vec<u8>>,
     breakpoints: Vec<i64>,
     /// Step mode: stop at the next line and log the commands that the current line calls.
@@ -151,7 +151,7 @@ pub struct Debugger {
 impl Debugger {
     /// Creates a session that stops at the first line of `body`. A script that runs for `limit_ms` without
     /// stopping is interrupted, and an `eval` that takes as long is aborted. `now_ns` is monotonic time.
-    pub fn new(body: &[u8], limit_ms: u64, now_ns: u64) -> Debugger {
+    pub(crate) fn new(body: &[u8], limit_ms: u64, now_ns: u64) -> Debugger {
         let len = body.iter().rposition(|byte| !matches!(byte, b'\r' | b'\n')).map_or(0, |last| last + 1);
         let lines = body[..len].split(|byte| *byte == b'\n').map(<[u8]>::to_vec);
         Debugger {
@@ -171,14 +171,19 @@ impl Debugger {
     // ---- Script events ----
 
     /// Installs the line hook. Must be called before the script starts.
-    pub fn attach(&mut self, vm: &mut Vm) {
+    pub(crate) fn attach(&mut self, vm: &mut Vm) {
         vm.enable_line_hook();
         vm.set_debug_log_level(self.log_level());
     }
 
     /// Handles [`ScriptStep::Line`]. Either resumes the script immediately or stops and processes debugger
     /// commands.
-    pub fn on_line(&mut self, vm: &mut Vm, conn: &mut dyn DebuggerConn, clock: &Clock) -> DebuggerAction {
+    pub(crate) fn on_line(
+        &mut self,
+        vm: &mut Vm,
+        conn: &mut dyn DebuggerConn,
+        clock: &Clock,
+    ) -> DebuggerAction {
         if let SessionState::Evaluating(line, reason, _) = self.state {
             self.state = SessionState::Stopped(line, reason);
             self.log_eval_result(vm);
@@ -203,7 +208,7 @@ impl Debugger {
     }
 
     /// Handles [`ScriptStep::Interrupt`], and aborts an `eval` that has timed out.
-    pub fn on_interrupt(&mut self, vm: &mut Vm, clock: &Clock) -> ScriptStep {
+    pub(crate) fn on_interrupt(&mut self, vm: &mut Vm, clock: &Clock) -> ScriptStep {
         match self.state {
             SessionState::Evaluating(_, _, start_ns) if self.is_timed_out(start_ns, clock) => {
                 vm.kill(EVAL_TIMEOUT)
@@ -213,7 +218,7 @@ impl Debugger {
     }
 
     /// Continues the session after the caller has run a [`DebuggerAction::Command`].
-    pub fn on_command_done(
+    pub(crate) fn on_command_done(
         &mut self,
         vm: &mut Vm,
         conn: &mut dyn DebuggerConn,
@@ -224,14 +229,14 @@ impl Debugger {
     }
 
     /// Sends the remaining output and the end-of-session marker.
-    pub fn finish(&mut self, vm: &mut Vm, conn: &mut dyn DebuggerConn) {
+    pub(crate) fn finish(&mut self, vm: &mut Vm, conn: &mut dyn DebuggerConn) {
         vm.debug_log().push(b"<endsession>".to_vec());
         self.flush_log(vm, conn);
     }
 
     /// Returns true if a write to the client failed. Nothing more may be sent, because the last message may
     /// be incomplete.
-    pub fn is_disconnected(&self) -> bool {
+    pub(crate) fn is_disconnected(&self) -> bool {
         self.disconnected
     }
 
@@ -272,7 +277,7 @@ impl Debugger {
 
     /// Returns true if the next Redis command should be logged: the user entered it, or the script called it
     /// in step mode.
-    pub fn should_log_calls(&self) -> bool {
+    pub(crate) fn should_log_calls(&self) -> bool {
         match self.state {
             SessionState::Running => self.stepping,
             SessionState::Stopped(..) => true,
@@ -281,7 +286,7 @@ impl Debugger {
     }
 
     /// Logs a Redis command before it runs.
-    pub fn log_call(&self, vm: &mut Vm, args: &[&[u8]]) {
+    pub(crate) fn log_call(&self, vm: &mut Vm, args: &[&[u8]]) {
         let mut line = b"<redis>".to_vec();
         let capacity = vm.debug_log().remaining() / 2;
         for arg in args.iter().take(ARGS_SHOWN) {
@@ -295,7 +300,7 @@ impl Debugger {
     }
 
     /// Logs the error for a rejected command. `error` starts with the error code.
-    pub fn log_rejection(&self, vm: &mut Vm, error: &[u8]) {
+    pub(crate) fn log_rejection(&self, vm: &mut Vm, error: &[u8]) {
         let line = match error.strip_prefix(b"ERR ") {
             Some(text) => [b"<error> ", text].concat(),
             None => [b"<error> -", error].concat(),
@@ -304,7 +309,7 @@ impl Debugger {
     }
 
     /// Logs the reply to a Redis command.
-    pub fn log_reply(&mut self, vm: &mut Vm, reply: &[u8]) {
+    pub(crate) fn log_reply(&mut self, vm: &mut Vm, reply: &[u8]) {
         if reply.first() == Some(&b'-') {
             vm.debug_log().push([b"<error> ", reply.trim_ascii_end()].concat());
         }

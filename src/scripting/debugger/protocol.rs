@@ -13,7 +13,7 @@ const INPUT_BYTES_MAX: usize = 1024 * 1024;
 
 /// An error in the input from the debugger's client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InputError {
+pub(super) enum InputError {
     /// The input is not a valid request or exceeds a length limit.
     Protocol,
     /// The buffered input exceeds `INPUT_BYTES_MAX`.
@@ -22,13 +22,13 @@ pub enum InputError {
 
 /// Buffers input from the debugger's client and splits it into commands.
 #[derive(Debug, Default)]
-pub struct CommandInput {
+pub(super) struct CommandInput {
     bytes: Vec<u8>,
 }
 
 impl CommandInput {
     /// Appends received bytes.
-    pub fn push(&mut self, bytes: &[u8]) -> Result<(), InputError> {
+    pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), InputError> {
         self.bytes.extend_from_slice(bytes);
         if self.bytes.len() > INPUT_BYTES_MAX {
             self.bytes = Vec::new();
@@ -39,7 +39,7 @@ impl CommandInput {
 
     /// Removes and returns the first command, or `None` if it is incomplete. A command has at least one
     /// argument.
-    pub fn next_command(&mut self) -> Result<Option<Vec<Vec<u8>>>, InputError> {
+    pub(crate) fn next_command(&mut self) -> Result<Option<Vec<Vec<u8>>>, InputError> {
         let mut rest = self.bytes.as_slice();
         let Some(count) = take_length(&mut rest, b'*')? else { return Ok(None) };
         let mut args = Vec::new();
@@ -77,7 +77,7 @@ fn take_length(rest: &mut &[u8], kind: u8) -> Result<Option<usize>, InputError> 
 }
 
 /// Encodes `lines` as an array of status replies, replacing CR and LF with spaces.
-pub fn encode(lines: Vec<Vec<u8>>) -> Vec<u8> {
+pub(super) fn encode(lines: Vec<Vec<u8>>) -> Vec<u8> {
     let mut out = format!("*{}\r\n", lines.len()).into_bytes();
     for line in lines {
         out.push(b'+');
@@ -88,7 +88,7 @@ pub fn encode(lines: Vec<Vec<u8>>) -> Vec<u8> {
 }
 
 /// Parses the integer at the start of `text`, like `atoi`. Returns 0 if there is none.
-pub fn leading_number(text: &[u8]) -> i64 {
+pub(super) fn leading_number(text: &[u8]) -> i64 {
     let text = &text[text.iter().take_while(|byte| is_space(**byte)).count()..];
     let (sign, digits) = match text {
         [b'-', digits @ ..] => (-1, digits),
@@ -102,7 +102,7 @@ pub fn leading_number(text: &[u8]) -> i64 {
 
 /// Appends a human-readable form of the first value in `reply` to `out` and returns the remaining input.
 /// Stops once `out` exceeds `max` bytes. `reply` must be valid RESP from the server's reply writer.
-pub fn format_reply<'a>(out: &mut Vec<u8>, reply: &'a [u8], max: usize) -> &'a [u8] {
+pub(super) fn format_reply<'a>(out: &mut Vec<u8>, reply: &'a [u8], max: usize) -> &'a [u8] {
     let Some(end) = reply.iter().position(|byte| *byte == b'\r').filter(|_| out.len() <= max) else {
         return &[];
     };

@@ -93,7 +93,7 @@ impl Server {
 
     /// Makes replies to writes wait for a quorum if this node is primary and `cluster-write-acks` is
     /// `quorum`.
-    pub(crate) fn update_quorum_durability(&mut self) {
+    pub(super) fn update_quorum_durability(&mut self) {
         let has_sink = self.cluster.as_ref().is_some_and(|cluster| cluster.shard.sink().is_some());
         self.repl_stream.set_quorum_required(has_sink && self.config.cluster_write_acks == WriteAcks::Quorum);
     }

@@ -28,7 +28,7 @@ const CLUSTER_PORT_OFFSET: u32 = 43_672;
 const REDIS_BUS_PORT_OFFSET: u32 = 10_000;
 
 /// Returns the default cluster port for a client port.
-pub fn default_cluster_port(port: u16) -> u16 {
+pub(super) fn default_cluster_port(port: u16) -> u16 {
     let port = u32::from(port);
     let fits = |port: &u32| *port <= u32::from(u16::MAX);
     let first_fit = [port + CLUSTER_PORT_OFFSET, port + REDIS_BUS_PORT_OFFSET].into_iter().find(fits);
@@ -51,7 +51,7 @@ pub struct NodeBootstrap {
 
 /// The origin of a request for cluster mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterModeSource {
+pub(crate) enum ClusterModeSource {
     /// The `cluster-enabled` option.
     Config,
     /// A command such as `CLUSTER MEET`, in this run or an earlier one.
@@ -76,7 +76,10 @@ impl Server {
     ///
     /// This is the only step of entering cluster mode that can fail. After an error, the server keeps its
     /// previous mode, including at its next start.
-    pub fn prepare_node_bootstrap(&mut self, source: ClusterModeSource) -> Result<NodeBootstrap, String> {
+    pub(crate) fn prepare_node_bootstrap(
+        &mut self,
+        source: ClusterModeSource,
+    ) -> Result<NodeBootstrap, String> {
         let is_configured = source == ClusterModeSource::Config;
         let was_node = node_file::has_node_file(self.identifying_port());
         let dir = node_file::lock_node_dir(self.identifying_port(), is_configured);
@@ -89,7 +92,7 @@ impl Server {
     }
 
     /// Switches this server to cluster mode.
-    pub fn enable_cluster_mode(&mut self, bootstrap: NodeBootstrap) {
+    pub(crate) fn enable_cluster_mode(&mut self, bootstrap: NodeBootstrap) {
         self.partition_keyspace_by_slot();
         // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
         self.persistence.rdb.automatic = false;
@@ -98,7 +101,7 @@ impl Server {
 
     /// Recovers the node identity and Raft members from `dir`. Creates a new identity if the directory has
     /// none.
-    pub(crate) fn recover_node_bootstrap(&mut self, dir: PathBuf) -> Result<NodeBootstrap, String> {
+    pub(super) fn recover_node_bootstrap(&mut self, dir: PathBuf) -> Result<NodeBootstrap, String> {
         let describe = |error: std::io::Error| format!("{}: {error}", self.config.dir.join(&dir).display());
         let random = |length: usize| {
             let mut bytes = vec![0; length];
@@ -230,7 +233,7 @@ impl Server {
     }
 
     /// Applies changed cluster options.
-    pub fn apply_cluster_options(&mut self) {
+    pub(crate) fn apply_cluster_options(&mut self) {
         let timeout_us = self.node_timeout_us();
         self.with_cluster(|cluster| cluster.send(ClusterRequest::SetNodeTimeout(timeout_us)));
         self.announce();
@@ -238,7 +241,7 @@ impl Server {
     }
 
     /// Proposes a topology update if this node's address or `cluster-replica-no-failover` has changed.
-    pub fn announce(&mut self) {
+    pub(crate) fn announce(&mut self) {
         self.announce_at(None);
     }
 
@@ -256,7 +259,7 @@ impl Server {
     }
 
     /// Returns the address that this node announces. The host is empty unless `cluster-announce-ip` is set.
-    pub(crate) fn my_address(&self) -> NodeAddress {
+    pub(super) fn my_address(&self) -> NodeAddress {
         let config = &self.config;
         let ClientPorts { plain, tls } = self.client_ports();
         let or = |announced: u16, actual: u16| if announced == 0 { actual } else { announced };

@@ -97,7 +97,7 @@ impl Server {
 
     /// Replies to the clients that were waiting for the given proposal. Also replies to the clients that were
     /// waiting for a node to join, if that node is now in the topology.
-    pub(crate) fn complete_proposals(
+    pub(super) fn complete_proposals(
         &mut self,
         proposal_id: Option<ProposalId>,
         result: &Result<(), String>,
@@ -106,7 +106,7 @@ impl Server {
         clients.into_iter().for_each(|id| self.reply_to_proposer(id, result));
     }
 
-    pub(crate) fn reply_to_proposer(&mut self, id: ClientId, result: &Result<(), String>) {
+    pub(super) fn reply_to_proposer(&mut self, id: ClientId, result: &Result<(), String>) {
         let write = |server: &mut Server, client: &mut Client, _: &BlockReason| match result {
             Ok(()) => client.reply.ok(),
             Err(error) => server.reply_error(client, &CmdError::text(error.clone())),

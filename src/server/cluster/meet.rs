@@ -100,7 +100,7 @@ impl Server {
         self.send_meet_request(proposal_id);
     }
 
-    pub(crate) fn send_meet_request(&mut self, proposal_id: ProposalId) {
+    fn send_meet_request(&mut self, proposal_id: ProposalId) {
         let Some(cluster) = &mut self.cluster else { return };
         let meta_member_id = cluster.random_member_id();
         let Some(PrimaryAddress { host, port }) = cluster.meet.address(proposal_id).cloned() else { return };
@@ -128,7 +128,7 @@ impl Server {
     /// - `come`: this side must join the other cluster. That cluster's secret and contact node follow.
     /// - `unite`: this cluster must first add the other cluster's nodes. Their topology follows.
     /// - `known`: the other node already has this one in its topology. Its ID and cluster port follow.
-    pub(crate) fn on_meet_response(&mut self, proposal_id: ProposalId, result: Result<String, String>) {
+    pub(super) fn on_meet_response(&mut self, proposal_id: ProposalId, result: Result<String, String>) {
         let Some(cluster) = &mut self.cluster else { return };
         let Some(to) = cluster.meet.address(proposal_id).cloned() else { return };
         let now = self.time.now.mono();
@@ -161,7 +161,7 @@ impl Server {
 
     /// Handles the result of a proposal made for a handshake. Returns true if the handshake will be repeated,
     /// in which case the client stays blocked. Retries continue until each node is in the other's topology.
-    pub(crate) fn maybe_retry_meet(
+    pub(super) fn maybe_retry_meet(
         &mut self,
         proposal_id: ProposalId,
         result: &Result<(), TopologyError>,
@@ -263,7 +263,7 @@ impl Server {
     ///
     /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
     /// error.
-    pub fn reset_cluster_state(&mut self, mode: ResetMode, proposal_id: ProposalId) {
+    pub(crate) fn reset_cluster_state(&mut self, mode: ResetMode, proposal_id: ProposalId) {
         self.step_down(None);
         self.resume_postponed_clients();
         let Some(cluster) = self.cluster.take() else { return };

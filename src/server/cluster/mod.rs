@@ -16,15 +16,16 @@
 mod apply;
 mod bootstrap;
 mod events;
-pub mod meet;
-pub mod replica_migration;
-pub mod route_error;
-pub mod routing;
-pub mod shard_replicas;
-pub mod slot_migration;
-pub mod state;
+pub(crate) mod meet;
+pub(crate) mod replica_migration;
+pub(crate) mod route_error;
+pub(crate) mod routing;
+pub(crate) mod shard_replicas;
+pub(crate) mod slot_migration;
+pub(crate) mod state;
 
-pub use bootstrap::{ClusterModeSource, NodeBootstrap};
+pub(crate) use bootstrap::ClusterModeSource;
+pub use bootstrap::NodeBootstrap;
 
 use crate::config::PrimaryAddress;
 use crate::pubsub::SubscriptionKind;

@@ -328,7 +328,7 @@ impl Server {
 
     /// Unblocks a client with a MOVED error if it is blocked on keys whose slot has moved. If the cluster is
     /// down, every client blocked on keys gets CLUSTERDOWN.
-    pub(crate) fn redirect_blocked_clients(&mut self) {
+    pub(super) fn redirect_blocked_clients(&mut self) {
         let Some(cluster) = &self.cluster else { return };
         let is_up = self.is_cluster_up();
         let moved = |client: &Client| {

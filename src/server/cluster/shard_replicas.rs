@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 const REPLICA_TIMEOUT_MS: u64 = 2000;
 
 /// A replica of this node's shard, as reported to clients.
-pub struct ShardReplica {
+pub(crate) struct ShardReplica {
     pub host: String,
     /// The replica's client port.
     pub port: u16,
@@ -26,7 +26,7 @@ pub struct ShardReplica {
 impl Server {
     /// Returns the reachable replicas of this node's shard. The list is empty unless this node is a cluster
     /// primary.
-    pub fn shard_replicas(&self) -> Vec<ShardReplica> {
+    pub(crate) fn shard_replicas(&self) -> Vec<ShardReplica> {
         let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_primary()) else {
             return Vec::new();
         };
@@ -53,7 +53,7 @@ impl Server {
 
     /// Returns this replica's link state as ROLE reports it: `connect` if no leader is reachable, `connected`
     /// if the replica could take over, and `sync` otherwise.
-    pub fn shard_link_state(&self) -> &'static str {
+    pub(crate) fn shard_link_state(&self) -> &'static str {
         let Some(cluster) = self.cluster.as_ref().filter(|cluster| !cluster.is_stale()) else {
             return "connect";
         };

@@ -21,7 +21,7 @@ const PER_RULE: &str = "O(N). Where N is the number of rules provided.";
 const PER_DEFINITION: &str =
     "O(N). Where N is the number of password, command and pattern rules that the user has.";
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl",

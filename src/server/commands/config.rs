@@ -15,7 +15,7 @@ use std::path::Path;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE);
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "config",
@@ -322,4 +322,4 @@ fn tls_error(reason: String) -> String {
 }
 
 /// File descriptors reserved for data files, listeners and other internal use.
-pub const RESERVED_FILES: u64 = 32;
+pub(crate) const RESERVED_FILES: u64 = 32;

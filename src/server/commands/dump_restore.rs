@@ -27,7 +27,7 @@ const RESTORE: Spec = Spec {
     ..SPEC
 };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "dump",
@@ -183,8 +183,8 @@ fn access_clock(server: &Server, options: &RestoreOptions) -> u32 {
     let access = &server.keyspace.access;
     let lfu = matches!(access.policy, crate::keyspace::lru_lfu::AccessPolicy::Lfu { .. });
     match (options.idle_seconds, options.frequency) {
-        (Some(seconds), _) if !lfu => access.from_idle_seconds(seconds),
-        (_, Some(frequency)) if lfu => access.from_frequency(frequency),
+        (Some(seconds), _) if !lfu => access.encode_idle_seconds(seconds),
+        (_, Some(frequency)) if lfu => access.encode_frequency(frequency),
         _ => access.initial(),
     }
 }

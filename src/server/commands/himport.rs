@@ -13,7 +13,7 @@ use crate::value::{ValueType, entry_type};
 
 const HIMPORT: Spec = Spec { group: "hash", acl: Acl::HASH, since: "8.10.0", ..SPEC };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "himport",

@@ -19,7 +19,7 @@ use std::time::Duration;
 /// The access flags of the migrated keys.
 const KEY_ACCESS: u32 = access::RW | access::ACCESS | access::DELETE;
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "migrate",
         arity: -6,

@@ -6,7 +6,7 @@ use crate::command::error::CmdResult;
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::server::{ServerCtx, ServerHandler};
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "time",

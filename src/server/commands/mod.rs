@@ -1,26 +1,26 @@
 //! Server commands: those that need more than the keyspace. As in the `command` module, each file holds a
 //! constant table of command specs followed by their handlers.
 
-pub mod acl;
-pub mod client;
-pub mod cluster;
-pub mod command;
-pub mod config;
-pub mod connection;
-pub mod debug;
-pub mod diagnostics;
-pub mod dump_restore;
-pub mod himport;
-pub mod migrate;
-pub mod misc;
-pub mod module;
-pub mod persistence;
-pub mod pubsub;
-pub mod registry;
-pub mod replication;
-pub mod scripting;
-pub mod shutdown;
-pub mod transaction;
+pub(crate) mod acl;
+pub(crate) mod client;
+pub(crate) mod cluster;
+pub(crate) mod command;
+pub(crate) mod config;
+pub(crate) mod connection;
+pub(crate) mod debug;
+pub(crate) mod diagnostics;
+pub(crate) mod dump_restore;
+pub(crate) mod himport;
+pub(crate) mod migrate;
+pub(crate) mod misc;
+pub(crate) mod module;
+pub(crate) mod persistence;
+pub(crate) mod pubsub;
+pub(crate) mod registry;
+pub(crate) mod replication;
+pub(crate) mod scripting;
+pub(crate) mod shutdown;
+pub(crate) mod transaction;
 
 use super::ServerHandler;
 use crate::command::CmdError;
@@ -28,7 +28,7 @@ use crate::command::spec::Spec;
 use crate::config::{ConfigCaller, YesNoLocal};
 
 /// The specs of all server commands, by command group.
-pub const GROUPS: &[&[(Spec, ServerHandler)]] = &[
+pub(crate) const GROUPS: &[&[(Spec, ServerHandler)]] = &[
     connection::COMMANDS,
     transaction::COMMANDS,
     self::scripting::eval::COMMANDS,

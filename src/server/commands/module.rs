@@ -14,7 +14,7 @@ const LOADING: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::PROTECTED
 
 const MODULE: Spec = Spec { group: "server", since: "4.0.0", ..SPEC };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "module",

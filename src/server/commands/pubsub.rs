@@ -21,7 +21,7 @@ const BASE_SPEC: Spec = Spec { flags: QUERY_FLAGS, group: "pubsub", since: "2.8.
 /// Shard channels are not keys, but cluster routing treats them like keys.
 const SHARD_CHANNELS: &[KeySpec] = &[range(1, -1, 1, access::NOT_KEY)];
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "subscribe",

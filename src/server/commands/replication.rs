@@ -24,7 +24,7 @@ const REPLICAOF_FLAGS: Flags = ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOA
 const SYNC_FLAGS: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::NO_MULTI);
 const BASE_SPEC: Spec = Spec { acl: Acl::DANGEROUS, group: "server", ..SPEC };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "failover",

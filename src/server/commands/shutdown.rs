@@ -10,7 +10,7 @@ use crate::server::shutdown::{SHUTDOWN_FAILED, ShutdownResult};
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_sys::log;
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "shutdown",
         arity: -1,

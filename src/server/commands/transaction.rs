@@ -16,7 +16,7 @@ const TRANSACTION: Flags = Flags::NOSCRIPT
     .with(Flags::ALLOW_BUSY)
     .with(Flags::IMMEDIATE_IN_MULTI);
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "multi",

@@ -13,7 +13,7 @@ use crate::server::Server;
 use crate::server::cluster::routing;
 
 /// The result of a failed admission check.
-pub enum Rejection {
+pub(crate) enum Rejection {
     /// Reply with this error.
     Error(CmdError),
     /// Leave the request in the query buffer and block the client until it can be retried.
@@ -56,7 +56,7 @@ impl Server {
 
     /// Returns true if any check is active for this client.
     #[inline]
-    pub(crate) fn has_active_checks(&self, client: &Client) -> bool {
+    pub(super) fn has_active_checks(&self, client: &Client) -> bool {
         !(self.active_checks | client.active_checks()).is_empty()
     }
 
@@ -88,7 +88,7 @@ impl Server {
     }
 
     /// Runs the checks that apply to a queued command during EXEC.
-    pub(crate) fn admit_queued(
+    pub(super) fn admit_queued(
         &mut self,
         client: &Client,
         command: &Command,
@@ -188,7 +188,7 @@ impl Server {
 
     /// Runs the checks that apply when a blocked command is retried. The user's permissions or the server's
     /// role may have changed while it was blocked.
-    pub(crate) fn admit_again(
+    pub(super) fn admit_again(
         &mut self,
         client: &Client,
         command: &Command,

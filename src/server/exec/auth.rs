@@ -110,7 +110,7 @@ const LOG_FIELD_MAX_BYTES: usize = 1024;
 impl Server {
     /// Checks a command against the client's user. Returns the denial, after counting and logging it, or
     /// `None` if the command is allowed.
-    pub(crate) fn find_acl_denial(
+    fn find_acl_denial(
         &mut self,
         client: &Client,
         command: &Command,
@@ -181,7 +181,7 @@ impl Server {
 
     /// Returns true if the client's user may read all keys with this command, including keys that the
     /// arguments do not name.
-    pub(crate) fn can_read_any_key(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
+    pub(super) fn can_read_any_key(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
         client.user().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
     }
 

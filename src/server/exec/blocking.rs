@@ -20,7 +20,7 @@ use crate::value::entry_type;
 use aikv_sys::clock::MonoMs;
 
 /// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.
-pub const UNBLOCKED: CmdError = CmdError::new("UNBLOCKED client unblocked via CLIENT UNBLOCK");
+pub(crate) const UNBLOCKED: CmdError = CmdError::new("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 /// Retry interval for a timer-driven blocked write command while clients are paused.
 const PAUSED_RETRY_INTERVAL_MS: u64 = 100;
 pub(crate) const WAITAOF_WITHOUT_AOF: CmdError =
@@ -28,7 +28,7 @@ pub(crate) const WAITAOF_WITHOUT_AOF: CmdError =
 
 impl Server {
     /// Blocks a client on keys and stores its command, like `blockForKeys` in Redis.
-    pub(crate) fn block_on_keys(
+    pub(super) fn block_on_keys(
         &mut self,
         client: &mut Client,
         command: &'static Command,
@@ -216,7 +216,7 @@ impl Server {
     /// Frees a value in the background and then replies OK. If CLIENT REPLY suppresses the reply, the value
     /// is freed inline instead, because a deferred reply could not be distinguished from the reply to a later
     /// command.
-    pub(crate) fn free_then_reply(&mut self, client: &mut Client, garbage: Garbage) {
+    pub(super) fn free_then_reply(&mut self, client: &mut Client, garbage: Garbage) {
         if client.reply_mode != ReplyMode::On {
             drop(garbage);
             return client.reply.ok();

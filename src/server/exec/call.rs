@@ -132,7 +132,7 @@ impl Server {
 
     /// Runs a top-level command of a connected client, and blocks the client if the command requests it.
     #[inline]
-    pub(crate) fn call_for_client(
+    pub(super) fn call_for_client(
         &mut self,
         client: &mut Client,
         command: &'static Command,

@@ -30,7 +30,7 @@ pub(crate) fn reveals_data(command: &Command) -> bool {
 impl Server {
     /// Holds the reply of a finished command until the offset that it depends on is durable. If `args` is
     /// `None`, the reply depends on the client's last write.
-    pub(crate) fn hold_reply(
+    pub(super) fn hold_reply(
         &mut self,
         client: &mut Client,
         command: &Command,
@@ -52,7 +52,7 @@ impl Server {
 
     /// Returns true if the command wrote data. Published messages are also propagated, but do not count.
     #[inline]
-    pub(crate) fn has_written(&self, command: &Command, call_start: &CallStart) -> bool {
+    pub(super) fn has_written(&self, command: &Command, call_start: &CallStart) -> bool {
         self.repl_stream.end_offset() != call_start.repl_offset && !command.has_flag(Flags::PUBSUB)
     }
 
@@ -66,7 +66,7 @@ impl Server {
     /// Holds a rejection while slots are migrating away. A redirect may reveal that a key has moved, so it
     /// must wait until the key's deletion here is durable.
     #[cold]
-    pub(crate) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
+    pub(super) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
         if self.cluster.as_ref().is_some_and(|cluster| !cluster.topology().migrating.is_empty()) {
             self.hold_output(
                 client,

@@ -8,13 +8,13 @@
 //!   `handle_blocked_timeouts`.
 //! - Users: `authenticate`, `change_user`, `change_all_users` and `remove_user`.
 
-pub mod admission;
-pub mod auth;
-pub mod blocking;
-pub mod call;
-pub mod held_replies;
-pub mod prefetch;
-pub mod reject;
-pub mod request;
-pub mod state;
-pub mod unit;
+pub(crate) mod admission;
+pub(crate) mod auth;
+pub(crate) mod blocking;
+pub(crate) mod call;
+pub(crate) mod held_replies;
+pub(crate) mod prefetch;
+pub(crate) mod reject;
+pub(crate) mod request;
+pub(crate) mod state;
+pub(crate) mod unit;

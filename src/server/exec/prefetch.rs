@@ -12,11 +12,11 @@ use aikv_collections::dict::{DictRef, PREFETCH_BATCH_SIZE};
 use aikv_collections::hash::{hash_bytes, hash_key};
 
 /// Maximum number of non-pipelining clients whose keys are prefetched together.
-pub const PREFETCH_CLIENTS: usize = PREFETCH_BATCH_SIZE;
+pub(crate) const PREFETCH_CLIENTS: usize = PREFETCH_BATCH_SIZE;
 
 impl Server {
     /// Prefetches the likely next key of each of up to `PREFETCH_CLIENTS` clients.
-    pub fn prefetch_for(&self, indexes: &[ClientIndex]) {
+    pub(crate) fn prefetch_for(&self, indexes: &[ClientIndex]) {
         if indexes.len() < 2 {
             return;
         }

@@ -18,7 +18,7 @@ const REDIRECT_CODES: &[&[u8]] = &[b"MOVED", b"ASK", b"CROSSSLOT", b"TRYAGAIN", 
 impl Server {
     /// Rejects a request with an unknown command, an unknown subcommand or the wrong number of arguments.
     #[cold]
-    pub(crate) fn reject_invalid_command(
+    pub(super) fn reject_invalid_command(
         &mut self,
         client: &mut Client,
         command: Option<&'static Command>,
@@ -44,7 +44,7 @@ impl Server {
     /// Rejects a request with an error and marks an open transaction as aborted, like `rejectCommand` in
     /// Redis.
     #[cold]
-    pub(crate) fn reject_command(
+    pub(super) fn reject_command(
         &mut self,
         client: &mut Client,
         command: Option<&'static Command>,
@@ -74,13 +74,7 @@ impl Server {
     }
 
     /// Rejects an EXEC and discards the transaction.
-    pub(crate) fn reject_exec(
-        &mut self,
-        client: &mut Client,
-        exec: &'static Command,
-        args: Args<'_>,
-        error: &CmdError,
-    ) {
+    fn reject_exec(&mut self, client: &mut Client, exec: &'static Command, args: Args<'_>, error: &CmdError) {
         let transaction = client.end_multi();
         self.blocked.unwatch(client.id);
         self.refresh_change_observers();
@@ -100,7 +94,7 @@ impl Server {
     }
 
     /// Replies with a protocol error and closes the connection after the reply.
-    pub(crate) fn protocol_error(&mut self, client: &mut Client, text: String) {
+    pub(super) fn protocol_error(&mut self, client: &mut Client, text: String) {
         let level = if text == TLS_UNEXPECTED { log::Level::Info } else { log::Level::Debug };
         log::log!(level, "Protocol error from {}: {text}", client.conn.addr);
         let mark = client.reply.mark();

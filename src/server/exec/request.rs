@@ -256,7 +256,7 @@ impl Server {
     /// Drops the reply written since `mark`, for CLIENT REPLY OFF and SKIP. Also used for replicas, which
     /// would mistake a reply for the replication stream.
     #[cold]
-    pub(crate) fn suppress_reply(&mut self, client: &mut Client, mark: ReplyMark) {
+    pub(super) fn suppress_reply(&mut self, client: &mut Client, mark: ReplyMark) {
         if client.reply_mode == ReplyMode::Replica && client.reply.wrote_since(mark) {
             self.disconnect_replica_after_reply(client, mark);
         }

@@ -59,7 +59,7 @@ pub(crate) struct CallStart {
 
 /// The result of looking up a request before it runs.
 #[derive(Clone, Copy)]
-pub struct ResolvedCommand {
+pub(crate) struct ResolvedCommand {
     /// `None` if the command is unknown.
     pub(crate) command: Option<&'static Command>,
     /// The precomputed hash of the first key.

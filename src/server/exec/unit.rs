@@ -60,7 +60,7 @@ impl Server {
     /// Processes the change log between the commands of a long script or transaction, to bound its memory.
     /// This is skipped while replies are held, because notifications must then wait for the end of the unit.
     #[inline]
-    pub(crate) fn maybe_drain_changes(&mut self) {
+    pub(super) fn maybe_drain_changes(&mut self) {
         if self.keyspace.changes.count() >= CHANGE_LOG_CAPACITY / 2 && !self.repl_stream.is_holding_replies()
         {
             self.drain_all_but_last_change();

@@ -32,7 +32,7 @@ const REPLCONF: &[u8] = b"replconf";
 impl Server {
     /// Enables automatic saves and starts loading the AOF or RDB file, if there is one. Calls `on_ready` when
     /// loading has finished.
-    pub fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
+    pub(crate) fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
         self.with_persistence(Persistence::enable_saving);
         file::remove_stale_temp_files(Path::new("."), temp_sync_path);
         if self.should_start_in_cluster_mode() {

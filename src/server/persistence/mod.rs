@@ -2,9 +2,9 @@
 //! them access to the server state and then handles their effects in one place: releasing held replies,
 //! unblocking or disconnecting clients, and rejecting writes after a disk error.
 
-pub mod load;
-pub mod progress;
-pub mod state;
+pub(super) mod load;
+pub(super) mod progress;
+pub(super) mod state;
 
 use super::Server;
 use crate::client::{AdmissionFlags, BlockReason, CloseMode};

@@ -43,7 +43,7 @@ pub struct LoadJob {
 }
 
 /// The `loading_*` fields of `INFO persistence`.
-pub struct LoadingInfo {
+pub(crate) struct LoadingInfo {
     /// Size of the input, or 0 if unknown.
     pub total_bytes: u64,
     pub loaded_bytes: u64,
@@ -55,11 +55,11 @@ pub struct LoadingInfo {
 
 impl LoadJob {
     /// Returns true if a diskless load cannot progress until the primary sends more bytes.
-    pub fn needs_input(&self) -> bool {
+    pub(crate) fn needs_input(&self) -> bool {
         matches!(&self.input, LoadInput::Diskless(load) if load.rdb_load.needs_input())
     }
 
-    pub fn progress(&self) -> LoadingInfo {
+    pub(crate) fn progress(&self) -> LoadingInfo {
         match &self.input {
             LoadInput::Rdb(rdb_load) | LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) => {
                 LoadingInfo {

@@ -71,7 +71,7 @@ impl Server {
 
     /// Starts the promotion once the target has caught up, and handles the timeout (`updateFailoverStatus` in
     /// Redis).
-    pub(crate) fn failover_cron(&mut self) {
+    pub(super) fn failover_cron(&mut self) {
         let Some(failover) = self.replication.failover.as_ref().filter(|failover| !failover.promoting) else {
             return;
         };
@@ -104,7 +104,7 @@ impl Server {
     }
 
     /// Completes or aborts the failover after the handshake with the target has ended.
-    pub(crate) fn on_failover_psync_result(&mut self, accepted: bool) {
+    pub(super) fn on_failover_psync_result(&mut self, accepted: bool) {
         if self.replication.failover.as_ref().is_none_or(|failover| !failover.promoting) {
             return;
         }

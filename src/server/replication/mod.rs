@@ -1,5 +1,5 @@
 //! Connects the replication state to clients, persistence and the network, for both roles.
 
-pub mod failover;
-pub mod primary;
-pub mod replica;
+pub(crate) mod failover;
+pub(crate) mod primary;
+pub(crate) mod replica;

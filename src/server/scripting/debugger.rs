@@ -72,19 +72,19 @@ impl Server {
     }
 
     /// Returns true if the current script runs in the debugger.
-    pub(crate) fn is_debugging(&self) -> bool {
+    pub(super) fn is_debugging(&self) -> bool {
         self.scripting.session.is_some()
     }
 
     /// Attaches the debugger to the script that is about to start, if there is a session.
-    pub(crate) fn attach_debugger(&mut self) {
+    pub(super) fn attach_debugger(&mut self) {
         if let Some(session) = &mut self.scripting.session {
             session.debugger.attach(self.scripting.scripts.vm());
         }
     }
 
     /// Handles a line event of the script being debugged and returns the script's next step.
-    pub(crate) fn debug_line(&mut self) -> ScriptStep {
+    pub(super) fn debug_line(&mut self) -> ScriptStep {
         let mut session = self.scripting.session.take().expect("only a debugged script stops at lines");
         let DebugSession { debugger, conn } = &mut *session;
         let mut next = debugger.on_line(self.scripting.scripts.vm(), conn, &self.time.clock);
@@ -107,13 +107,13 @@ impl Server {
     }
 
     /// Handles an interrupt of code run by the debugger's `eval` command and returns the next step.
-    pub(crate) fn debug_interrupt(&mut self) -> ScriptStep {
+    pub(super) fn debug_interrupt(&mut self) -> ScriptStep {
         let session = self.scripting.session.as_mut().expect("only a debugged script evaluates");
         session.debugger.on_interrupt(self.scripting.scripts.vm(), &self.time.clock)
     }
 
     /// Returns the debugger and the VM if the next Redis command must be logged to a session.
-    pub(crate) fn logging_debugger(&mut self) -> Option<(&mut Debugger, &mut aikv_lua::Vm)> {
+    pub(super) fn logging_debugger(&mut self) -> Option<(&mut Debugger, &mut aikv_lua::Vm)> {
         let session = self.scripting.session.as_mut()?;
         let vm = self.scripting.scripts.vm();
         session.debugger.should_log_calls().then_some((&mut session.debugger, vm))

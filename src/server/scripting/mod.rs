@@ -6,8 +6,8 @@
 //! `resume_suspended` runs the script for one time slice per iteration. Its execution unit stays open, so no
 //! partial effects are visible before it ends.
 
-pub mod debugger;
-pub mod state;
+pub(crate) mod debugger;
+pub(crate) mod state;
 
 use super::Server;
 use super::exec::admission::{self, Rejection};
@@ -271,7 +271,7 @@ impl Server {
     }
 
     /// Runs a command entered in the debugger as if the script had called it.
-    pub(super) fn run_for_debugger(&mut self, argv: &[Vec<u8>]) {
+    fn run_for_debugger(&mut self, argv: &[Vec<u8>]) {
         let mut client = self.scripting.client.take().expect("no script command is running");
         let argv: Vec<&[u8]> = argv.iter().map(Vec::as_slice).collect();
         self.run_for_script(&mut client, OwnedArgs::from_slices(&argv).as_args());

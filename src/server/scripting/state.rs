@@ -86,12 +86,12 @@ impl ScriptState {
     }
 
     /// Returns true if a busy script is waiting for its next time slice.
-    pub fn is_suspended(&self) -> bool {
+    pub(crate) fn is_suspended(&self) -> bool {
         self.suspended.is_some()
     }
 
     /// Returns the arguments of the command whose script is suspended.
-    pub fn suspended_args(&self) -> Option<Args<'_>> {
+    pub(crate) fn suspended_args(&self) -> Option<Args<'_>> {
         self.calls.first().map(|call| call.args.as_args())
     }
 
@@ -112,7 +112,7 @@ impl ScriptState {
 }
 
 /// An active debugging session and its connection.
-pub struct DebugSession {
+pub(crate) struct DebugSession {
     pub(crate) debugger: Debugger,
     pub(crate) conn: Box<dyn DebuggerConn>,
 }

@@ -25,7 +25,7 @@ use x509_cert::time::Time;
 const STRING_TAGS: [Tag; 4] = [Tag::Utf8String, Tag::PrintableString, Tag::TeletexString, Tag::Ia5String];
 
 /// The fields of an X.509 certificate (RFC 5280, section 4.1), borrowed from its DER encoding.
-pub struct Certificate<'a> {
+pub(super) struct Certificate<'a> {
     /// True for a version 1 certificate, which has no extensions to restrict its use.
     pub is_v1: bool,
     /// The issuer's name, without the outer tag.
@@ -44,7 +44,7 @@ pub struct Certificate<'a> {
 
 /// A validity period in Unix seconds. Both bounds are inclusive, and -1 stands for any time before 1970.
 #[derive(Debug)]
-pub struct Validity {
+pub(super) struct Validity {
     not_before_s: i64,
     not_after_s: i64,
 }
@@ -52,7 +52,7 @@ pub struct Validity {
 impl Validity {
     /// Compares a Unix time in seconds with the period: `Less` if before, `Equal` if within and `Greater` if
     /// after.
-    pub fn compare(&self, seconds: u64) -> Ordering {
+    pub(crate) fn compare(&self, seconds: u64) -> Ordering {
         let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
         if seconds < self.not_before_s {
             Ordering::Less
@@ -66,7 +66,7 @@ impl Validity {
 
 impl<'a> Certificate<'a> {
     /// Parses a DER certificate. Returns `None` if it is malformed.
-    pub fn parse(encoded: &'a [u8]) -> Option<Certificate<'a>> {
+    pub(super) fn parse(encoded: &'a [u8]) -> Option<Certificate<'a>> {
         Certificate::decode(encoded).ok()
     }
 
@@ -103,7 +103,7 @@ impl<'a> Certificate<'a> {
     /// Returns the subject's first common name. Returns `None` if the name is not UTF-8 or contains a NUL
     /// byte, because C code would read a different name. If a name component has several attributes, only the
     /// first is considered.
-    pub fn common_name(&self) -> Option<&'a [u8]> {
+    pub(crate) fn common_name(&self) -> Option<&'a [u8]> {
         let mut components = SliceReader::new(self.subject).ok()?;
         loop {
             let component = components.decode::<AnyRef<'_>>().ok().filter(|set| set.tag() == Tag::Set)?;
@@ -119,7 +119,7 @@ impl<'a> Certificate<'a> {
 
     /// Returns true if this certificate may sign others. A version 1 certificate has no basic constraints, so
     /// it qualifies if it is self-issued.
-    pub fn is_ca(&self) -> bool {
+    pub(super) fn is_ca(&self) -> bool {
         if self.is_v1 { self.issuer == self.subject } else { self.has_ca_extensions().unwrap_or(false) }
     }
 
@@ -151,7 +151,11 @@ impl<'a> Certificate<'a> {
 
     /// Returns true if this certificate's signature verifies with `key`, the contents of a
     /// `SubjectPublicKeyInfo` without the outer tag.
-    pub fn is_signed_by(&self, key: &[u8], algorithms: &[&dyn SignatureVerificationAlgorithm]) -> bool {
+    pub(crate) fn is_signed_by(
+        &self,
+        key: &[u8],
+        algorithms: &[&dyn SignatureVerificationAlgorithm],
+    ) -> bool {
         let Ok(key) = SliceReader::new(key).and_then(PublicKey::read) else { return false };
         algorithms
             .iter()
@@ -161,7 +165,7 @@ impl<'a> Certificate<'a> {
 
     /// Returns true if `signature` over `message` verifies with this certificate's key under any of
     /// `algorithms`.
-    pub fn verifies_signature(
+    pub(crate) fn verifies_signature(
         &self,
         message: &[u8],
         signature: &[u8],

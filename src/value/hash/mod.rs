@@ -17,8 +17,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use shaped::ShapedHash;
-pub use table::FieldTable;
+pub(crate) use shaped::ShapedHash;
+pub(crate) use table::FieldTable;
 
 use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
@@ -63,7 +63,7 @@ pub enum FieldTtl {
 
 /// A hash field with its value and expire time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FieldEntry<'a> {
+pub(crate) struct FieldEntry<'a> {
     pub field: ListpackValue<'a>,
     pub value: ListpackValue<'a>,
     /// Unix time in ms, or `None` if the field has no TTL.
@@ -72,7 +72,7 @@ pub struct FieldEntry<'a> {
 
 /// A borrowed hash in its internal encoding.
 #[derive(Clone, Copy)]
-pub enum HashRepr<'a> {
+pub(crate) enum HashRepr<'a> {
     /// Alternating fields and values.
     Listpack(&'a [u8]),
     /// Values only. Reported and saved as a listpack.
@@ -84,7 +84,7 @@ pub enum HashRepr<'a> {
 
 /// A read-only view of a hash that hides the fields expired at a given time.
 #[derive(Clone, Copy)]
-pub struct HashView<'a> {
+pub(crate) struct HashView<'a> {
     repr: HashRepr<'a>,
     now_ms: i64,
 }
@@ -92,7 +92,7 @@ pub struct HashView<'a> {
 /// Returns a view of the hash in `entry`, which must hold a hash, as of `now_ms` (Unix time in ms). Pass
 /// `i64::MIN` to include expired fields.
 #[inline]
-pub fn view(entry: &Entry, now_ms: i64) -> HashView<'_> {
+pub(crate) fn view(entry: &Entry, now_ms: i64) -> HashView<'_> {
     let repr = match entry.payload() {
         Payload::Object(Object::Hash(HashObject::Table(table))) => HashRepr::Table(table),
         Payload::Object(Object::Hash(HashObject::ListpackEx(bytes))) => HashRepr::ListpackEx(bytes),
@@ -142,13 +142,13 @@ impl<'a> Iterator for FieldIter<'a> {
 
 impl<'a> HashView<'a> {
     /// Returns the internal encoding, for serialization.
-    pub fn repr(self) -> HashRepr<'a> {
+    pub(crate) fn repr(self) -> HashRepr<'a> {
         self.repr
     }
 
     /// Returns the number of fields, including expired ones, as `HLEN` does.
     #[inline]
-    pub fn len(self) -> usize {
+    pub(crate) fn len(self) -> usize {
         match self.repr {
             HashRepr::Listpack(bytes) => listpack::len(bytes) / 2,
             HashRepr::Shaped(shaped) => shaped.shape().len(),
@@ -158,12 +158,12 @@ impl<'a> HashView<'a> {
     }
 
     /// Returns true if there are no fields, not even expired ones.
-    pub fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         self.len() == 0
     }
 
     /// Returns the number of unexpired fields.
-    pub fn live_len(self) -> usize {
+    pub(crate) fn live_len(self) -> usize {
         let expired = match self.repr {
             _ if !self.has_expired_fields() => 0,
             HashRepr::Listpack(_) | HashRepr::Shaped(_) => 0,
@@ -174,7 +174,7 @@ impl<'a> HashView<'a> {
     }
 
     /// Returns the name for `OBJECT ENCODING`.
-    pub fn encoding(self) -> &'static str {
+    pub(crate) fn encoding(self) -> &'static str {
         match self.repr {
             HashRepr::Listpack(_) | HashRepr::Shaped(_) => "listpack",
             HashRepr::ListpackEx(_) => "listpackex",
@@ -183,7 +183,7 @@ impl<'a> HashView<'a> {
     }
 
     /// Returns the earliest expire time of any field, including expired ones.
-    pub fn next_expiry(self) -> Option<i64> {
+    pub(crate) fn next_expiry(self) -> Option<i64> {
         match self.repr {
             HashRepr::Listpack(_) | HashRepr::Shaped(_) => None,
             HashRepr::ListpackEx(bytes) => listpack_ex::next_expiry(bytes),
@@ -192,13 +192,13 @@ impl<'a> HashView<'a> {
     }
 
     #[inline]
-    pub fn has_expired_fields(self) -> bool {
+    pub(crate) fn has_expired_fields(self) -> bool {
         self.next_expiry().is_some_and(|at| at <= self.now_ms)
     }
 
     /// Returns the value of a field, or `None` if it is missing or expired.
     #[inline]
-    pub fn get(self, field: &[u8]) -> Option<ListpackValue<'a>> {
+    pub(crate) fn get(self, field: &[u8]) -> Option<ListpackValue<'a>> {
         match self.repr {
             HashRepr::Shaped(shaped) => shaped.position(field).map(|field_index| shaped.value(field_index)),
             _ => self.item(field).map(|item| item.value),
@@ -207,7 +207,7 @@ impl<'a> HashView<'a> {
 
     /// Returns a field with its value and expire time, or `None` if it is missing or expired.
     #[inline]
-    pub fn item(self, field: &[u8]) -> Option<FieldEntry<'a>> {
+    pub(crate) fn item(self, field: &[u8]) -> Option<FieldEntry<'a>> {
         let item = match self.repr {
             HashRepr::Listpack(bytes) => {
                 let at = find(bytes, field, 2)?;
@@ -229,13 +229,13 @@ impl<'a> HashView<'a> {
     }
 
     /// Iterates over the unexpired fields.
-    pub fn iter(self) -> impl Iterator<Item = FieldEntry<'a>> {
+    pub(crate) fn iter(self) -> impl Iterator<Item = FieldEntry<'a>> {
         let hiding = self.has_expired_fields();
         self.items().filter(move |item| !hiding || !self.is_expired(item))
     }
 
     /// Returns a uniformly random unexpired field.
-    pub fn random(self, rng: &mut Rng) -> Option<FieldEntry<'a>> {
+    pub(crate) fn random(self, rng: &mut Rng) -> Option<FieldEntry<'a>> {
         let tries = if self.has_expired_fields() { RANDOM_TRIES } else { 1 };
         for _ in 0..tries {
             let item = self.random_including_expired(rng)?;
@@ -248,7 +248,7 @@ impl<'a> HashView<'a> {
     }
 
     /// Calls `each` for `count` distinct random fields, or for all fields if there are fewer.
-    pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(FieldEntry<'a>)) {
+    pub(crate) fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(FieldEntry<'a>)) {
         let len = self.live_len();
         match self.repr {
             HashRepr::Table(_) if count < len / 3 => {
@@ -267,7 +267,7 @@ impl<'a> HashView<'a> {
 
     /// Calls `each` for some fields from `cursor` and returns the next cursor; see `Dict::scan`. Packed
     /// encodings are returned in one call.
-    pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(FieldEntry<'_>)) -> u64 {
+    pub(crate) fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(FieldEntry<'_>)) -> u64 {
         let HashRepr::Table(table) = self.repr else {
             self.iter().for_each(each);
             return 0;
@@ -328,13 +328,13 @@ fn find(lp: &[u8], field: &[u8], stride: usize) -> Option<usize> {
 }
 
 /// Returns the payload of an empty hash.
-pub fn empty() -> NewPayload<'static, Object> {
+pub(crate) fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
 /// Converts to a hash table in advance if the new fields would not fit in a listpack. `fields` is their
 /// number, and `strings` yields their names and values. Redis: `hashTypeTryConversion`.
-pub fn prepare<'a>(
+pub(crate) fn prepare<'a>(
     entry: &mut Entry,
     limits: &HashLimits,
     fields: usize,
@@ -357,7 +357,7 @@ pub fn prepare<'a>(
 }
 
 /// Sets fields from alternating field and value arguments. Returns the number of new fields.
-pub fn set_all(entry: &mut Entry, limits: &HashLimits, fields: Args<'_>) -> usize {
+pub(crate) fn set_all(entry: &mut Entry, limits: &HashLimits, fields: Args<'_>) -> usize {
     let mut done = 0;
     if fields.len() > 2 {
         prepare(entry, limits, fields.len() / 2, fields.iter());
@@ -478,7 +478,7 @@ pub fn set(entry: &mut Entry, limits: &HashLimits, field: &[u8], value: &[u8], t
 }
 
 /// Removes a field. Returns false if it does not exist.
-pub fn remove(entry: &mut Entry, field: &[u8]) -> bool {
+pub(crate) fn remove(entry: &mut Entry, field: &[u8]) -> bool {
     let (bytes, stride) = match view(entry, i64::MIN).repr {
         HashRepr::Listpack(bytes) => (bytes, 2),
         HashRepr::Shaped(shaped) => {
@@ -503,7 +503,7 @@ pub fn remove(entry: &mut Entry, field: &[u8]) -> bool {
 
 /// Sets a field's expire time (Unix time in ms), or removes it with `None`. Returns false if the field does
 /// not exist.
-pub fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool {
+pub(crate) fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool {
     if expiry.is_some() {
         make_listpack_ex(entry);
     }
@@ -520,7 +520,12 @@ pub fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool 
 
 /// Removes up to `max` fields that are expired at `now_ms`, passing each name to `each`. Returns the number
 /// removed.
-pub fn remove_expired(entry: &mut Entry, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
+pub(crate) fn remove_expired(
+    entry: &mut Entry,
+    now_ms: i64,
+    max: usize,
+    each: &mut dyn FnMut(&[u8]),
+) -> usize {
     match entry.payload_mut() {
         PayloadMut::Object(Object::Hash(HashObject::ListpackEx(bytes))) => {
             listpack_ex::remove_expired(bytes, now_ms, max, each)
@@ -597,7 +602,7 @@ fn make_listpack_ex(entry: &mut Entry) {
 }
 
 /// Converts the hash to the hash table encoding if necessary, and returns the table.
-pub fn make_table(entry: &mut Entry) -> &mut FieldTable {
+pub(crate) fn make_table(entry: &mut Entry) -> &mut FieldTable {
     let all = view(entry, i64::MIN);
     if !matches!(all.repr, HashRepr::Table(_)) {
         let mut table = FieldTable::default();

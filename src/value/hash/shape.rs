@@ -33,7 +33,7 @@ const RECENT_SLOTS: usize = 64;
 const EMPTY_SLOT: u8 = u8::MAX;
 
 /// An immutable list of field names that is shared between hashes.
-pub struct Shape {
+pub(super) struct Shape {
     id: u16,
     /// Hash of all names, in order.
     hash: u64,

@@ -24,7 +24,7 @@ const END_OF_LISTPACK: u8 = 0xff;
 
 /// A read-only view of a hash that stores only its values and shares its field names.
 #[derive(Clone, Copy)]
-pub struct ShapedHash<'a> {
+pub(crate) struct ShapedHash<'a> {
     shape: &'static Shape,
     values: &'a [u8],
     marks: &'a [u8],
@@ -111,7 +111,7 @@ impl<'a> ShapedHash<'a> {
     }
 
     /// Converts the hash to a listpack, for serialization.
-    pub fn to_listpack(self) -> Vec<u8> {
+    pub(crate) fn to_listpack(self) -> Vec<u8> {
         listpack::from_pairs(self.shape.names(), self.values, self.shape.len())
     }
 }

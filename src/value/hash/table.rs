@@ -18,23 +18,23 @@ pub struct FieldTable {
 
 impl FieldTable {
     #[inline]
-    pub fn fields(&self) -> &Dict<HashField> {
+    pub(crate) fn fields(&self) -> &Dict<HashField> {
         &self.fields
     }
 
     /// Reserves capacity for `count` fields in a table that has never held any.
-    pub fn reserve(&mut self, count: usize) {
+    pub(crate) fn reserve(&mut self, count: usize) {
         self.fields.reserve(count);
     }
 
     /// Returns the earliest expire time of any field.
     #[inline]
-    pub fn next_expiry(&self) -> Option<i64> {
+    pub(crate) fn next_expiry(&self) -> Option<i64> {
         self.expire_index.first().map(|(expire_ms, _)| *expire_ms)
     }
 
     /// Returns the number of fields that are expired at `now_ms`.
-    pub fn count_expired(&self, now_ms: i64) -> usize {
+    pub(crate) fn count_expired(&self, now_ms: i64) -> usize {
         let expired = self.expire_index.range(..=(now_ms, u64::MAX));
         expired.map(|&(expire_ms, hash)| self.count_matching(expire_ms, hash)).sum()
     }
@@ -65,7 +65,7 @@ impl FieldTable {
     }
 
     /// Inserts a field that must not exist yet.
-    pub fn insert_new(&mut self, hash: u64, name: &[u8], value: &[u8], expiry: Option<i64>) {
+    pub(crate) fn insert_new(&mut self, hash: u64, name: &[u8], value: &[u8], expiry: Option<i64>) {
         self.fields.insert_new(hash, HashField::new(name, value, expiry));
         self.reindex_expiry(hash, None, expiry);
     }
@@ -91,7 +91,7 @@ impl FieldTable {
 
     /// Removes up to `max` fields that are expired at `now_ms`, passing each name to `each`. Returns the
     /// number removed.
-    pub fn remove_expired(&mut self, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
+    pub(crate) fn remove_expired(&mut self, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
         let mut removed = 0;
         while removed < max {
             let Some(&(expire_ms, hash)) = self.expire_index.first().filter(|first| first.0 <= now_ms) else {
@@ -107,7 +107,7 @@ impl FieldTable {
     }
 
     /// Returns the memory used by the table and the expire index, excluding the fields themselves.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         // A `BTreeSet` is about three quarters full.
         self.fields.memory_bytes() + self.expire_index.len() * size_of::<(i64, u64)>() * 4 / 3
     }
@@ -121,7 +121,7 @@ impl FieldTable {
         self.fields.defrag_step(cursor, defragger, &mut HashField::defrag)
     }
 
-    pub fn duplicate(&self) -> FieldTable {
+    pub(crate) fn duplicate(&self) -> FieldTable {
         let mut copy = FieldTable::default();
         for field in &self.fields {
             copy.insert_new(hash_bytes(field.name()), field.name(), field.value(), field.expiry());

@@ -33,24 +33,24 @@ pub struct ObjectKeys {
 
 /// A stack of key names in one buffer, collected before they become an [`ObjectKeys`].
 #[derive(Default)]
-pub struct KeyBuffer {
+pub(crate) struct KeyBuffer {
     bytes: Vec<u8>,
     /// Offset of each name in `bytes`.
     starts: Vec<usize>,
 }
 
 impl KeyBuffer {
-    pub fn push(&mut self, name: &[u8]) {
+    pub(crate) fn push(&mut self, name: &[u8]) {
         self.starts.push(self.bytes.len());
         self.bytes.extend_from_slice(name);
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.starts.len()
     }
 
     /// Removes the names from index `first` on.
-    pub fn truncate(&mut self, first: usize) {
+    pub(crate) fn truncate(&mut self, first: usize) {
         if let Some(start) = self.starts.get(first) {
             self.bytes.truncate(*start);
             self.starts.truncate(first);
@@ -113,7 +113,7 @@ impl ObjectKeys {
         self.names.swap_remove(at);
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let index = self.index.as_ref().map_or(0, |index| size_class(index.capacity() * 5) + 32);
         let external: usize = self.names.iter().map(JsonString::heap_bytes).sum();
         size_class(size_of::<ObjectKeys>() + 16) + size_class(self.names.capacity() * 16) + external + index
@@ -127,7 +127,11 @@ impl ObjectKeys {
 /// Returns a key list for the names from index `first` on, reusing an interned list if one matches. If a new
 /// list is built, `on_position` receives each name's index relative to `first` and its position in the list.
 /// A duplicate name gets the position of its first occurrence.
-pub fn intern(names: &KeyBuffer, first: usize, on_position: &mut dyn FnMut(usize, usize)) -> Arc<ObjectKeys> {
+pub(crate) fn intern(
+    names: &KeyBuffer,
+    first: usize,
+    on_position: &mut dyn FnMut(usize, usize),
+) -> Arc<ObjectKeys> {
     let count = names.count() - first;
     let start = names.starts.get(first).copied().unwrap_or(names.bytes.len());
     let bytes = &names.bytes[start..];
@@ -163,7 +167,7 @@ fn find_interned(slot: usize, count: usize, names: &KeyBuffer, first: usize) -> 
 
 /// Applies `change` to an object's key list. A short list is interned again afterwards, so that objects keep
 /// sharing.
-pub fn change(keys: &mut Arc<ObjectKeys>, change: impl FnOnce(&mut ObjectKeys)) {
+pub(crate) fn change(keys: &mut Arc<ObjectKeys>, change: impl FnOnce(&mut ObjectKeys)) {
     if keys.names.len() > SHARED_MAX {
         return change(Arc::make_mut(keys));
     }

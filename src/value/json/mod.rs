@@ -9,22 +9,22 @@
 //! - `module_type`: RDB encoding, memory usage, copying and defragmentation. `rdb_formats`: other RDB
 //!   encoding versions.
 
-pub mod keys;
+pub(crate) mod keys;
 mod module_type;
-pub mod parse;
-pub mod path;
+pub(crate) mod parse;
+pub(crate) mod path;
 mod path_parser;
-pub mod print;
+pub(crate) mod print;
 mod rdb_formats;
 #[cfg(test)]
 pub(crate) mod tests;
-pub mod text;
+pub(crate) mod text;
 
-pub use module_type::TYPE;
-pub use parse::parse;
-pub use path::{JsonPath, NodeLocation, PathSegment};
-pub use print::{PrintOptions, print};
-pub use text::JsonString;
+pub(crate) use module_type::TYPE;
+pub(crate) use parse::parse;
+pub(crate) use path::{JsonPath, NodeLocation, PathSegment};
+pub(crate) use print::{PrintOptions, print};
+pub(crate) use text::JsonString;
 
 use aikv_collections::json_node;
 use aikv_collections::thin_vec::ThinVec;
@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 /// Maximum nesting depth of a document. Text from a client is limited to 128 levels, but a document gets
 /// deeper when such text is inserted at a nested path or when it is loaded from an RDB.
-pub const DEPTH_MAX: usize = 256;
+pub(crate) const DEPTH_MAX: usize = 256;
 
 /// A JSON or JSONPath error, holding the error text for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,17 +48,15 @@ impl JsonError {
 }
 
 /// A JSON value in a document.
-pub type Node = json_node::JsonNode<Arc<ObjectKeys>>;
+pub(crate) type Node = json_node::JsonNode<Arc<ObjectKeys>>;
 /// A borrowed view of a JSON value, for matching on its type.
-pub type JsonView<'a> = json_node::JsonNodeView<'a, Arc<ObjectKeys>>;
+pub(crate) type JsonView<'a> = json_node::JsonNodeView<'a, Arc<ObjectKeys>>;
 /// A borrowed view of a JSON object, with its values in key order.
-pub type JsonObject<'a> = json_node::JsonObjectView<'a, Arc<ObjectKeys>>;
+pub(crate) type JsonObject<'a> = json_node::JsonObjectView<'a, Arc<ObjectKeys>>;
 
 /// Access to the members of a JSON object by key.
-pub trait ObjectExt<'a> {
+pub(crate) trait ObjectExt<'a> {
     fn len(self) -> usize;
-
-    fn is_empty(&self) -> bool;
 
     fn keys(self) -> &'a [JsonString];
 
@@ -71,10 +69,6 @@ pub trait ObjectExt<'a> {
 impl<'a> ObjectExt<'a> for JsonObject<'a> {
     fn len(self) -> usize {
         self.values.len()
-    }
-
-    fn is_empty(&self) -> bool {
-        self.values.is_empty()
     }
 
     fn keys(self) -> &'a [JsonString] {
@@ -91,7 +85,7 @@ impl<'a> ObjectExt<'a> for JsonObject<'a> {
 }
 
 /// JSON operations on a node. `aikv-collections` defines only the memory layout.
-pub trait NodeExt {
+pub(crate) trait NodeExt {
     fn empty_array() -> Node;
 
     fn empty_object() -> Node;

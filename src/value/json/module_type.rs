@@ -10,7 +10,7 @@ use aikv_sys::defrag::Defragger;
 use std::sync::Arc;
 
 /// The JSON module type. Encoding version 3 of RedisJSON stores the document as JSON text.
-pub const TYPE: ModuleType =
+pub(crate) const TYPE: ModuleType =
     ModuleType { kind: ValueType::Json, module: ("ReJSON", 20803), version: 3, load };
 
 fn load(version: u16, fields: &[ModuleField<'_>]) -> Option<Object> {

@@ -10,12 +10,12 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Error, MapAccess, SeqAccess, Visitor};
 
 /// Parses the value at the start of `text`. Like RedisJSON, this ignores any trailing text.
-pub fn parse(text: &str) -> Result<Node, JsonError> {
+pub(crate) fn parse(text: &str) -> Result<Node, JsonError> {
     read(&mut Deserializer::from_str(text))
 }
 
 /// Parses `text` as exactly one value and rejects trailing text.
-pub fn parse_exact(text: &str) -> Result<Node, JsonError> {
+pub(crate) fn parse_exact(text: &str) -> Result<Node, JsonError> {
     let mut source = Deserializer::from_str(text);
     let node = read(&mut source)?;
     source.end().map_err(|error| JsonError(error.to_string().into()))?;
@@ -23,7 +23,7 @@ pub fn parse_exact(text: &str) -> Result<Node, JsonError> {
 }
 
 /// Parses a document from an RDB, which may be nested more deeply than client input.
-pub fn parse_stored(text: &str) -> Result<Node, JsonError> {
+pub(crate) fn parse_stored(text: &str) -> Result<Node, JsonError> {
     let mut source = Deserializer::from_str(text);
     source.disable_recursion_limit();
     read(&mut source)
@@ -44,13 +44,13 @@ pub(super) struct ParseStack {
 
 impl ParseStack {
     /// Pops the nodes from index `first` on and returns them as an array.
-    pub fn array(&mut self, first: usize) -> Node {
+    pub(super) fn array(&mut self, first: usize) -> Node {
         Node::array(ThinVec::split_off((), &mut self.nodes, first))
     }
 
     /// Pops the nodes from `first` and the names from `first_name` on and returns them as an object. For a
     /// duplicate key, the last value wins and takes the position of the first.
-    pub fn object(&mut self, first: usize, first_name: usize) -> Node {
+    pub(crate) fn object(&mut self, first: usize, first_name: usize) -> Node {
         let ParseStack { nodes, names } = self;
         let keys = intern(names, first_name, &mut |number, pos| nodes.swap(first + number, first + pos));
         names.truncate(first_name);

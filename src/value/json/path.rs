@@ -23,7 +23,7 @@ const TOO_EXPENSIVE: JsonError = JsonError::new("ERR the path visits too many va
 
 /// A parsed JSONPath expression.
 #[derive(Debug)]
-pub struct JsonPath {
+pub(crate) struct JsonPath {
     pub(super) steps: Vec<Selector>,
 }
 
@@ -89,14 +89,14 @@ impl Operand {
 
 /// One segment of a [`NodeLocation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PathSegment {
+pub(crate) enum PathSegment {
     Index(u32),
     Key(JsonString),
 }
 
 /// The concrete path from the root to one node, which can be resolved again after the document has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeLocation(pub Vec<PathSegment>);
+pub(crate) struct NodeLocation(pub Vec<PathSegment>);
 
 /// The path to the current node during evaluation, as a linked list on the call stack.
 #[derive(Clone, Copy)]
@@ -135,7 +135,7 @@ impl<'t, 'd> PathStack<'t, 'd> {
 
 impl NodeLocation {
     /// Returns the node at this location, or `None` if it no longer exists.
-    pub fn resolve_mut<'d>(&self, root: &'d mut Node) -> Option<&'d mut Node> {
+    pub(crate) fn resolve_mut<'d>(&self, root: &'d mut Node) -> Option<&'d mut Node> {
         self.0.iter().try_fold(root, |node, segment| match segment {
             PathSegment::Index(index) if node.is_array() => node.children_mut().get_mut(*index as usize),
             PathSegment::Index(_) => None,
@@ -144,14 +144,14 @@ impl NodeLocation {
     }
 
     /// Returns the number of containers above the node.
-    pub fn depth(&self) -> usize {
+    pub(crate) fn depth(&self) -> usize {
         self.0.len()
     }
 }
 
 impl JsonPath {
     /// Parses a path that starts with `$`.
-    pub fn parse(text: &str) -> Result<JsonPath, JsonError> {
+    pub(crate) fn parse(text: &str) -> Result<JsonPath, JsonError> {
         path_parser::parse(text)
     }
 
@@ -159,7 +159,7 @@ impl JsonPath {
     ///
     /// # Errors
     /// Fails if the evaluation exceeds its budget.
-    pub fn select<'d>(&self, root: &'d Node) -> Result<Vec<&'d Node>, JsonError> {
+    pub(crate) fn select<'d>(&self, root: &'d Node) -> Result<Vec<&'d Node>, JsonError> {
         if let Some(found) = self.resolve_definite(root) {
             return Ok(found.into_iter().collect());
         }
@@ -177,7 +177,7 @@ impl JsonPath {
     ///
     /// # Errors
     /// Fails if the evaluation exceeds its budget or matches too many nodes.
-    pub fn locate(
+    pub(crate) fn locate(
         &self,
         root: &Node,
         predicate: impl Fn(&Node) -> bool,
@@ -196,7 +196,7 @@ impl JsonPath {
     }
 
     /// Returns true if the path can match at most one node.
-    pub fn is_definite(&self) -> bool {
+    pub(crate) fn is_definite(&self) -> bool {
         self.steps.iter().all(|step| match step {
             Selector::Key(_) => true,
             Selector::Indexes(all) => all.len() == 1,
@@ -206,7 +206,7 @@ impl JsonPath {
 
     /// Splits the path into its parent and final key. Returns the path unchanged as `Err` if the last
     /// selector is not a single key.
-    pub fn split_key(mut self) -> Result<(JsonPath, JsonString), JsonPath> {
+    pub(crate) fn split_key(mut self) -> Result<(JsonPath, JsonString), JsonPath> {
         match self.steps.pop() {
             Some(Selector::Key(key)) => Ok((self, key)),
             last => {
@@ -214,11 +214,6 @@ impl JsonPath {
                 Err(self)
             }
         }
-    }
-
-    /// Returns true if the path is just `$`.
-    pub fn is_root(&self) -> bool {
-        self.steps.is_empty()
     }
 
     /// Fast path for a definite path. The outer `None` means that the path is not definite, and the inner
@@ -241,7 +236,7 @@ impl JsonPath {
 
     /// Resolves a definite path for modification. The outer `None` means that the path is not definite, and
     /// the inner `None` that no node matches.
-    pub fn resolve_definite_mut<'d>(&self, root: &'d mut Node) -> Option<Option<&'d mut Node>> {
+    pub(crate) fn resolve_definite_mut<'d>(&self, root: &'d mut Node) -> Option<Option<&'d mut Node>> {
         if !self.is_definite() {
             return None;
         }

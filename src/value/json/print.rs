@@ -7,7 +7,7 @@ use aikv_sys::util::num;
 /// The `INDENT`, `NEWLINE` and `SPACE` options of `JSON.GET`, and an output size limit. The default is
 /// compact and unlimited.
 #[derive(Clone, Copy, Debug)]
-pub struct PrintOptions<'a> {
+pub(crate) struct PrintOptions<'a> {
     /// Written once per nesting level at the start of each line.
     pub indent: &'a [u8],
     /// Written before each element, and before the closing bracket of a non-empty container.
@@ -39,7 +39,7 @@ impl PrintOptions<'_> {
 }
 
 /// Appends the JSON text of a node at nesting depth `level`.
-pub fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec<u8>) {
+pub(crate) fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec<u8>) {
     match node.view() {
         JsonView::Null => out.extend_from_slice(b"null"),
         JsonView::Bool(value) => out.extend_from_slice(if value { b"true" } else { b"false" }),
@@ -62,7 +62,7 @@ pub fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec
 }
 
 /// Appends comma-separated elements between the given brackets.
-pub fn print_list<T>(
+pub(crate) fn print_list<T>(
     elements: impl ExactSizeIterator<Item = T>,
     open: u8,
     close: u8,
@@ -90,14 +90,14 @@ pub fn print_list<T>(
 }
 
 /// Appends an object key and the separator before its value.
-pub fn print_key(key: &[u8], layout: &PrintOptions<'_>, out: &mut Vec<u8>) {
+pub(crate) fn print_key(key: &[u8], layout: &PrintOptions<'_>, out: &mut Vec<u8>) {
     quote(key, out);
     out.push(b':');
     out.extend_from_slice(layout.space);
 }
 
 /// Appends the shortest decimal form that round-trips.
-pub fn push_double(value: f64, out: &mut Vec<u8>) {
+pub(crate) fn push_double(value: f64, out: &mut Vec<u8>) {
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value).as_bytes();
     // Other servers omit the plus sign in exponents.
@@ -126,7 +126,7 @@ const ESCAPES: [u8; 256] = {
 };
 
 /// Appends a quoted and escaped JSON string.
-pub fn quote(text: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn quote(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     let mut rest = text;
     while let Some(at) = rest.iter().position(|byte| ESCAPES[usize::from(*byte)] != 0) {
@@ -144,7 +144,7 @@ pub fn quote(text: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Returns the compact JSON text of a node.
-pub fn to_json_text(node: &Node) -> Vec<u8> {
+pub(crate) fn to_json_text(node: &Node) -> Vec<u8> {
     let mut out = Vec::new();
     print(node, &PrintOptions::default(), 0, &mut out);
     out

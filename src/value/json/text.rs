@@ -37,7 +37,7 @@ impl JsonString {
     }
 
     /// Returns the size of the separate allocation, or 0 for an inline string.
-    pub fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         match &self.0 {
             Repr::Short { .. } => 0,
             Repr::Long(member) => member.allocated_bytes(),

@@ -22,7 +22,7 @@ impl ConsumerId {
 
 /// A consumer in a consumer group, with the IDs that are pending for it.
 #[derive(Clone, Debug)]
-pub struct Consumer {
+pub(crate) struct Consumer {
     name: Box<[u8]>,
     /// Unix time in ms of the last attempted read or claim.
     pub seen_ms: i64,
@@ -32,16 +32,16 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    pub fn name(&self) -> &[u8] {
+    pub(crate) fn name(&self) -> &[u8] {
         &self.name
     }
 
-    pub fn pending_len(&self) -> usize {
+    pub(crate) fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
     /// Iterates over the consumer's pending IDs, starting at `from`.
-    pub fn pending(&self, from: StreamId) -> impl Iterator<Item = StreamId> + '_ {
+    pub(crate) fn pending(&self, from: StreamId) -> impl Iterator<Item = StreamId> + '_ {
         self.pending.range(from..).copied()
     }
 }
@@ -60,17 +60,17 @@ pub struct PendingEntry {
 
 impl PendingEntry {
     /// Returns the owner, or `None` if the entry was nacked.
-    pub fn consumer(&self) -> Option<ConsumerId> {
+    pub(crate) fn consumer(&self) -> Option<ConsumerId> {
         (self.consumer != ConsumerId::NO_OWNER).then_some(self.consumer)
     }
 
     /// Returns the Unix time in ms of the last delivery, or 0 if the entry was nacked.
-    pub fn delivered_ms(&self) -> i64 {
+    pub(crate) fn delivered_ms(&self) -> i64 {
         self.delivered_ms.max(0)
     }
 
     /// Returns the time since the last delivery, or `i64::MAX` if the entry was nacked.
-    pub fn idle_ms(&self, now_ms: i64) -> i64 {
+    pub(crate) fn idle_ms(&self, now_ms: i64) -> i64 {
         if self.consumer == ConsumerId::NO_OWNER {
             i64::MAX
         } else {
@@ -84,7 +84,7 @@ const DELIVERIES_MAX: u64 = i64::MAX as u64;
 
 /// The effect of a claim on the delivery count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeliveryCountUpdate {
+pub(crate) enum DeliveryCountUpdate {
     Increment,
     Keep,
     Set(u64),
@@ -135,20 +135,20 @@ impl ConsumerGroup {
         self.slots[id.0 as usize].as_ref().expect("the consumer ID is valid")
     }
 
-    pub fn consumer(&self, id: ConsumerId) -> &Consumer {
+    pub(crate) fn consumer(&self, id: ConsumerId) -> &Consumer {
         self.slot(id)
     }
 
-    pub fn consumer_mut(&mut self, id: ConsumerId) -> &mut Consumer {
+    pub(crate) fn consumer_mut(&mut self, id: ConsumerId) -> &mut Consumer {
         self.slots[id.0 as usize].as_mut().expect("the consumer ID is valid")
     }
 
-    pub fn consumers_len(&self) -> usize {
+    pub(crate) fn consumers_len(&self) -> usize {
         self.by_name.len()
     }
 
     /// Iterates over the consumers, sorted by name.
-    pub fn consumers(&self) -> impl ExactSizeIterator<Item = &Consumer> + '_ {
+    pub(crate) fn consumers(&self) -> impl ExactSizeIterator<Item = &Consumer> + '_ {
         self.by_name.iter().map(|id| self.slot(*id))
     }
 
@@ -156,7 +156,7 @@ impl ConsumerGroup {
         self.by_name.binary_search_by(|id| (*self.slot(*id).name).cmp(name))
     }
 
-    pub fn find_consumer(&self, name: &[u8]) -> Option<ConsumerId> {
+    pub(crate) fn find_consumer(&self, name: &[u8]) -> Option<ConsumerId> {
         self.name_index(name).ok().map(|at| self.by_name[at])
     }
 
@@ -179,7 +179,7 @@ impl ConsumerGroup {
     }
 
     /// Removes a consumer and its pending entries. Returns the number of entries that were pending.
-    pub fn remove_consumer(&mut self, id: ConsumerId) -> usize {
+    pub(crate) fn remove_consumer(&mut self, id: ConsumerId) -> usize {
         let at = self.name_index(&self.slot(id).name).expect("every consumer is in the name index");
         self.by_name.remove(at);
         let consumer = self.slots[id.0 as usize].take().expect("the consumer ID is valid");
@@ -192,26 +192,26 @@ impl ConsumerGroup {
 
     // ---- pending IDs ----
 
-    pub fn pending_len(&self) -> usize {
+    pub(crate) fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
-    pub fn get_pending(&self, id: StreamId) -> Option<&PendingEntry> {
+    pub(crate) fn get_pending(&self, id: StreamId) -> Option<&PendingEntry> {
         self.pending.get(&id)
     }
 
     /// Iterates over the PEL, starting at `from`.
-    pub fn pending(&self, from: StreamId) -> impl Iterator<Item = (StreamId, &PendingEntry)> + '_ {
+    pub(crate) fn pending(&self, from: StreamId) -> impl Iterator<Item = (StreamId, &PendingEntry)> + '_ {
         self.pending.range(from..).map(|(id, pending)| (*id, pending))
     }
 
     /// Returns the lowest and highest pending IDs.
-    pub fn pending_bounds(&self) -> Option<(StreamId, StreamId)> {
+    pub(crate) fn pending_bounds(&self) -> Option<(StreamId, StreamId)> {
         Some((*self.pending.first_key_value()?.0, *self.pending.last_key_value()?.0))
     }
 
     /// Returns the first pending ID in the range that starts at `from`.
-    pub fn next_pending(&self, from: Bound<StreamId>) -> Option<StreamId> {
+    pub(crate) fn next_pending(&self, from: Bound<StreamId>) -> Option<StreamId> {
         self.pending.range((from, Bound::Unbounded)).next().map(|(id, _)| *id)
     }
 
@@ -252,14 +252,14 @@ impl ConsumerGroup {
     }
 
     /// Iterates over the PEL in order of delivery time, with nacked entries first.
-    pub fn pending_by_time(&mut self) -> impl Iterator<Item = (StreamId, &PendingEntry)> + '_ {
+    pub(crate) fn pending_by_time(&mut self) -> impl Iterator<Item = (StreamId, &PendingEntry)> + '_ {
         let pending = &self.pending;
         let build_index = || pending.iter().map(|(id, pending)| (pending.delivered_ms, *id)).collect();
         self.by_time.get_or_insert_with(build_index).iter().map(|(_, id)| (*id, &pending[id]))
     }
 
     /// Releases an ID (`XNACK`). It stays pending without an owner until a consumer claims it.
-    pub fn nack(&mut self, id: StreamId, deliveries: u64) {
+    pub(crate) fn nack(&mut self, id: StreamId, deliveries: u64) {
         super::record_idmp_or_xnack_use();
         let delivered_ms = i64::MIN + self.nack_count;
         self.nack_count += 1;
@@ -267,7 +267,7 @@ impl ConsumerGroup {
     }
 
     /// Returns the nacked IDs in the order in which they were nacked.
-    pub fn nacked_ids(&self) -> Vec<StreamId> {
+    pub(crate) fn nacked_ids(&self) -> Vec<StreamId> {
         if self.nack_count == 0 {
             return Vec::new();
         }
@@ -289,7 +289,7 @@ impl ConsumerGroup {
     }
 
     /// Updates the delivery time and count of an ID that is delivered to its owner again.
-    pub fn redeliver(&mut self, id: StreamId, now_ms: i64) {
+    pub(crate) fn redeliver(&mut self, id: StreamId, now_ms: i64) {
         if let Some(old) = self.pending.get(&id).copied() {
             self.upsert_pending(
                 id,
@@ -304,7 +304,7 @@ impl ConsumerGroup {
 
     /// Assigns an ID to `consumer` and returns the new PEL entry. If the ID was not pending, its delivery
     /// count starts at 1 before `deliveries` is applied.
-    pub fn claim(
+    pub(crate) fn claim(
         &mut self,
         id: StreamId,
         consumer: ConsumerId,
@@ -328,7 +328,7 @@ impl ConsumerGroup {
     }
 
     /// Removes an ID from the PEL and returns its entry, or `None` if it was not pending.
-    pub fn acknowledge(&mut self, id: StreamId) -> Option<PendingEntry> {
+    pub(crate) fn acknowledge(&mut self, id: StreamId) -> Option<PendingEntry> {
         let pending = self.remove_pending(id)?;
         self.remove_from_owner(pending, id);
         Some(pending)
@@ -338,7 +338,7 @@ impl ConsumerGroup {
 
     /// Adds an unowned PEL entry for a later [`ConsumerGroup::assign`]. An RDB lists the group's PEL before
     /// the consumers. Fails if the ID is a duplicate.
-    pub fn load_pending(
+    pub(crate) fn load_pending(
         &mut self,
         id: StreamId,
         delivered_ms: i64,
@@ -350,7 +350,7 @@ impl ConsumerGroup {
     }
 
     /// Assigns a loaded PEL entry to a consumer. Fails if the ID is not pending or already has an owner.
-    pub fn assign(&mut self, id: StreamId, consumer: ConsumerId) -> Result<(), CorruptValue> {
+    pub(crate) fn assign(&mut self, id: StreamId, consumer: ConsumerId) -> Result<(), CorruptValue> {
         let pending = self.pending.get_mut(&id).ok_or(CorruptValue)?;
         if pending.consumer != ConsumerId::NO_OWNER {
             return Err(CorruptValue);
@@ -361,7 +361,7 @@ impl ConsumerGroup {
     }
 
     /// Marks a loaded PEL entry as nacked. Fails if the ID is not pending, has an owner or is already nacked.
-    pub fn load_nacked(&mut self, id: StreamId) -> Result<(), CorruptValue> {
+    pub(crate) fn load_nacked(&mut self, id: StreamId) -> Result<(), CorruptValue> {
         let unowned = self
             .pending
             .get(&id)
@@ -372,7 +372,7 @@ impl ConsumerGroup {
     }
 
     /// Returns true if every pending ID has an owner or was nacked, which must hold after loading.
-    pub fn is_fully_assigned(&self) -> bool {
+    pub(crate) fn is_fully_assigned(&self) -> bool {
         self.pending.values().all(|pending| pending.consumer().is_some() || pending.delivered_ms < 0)
     }
 

@@ -31,7 +31,7 @@ impl StreamId {
 
     /// Returns the previous ID, or `None` for [`StreamId::MIN`].
     #[inline]
-    pub fn prev(self) -> Option<StreamId> {
+    pub(crate) fn prev(self) -> Option<StreamId> {
         match self.seq.checked_sub(1) {
             Some(seq) => Some(StreamId { ms: self.ms, seq }),
             None => self.ms.checked_sub(1).map(|ms| StreamId { ms, seq: u64::MAX }),
@@ -39,12 +39,14 @@ impl StreamId {
     }
 
     /// Returns the 16-byte big-endian form used in RDB files.
-    pub fn to_bytes(self) -> [u8; 16] {
+    #[cfg(test)]
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
         ((u128::from(self.ms) << 64) | u128::from(self.seq)).to_be_bytes()
     }
 
     /// Parses the 16-byte big-endian form.
-    pub fn from_bytes(bytes: [u8; 16]) -> StreamId {
+    #[cfg(test)]
+    pub(crate) fn from_bytes(bytes: [u8; 16]) -> StreamId {
         let n = u128::from_be_bytes(bytes);
         StreamId { ms: (n >> 64) as u64, seq: n as u64 }
     }

@@ -70,7 +70,7 @@ impl IdmpState {
     }
 
     /// Removes the records that are older than the retention period.
-    pub fn expire(&mut self, now_ms: i64) {
+    pub(crate) fn expire(&mut self, now_ms: i64) {
         let cutoff = self.retention_cutoff(now_ms);
         while let Some((_, name)) = self.oldest.first().filter(|(id, _)| *id < cutoff) {
             let name = name.clone();
@@ -85,7 +85,7 @@ impl IdmpState {
 
     /// Records the entry that a message created, and evicts the producer's oldest records if it exceeds the
     /// limit.
-    pub fn record(&mut self, producer: &[u8], message: &[u8], id: StreamId) {
+    pub(crate) fn record(&mut self, producer: &[u8], message: &[u8], id: StreamId) {
         let name = match self.producers.get_key_value(producer) {
             Some((name, _)) => name.clone(),
             None => {
@@ -146,7 +146,7 @@ impl IdmpState {
     }
 
     /// Returns the numbers of producers and of records within the retention period.
-    pub fn counts(&self, now_ms: i64) -> (usize, usize) {
+    pub(crate) fn counts(&self, now_ms: i64) -> (usize, usize) {
         let cutoff = self.retention_cutoff(now_ms);
         let (mut producers, mut messages) = (self.producers.len(), self.messages);
         for (_, name) in self.oldest.iter().take_while(|(id, _)| *id < cutoff) {
@@ -159,17 +159,17 @@ impl IdmpState {
     }
 
     /// Iterates over the producers. Each producer's records are ordered oldest first.
-    pub fn producers(&self) -> impl ExactSizeIterator<Item = (&[u8], &BTreeSet<(StreamId, Name)>)> {
+    pub(crate) fn producers(&self) -> impl ExactSizeIterator<Item = (&[u8], &BTreeSet<(StreamId, Name)>)> {
         self.producers.iter().map(|(name, producer)| (&**name, &producer.order))
     }
 
     /// Returns the approximate number of allocations to free.
-    pub fn free_effort(&self) -> usize {
+    pub(crate) fn free_effort(&self) -> usize {
         self.messages + self.producers.len()
     }
 
     /// Returns the approximate memory usage in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         /// Size of the two reference counts of each `Arc`.
         const COUNTERS: usize = 16;
         let each = 2 * size_of::<(StreamId, Name)>() + COUNTERS;

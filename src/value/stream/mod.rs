@@ -17,12 +17,12 @@ mod refs;
 #[cfg(test)]
 mod tests;
 
-pub use group::{Consumer, ConsumerGroup, ConsumerId, DeliveryCountUpdate, PendingEntry};
-pub use id::{StreamId, StreamIdText};
-pub use idmp::{IdmpRetention, IdmpState};
-pub use node::{EntryFields, StreamEntry};
-pub use nodes::EntryRange;
-pub use refs::{RefPolicy, RemovedIds};
+pub(crate) use group::{Consumer, ConsumerGroup, ConsumerId, DeliveryCountUpdate, PendingEntry};
+pub use id::StreamId;
+pub(crate) use idmp::{IdmpRetention, IdmpState};
+pub(crate) use node::StreamEntry;
+pub(crate) use nodes::EntryRange;
+pub(crate) use refs::{RefPolicy, RemovedIds};
 
 use super::{CorruptValue, Direction, Entry, Object};
 use crate::config::Config;
@@ -35,7 +35,7 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum total size of an entry's fields and values, in bytes.
-pub const ENTRY_BYTES_MAX: usize = 1 << 30;
+pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 30;
 /// Hard limit on the size of a node in bytes, regardless of the configuration.
 const NODE_BYTES_MAX: usize = 1 << 30;
 
@@ -71,7 +71,7 @@ impl StreamLimits {
 
 /// A stream's length, boundary IDs and counters, as shown by `XINFO STREAM`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StreamMeta {
+pub(crate) struct StreamMeta {
     pub len: u64,
     /// The ID of the first entry, or `0-0` if the stream is empty.
     pub first_id: StreamId,
@@ -95,7 +95,7 @@ impl StreamMeta {
 
     /// Returns the number of entries ever added up to and including `id`, or `None` if it cannot be
     /// determined. Redis: `streamEstimateDistanceFromFirstEverEntry`.
-    pub fn entries_up_to(&self, id: StreamId) -> Option<u64> {
+    pub(crate) fn entries_up_to(&self, id: StreamId) -> Option<u64> {
         if self.entries_added == 0 {
             return Some(0);
         }
@@ -111,7 +111,7 @@ impl StreamMeta {
     }
 
     /// Returns the number of entries that a group has not read yet, or `None` if it cannot be determined.
-    pub fn lag(&self, group: &ConsumerGroup) -> Option<i64> {
+    pub(crate) fn lag(&self, group: &ConsumerGroup) -> Option<i64> {
         if self.entries_added == 0 || self.len == 0 {
             return Some(0);
         }
@@ -180,7 +180,7 @@ pub struct Stream {
 
 /// Returns the stream in `entry`, which must hold a stream.
 #[inline]
-pub fn view(entry: &Entry) -> &Stream {
+pub(crate) fn view(entry: &Entry) -> &Stream {
     match entry.payload() {
         Payload::Object(Object::Stream(stream)) => stream,
         _ => unreachable!("the entry holds a stream"),
@@ -189,7 +189,7 @@ pub fn view(entry: &Entry) -> &Stream {
 
 /// Mutable version of [`view`].
 #[inline]
-pub fn view_mut(entry: &mut Entry) -> &mut Stream {
+pub(crate) fn view_mut(entry: &mut Entry) -> &mut Stream {
     match entry.payload_mut() {
         PayloadMut::Object(Object::Stream(stream)) => stream,
         _ => unreachable!("the entry holds a stream"),
@@ -202,12 +202,12 @@ static FEATURES_USED: [AtomicBool; 2] = [AtomicBool::new(false), AtomicBool::new
 
 /// Returns true if this process has ever stored a stream. If not, an RDB does not need a version with the
 /// newer stream types.
-pub fn were_streams_used() -> bool {
+pub(crate) fn were_streams_used() -> bool {
     FEATURES_USED[0].load(Ordering::Relaxed)
 }
 
 /// Returns true if any stream in this process has ever had idempotency records or nacked entries.
-pub fn were_idmp_or_xnack_used() -> bool {
+pub(crate) fn were_idmp_or_xnack_used() -> bool {
     FEATURES_USED[1].load(Ordering::Relaxed)
 }
 
@@ -224,7 +224,7 @@ pub fn payload(stream: Stream) -> NewPayload<'static, Object> {
 
 impl Stream {
     #[inline]
-    pub fn meta(&self) -> StreamMeta {
+    pub(crate) fn meta(&self) -> StreamMeta {
         self.meta
     }
 
@@ -285,24 +285,24 @@ impl Stream {
     }
 
     /// Returns the ID of the last live entry.
-    pub fn last_entry_id(&self) -> Option<StreamId> {
+    pub(crate) fn last_entry_id(&self) -> Option<StreamId> {
         self.range(StreamId::MIN, StreamId::MAX, Direction::Backward).next().map(|item| item.id)
     }
 
     /// Returns the ID of the first stored entry, even if it is marked as deleted.
-    pub fn first_stored_id(&self) -> Option<StreamId> {
+    pub(crate) fn first_stored_id(&self) -> Option<StreamId> {
         let (master, lp) = self.nodes.first()?;
         node::NodeCursor::forward(lp, master).next().map(|item| item.id)
     }
 
     /// Returns the ID of the last stored entry, even if it is marked as deleted. New IDs must be greater.
-    pub fn last_stored_id(&self) -> Option<StreamId> {
+    pub(crate) fn last_stored_id(&self) -> Option<StreamId> {
         let (master, lp) = self.nodes.tail()?;
         node::NodeCursor::backward(lp, master).prev().map(|item| item.id)
     }
 
     /// Deletes an entry. Returns false if it does not exist. Call [`Stream::update_first_id`] afterwards.
-    pub fn delete(&mut self, id: StreamId) -> bool {
+    pub(crate) fn delete(&mut self, id: StreamId) -> bool {
         let found = self.nodes.delete(id);
         if found {
             self.meta.len -= 1;
@@ -312,7 +312,7 @@ impl Stream {
     }
 
     /// Recomputes the first ID after deletions.
-    pub fn update_first_id(&mut self) {
+    pub(crate) fn update_first_id(&mut self) {
         if self.meta.len == 0 || self.nodes.get(self.meta.first_id).is_none() {
             let first = self.range(StreamId::MIN, StreamId::MAX, Direction::Forward).next();
             self.meta.first_id = first.map_or(StreamId::MIN, |item| item.id);
@@ -362,7 +362,7 @@ impl Stream {
     }
 
     /// Sets the last ID and, optionally, the other two counters (`XSETID`).
-    pub fn set_id(
+    pub(crate) fn set_id(
         &mut self,
         last_id: StreamId,
         entries_added: Option<u64>,
@@ -376,7 +376,7 @@ impl Stream {
     // ---- groups ----
 
     /// Returns the consumer groups, sorted by name.
-    pub fn groups(&self) -> &[ConsumerGroup] {
+    pub(crate) fn groups(&self) -> &[ConsumerGroup] {
         &self.groups
     }
 
@@ -388,7 +388,7 @@ impl Stream {
         self.group_index(name).ok().map(|at| &self.groups[at])
     }
 
-    pub fn group_mut(&mut self, name: &[u8]) -> Option<&mut ConsumerGroup> {
+    pub(crate) fn group_mut(&mut self, name: &[u8]) -> Option<&mut ConsumerGroup> {
         self.group_index(name).ok().map(|at| &mut self.groups[at])
     }
 
@@ -405,7 +405,7 @@ impl Stream {
     }
 
     /// Removes a consumer group and returns it.
-    pub fn remove_group(&mut self, name: &[u8]) -> Option<ConsumerGroup> {
+    pub(crate) fn remove_group(&mut self, name: &[u8]) -> Option<ConsumerGroup> {
         self.group_index(name).ok().map(|at| self.groups.remove(at))
     }
 
@@ -413,7 +413,7 @@ impl Stream {
     /// The second result is the time in ms until the last ID examined will have been idle for `min_ms`. That
     /// time is 0 if the ID is already idle long enough, and `None` if no ID is pending. IDs of deleted
     /// entries are ignored.
-    pub fn idle_pending_ids(
+    pub(crate) fn idle_pending_ids(
         &mut self,
         group: &[u8],
         min_ms: i64,
@@ -461,7 +461,7 @@ impl Stream {
 
     /// Redelivers up to `count` (0 means all) of a consumer's pending IDs, starting at `start`. `each`
     /// receives `None` for an entry that was deleted.
-    pub fn redeliver(
+    pub(crate) fn redeliver(
         &mut self,
         group: &[u8],
         consumer: ConsumerId,
@@ -485,7 +485,7 @@ impl Stream {
 
     // ---- RDB access to nodes ----
 
-    pub fn nodes_len(&self) -> usize {
+    pub(crate) fn nodes_len(&self) -> usize {
         self.nodes.len()
     }
 
@@ -497,7 +497,7 @@ impl Stream {
     /// Validates a node from an RDB and appends it. Its IDs must be greater than those of all earlier nodes.
     /// A node without live entries is skipped. The metadata is updated provisionally until
     /// [`Stream::load_meta`] is called.
-    pub fn load_node(&mut self, master: StreamId, bytes: &[u8]) -> Result<(), CorruptValue> {
+    pub(crate) fn load_node(&mut self, master: StreamId, bytes: &[u8]) -> Result<(), CorruptValue> {
         let lp = listpack::validate_and_normalize(bytes).ok_or(CorruptValue)?;
         let last = node::validate(&lp, master).ok_or(CorruptValue)?;
         let is_ordered = match self.nodes.tail() {
@@ -525,7 +525,7 @@ impl Stream {
     ///
     /// # Errors
     /// Fails if the length does not match the nodes, or if the last ID is less than that of the last entry.
-    pub fn load_meta(&mut self, meta: StreamMeta) -> Result<(), CorruptValue> {
+    pub(crate) fn load_meta(&mut self, meta: StreamMeta) -> Result<(), CorruptValue> {
         let fits = meta.len == self.meta.len && self.last_entry_id().is_none_or(|id| id <= meta.last_id);
         if !fits {
             return Err(CorruptValue);
@@ -562,7 +562,7 @@ impl Stream {
     // ---- memory usage ----
 
     /// Returns the approximate number of allocations.
-    pub fn free_effort(&self) -> usize {
+    pub(crate) fn free_effort(&self) -> usize {
         self.nodes.len()
             + self.groups.iter().map(ConsumerGroup::free_effort).sum::<usize>()
             + self.idmp.as_ref().map_or(0, |idmp| idmp.free_effort())
@@ -570,7 +570,7 @@ impl Stream {
 
     /// Returns the memory used outside the entry, in bytes. Node sizes are extrapolated from `samples` nodes;
     /// 0 measures all of them.
-    pub fn memory_bytes(&self, samples: usize) -> usize {
+    pub(crate) fn memory_bytes(&self, samples: usize) -> usize {
         size_of::<Stream>()
             + self.nodes.memory_bytes(samples)
             + self.groups.capacity() * size_of::<ConsumerGroup>()

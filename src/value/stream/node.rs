@@ -19,7 +19,7 @@ const FIXED_ELEMENTS: usize = 3;
 
 /// The entry counts in a node's header, and the offsets of its parts.
 #[derive(Clone, Copy, Debug)]
-pub struct NodeHeader {
+pub(super) struct NodeHeader {
     /// Number of entries that are not deleted.
     pub live: u64,
     /// Number of entries marked as deleted.
@@ -31,7 +31,7 @@ pub struct NodeHeader {
 
 /// Reads the header without scanning its field names.
 #[inline]
-pub fn header(lp: &[u8]) -> NodeHeader {
+pub(super) fn header(lp: &[u8]) -> NodeHeader {
     let live_at = listpack::first(lp).expect("a node has a header");
     let (live, deleted_at) = int(lp, live_at);
     let (deleted, fields_count_at) = int(lp, deleted_at);
@@ -100,7 +100,7 @@ impl<'a> StreamEntry<'a> {
 
     /// Iterates over the fields and values.
     #[inline]
-    pub fn fields(&self) -> EntryFields<'a> {
+    pub(crate) fn fields(&self) -> EntryFields<'a> {
         let names_at = (self.flags & SAME_FIELDS != 0).then_some(self.names_at);
         EntryFields { lp: self.lp, names_at, data_at: self.data_at, left: self.fields }
     }
@@ -108,7 +108,7 @@ impl<'a> StreamEntry<'a> {
 
 /// An iterator over the fields and values of a stream entry.
 #[derive(Clone)]
-pub struct EntryFields<'a> {
+pub(crate) struct EntryFields<'a> {
     lp: &'a [u8],
     names_at: Option<usize>,
     data_at: usize,
@@ -144,7 +144,7 @@ impl ExactSizeIterator for EntryFields<'_> {}
 
 /// A cursor over the entries of a node, including deleted ones, in one direction.
 #[derive(Clone)]
-pub struct NodeCursor<'a> {
+pub(super) struct NodeCursor<'a> {
     lp: &'a [u8],
     header: NodeHeader,
     master: StreamId,
@@ -154,20 +154,20 @@ pub struct NodeCursor<'a> {
 
 impl<'a> NodeCursor<'a> {
     /// Starts before the first entry.
-    pub fn forward(lp: &'a [u8], master: StreamId) -> Self {
+    pub(super) fn forward(lp: &'a [u8], master: StreamId) -> Self {
         let header = header(lp);
         let (at, _) = listpack::advance(lp, header.fields_at, header.fields + 1);
         NodeCursor { lp, header, master, at }
     }
 
     /// Starts after the last entry.
-    pub fn backward(lp: &'a [u8], master: StreamId) -> Self {
+    pub(crate) fn backward(lp: &'a [u8], master: StreamId) -> Self {
         NodeCursor { lp, header: header(lp), master, at: listpack::end(lp) }
     }
 
     /// Returns the next entry, even if it is deleted.
     #[inline]
-    pub fn next(&mut self) -> Option<StreamEntry<'a>> {
+    pub(super) fn next(&mut self) -> Option<StreamEntry<'a>> {
         if self.at == listpack::end(self.lp) {
             return None;
         }
@@ -178,7 +178,7 @@ impl<'a> NodeCursor<'a> {
 
     /// Returns the next live entry.
     #[inline]
-    pub fn next_live(&mut self) -> Option<StreamEntry<'a>> {
+    pub(crate) fn next_live(&mut self) -> Option<StreamEntry<'a>> {
         loop {
             let item = self.next()?;
             if !item.is_deleted() {
@@ -189,7 +189,7 @@ impl<'a> NodeCursor<'a> {
 
     /// Returns the previous live entry.
     #[inline]
-    pub fn prev_live(&mut self) -> Option<StreamEntry<'a>> {
+    pub(crate) fn prev_live(&mut self) -> Option<StreamEntry<'a>> {
         loop {
             let item = self.prev()?;
             if !item.is_deleted() {
@@ -200,7 +200,7 @@ impl<'a> NodeCursor<'a> {
 
     /// Returns the previous entry, even if it is deleted.
     #[inline]
-    pub fn prev(&mut self) -> Option<StreamEntry<'a>> {
+    pub(crate) fn prev(&mut self) -> Option<StreamEntry<'a>> {
         let mut at = listpack::prev(self.lp, self.at)?;
         let (elements, _) = int(self.lp, at);
         if elements == 0 {
@@ -215,7 +215,7 @@ impl<'a> NodeCursor<'a> {
 }
 
 /// Returns the live entry with this ID.
-pub fn find<'a>(lp: &'a [u8], master: StreamId, id: StreamId) -> Option<StreamEntry<'a>> {
+pub(super) fn find<'a>(lp: &'a [u8], master: StreamId, id: StreamId) -> Option<StreamEntry<'a>> {
     let mut cursor = NodeCursor::forward(lp, master);
     loop {
         let item = cursor.next()?;
@@ -226,7 +226,7 @@ pub fn find<'a>(lp: &'a [u8], master: StreamId, id: StreamId) -> Option<StreamEn
 }
 
 /// Creates a node with one entry, whose ID becomes the master ID.
-pub fn create<'a>(
+pub(super) fn create<'a>(
     id: StreamId,
     pairs: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone,
     capacity: usize,
@@ -243,7 +243,7 @@ pub fn create<'a>(
 }
 
 /// Appends an entry, whose ID must be greater than all IDs in the node.
-pub fn append<'a>(
+pub(super) fn append<'a>(
     lp: &mut Vec<u8>,
     master: StreamId,
     id: StreamId,
@@ -302,7 +302,7 @@ fn append_entry<'a>(
 
 /// Marks an entry as deleted. Returns the number of live entries left, or `None` if no live entry has this
 /// ID.
-pub fn delete(lp: &mut impl Buffer, master: StreamId, id: StreamId) -> Option<u64> {
+pub(super) fn delete(lp: &mut impl Buffer, master: StreamId, id: StreamId) -> Option<u64> {
     let item = find(lp.bytes(), master, id)?;
     let (at, flags) = (item.at, item.flags);
     listpack::set_int(lp, at, flags | DELETED);
@@ -311,7 +311,7 @@ pub fn delete(lp: &mut impl Buffer, master: StreamId, id: StreamId) -> Option<u6
 
 /// Marks entries as deleted from the front until `stop` returns true. `stop` receives an entry's ID and the
 /// number marked so far. Returns the number marked.
-pub fn delete_front(
+pub(super) fn delete_front(
     lp: &mut impl Buffer,
     master: StreamId,
     mut stop: impl FnMut(StreamId, u64) -> bool,
@@ -380,7 +380,7 @@ impl CheckedReader<'_> {
 
 /// Validates a node's header, entries, counts and ID order. Returns the highest ID, or `None` if the node is
 /// invalid.
-pub fn validate(lp: &[u8], master: StreamId) -> Option<StreamId> {
+pub(super) fn validate(lp: &[u8], master: StreamId) -> Option<StreamId> {
     let mut reader = CheckedReader { lp, at: listpack::first(lp)? };
     let (live, deleted, fields) = (reader.count()?, reader.count()?, reader.count()?);
     reader.skip(fields)?;

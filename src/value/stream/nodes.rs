@@ -16,46 +16,46 @@ const NODES_PER_DEFRAG_STEP: usize = 64;
 
 /// The nodes of a stream, keyed by master ID. Every node has at least one live entry.
 #[derive(Clone, Default)]
-pub struct NodeTree {
+pub(super) struct NodeTree {
     full: BTreeMap<StreamId, Box<[u8]>>,
     /// The last node. `None` only if there are no nodes at all.
     tail: Option<(StreamId, Vec<u8>)>,
 }
 
 impl NodeTree {
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.full.len() + usize::from(self.tail.is_some())
     }
 
     #[inline]
-    pub fn tail(&self) -> Option<(StreamId, &[u8])> {
+    pub(crate) fn tail(&self) -> Option<(StreamId, &[u8])> {
         self.tail.as_ref().map(|(id, lp)| (*id, lp.as_slice()))
     }
 
     #[inline]
-    pub fn tail_mut(&mut self) -> Option<(StreamId, &mut Vec<u8>)> {
+    pub(crate) fn tail_mut(&mut self) -> Option<(StreamId, &mut Vec<u8>)> {
         self.tail.as_mut().map(|(id, lp)| (*id, lp))
     }
 
     /// Returns the capacity to preallocate for the next node, based on the size of the current one. The first
     /// node grows on demand.
-    pub fn next_node_capacity(&self) -> usize {
+    pub(crate) fn next_node_capacity(&self) -> usize {
         self.tail.as_ref().map_or(0, |(_, lp)| lp.len().min(PREALLOC_MAX))
     }
 
     /// Appends a node. The previous last node is shrunk to fit and moved into the tree.
-    pub fn push(&mut self, id: StreamId, lp: Vec<u8>) {
+    pub(super) fn push(&mut self, id: StreamId, lp: Vec<u8>) {
         if let Some((id, lp)) = self.tail.replace((id, lp)) {
             self.full.insert(id, lp.into_boxed_slice());
         }
     }
 
-    pub fn first(&self) -> Option<(StreamId, &[u8])> {
+    pub(super) fn first(&self) -> Option<(StreamId, &[u8])> {
         self.iter(StreamId::MIN).next()
     }
 
     /// Removes the node with this master ID.
-    pub fn remove(&mut self, id: StreamId) {
+    pub(super) fn remove(&mut self, id: StreamId) {
         if self.tail.as_ref().is_some_and(|(tail, _)| *tail == id) {
             self.tail = self.full.pop_last().map(|(id, lp)| (id, lp.into_vec()));
         } else {
@@ -79,13 +79,13 @@ impl NodeTree {
     }
 
     /// Returns the live entry with this ID.
-    pub fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
+    pub(super) fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
         let master = self.master_id_for(id)?;
         node::find(self.bytes(master)?, master, id)
     }
 
     /// Deletes an entry. Returns false if it does not exist.
-    pub fn delete(&mut self, id: StreamId) -> bool {
+    pub(crate) fn delete(&mut self, id: StreamId) -> bool {
         let Some(master) = self.master_id_for(id) else { return false };
         let left = match &mut self.tail {
             Some((tail, lp)) if *tail == master => node::delete(lp, master, id),
@@ -98,7 +98,7 @@ impl NodeTree {
     }
 
     /// Deletes entries from the front of one node. See [`node::delete_front`].
-    pub fn delete_front(&mut self, master: StreamId, stop: impl FnMut(StreamId, u64) -> bool) -> u64 {
+    pub(crate) fn delete_front(&mut self, master: StreamId, stop: impl FnMut(StreamId, u64) -> bool) -> u64 {
         let (deleted, left) = match &mut self.tail {
             Some((tail, lp)) if *tail == master => {
                 (node::delete_front(lp, master, stop), node::header(lp).live)
@@ -115,7 +115,7 @@ impl NodeTree {
     }
 
     /// Iterates over the nodes, starting with the one whose range contains `start`.
-    pub fn iter(&self, start: StreamId) -> NodeIter<'_> {
+    pub(super) fn iter(&self, start: StreamId) -> NodeIter<'_> {
         let first = self.full.range(..=start).next_back().map_or(StreamId::MIN, |(id, _)| *id);
         let only_tail = self.tail.as_ref().is_some_and(|(id, _)| *id <= start);
         let full = if only_tail { self.full.range(StreamId::MAX..) } else { self.full.range(first..) };
@@ -123,12 +123,12 @@ impl NodeTree {
     }
 
     /// Returns the nodes up to the one whose range contains `end`, for iterating backward.
-    pub fn iter_back(&self, end: StreamId) -> NodeIter<'_> {
+    pub(crate) fn iter_back(&self, end: StreamId) -> NodeIter<'_> {
         NodeIter { full: self.full.range(..=end), tail: self.tail().filter(|(id, _)| *id <= end) }
     }
 
     /// Iterates over the live entries from `start` to `end`, inclusive.
-    pub fn range(&self, start: StreamId, end: StreamId, direction: Direction) -> EntryRange<'_> {
+    pub(super) fn range(&self, start: StreamId, end: StreamId, direction: Direction) -> EntryRange<'_> {
         let nodes = match direction {
             // An inverted range selects no nodes.
             _ if start > end => NodeIter { full: self.full.range(StreamId::MAX..), tail: None },
@@ -140,7 +140,7 @@ impl NodeTree {
 
     /// Defragments some nodes, starting at master ID `from`. The first step also moves the last node and
     /// rebuilds the tree if it is small. Returns the ID at which to resume, or `None` when done.
-    pub fn defrag_step(&mut self, from: StreamId, defragger: &mut Defragger) -> Option<StreamId> {
+    pub(super) fn defrag_step(&mut self, from: StreamId, defragger: &mut Defragger) -> Option<StreamId> {
         if from == StreamId::MIN {
             rebuild_map(&mut self.full, defragger);
             if let Some((_, lp)) = &mut self.tail {
@@ -154,7 +154,7 @@ impl NodeTree {
 
     /// Returns the memory used by the nodes, in bytes. Node sizes are extrapolated from the first `samples`
     /// nodes; 0 measures all of them.
-    pub fn memory_bytes(&self, samples: usize) -> usize {
+    pub(crate) fn memory_bytes(&self, samples: usize) -> usize {
         let count = self.full.len();
         let taken = if samples == 0 { count } else { samples.min(count) };
         let sum: usize = self.full.values().take(taken).map(|lp| lp.len()).sum();
@@ -166,7 +166,7 @@ impl NodeTree {
 
 /// A double-ended iterator over the master ID and listpack of each node.
 #[derive(Clone)]
-pub struct NodeIter<'a> {
+pub(super) struct NodeIter<'a> {
     full: btree_map::Range<'a, StreamId, Box<[u8]>>,
     tail: Option<(StreamId, &'a [u8])>,
 }

@@ -7,7 +7,7 @@ use super::{Direction, Stream, TrimPrecision, TrimStrategy};
 
 /// How a deletion treats consumer group references to an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RefPolicy {
+pub(crate) enum RefPolicy {
     /// `KEEPREF`: delete the entry and leave its ID in the PELs.
     #[default]
     Keep,
@@ -19,7 +19,7 @@ pub enum RefPolicy {
 
 /// The entries and PEL references removed by a deletion or trim.
 #[derive(Debug, Default)]
-pub struct RemovedIds {
+pub(crate) struct RemovedIds {
     /// IDs of the deleted entries, in order of deletion.
     pub entries: Vec<StreamId>,
     /// The group index and ID of each removed PEL entry.
@@ -30,12 +30,12 @@ pub struct RemovedIds {
 
 impl Stream {
     /// Returns true if some group has not yet read or acknowledged the entry.
-    pub fn is_referenced(&self, id: StreamId) -> bool {
+    pub(crate) fn is_referenced(&self, id: StreamId) -> bool {
         self.groups.iter().any(|group| group.last_id < id || group.get_pending(id).is_some())
     }
 
     /// Removes an ID from the PEL of every group.
-    pub fn unreference(&mut self, id: StreamId, removed: &mut RemovedIds) {
+    pub(crate) fn unreference(&mut self, id: StreamId, removed: &mut RemovedIds) {
         let groups = self.groups.iter_mut().enumerate();
         let acknowledged = groups.filter_map(|(at, group)| group.acknowledge(id).map(|_| (at, id)));
         removed.pending.extend(acknowledged);
@@ -43,7 +43,7 @@ impl Stream {
 
     /// Like [`Stream::trim`], but applies a reference policy. An approximate trim stops at the first node
     /// that has an entry that must be kept.
-    pub fn trim_with_policy(
+    pub(crate) fn trim_with_policy(
         &mut self,
         strategy: TrimStrategy,
         precision: TrimPrecision,

@@ -10,7 +10,7 @@ mod pairs;
 #[cfg(test)]
 mod tests;
 
-pub use aikv_collections::sorted_set::{BoundSide, SortedBound, SortedSet};
+pub(crate) use aikv_collections::sorted_set::{BoundSide, SortedBound, SortedSet};
 
 use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Direction, Entry, ListpackValue, NewKey, Object, ValueType};
@@ -32,7 +32,7 @@ pub struct ZsetLimits {
 
 /// A read-only view of a sorted set in either encoding.
 #[derive(Clone, Copy)]
-pub enum ZsetView<'a> {
+pub(crate) enum ZsetView<'a> {
     /// Alternating members and scores.
     Listpack(&'a [u8]),
     /// A B+ tree with a hash table.
@@ -41,7 +41,7 @@ pub enum ZsetView<'a> {
 
 /// Returns a view of the sorted set in `entry`, which must hold a sorted set.
 #[inline]
-pub fn view(entry: &Entry) -> ZsetView<'_> {
+pub(crate) fn view(entry: &Entry) -> ZsetView<'_> {
     match entry.payload() {
         Payload::Object(Object::Zset(set)) => ZsetView::Skiplist(set),
         _ => ZsetView::Listpack(packed::bytes(entry).expect("a sorted set is packed or a tree")),
@@ -49,7 +49,7 @@ pub fn view(entry: &Entry) -> ZsetView<'_> {
 }
 
 /// An iterator over members and scores in rank order.
-pub enum ZsetIter<'a> {
+pub(crate) enum ZsetIter<'a> {
     Listpack(listpack::ListpackIter<'a>, Direction),
     Skiplist(sorted_set::SortedSetIter<'a>),
 }
@@ -77,19 +77,19 @@ impl<'a> Iterator for ZsetIter<'a> {
 
 impl<'a> ZsetView<'a> {
     #[inline]
-    pub fn len(self) -> usize {
+    pub(crate) fn len(self) -> usize {
         match self {
             ZsetView::Listpack(bytes) => listpack::len(bytes) / 2,
             ZsetView::Skiplist(set) => set.len(),
         }
     }
 
-    pub fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         self.len() == 0
     }
 
     /// Returns the name for `OBJECT ENCODING`.
-    pub fn encoding(self) -> &'static str {
+    pub(crate) fn encoding(self) -> &'static str {
         match self {
             ZsetView::Listpack(_) => "listpack",
             ZsetView::Skiplist(_) => "skiplist",
@@ -97,7 +97,7 @@ impl<'a> ZsetView<'a> {
     }
 
     #[inline]
-    pub fn score(self, member: &[u8]) -> Option<f64> {
+    pub(crate) fn score(self, member: &[u8]) -> Option<f64> {
         match self {
             ZsetView::Listpack(bytes) => pairs::find(bytes, member).map(|at| pairs::get(bytes, at).1),
             ZsetView::Skiplist(set) => set.score(hash_bytes(member), member),
@@ -105,7 +105,7 @@ impl<'a> ZsetView<'a> {
     }
 
     /// Returns a member's zero-based rank and its score.
-    pub fn rank(self, member: &[u8]) -> Option<(usize, f64)> {
+    pub(crate) fn rank(self, member: &[u8]) -> Option<(usize, f64)> {
         match self {
             ZsetView::Listpack(bytes) => pairs::rank(bytes, member),
             ZsetView::Skiplist(set) => set.rank(hash_bytes(member), member),
@@ -113,7 +113,7 @@ impl<'a> ZsetView<'a> {
     }
 
     /// Returns the number of members before `bound`.
-    pub fn count_before(self, bound: SortedBound<'_>) -> usize {
+    pub(crate) fn count_before(self, bound: SortedBound<'_>) -> usize {
         match self {
             ZsetView::Listpack(bytes) => pairs::count_before(bytes, &bound),
             ZsetView::Skiplist(set) => set.count_before(bound),
@@ -121,13 +121,13 @@ impl<'a> ZsetView<'a> {
     }
 
     /// Returns the ranks of the members between two bounds. The range is empty if the bounds are inverted.
-    pub fn ranks(self, from: SortedBound<'_>, to: SortedBound<'_>) -> Range<usize> {
+    pub(crate) fn ranks(self, from: SortedBound<'_>, to: SortedBound<'_>) -> Range<usize> {
         let start = self.count_before(from);
         start..self.count_before(to).max(start)
     }
 
     /// Iterates over the members with these ranks, clamped to the length.
-    pub fn range(self, ranks: Range<usize>, direction: Direction) -> ZsetIter<'a> {
+    pub(crate) fn range(self, ranks: Range<usize>, direction: Direction) -> ZsetIter<'a> {
         match self {
             ZsetView::Skiplist(set) => ZsetIter::Skiplist(set.range(ranks, direction)),
             ZsetView::Listpack(bytes) => {
@@ -139,12 +139,12 @@ impl<'a> ZsetView<'a> {
     }
 
     /// Iterates over all members in ascending order.
-    pub fn iter(self) -> ZsetIter<'a> {
+    pub(crate) fn iter(self) -> ZsetIter<'a> {
         self.range(0..self.len(), Direction::Forward)
     }
 
     /// Returns a uniformly random member with its score.
-    pub fn random(self, rng: &mut Rng) -> Option<(ListpackValue<'a>, f64)> {
+    pub(crate) fn random(self, rng: &mut Rng) -> Option<(ListpackValue<'a>, f64)> {
         match self {
             ZsetView::Skiplist(set) => {
                 let (bytes, score) = set.random(&mut || rng.next_u64())?.into_pair();
@@ -159,7 +159,7 @@ impl<'a> ZsetView<'a> {
     }
 
     /// Calls `each` for `count` distinct random members, or for all members if there are fewer.
-    pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'a>, f64)) {
+    pub(crate) fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'a>, f64)) {
         let len = self.len();
         match self {
             ZsetView::Skiplist(_) if count < len / 3 => {
@@ -179,7 +179,7 @@ impl<'a> ZsetView<'a> {
 
     /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan`. A listpack
     /// is returned in one call.
-    pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>, f64)) -> u64 {
+    pub(crate) fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>, f64)) -> u64 {
         match self {
             ZsetView::Skiplist(set) => {
                 set.scan(cursor, count, &mut |bytes, score| each(ListpackValue::Str(bytes), score))
@@ -193,13 +193,13 @@ impl<'a> ZsetView<'a> {
 }
 
 /// Returns the payload of an empty sorted set.
-pub fn empty() -> NewPayload<'static, Object> {
+pub(crate) fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
 /// Converts to a tree in advance if the new members would not fit in a listpack. `adding` is their number,
 /// and `longest` is the length of the longest one in bytes.
-pub fn prepare(entry: &mut Entry, limits: &ZsetLimits, adding: usize, longest: usize) {
+pub(crate) fn prepare(entry: &mut Entry, limits: &ZsetLimits, adding: usize, longest: usize) {
     let new = view(entry).is_empty();
     if adding > limits.max_listpack_entries || (new && longest > limits.max_listpack_value) {
         make_tree(entry);
@@ -229,7 +229,7 @@ pub fn set(entry: &mut Entry, limits: &ZsetLimits, member: &[u8], score: f64) ->
 }
 
 /// Removes a member and returns its score, or `None` if it does not exist.
-pub fn remove(entry: &mut Entry, member: &[u8]) -> Option<f64> {
+pub(crate) fn remove(entry: &mut Entry, member: &[u8]) -> Option<f64> {
     match view(entry) {
         ZsetView::Listpack(bytes) => {
             let at = pairs::find(bytes, member)?;
@@ -242,7 +242,7 @@ pub fn remove(entry: &mut Entry, member: &[u8]) -> Option<f64> {
 }
 
 /// Removes the members with these ranks, passing each to `each` first. Returns the number removed.
-pub fn remove_range(
+pub(crate) fn remove_range(
     entry: &mut Entry,
     ranks: Range<usize>,
     each: &mut dyn FnMut(ListpackValue<'_>, f64),
@@ -259,7 +259,8 @@ pub fn remove_range(
 
 /// Converts a result that was built as a tree to a listpack if it fits. `longest` is the length of the
 /// longest member. Redis: `zsetConvertToListpackIfNeeded`.
-pub fn maybe_convert_to_listpack(entry: &mut Entry, limits: &ZsetLimits, longest: usize) {
+#[cfg(test)]
+pub(crate) fn maybe_convert_to_listpack(entry: &mut Entry, limits: &ZsetLimits, longest: usize) {
     let ZsetView::Skiplist(set) = view(entry) else { return };
     if set.len() > limits.max_listpack_entries || longest > limits.max_listpack_value {
         return;
@@ -308,7 +309,7 @@ fn is_sorted(lp: &[u8]) -> bool {
 }
 
 /// Converts the sorted set to the tree encoding if necessary, and returns the tree.
-pub fn make_tree(entry: &mut Entry) -> &mut SortedSet {
+pub(crate) fn make_tree(entry: &mut Entry) -> &mut SortedSet {
     if let ZsetView::Listpack(_) = view(entry) {
         let mut set = SortedSet::new();
         let mut digits = DigitBuffer::default();

@@ -26,7 +26,7 @@ enum Phase {
 }
 
 /// The source's next action in a cutover.
-pub enum CutoverStep {
+pub(super) enum CutoverStep {
     /// Pause the slots and send the final chunk.
     Start,
     ResendFinalChunk,
@@ -35,7 +35,7 @@ pub enum CutoverStep {
 }
 
 /// The progress of an export toward its cutover.
-pub struct ExportState {
+pub(super) struct ExportState {
     phase: Phase,
     attempt: u64,
     needs_restart: bool,
@@ -45,7 +45,7 @@ pub struct ExportState {
 }
 
 impl ExportState {
-    pub fn new(attempt: u64, now: MonoMs) -> ExportState {
+    pub(super) fn new(attempt: u64, now: MonoMs) -> ExportState {
         ExportState {
             phase: Phase::Streaming { earliest_cutover: now },
             attempt,
@@ -57,12 +57,12 @@ impl ExportState {
 
     /// Returns the number of the current cutover attempt. The topology rejects a cutover that has a different
     /// attempt number.
-    pub fn attempt(&self) -> u64 {
+    pub(crate) fn attempt(&self) -> u64 {
         self.attempt
     }
 
     /// Returns when the next cutover may start, or `None` while one is in progress.
-    pub fn earliest_cutover(&self) -> Option<MonoMs> {
+    pub(super) fn earliest_cutover(&self) -> Option<MonoMs> {
         match self.phase {
             Phase::Streaming { earliest_cutover } => Some(earliest_cutover),
             Phase::Paused { .. } | Phase::Aborting { .. } => None,
@@ -70,12 +70,17 @@ impl ExportState {
     }
 
     /// Returns true unless a cutover is in progress. Only then may the export be dropped and restarted.
-    pub fn is_streaming(&self) -> bool {
+    pub(super) fn is_streaming(&self) -> bool {
         self.earliest_cutover().is_some()
     }
 
     /// Advances the cutover and returns the step that the caller must take, if any.
-    pub fn advance(&mut self, cursor: &KeyCursor, window: &SendWindow, now: MonoMs) -> Option<CutoverStep> {
+    pub(super) fn advance(
+        &mut self,
+        cursor: &KeyCursor,
+        window: &SendWindow,
+        now: MonoMs,
+    ) -> Option<CutoverStep> {
         match &mut self.phase {
             Phase::Streaming { earliest_cutover } if !cursor.is_done() => {
                 *earliest_cutover = now.max(*earliest_cutover);
@@ -103,42 +108,42 @@ impl ExportState {
         }
     }
 
-    pub fn begin_abort(&mut self, proposal_id: ProposalId) {
+    pub(super) fn begin_abort(&mut self, proposal_id: ProposalId) {
         self.phase = Phase::Aborting { proposal_id };
     }
 
-    pub fn is_aborted_by(&self, id: ProposalId) -> bool {
+    pub(super) fn is_aborted_by(&self, id: ProposalId) -> bool {
         matches!(self.phase, Phase::Aborting { proposal_id } if proposal_id == id)
     }
 
     /// Returns to streaming after an abort. Backs off exponentially, because the target may remain unable to
     /// finish for a long time.
-    pub fn finish_abort(&mut self, now: MonoMs) {
+    pub(super) fn finish_abort(&mut self, now: MonoMs) {
         self.attempt += 1;
         let delay_ms = CUTOVER_TIMEOUT_MS << self.attempt.min(BACKOFF_DOUBLINGS_MAX);
         self.phase = Phase::Streaming { earliest_cutover: now.plus_ms(delay_ms) };
     }
 
     /// Records that the target no longer knows this stream.
-    pub fn request_restart(&mut self) {
+    pub(super) fn request_restart(&mut self) {
         self.needs_restart = true;
     }
 
-    pub fn needs_restart(&self) -> bool {
+    pub(super) fn needs_restart(&self) -> bool {
         self.needs_restart
     }
 
     /// Records that a key cannot be migrated, so the migration must be canceled.
-    pub fn fail(&mut self) {
+    pub(crate) fn fail(&mut self) {
         self.has_failed = true;
     }
 
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.has_failed
     }
 
     /// Returns true if cancellation must be proposed now, which is at most once per retry interval.
-    pub fn take_cancel_due(&mut self, now: MonoMs) -> bool {
+    pub(super) fn take_cancel_due(&mut self, now: MonoMs) -> bool {
         let is_due = self.cancel_proposed.is_none_or(|at| now >= at.plus_ms(CANCEL_RETRY_INTERVAL_MS));
         if is_due {
             self.cancel_proposed = Some(now);

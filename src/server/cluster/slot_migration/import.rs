@@ -28,13 +28,13 @@ pub(super) struct SlotImport {
 }
 
 impl SlotImport {
-    pub fn migration_id(&self) -> MigrationId {
+    pub(super) fn migration_id(&self) -> MigrationId {
         self.id
     }
 
     /// Schedules the cutover for when this shard has committed `offset`. Does nothing if the cutover is
     /// already proposed.
-    pub fn schedule_cutover(&mut self, offset: ReplOffset, cutover: Cutover) {
+    pub(super) fn schedule_cutover(&mut self, offset: ReplOffset, cutover: Cutover) {
         if self.proposed_cutover.is_none() {
             self.pending_cutover = Some((offset, cutover));
         }

@@ -4,7 +4,7 @@ use aikv_sys::util::hash_slot::key_slot;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Visits the keys of the exported slots, one slot at a time.
-pub struct KeyCursor {
+pub(super) struct KeyCursor {
     /// Slots whose keys have not been listed yet.
     pending_slots: VecDeque<u16>,
     /// The slot whose keys are being sent.
@@ -18,7 +18,7 @@ pub struct KeyCursor {
 }
 
 impl KeyCursor {
-    pub fn new(slots: impl Iterator<Item = u16>) -> KeyCursor {
+    pub(super) fn new(slots: impl Iterator<Item = u16>) -> KeyCursor {
         KeyCursor {
             pending_slots: slots.collect(),
             current_slot: None,
@@ -29,7 +29,7 @@ impl KeyCursor {
     }
 
     /// Returns the next key, which then counts as sent. `list_keys` returns the keys of a slot.
-    pub fn next_key(&mut self, list_keys: impl Fn(u16) -> Vec<Box<[u8]>>) -> Option<Box<[u8]>> {
+    pub(super) fn next_key(&mut self, list_keys: impl Fn(u16) -> Vec<Box<[u8]>>) -> Option<Box<[u8]>> {
         while self.sent_keys == self.keys.len() {
             let slot = self.pending_slots.pop_front()?;
             self.keys = list_keys(slot);
@@ -50,7 +50,7 @@ impl KeyCursor {
 
     /// Handles a write to `keys`. Returns true if the target has current values of all of them, so that the
     /// write can be forwarded. Otherwise, any of `keys` that were already sent are marked for resending.
-    pub fn track_write(&mut self, keys: &[&[u8]]) -> bool {
+    pub(super) fn track_write(&mut self, keys: &[&[u8]]) -> bool {
         let sent_keys: Vec<&[u8]> = keys.iter().copied().filter(|key| !self.is_unsent(key)).collect();
         if sent_keys.len() == keys.len() && !sent_keys.iter().any(|key| self.keys_to_resend.contains(*key)) {
             return true;
@@ -59,17 +59,17 @@ impl KeyCursor {
         false
     }
 
-    pub fn take_keys_to_resend(&mut self) -> BTreeSet<Vec<u8>> {
+    pub(super) fn take_keys_to_resend(&mut self) -> BTreeSet<Vec<u8>> {
         std::mem::take(&mut self.keys_to_resend)
     }
 
     /// Returns true if every key has been sent at least once.
-    pub fn has_sent_all_keys(&self) -> bool {
+    pub(super) fn has_sent_all_keys(&self) -> bool {
         self.pending_slots.is_empty() && self.sent_keys == self.keys.len()
     }
 
     /// Returns true if no key is left to send or to resend.
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.has_sent_all_keys() && self.keys_to_resend.is_empty()
     }
 }

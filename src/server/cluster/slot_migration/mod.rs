@@ -17,7 +17,7 @@ mod export_state;
 mod import;
 mod key_cursor;
 mod send_window;
-pub mod state;
+pub(crate) mod state;
 #[cfg(test)]
 mod tests;
 
@@ -33,7 +33,7 @@ use std::sync::Arc;
 impl Server {
     /// Reconciles the migration state with the topology: drops migrations that have ended, hides the slots
     /// that are not served here and applies buffered chunks.
-    pub(crate) fn reconcile_slot_migrations(&mut self) {
+    pub(super) fn reconcile_slot_migrations(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = Arc::clone(cluster.topology());
         let is_moving = |id: MigrationId| topology.active_migrations().any(|migration| migration.id == id);
@@ -72,7 +72,7 @@ impl Server {
     }
 
     /// Discards all local migration state, because this node is no longer primary or its data was flushed.
-    pub(crate) fn reset_slot_migrations(&mut self) {
+    pub(super) fn reset_slot_migrations(&mut self) {
         self.slot_migrations = SlotMigrationState::default();
         if let Some(cluster) = &mut self.cluster {
             cluster.routing.unpause_slots();
@@ -81,7 +81,7 @@ impl Server {
     }
 
     /// Handles the result of a cutover proposal (on the target) or an abort proposal (on the source).
-    pub(crate) fn on_migration_proposal_result(
+    pub(super) fn on_migration_proposal_result(
         &mut self,
         proposal_id: ProposalId,
         result: &Result<(), TopologyError>,

@@ -6,14 +6,14 @@ use bytes::{Buf, BytesMut};
 
 /// Maximum unacknowledged bytes in a migration stream. The target applies all of them in one event loop
 /// iteration.
-pub const WINDOW_BYTES: usize = 512 * 1024;
+pub(super) const WINDOW_BYTES: usize = 512 * 1024;
 /// Maximum size of one chunk of the stream.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Unacknowledged chunks are retransmitted after this long.
-pub const RETRANSMIT_INTERVAL_MS: u64 = 300;
+pub(super) const RETRANSMIT_INTERVAL_MS: u64 = 300;
 
 /// The part of the stream that the target has not acknowledged.
-pub struct SendWindow {
+pub(super) struct SendWindow {
     /// The stream from `acked_offset` on.
     unacked: BytesMut,
     /// Stream offset just past the last key's RESTORE or DEL command.
@@ -25,7 +25,7 @@ pub struct SendWindow {
 }
 
 impl SendWindow {
-    pub fn new(now: MonoMs) -> SendWindow {
+    pub(super) fn new(now: MonoMs) -> SendWindow {
         SendWindow {
             unacked: BytesMut::new(),
             last_key_offset: 0,
@@ -35,38 +35,38 @@ impl SendWindow {
         }
     }
 
-    pub fn unacked(&self) -> &[u8] {
+    pub(super) fn unacked(&self) -> &[u8] {
         &self.unacked
     }
 
-    pub fn has_space(&self) -> bool {
+    pub(super) fn has_space(&self) -> bool {
         self.unacked.len() < WINDOW_BYTES
     }
 
-    pub fn end_offset(&self) -> u64 {
+    pub(crate) fn end_offset(&self) -> u64 {
         self.acked_offset + self.unacked.len() as u64
     }
 
     /// Returns the unacknowledged bytes of forwarded commands after the last key. Key data is excluded, so
     /// that one large value does not count as lag.
-    pub fn lag_bytes(&self) -> u64 {
+    pub(super) fn lag_bytes(&self) -> u64 {
         self.end_offset() - self.last_key_offset.max(self.acked_offset)
     }
 
     /// Appends the RESTORE or DEL command for a key.
-    pub fn push_key<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
+    pub(super) fn push_key<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
         self.push(args);
         self.last_key_offset = self.end_offset();
     }
 
-    pub fn push<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
+    pub(super) fn push<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
         let mut bytes = Vec::new();
         push_request(&mut bytes, args);
         self.unacked.extend_from_slice(&bytes);
     }
 
     /// Returns to the first unacknowledged byte if the target has made no progress for a while.
-    pub fn maybe_rewind(&mut self, now: MonoMs) {
+    pub(super) fn maybe_rewind(&mut self, now: MonoMs) {
         if self.sent_offset > self.acked_offset && now >= self.last_progress.plus_ms(RETRANSMIT_INTERVAL_MS) {
             self.sent_offset = self.acked_offset;
             self.last_progress = now;
@@ -74,7 +74,7 @@ impl SendWindow {
     }
 
     /// Returns the offset and the bytes of the next chunk that the window allows, and marks it as sent.
-    pub fn next_chunk(&mut self) -> Option<(u64, Vec<u8>)> {
+    pub(super) fn next_chunk(&mut self) -> Option<(u64, Vec<u8>)> {
         let offset = self.sent_offset;
         let start = (offset - self.acked_offset) as usize;
         if start >= self.unacked.len().min(WINDOW_BYTES) {
@@ -86,7 +86,7 @@ impl SendWindow {
     }
 
     /// Discards the stream up to `offset`. Ignores offsets that are stale or beyond the end.
-    pub fn ack(&mut self, offset: u64, now: MonoMs) {
+    pub(crate) fn ack(&mut self, offset: u64, now: MonoMs) {
         if (self.acked_offset + 1..=self.end_offset()).contains(&offset) {
             self.unacked.advance((offset - self.acked_offset) as usize);
             self.acked_offset = offset;

@@ -36,7 +36,7 @@ pub(super) struct SlotExport {
 }
 
 impl SlotExport {
-    pub fn new(migration: &SlotMigration, stream_id: u64, now: MonoMs) -> SlotExport {
+    pub(super) fn new(migration: &SlotMigration, stream_id: u64, now: MonoMs) -> SlotExport {
         SlotExport {
             id: migration.id,
             stream_id,
@@ -49,7 +49,11 @@ impl SlotExport {
 
     /// Handles a write to `keys` during the export. The command is forwarded if the target has current values
     /// of all its keys. Otherwise, any of `keys` that were already sent are marked for resending.
-    pub fn track_write<'a>(&mut self, keys: &[&[u8]], request: impl ExactSizeIterator<Item = &'a [u8]>) {
+    pub(super) fn track_write<'a>(
+        &mut self,
+        keys: &[&[u8]],
+        request: impl ExactSizeIterator<Item = &'a [u8]>,
+    ) {
         let is_exported = |key: &&[u8]| ranges_contain(&self.ranges, key_slot(key));
         if !self.state.has_failed() && keys.iter().any(is_exported) && self.cursor.track_write(keys) {
             self.window.push(request);
@@ -57,7 +61,7 @@ impl SlotExport {
     }
 
     /// Wraps part of the stream in a message for the target.
-    pub fn chunk(&self, offset: u64, bytes: Vec<u8>, cutover: Option<Cutover>) -> ClusterMessage {
+    pub(super) fn chunk(&self, offset: u64, bytes: Vec<u8>, cutover: Option<Cutover>) -> ClusterMessage {
         ClusterMessage::MigrationChunk(MigrationChunk {
             migration_id: self.id,
             stream_id: self.stream_id,
@@ -71,14 +75,14 @@ impl SlotExport {
 impl SlotMigrationState {
     /// Returns true if the export has keys to send and its window has space, so the event loop must not
     /// sleep.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.export.as_ref().is_some_and(|export| {
             !export.state.has_failed() && export.window.has_space() && !export.cursor.is_done()
         })
     }
 
     /// Returns the ID of the current export and its unacknowledged bytes.
-    pub fn export_progress(&self) -> Option<(MigrationId, usize)> {
+    pub(crate) fn export_progress(&self) -> Option<(MigrationId, usize)> {
         self.export.as_ref().map(|export| (export.id, export.window.unacked().len()))
     }
 }

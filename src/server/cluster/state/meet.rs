@@ -23,7 +23,7 @@ impl MeetState {
     }
 
     /// Returns the other server's address, or `None` if the handshake is not in progress.
-    pub fn address(&self, proposal_id: ProposalId) -> Option<&PrimaryAddress> {
+    pub(crate) fn address(&self, proposal_id: ProposalId) -> Option<&PrimaryAddress> {
         self.handshakes.iter().find(|(id, _)| *id == proposal_id).map(|(_, to)| to)
     }
 
@@ -32,22 +32,22 @@ impl MeetState {
         self.handshakes.retain(|(id, _)| *id != proposal_id);
     }
 
-    pub fn schedule_retry(&mut self, proposal_id: ProposalId, at: MonoMs) {
+    pub(crate) fn schedule_retry(&mut self, proposal_id: ProposalId, at: MonoMs) {
         self.retries.push((proposal_id, at));
     }
 
     /// Removes the retries that are due and returns their proposal IDs.
-    pub fn take_due_retries(&mut self, now: MonoMs) -> Vec<ProposalId> {
+    pub(crate) fn take_due_retries(&mut self, now: MonoMs) -> Vec<ProposalId> {
         self.retries.extract_if(.., |(_, at)| *at <= now).map(|(id, _)| id).collect()
     }
 
     /// Records that this node has agreed to join another cluster.
-    pub fn begin_join(&mut self, now: MonoMs) {
+    pub(crate) fn begin_join(&mut self, now: MonoMs) {
         self.joining_until = Some(now.plus_ms(JOIN_EXCLUSION_MS));
     }
 
     /// Returns true if this node has recently agreed to join a cluster and must reject other handshakes.
-    pub fn is_joining(&self, now: MonoMs) -> bool {
+    pub(crate) fn is_joining(&self, now: MonoMs) -> bool {
         self.joining_until.is_some_and(|until| now < until)
     }
 }

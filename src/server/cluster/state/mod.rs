@@ -80,7 +80,7 @@ impl ClusterState {
     }
 
     #[inline]
-    pub fn my_id(&self) -> &NodeId {
+    pub(crate) fn my_id(&self) -> &NodeId {
         &self.my_id
     }
 
@@ -89,7 +89,7 @@ impl ClusterState {
         &self.cluster_secret
     }
 
-    pub fn set_cluster_secret(&mut self, secret: &str) {
+    pub(super) fn set_cluster_secret(&mut self, secret: &str) {
         secret.clone_into(&mut self.cluster_secret);
     }
 
@@ -100,11 +100,11 @@ impl ClusterState {
 
     /// Returns a random nonzero ID, for example for a slot migration or its stream. IDs are unique across the
     /// cluster with overwhelming probability.
-    pub fn random_id(&mut self) -> u64 {
+    pub(crate) fn random_id(&mut self) -> u64 {
         self.rng.next_u64() | 1
     }
 
-    pub fn random_member_id(&mut self) -> MemberId {
+    pub(crate) fn random_member_id(&mut self) -> MemberId {
         MemberId::random(&mut self.rng)
     }
 
@@ -117,7 +117,7 @@ impl ClusterState {
 
     /// Gives tests access to the topology without updating the state that derives from it.
     #[cfg(test)]
-    pub fn topology_mut(&mut self) -> &mut Topology {
+    pub(super) fn topology_mut(&mut self) -> &mut Topology {
         Arc::make_mut(&mut self.topology)
     }
 
@@ -129,12 +129,12 @@ impl ClusterState {
     }
 
     /// Returns the node that the topology records as the primary of this node's shard.
-    pub fn recorded_primary(&self) -> Option<&NodeId> {
+    pub(super) fn recorded_primary(&self) -> Option<&NodeId> {
         self.topology.primary_of(self.shard_id?)
     }
 
     /// Installs a new topology and recomputes the routing cache and the slots to trim.
-    pub fn set_topology(&mut self, topology: Arc<Topology>) {
+    pub(crate) fn set_topology(&mut self, topology: Arc<Topology>) {
         let shard_id = topology.nodes.get(&self.my_id).map(|node| node.shard_id);
         if shard_id == self.shard_id
             && let Some(shard_id) = shard_id
@@ -158,13 +158,13 @@ impl ClusterState {
 
     /// Installs the last persisted topology for clients that arrive before the Raft groups have started. The
     /// shard ID and the routing cache do not change until [`ClusterState::set_topology`].
-    pub fn set_provisional_topology(&mut self, topology: Topology) {
+    pub(super) fn set_provisional_topology(&mut self, topology: Topology) {
         self.topology = Arc::new(topology);
     }
 
     /// Proposes this node's address and `cluster-replica-no-failover` setting where they differ from the
     /// topology. The local copy is updated at once, without waiting for the proposals.
-    pub fn announce(&mut self, address: NodeAddress, no_failover: bool) {
+    pub(crate) fn announce(&mut self, address: NodeAddress, no_failover: bool) {
         let Some(myself) = self.topology.nodes.get(&self.my_id) else { return };
         if myself.address == address && myself.no_failover == no_failover {
             return;
@@ -181,7 +181,7 @@ impl ClusterState {
     }
 
     /// Returns this cluster's topology in the form that another cluster needs for a merge.
-    pub fn topology_for_merge(&mut self) -> Topology {
+    pub(super) fn topology_for_merge(&mut self) -> Topology {
         self.topology.with_new_meta_ids(&mut self.rng)
     }
 
@@ -190,34 +190,34 @@ impl ClusterState {
     /// Returns true if this node is the primary for `slot` and the slot is not `MIGRATING`. This is the
     /// routing fast path.
     #[inline]
-    pub fn serves_stable_slot(&self, slot: u16) -> bool {
+    pub(super) fn serves_stable_slot(&self, slot: u16) -> bool {
         self.routing.is_slot_stable(slot) && self.is_primary()
     }
 
     /// Returns true if this shard owns `slot` or is `IMPORTING` it key by key.
-    pub fn owns_or_imports(&self, slot: u16) -> bool {
+    pub(crate) fn owns_or_imports(&self, slot: u16) -> bool {
         self.topology.owner_of(slot) == self.shard_id || self.is_importing(slot)
     }
 
     /// Returns true if this shard is `IMPORTING` the slot key by key.
-    pub fn is_importing(&self, slot: u16) -> bool {
+    pub(crate) fn is_importing(&self, slot: u16) -> bool {
         self.shard_id.is_some_and(|id| self.topology.is_importing(slot, id))
     }
 
     /// Returns true if this shard may delete its keys in `slot`, because another shard owns the slot and has
     /// all of those keys.
-    pub fn can_trim_slot(&self, slot: u16) -> bool {
+    pub(super) fn can_trim_slot(&self, slot: u16) -> bool {
         self.shard_id.is_some_and(|id| self.topology.can_trim_slot(slot, id))
     }
 
     /// Returns true if this shard owns `slot` or imports it, either key by key or by atomic slot migration.
-    pub fn may_hold_keys(&self, slot: u16) -> bool {
+    pub(super) fn may_hold_keys(&self, slot: u16) -> bool {
         self.owns_or_imports(slot) || self.shard_id.is_some_and(|id| self.topology.is_migrating_to(slot, id))
     }
 
     /// Returns the slots whose keys are stored here but hidden from clients: those in an atomic import and
     /// those waiting to be trimmed.
-    pub fn invisible_slots(&self) -> Vec<u16> {
+    pub(crate) fn invisible_slots(&self) -> Vec<u16> {
         let imports = self
             .topology
             .active_migrations()
@@ -229,14 +229,14 @@ impl ClusterState {
     }
 
     /// Replaces the slots to trim and proposes the barrier for them.
-    pub fn schedule_trim(&mut self, slots: Vec<u16>) {
+    pub(super) fn schedule_trim(&mut self, slots: Vec<u16>) {
         self.trim.set_slots(slots);
         self.propose_trim_barrier();
     }
 
     /// Proposes a no-op as a read barrier if there are slots to trim. The local topology may be stale, so no
     /// key is deleted before the no-op is applied. See [`ClusterState::take_slots_to_trim`].
-    pub fn propose_trim_barrier(&mut self) {
+    pub(super) fn propose_trim_barrier(&mut self) {
         if self.is_primary() && self.trim.needs_barrier() {
             let proposal_id = self.propose_tracked(TopologyChange::Noop);
             self.trim.begin_barrier(proposal_id);
@@ -245,7 +245,7 @@ impl ClusterState {
 
     /// Returns the slots whose keys can now be deleted. The list is empty unless the given proposal is the
     /// trim barrier and was applied, and this node is still primary.
-    pub fn take_slots_to_trim(&mut self, proposal_id: ProposalId, is_applied: bool) -> Vec<u16> {
+    pub(super) fn take_slots_to_trim(&mut self, proposal_id: ProposalId, is_applied: bool) -> Vec<u16> {
         if !self.trim.end_barrier(proposal_id) || !is_applied || !self.is_primary() {
             return Vec::new();
         }
@@ -256,7 +256,7 @@ impl ClusterState {
 
     /// Returns true if this node serves as primary. Returns false during a leadership transfer.
     #[inline]
-    pub fn is_primary(&self) -> bool {
+    pub(crate) fn is_primary(&self) -> bool {
         self.shard.is_primary()
     }
 
@@ -266,7 +266,7 @@ impl ClusterState {
     /// A new leader must wait for this proposal before it serves clients, for two reasons. Its topology may
     /// be older than the entries that its shard has committed. And once the proposal is applied, a previous
     /// primary can no longer give slots away.
-    pub fn propose_promotion(&mut self, term: Term) -> bool {
+    pub(super) fn propose_promotion(&mut self, term: Term) -> bool {
         let is_new = self.shard.term() != Some(term);
         if is_new {
             let change = match self.shard_id {
@@ -284,7 +284,7 @@ impl ClusterState {
     /// Handles a proposal result for the pending promotion. Returns the term in which this node may now serve
     /// as primary, or `None` if the result is for another proposal. A failed promotion is proposed again and
     /// also returns `None`.
-    pub fn on_promotion_result(&mut self, proposal_id: ProposalId, is_applied: bool) -> Option<Term> {
+    pub(super) fn on_promotion_result(&mut self, proposal_id: ProposalId, is_applied: bool) -> Option<Term> {
         let term = self.shard.promotion_term(proposal_id)?;
         if !is_applied {
             self.propose_promotion(term);
@@ -295,24 +295,24 @@ impl ClusterState {
     }
 
     /// Returns true if this replica's data is at most slightly older than the primary's.
-    pub fn has_caught_up(&self) -> bool {
+    pub(crate) fn has_caught_up(&self) -> bool {
         self.raft_status.has_caught_up.load(Ordering::Relaxed)
     }
 
     /// Returns true if the shard's leader has been unreachable for several seconds, so local data may be
     /// stale.
-    pub fn is_stale(&self) -> bool {
+    pub(crate) fn is_stale(&self) -> bool {
         self.raft_status.is_stale.load(Ordering::Relaxed)
     }
 
     /// Returns true if the leader lease is valid at `now_us`, the time since boot. A read that completed
     /// before that time is then linearizable.
-    pub fn has_valid_lease(&self, now_us: u64) -> bool {
+    pub(super) fn has_valid_lease(&self, now_us: u64) -> bool {
         now_us < self.raft_status.lease_expiry_us.load(Ordering::Acquire)
     }
 
     /// Returns true if the main thread still acts as primary but the Raft thread reports no lease.
-    pub fn has_lost_lease(&self) -> bool {
+    pub(crate) fn has_lost_lease(&self) -> bool {
         self.is_primary() && self.raft_status.lease_expiry_us.load(Ordering::Acquire) == 0
     }
 
@@ -329,12 +329,12 @@ impl ClusterState {
     }
 
     /// Proposes a topology change whose result is not needed.
-    pub fn propose(&mut self, change: TopologyChange) {
+    pub(crate) fn propose(&mut self, change: TopologyChange) {
         self.send(ClusterRequest::Propose { proposal_id: None, change });
     }
 
     /// Proposes a topology change and returns the ID under which its result will be reported.
-    pub fn propose_tracked(&mut self, change: TopologyChange) -> ProposalId {
+    pub(super) fn propose_tracked(&mut self, change: TopologyChange) -> ProposalId {
         let proposal_id = self.proposals.next_id();
         self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
         proposal_id
@@ -342,7 +342,7 @@ impl ClusterState {
 
     /// Removes the requests that are complete and returns their clients. See
     /// [`PendingProposals::take_completed`].
-    pub fn take_completed(&mut self, proposal_id: Option<ProposalId>) -> Vec<ClientId> {
+    pub(super) fn take_completed(&mut self, proposal_id: Option<ProposalId>) -> Vec<ClientId> {
         self.proposals.take_completed(proposal_id, &self.topology)
     }
 }

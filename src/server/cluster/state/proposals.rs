@@ -37,7 +37,7 @@ impl PendingProposals {
     }
 
     /// Like [`PendingProposals::add`], for a request that times out and may have no blocked client.
-    pub fn add_with_deadline(&mut self, client: Option<ClientId>, deadline: MonoMs) -> ProposalId {
+    pub(crate) fn add_with_deadline(&mut self, client: Option<ClientId>, deadline: MonoMs) -> ProposalId {
         self.push(client, Some(deadline))
     }
 
@@ -48,7 +48,7 @@ impl PendingProposals {
     }
 
     /// Makes a request wait until `node_id` is in the topology, instead of for its proposal result.
-    pub fn await_node(&mut self, proposal_id: ProposalId, node_id: NodeId, deadline: MonoMs) {
+    pub(crate) fn await_node(&mut self, proposal_id: ProposalId, node_id: NodeId, deadline: MonoMs) {
         if let Some(pending) = self.pending.iter_mut().find(|pending| pending.id == proposal_id) {
             pending.awaited_node = Some((node_id, deadline));
         }
@@ -70,7 +70,7 @@ impl PendingProposals {
 
     /// Returns the proposal IDs of the requests whose deadline has passed. These requests stop waiting for a
     /// node, and the caller must complete them.
-    pub fn time_out(&mut self, now: MonoMs) -> Vec<ProposalId> {
+    pub(crate) fn time_out(&mut self, now: MonoMs) -> Vec<ProposalId> {
         let mut timed_out = Vec::new();
         for pending in &mut self.pending {
             let deadline = pending.awaited_node.as_ref().map(|(_, deadline)| *deadline).or(pending.deadline);
@@ -83,7 +83,7 @@ impl PendingProposals {
     }
 
     /// Returns the proposal ID and the client of every request that has a blocked client.
-    pub fn blocked_clients(&self) -> impl Iterator<Item = (ProposalId, ClientId)> {
+    pub(crate) fn blocked_clients(&self) -> impl Iterator<Item = (ProposalId, ClientId)> {
         self.pending.iter().filter_map(|pending| Some((pending.id, pending.client?)))
     }
 }

@@ -13,20 +13,20 @@ pub struct ReplicaMigrationState {
 }
 
 impl ReplicaMigrationState {
-    pub fn set_last_slot_target(&mut self, shard_id: Option<ShardId>) {
+    pub(crate) fn set_last_slot_target(&mut self, shard_id: Option<ShardId>) {
         self.last_slot_target = shard_id;
     }
 
-    pub fn take_last_slot_target(&mut self) -> Option<ShardId> {
+    pub(crate) fn take_last_slot_target(&mut self) -> Option<ShardId> {
         self.last_slot_target.take()
     }
 
     /// Records that this node is selected. Returns the milliseconds since it was first selected.
-    pub fn select(&mut self, now: MonoMs) -> u64 {
+    pub(crate) fn select(&mut self, now: MonoMs) -> u64 {
         now.ms_since(*self.selected_since.get_or_insert(now))
     }
 
-    pub fn deselect(&mut self) {
+    pub(crate) fn deselect(&mut self) {
         self.selected_since = None;
     }
 }

@@ -49,81 +49,81 @@ impl RoutingCache {
     /// Caches the slot of the next request's first key, so that routing does not hash the key again. `index`
     /// is the key's argument index, or 0 if no key was hashed.
     #[inline]
-    pub fn set_first_key(&mut self, index: u32, slot: u16) {
+    pub(crate) fn set_first_key(&mut self, index: u32, slot: u16) {
         self.first_key_index = NonZeroU32::new(index);
         self.first_key_slot = slot;
     }
 
     /// Returns the argument index and the slot of the request's first key, if they are cached.
     #[inline]
-    pub fn first_key(&self) -> Option<(usize, u16)> {
+    pub(crate) fn first_key(&self) -> Option<(usize, u16)> {
         self.first_key_index.map(|index| (index.get() as usize, self.first_key_slot))
     }
 
     #[inline]
-    pub fn set_script_slot(&mut self, slot: Option<u16>) {
+    pub(crate) fn set_script_slot(&mut self, slot: Option<u16>) {
         self.script_slot = slot;
     }
 
     #[inline]
-    pub fn script_slot(&self) -> Option<u16> {
+    pub(crate) fn script_slot(&self) -> Option<u16> {
         self.script_slot
     }
 
     /// Returns true if this shard owns `slot` and it is not `MIGRATING`.
     #[inline]
-    pub fn is_slot_stable(&self, slot: u16) -> bool {
+    pub(crate) fn is_slot_stable(&self, slot: u16) -> bool {
         self.stable_slots[usize::from(slot)]
     }
 
     /// Returns true if every slot is assigned to a shard whose primary has not failed.
     #[inline]
-    pub fn has_full_coverage(&self) -> bool {
+    pub(crate) fn has_full_coverage(&self) -> bool {
         self.has_full_coverage
     }
 
     // ---- cutovers ----
 
     /// Postpones requests for the given slots during the cutover of an export.
-    pub fn pause_slots(&mut self, ranges: &[SlotRange]) {
+    pub(crate) fn pause_slots(&mut self, ranges: &[SlotRange]) {
         ranges.clone_into(&mut self.paused_slots);
     }
 
-    pub fn unpause_slots(&mut self) {
+    pub(crate) fn unpause_slots(&mut self) {
         self.paused_slots.clear();
     }
 
     /// Returns true if requests for `slot` must wait for the result of a cutover.
     #[inline]
-    pub fn is_slot_paused(&self, slot: u16) -> bool {
+    pub(crate) fn is_slot_paused(&self, slot: u16) -> bool {
         ranges_contain(&self.paused_slots, slot)
     }
 
-    pub fn set_import_cutover_pending(&mut self, is_pending: bool) {
+    pub(crate) fn set_import_cutover_pending(&mut self, is_pending: bool) {
         self.is_import_cutover_pending = is_pending;
     }
 
     /// Returns true while the cutover of an import is proposed and its result is unknown.
-    pub fn is_import_cutover_pending(&self) -> bool {
+    pub(crate) fn is_import_cutover_pending(&self) -> bool {
         self.is_import_cutover_pending
     }
 
     /// Returns true if a cutover is in progress in either direction. Writes that affect all keys, such as
     /// `FLUSHALL`, must wait.
     #[inline]
-    pub fn is_in_cutover(&self) -> bool {
+    pub(crate) fn is_in_cutover(&self) -> bool {
         self.is_import_cutover_pending || !self.paused_slots.is_empty()
     }
 
     // ---- postponed clients ----
 
     #[inline]
-    pub fn record_postponed_client(&mut self) {
+    pub(crate) fn record_postponed_client(&mut self) {
         self.has_postponed_clients = true;
     }
 
     /// Returns true if a client was postponed since the last call.
-    pub fn take_has_postponed_clients(&mut self) -> bool {
+    pub(crate) fn take_has_postponed_clients(&mut self) -> bool {
         std::mem::take(&mut self.has_postponed_clients)
     }
 }

@@ -60,7 +60,7 @@ impl ShardState {
     }
 
     /// Switches to the member of another shard. The queued tasks for the old member are obsolete.
-    pub fn switch_member(&mut self, member_id: MemberId) {
+    pub(crate) fn switch_member(&mut self, member_id: MemberId) {
         self.member_id = member_id;
         self.applied_index = None;
         self.apply_queue.clear();
@@ -70,7 +70,7 @@ impl ShardState {
 
     /// Returns true if this node serves as primary. Returns false during a leadership transfer.
     #[inline]
-    pub fn is_primary(&self) -> bool {
+    pub(crate) fn is_primary(&self) -> bool {
         matches!(self.role, ShardRole::Primary { .. })
     }
 
@@ -99,31 +99,31 @@ impl ShardState {
         self.pending_promotion = None;
     }
 
-    pub fn is_promotion_pending(&self) -> bool {
+    pub(crate) fn is_promotion_pending(&self) -> bool {
         self.pending_promotion.is_some()
     }
 
     /// Prepares a new term as primary. Writes from `offset` on reach the Raft log through `sink`.
-    pub fn begin_term(&mut self, sink: SinkId, offset: ReplOffset) {
+    pub(crate) fn begin_term(&mut self, sink: SinkId, offset: ReplOffset) {
         self.sink = Some(sink);
         self.term_start_offset = offset;
         self.applied_index = None;
     }
 
     /// Starts serving as primary, after [`ShardState::begin_term`] or after a failed leadership transfer.
-    pub fn become_primary(&mut self, term: Term) {
+    pub(crate) fn become_primary(&mut self, term: Term) {
         self.role = ShardRole::Primary { term };
         self.leaderless_since = None;
         self.has_uncommitted_writes = false;
     }
 
     /// Stops serving while leadership is transferred.
-    pub fn begin_transfer(&mut self, term: Term) {
+    pub(crate) fn begin_transfer(&mut self, term: Term) {
         self.role = ShardRole::Transferring { term };
     }
 
     /// Becomes a replica. On a former primary, returns the sink, which the caller must close.
-    pub fn step_down(&mut self) -> Option<SinkId> {
+    pub(crate) fn step_down(&mut self) -> Option<SinkId> {
         self.has_uncommitted_writes |= self.term().is_some();
         self.pending_promotion = None;
         self.leaderless_since = None;
@@ -138,26 +138,26 @@ impl ShardState {
     }
 
     /// Returns the replication offset at which this node became primary.
-    pub fn term_start_offset(&self) -> ReplOffset {
+    pub(crate) fn term_start_offset(&self) -> ReplOffset {
         self.term_start_offset
     }
 
     /// Returns true if this node was primary and may hold writes that its shard never committed. Replica
     /// reads are not served until that is resolved.
     #[inline]
-    pub fn has_uncommitted_writes(&self) -> bool {
+    pub(crate) fn has_uncommitted_writes(&self) -> bool {
         self.has_uncommitted_writes
     }
 
     // ---- elections ----
 
     /// Records that a request found the shard without a primary. Returns when the first such request arrived.
-    pub fn mark_leaderless(&mut self, now: MonoMs) -> MonoMs {
+    pub(crate) fn mark_leaderless(&mut self, now: MonoMs) -> MonoMs {
         *self.leaderless_since.get_or_insert(now)
     }
 
     /// Returns the time at which a request first found the shard without a primary.
-    pub fn leaderless_since(&self) -> Option<MonoMs> {
+    pub(crate) fn leaderless_since(&self) -> Option<MonoMs> {
         self.leaderless_since
     }
 
@@ -167,7 +167,7 @@ impl ShardState {
 
     // ---- applying the log ----
 
-    pub fn push_apply_task(&mut self, task: ApplyTask) {
+    pub(crate) fn push_apply_task(&mut self, task: ApplyTask) {
         if let ApplyTask::LoadSnapshot(_) = task {
             // The snapshot supersedes these tasks, and an older snapshot file may already be deleted.
             self.apply_queue
@@ -176,19 +176,19 @@ impl ShardState {
         self.apply_queue.push_back(task);
     }
 
-    pub fn pop_apply_task(&mut self) -> Option<ApplyTask> {
+    pub(crate) fn pop_apply_task(&mut self) -> Option<ApplyTask> {
         self.apply_queue.pop_front()
     }
 
     /// Records that the keyspace reflects the log up to `index`. Earlier local writes are then either
     /// committed or replaced by a snapshot.
-    pub fn record_applied(&mut self, index: LogIndex) {
+    pub(crate) fn record_applied(&mut self, index: LogIndex) {
         self.applied_index = Some(index);
         self.has_uncommitted_writes = false;
     }
 
     /// Returns the log position that a snapshot of the keyspace would have, or `None` if it is unknown.
-    pub fn snapshot_source(&self) -> Option<SnapshotSource> {
+    pub(crate) fn snapshot_source(&self) -> Option<SnapshotSource> {
         self.term().map(SnapshotSource::Primary).or(self.applied_index.map(SnapshotSource::Applied))
     }
 }

@@ -14,20 +14,20 @@ pub(super) struct SlotTrim {
 }
 
 impl SlotTrim {
-    pub fn slots(&self) -> &[u16] {
+    pub(crate) fn slots(&self) -> &[u16] {
         &self.slots
     }
 
-    pub fn set_slots(&mut self, slots: Vec<u16>) {
+    pub(super) fn set_slots(&mut self, slots: Vec<u16>) {
         self.slots = slots;
     }
 
-    pub fn take_slots(&mut self) -> Vec<u16> {
+    pub(super) fn take_slots(&mut self) -> Vec<u16> {
         std::mem::take(&mut self.slots)
     }
 
     /// Updates the slots for a topology change that leaves this node in the same shard.
-    pub fn on_topology_change(&mut self, old: &Topology, new: &Topology, shard_id: ShardId) {
+    pub(crate) fn on_topology_change(&mut self, old: &Topology, new: &Topology, shard_id: ShardId) {
         let was_owned = |slot: &u16| old.owner_of(*slot) == Some(shard_id);
         let is_migrated = |slot: &u16| new.can_trim_slot(*slot, shard_id);
         self.slots.extend((0..SLOTS).filter(was_owned).filter(is_migrated));
@@ -41,16 +41,16 @@ impl SlotTrim {
     }
 
     /// Returns true if there are slots to trim and no barrier is in flight.
-    pub fn needs_barrier(&self) -> bool {
+    pub(super) fn needs_barrier(&self) -> bool {
         !self.slots.is_empty() && self.barrier_id.is_none()
     }
 
-    pub fn begin_barrier(&mut self, proposal_id: ProposalId) {
+    pub(super) fn begin_barrier(&mut self, proposal_id: ProposalId) {
         self.barrier_id = Some(proposal_id);
     }
 
     /// If `proposal_id` identifies the barrier in flight, ends the barrier and returns true.
-    pub fn end_barrier(&mut self, proposal_id: ProposalId) -> bool {
+    pub(super) fn end_barrier(&mut self, proposal_id: ProposalId) -> bool {
         self.barrier_id.take_if(|id| *id == proposal_id).is_some()
     }
 }

@@ -18,16 +18,16 @@ impl SnapshotState {
         self.requested = Some(request_id);
     }
 
-    pub fn is_requested(&self) -> bool {
+    pub(crate) fn is_requested(&self) -> bool {
         self.requested.is_some()
     }
 
-    pub fn take_request(&mut self) -> Option<u64> {
+    pub(crate) fn take_request(&mut self) -> Option<u64> {
         self.requested.take()
     }
 
     /// Returns an unused file name. `now_us` is the time since boot.
-    pub fn next_file_name(&mut self, now_us: u64) -> String {
+    pub(crate) fn next_file_name(&mut self, now_us: u64) -> String {
         self.file_count += 1;
         format!("saved-{now_us}-{}.rdb", self.file_count)
     }

@@ -46,12 +46,12 @@ enum Condition<'a> {
 
 impl<'a> ClientFilter<'a> {
     /// Creates a filter that matches one remote address.
-    pub fn by_addr(addr: &'a [u8]) -> ClientFilter<'a> {
+    pub(super) fn by_addr(addr: &'a [u8]) -> ClientFilter<'a> {
         ClientFilter { conditions: vec![(true, Condition::Addr(addr))], skip_caller: false }
     }
 
     /// Parses the filters of CLIENT LIST or CLIENT KILL. KILL skips the caller unless SKIPME NO is passed.
-    pub fn parse(ctx: &ServerCtx<'a>, command: FilterCommand) -> Result<ClientFilter<'a>, CmdError> {
+    pub(crate) fn parse(ctx: &ServerCtx<'a>, command: FilterCommand) -> Result<ClientFilter<'a>, CmdError> {
         let is_kill = command == FilterCommand::Kill;
         let mut filter = ClientFilter { conditions: Vec::new(), skip_caller: is_kill };
         let mut cursor = ArgCursor::new(ctx.args, 2);
@@ -117,7 +117,7 @@ impl<'a> ClientFilter<'a> {
     }
 
     /// Returns the list of the ID filter, if there is one.
-    pub fn ids(&self) -> Option<&[i64]> {
+    pub(crate) fn ids(&self) -> Option<&[i64]> {
         self.conditions.iter().find_map(|condition| match condition {
             (true, Condition::Ids(ids, _)) => Some(ids.as_slice()),
             _ => None,
@@ -125,7 +125,7 @@ impl<'a> ClientFilter<'a> {
     }
 
     /// Returns true if the client matches. `caller` is the ID of the client running the command.
-    pub fn matches(&self, server: &Server, client: &Client, caller: ClientId) -> bool {
+    pub(crate) fn matches(&self, server: &Server, client: &Client, caller: ClientId) -> bool {
         !(self.skip_caller && client.id == caller)
             && self
                 .conditions

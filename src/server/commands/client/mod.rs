@@ -1,7 +1,7 @@
 //! The CLIENT command: listing, naming, killing, pausing and unblocking connections.
 
-pub mod filter;
-pub mod tracking;
+pub(crate) mod filter;
+pub(crate) mod tracking;
 
 use super::connection::check_name;
 use crate::client::info::RunningCommand;
@@ -23,7 +23,7 @@ const EVERY_NODE: &[&str] = &["request_policy:all_nodes", "response_policy:all_s
 const UNORDERED: &[&str] = &["nondeterministic_output"];
 const BASE_SPEC: Spec = Spec { flags: BASE_FLAGS, acl: Acl::CONNECTION, group: "connection", ..SPEC };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client",

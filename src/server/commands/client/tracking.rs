@@ -17,7 +17,7 @@ const BASE_SPEC: Spec = Spec {
     ..SPEC
 };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client|caching",

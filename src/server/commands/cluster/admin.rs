@@ -85,33 +85,33 @@ fn sorted_disjoint(ranges: impl Iterator<Item = SlotRange>) -> Result<Vec<SlotRa
     }
 }
 
-pub fn add_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn add_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let slots = single_slots(ctx)?;
     ensure_cluster_mode(ctx)?;
     let shard_id = my_shard(ctx)?;
     propose(ctx, TopologyChange::AddSlots { shard_id, slots })
 }
 
-pub fn add_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn add_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let slots = slot_ranges(ctx)?;
     ensure_cluster_mode(ctx)?;
     let shard_id = my_shard(ctx)?;
     propose(ctx, TopologyChange::AddSlots { shard_id, slots })
 }
 
-pub fn remove_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn remove_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let shard_id = my_shard(ctx)?;
     let slots = single_slots(ctx)?;
     propose(ctx, TopologyChange::DelSlots { shard_id, slots })
 }
 
-pub fn remove_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn remove_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let shard_id = my_shard(ctx)?;
     let slots = slot_ranges(ctx)?;
     propose(ctx, TopologyChange::DelSlots { shard_id, slots })
 }
 
-pub fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let shard_id = my_shard(ctx)?;
     if !ctx.server.keyspace.db(0).is_empty() {
         return Err(CmdError::new("ERR DB must be empty to perform CLUSTER FLUSHSLOTS."));
@@ -120,7 +120,7 @@ pub fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     propose(ctx, TopologyChange::DelSlots { shard_id, slots })
 }
 
-pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = cluster_state(ctx)?.my_id().clone();
     let (slot, arg) = (parse_slot(ctx.args.get(2))?, ctx.args.get(3));
     let state = match (ctx.args.len(), arg) {
@@ -156,7 +156,7 @@ pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 // ---- nodes ----
 
-pub fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let host = string_arg(ctx, 2);
     let port =
         num::parse_i64(ctx.args.get(3)).and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
@@ -175,7 +175,7 @@ pub fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let name = node_id_arg(ctx, 2);
     if name == *cluster.my_id() {
@@ -190,7 +190,7 @@ pub fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
     propose(ctx, TopologyChange::ForgetNode(name))
 }
 
-pub fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let (my_id, primary) = (cluster.my_id().clone(), node_id_arg(ctx, 2));
     if !cluster.topology().nodes.contains_key(&primary) {
@@ -211,7 +211,7 @@ pub fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     propose(ctx, TopologyChange::AddReplica { node_id: my_id, primary_id: primary, member_id })
 }
 
-pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let can_block = !ctx.server.unit.deny_blocking;
     let cluster = ctx.server.cluster.as_mut().ok_or(DISABLED)?;
     let mode = match ctx.args.try_get(2) {
@@ -235,7 +235,7 @@ pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let mode = match ctx.args.try_get(2) {
         None => ResetMode::Soft,
@@ -256,7 +256,7 @@ pub fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 /// CLUSTER SAVECONFIG: a no-op, because topology changes are persisted before they are acknowledged.
-pub fn save_config(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn save_config(ctx: &mut ServerCtx<'_>) -> CmdResult {
     cluster_state(ctx)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -264,7 +264,7 @@ pub fn save_config(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// CLUSTER SET-CONFIG-EPOCH: validates its argument as Redis does and changes nothing. The cluster assigns
 /// epochs itself.
-pub fn set_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn set_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let is_single_node = cluster.topology().nodes.len() == 1;
     if num::parse_i64(ctx.args.get(2)).is_none_or(|epoch| epoch < 0) {
@@ -278,7 +278,7 @@ pub fn set_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn bump_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn bump_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let epoch = cluster.topology().shard_of(cluster.my_id()).map_or(0, |(_, shard)| shard.epoch);
     ctx.client.reply.simple(&format!("STILL {epoch}"));
@@ -286,7 +286,7 @@ pub fn bump_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 /// CLUSTER INVITE: the receiving side of the `CLUSTER MEET` handshake (see `server::cluster::meet`).
-pub fn invite(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn invite(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ensure_cluster_mode(ctx)?;
     let args = [2, 3, 4].map(|index| string_arg(ctx, index));
     let topology = (ctx.args.len() > 5).then(|| string_arg(ctx, 5));

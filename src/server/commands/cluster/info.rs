@@ -79,7 +79,7 @@ const HELP: &[&str] = &[
     "    Print this help.",
 ];
 
-pub fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
     cluster_state(ctx)?;
     ctx.client.reply.array(HELP.len());
     HELP.iter().for_each(|line| ctx.client.reply.simple(line));
@@ -87,12 +87,12 @@ pub fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 /// Parses a hash slot argument.
-pub fn parse_slot(arg: &[u8]) -> Result<u16, CmdError> {
+pub(crate) fn parse_slot(arg: &[u8]) -> Result<u16, CmdError> {
     let slot = aikv_sys::util::num::parse_i64(arg).and_then(|slot| u16::try_from(slot).ok());
     slot.filter(|slot| *slot < SLOTS).ok_or(BAD_SLOT)
 }
 
-pub fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     cluster_state(ctx)?;
     ctx.client.reply.int(i64::from(hash_slot::key_slot(ctx.args.get(2))));
     Ok(Outcome::Done)
@@ -109,7 +109,7 @@ fn parse_key_query_slot(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
     }
 }
 
-pub fn count_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn count_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let slot = parse_key_query_slot(ctx)?;
     let keyspace = &ctx.server.keyspace;
     let count = if keyspace.is_slot_invisible(slot) { 0 } else { keyspace.db(0).slot_len(slot) };
@@ -117,7 +117,7 @@ pub fn count_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn get_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn get_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (slot, count) = (parse_key_query_slot(ctx)?, args::int(ctx.args.get(3))?);
     let count = usize::try_from(count).map_err(|_| CmdError::new("ERR Invalid number of keys"))?;
     let count = if ctx.server.keyspace.is_slot_invisible(slot) { 0 } else { count };
@@ -127,18 +127,18 @@ pub fn get_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn my_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn my_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = cluster_state(ctx)?.my_id().clone();
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
 
 /// Formats a shard ID or migration ID as clients see it: 40 hex digits.
-pub fn format_id(id: impl std::fmt::LowerHex) -> String {
+pub(super) fn format_id(id: impl std::fmt::LowerHex) -> String {
     format!("{id:040x}")
 }
 
-pub fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = format_id(cluster_state(ctx)?.shard_id().map_or(0, ShardId::get));
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
@@ -203,7 +203,7 @@ fn node_line(
     line
 }
 
-pub fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let now_ms = ctx.server.time.now.wall_ms;
     let lines = cluster
@@ -216,7 +216,7 @@ pub fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let name = NodeId::from(String::from_utf8_lossy(ctx.args.get(2)).into_owned());
     let Some(node) = cluster.topology().nodes.get(&name) else {
@@ -238,7 +238,7 @@ pub fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn failure_reports(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn failure_reports(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let name = NodeId::from(String::from_utf8_lossy(ctx.args.get(2)).into_owned());
     let node = cluster
@@ -260,7 +260,7 @@ fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a
     members.into_iter().filter_map(|(_, name)| Some((name, topology.nodes.get(name)?))).collect()
 }
 
-pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
     let is_tls = ctx.client.conn.is_tls;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
@@ -300,7 +300,7 @@ pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
     let offset = server.repl_stream.end_offset().0 as i64;
@@ -353,7 +353,7 @@ fn write_shard_node(
     reply.int(offset);
 }
 
-pub fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
     let reply = &mut ctx.client.reply;
     let others =
@@ -378,14 +378,14 @@ pub fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-pub fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let text = info_text(ctx.server).ok_or(super::DISABLED)?;
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
 
 /// Returns the text of CLUSTER INFO, or `None` outside cluster mode.
-pub fn info_text(server: &Server) -> Option<String> {
+pub(crate) fn info_text(server: &Server) -> Option<String> {
     let cluster = server.cluster.as_deref()?;
     let topology = cluster.topology();
     let assigned = topology.slot_owners.iter().filter(|owner| owner.is_some()).count();

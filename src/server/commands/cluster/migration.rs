@@ -64,7 +64,7 @@ fn new_migration(
 }
 
 /// CLUSTER MIGRATESLOTS SLOTSRANGE first last [first last ...] NODE id [SLOTSRANGE ...]
-pub fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let my_id = cluster.my_id().clone();
     if !cluster.is_primary() {
@@ -123,7 +123,7 @@ fn write_integers(reply: &mut Reply, fields: &[(&str, i64)]) {
     }
 }
 
-pub fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let all = shard_migrations(ctx)?;
     let remaining = ctx.server.slot_migrations.export_progress();
     let reply = &mut ctx.client.reply;
@@ -178,14 +178,14 @@ fn cancel(ctx: &mut ServerCtx<'_>, filter: impl Fn(&SlotMigration, bool) -> bool
     Ok(count)
 }
 
-pub fn cancel_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn cancel_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
     cancel(ctx, |_, is_export| is_export)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 /// CLUSTER MIGRATION IMPORT first last [...] | CANCEL <ID id | ALL> | STATUS <ID id | ALL>
-pub fn migration_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn migration_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let arg = ctx.args.get(2);
     if is_keyword(arg, "import") {
         return import(ctx);
@@ -267,7 +267,7 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// CLUSTER TRIMSLOTS: deletes all keys in the given slots. A primary propagates this command after a
 /// migration. Ordinary clients may use it only for slots that this node neither serves nor hides.
-pub fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut index = 4;
     if !is_keyword(ctx.args.get(2), "ranges") {
         return Err(error::SYNTAX);

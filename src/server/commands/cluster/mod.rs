@@ -13,7 +13,7 @@ mod info;
 mod migration;
 mod slot_stats;
 
-pub use info::{info_text, parse_slot};
+pub(crate) use info::{info_text, parse_slot};
 
 use crate::client::AdmissionFlags;
 use crate::command::Outcome;
@@ -39,7 +39,7 @@ const CLUSTER: Spec = Spec { group: "cluster", since: "3.0.0", ..SPEC };
 const O_SLOTS: &str = "O(N) where N is the number of slots specified.";
 const O_NODES: &str = "O(N) where N is the number of nodes.";
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "asking",

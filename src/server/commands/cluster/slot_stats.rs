@@ -33,7 +33,7 @@ const METRICS: &[Metric] = &[
     ("network-bytes-out", |row| row.usage.bytes_out),
 ];
 
-pub fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
+pub(super) fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let args = ctx.args;
     cluster_state(ctx)?;
     let is_enabled = ctx.server.config.cluster_slot_stats_enabled;

@@ -1,8 +1,8 @@
 //! The DEBUG command: introspection and switches for tests. Subcommands are declared in one table. The caller
 //! must be allowed by `enable-debug-command`.
 
-pub mod inspect;
-pub mod persistence;
+pub(crate) mod inspect;
+pub(crate) mod persistence;
 
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
@@ -12,7 +12,7 @@ use aikv_sys::log;
 use aikv_sys::util::{memsize, num};
 use std::ops::RangeInclusive;
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "debug",
         arity: -2,

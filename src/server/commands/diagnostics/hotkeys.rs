@@ -24,7 +24,7 @@ const fn spec(name: &'static str, arity: i32, usage: &'static str, summary: &'st
 const START_USAGE: &str = "METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] \
     [SLOTS count slot [slot ...]]";
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec { flags: Flags::CONTAINER, ..spec("hotkeys", -2, "", "A container for hot-key commands.") },
         ServerHandler::Container,

@@ -22,7 +22,7 @@ use aikv_sys::version::AIKV_VERSION;
 use aikv_sys::{alloc, process};
 use std::fmt::{Display, Write};
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "info",
         arity: -1,
@@ -95,7 +95,7 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Returns all INFO sections, for metrics. The sections that contain key names are included only if
 /// `with_keys` is set. Memory statistics are those of the last cron sample.
-pub fn all_sections(server: &Server, with_keys: bool) -> String {
+pub(crate) fn all_sections(server: &Server, with_keys: bool) -> String {
     let sections = ["everything", "debug", "hotkeys", "bigkeys"].map(str::to_owned);
     render(server, if with_keys { &sections } else { &sections[..2] })
 }

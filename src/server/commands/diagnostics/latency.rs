@@ -17,7 +17,7 @@ const fn spec(name: &'static str, arity: i32, usage: &'static str, summary: &'st
     Spec { name, arity, flags: ADMIN, group: "server", since: "2.8.13", summary, usage, tips: TIPS, ..SPEC }
 }
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             flags: Flags::CONTAINER,

@@ -14,7 +14,7 @@ const fn spec(name: &'static str, arity: i32, summary: &'static str) -> Spec {
     Spec { name, arity, group: "server", since: "4.0.0", summary, ..SPEC }
 }
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             flags: Flags::CONTAINER,

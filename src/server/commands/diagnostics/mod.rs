@@ -1,8 +1,8 @@
 //! Commands that report on the server: INFO, MEMORY, LATENCY, SLOWLOG, HOTKEYS and MONITOR.
 
-pub mod hotkeys;
-pub mod info;
-pub mod latency;
-pub mod memory;
-pub mod monitor;
-pub mod slowlog;
+pub(crate) mod hotkeys;
+pub(crate) mod info;
+pub(crate) mod latency;
+pub(crate) mod memory;
+pub(crate) mod monitor;
+pub(crate) mod slowlog;

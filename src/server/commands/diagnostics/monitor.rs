@@ -6,7 +6,7 @@ use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
 use crate::server::{ServerCtx, ServerHandler};
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "monitor",
         arity: 1,

@@ -15,7 +15,7 @@ const DEFAULT_COUNT: usize = 10;
 
 const COMMANDLOG: Spec = Spec { flags: ADMIN, group: "server", since: "valkey 8.1.0", ..SPEC };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "slowlog",

@@ -10,7 +10,7 @@ use crate::server::commands::replication::parse_wait_deadline;
 use crate::server::persistence::rewrite_status_reply;
 use crate::server::{ServerCtx, ServerHandler};
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "bgrewriteaof",

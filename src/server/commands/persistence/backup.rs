@@ -11,7 +11,7 @@ const BACKUP: Spec =
 
 const BACKUP_QUERY: Spec = Spec { flags: Flags::ADMIN.with(Flags::STALE), ..BACKUP };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "backup",

@@ -1,5 +1,5 @@
 //! Commands that save or back up the dataset: SAVE, BGSAVE, BGREWRITEAOF and BACKUP.
 
-pub mod aof;
-pub mod backup;
-pub mod save;
+pub(crate) mod aof;
+pub(crate) mod backup;
+pub(crate) mod save;

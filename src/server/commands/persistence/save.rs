@@ -10,7 +10,7 @@ use crate::server::{ServerCtx, ServerHandler};
 
 const SAVE_FLAGS: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING);
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "save",

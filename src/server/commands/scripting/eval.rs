@@ -58,7 +58,7 @@ const TO_ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all
 const SUBCOMMAND: Spec =
     Spec { flags: Flags::NOSCRIPT, acl: Acl::SCRIPTING, group: "scripting", since: "2.6.0", ..SPEC };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec { name: "eval", summary: "Runs a script.", usage: BODY_USAGE, ..EVAL_SPEC },
         ServerHandler::Script(eval, ScriptSource::Body),

@@ -28,7 +28,7 @@ const SUBCOMMAND: Spec =
 const WRITE_SUBCOMMAND: Spec =
     Spec { flags: Flags::NOSCRIPT.with(Flags::WRITE), tips: TO_ALL_SHARDS, ..SUBCOMMAND };
 
-pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "fcall",

@@ -1,4 +1,4 @@
 //! Commands that run and manage Lua code: EVAL, SCRIPT, FCALL and FUNCTION.
 
-pub mod eval;
-pub mod function;
+pub(crate) mod eval;
+pub(crate) mod function;

@@ -185,7 +185,7 @@ impl Server {
     }
 
     /// Marks the diskless pipe as readable. The network layer calls this on a readiness event.
-    pub fn on_rdb_pipe_readable(&mut self) {
+    pub(crate) fn on_rdb_pipe_readable(&mut self) {
         if let Some(rdb_pipe) = &mut self.replication.rdb_pipe {
             rdb_pipe.readable = true;
         }

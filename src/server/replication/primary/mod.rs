@@ -8,7 +8,7 @@
 mod cron;
 mod feed;
 mod full_resync;
-pub mod psync;
+pub(crate) mod psync;
 
 use self::full_resync::PipeOutcome;
 use super::replica::apply::first_error;
@@ -46,7 +46,7 @@ impl Server {
     }
 
     /// Closes a replica's connection.
-    pub(crate) fn close_replica(&mut self, id: ClientId, how: CloseMode) {
+    fn close_replica(&mut self, id: ClientId, how: CloseMode) {
         let Some(index) = self.replication.replicas.get(id).map(|replica| replica.client_index) else {
             return;
         };

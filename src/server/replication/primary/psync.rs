@@ -66,7 +66,7 @@ impl Server {
 
     /// Creates the backlog if there is none. If the stream had no sink, earlier writes were not recorded, so
     /// the replication ID changes as well.
-    pub(crate) fn ensure_backlog(&mut self) {
+    fn ensure_backlog(&mut self) {
         if self.repl_stream.backlog_size() > 0 {
             return;
         }

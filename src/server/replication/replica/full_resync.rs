@@ -284,7 +284,7 @@ impl Server {
 
     /// Aborts the load of a full resync, if there is one, because the connection is gone. Only `swapdb`
     /// preserves the old dataset.
-    pub(crate) fn abort_full_resync(&mut self) {
+    pub(super) fn abort_full_resync(&mut self) {
         let Some(load) = self.load.take_if(|load| matches!(load.requester, LoadRequester::FullResync)) else {
             return;
         };

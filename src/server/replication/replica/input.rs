@@ -77,7 +77,7 @@ impl Server {
     }
 
     /// Returns true if a persistence error must stop the replica from applying the primary's writes.
-    pub(crate) fn is_replica_stalled_on_disk(&self) -> bool {
+    pub(super) fn is_replica_stalled_on_disk(&self) -> bool {
         self.active_checks.contains(AdmissionFlags::DISK) && !self.config.replica_ignore_disk_write_errors
     }
 

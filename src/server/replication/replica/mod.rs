@@ -2,8 +2,8 @@
 //! acknowledgments, and the expiry of keys written locally. `process_primary_input` in `input` passes the
 //! primary's data to `full_resync` or `apply`.
 
-pub mod apply;
-pub mod full_resync;
+pub(crate) mod apply;
+pub(crate) mod full_resync;
 mod input;
 
 use super::primary::new_repl_id;
@@ -164,7 +164,7 @@ impl Server {
     }
 
     /// Starts the handshake. The network layer calls this when the connection to the primary is established.
-    pub fn on_primary_connected(&mut self, index: ClientIndex, peer: ConnInfo) {
+    pub(crate) fn on_primary_connected(&mut self, index: ClientIndex, peer: ConnInfo) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         client.conn = peer;
         if let Some(link) = &mut self.replication.link
@@ -177,7 +177,7 @@ impl Server {
     }
 
     /// Closes the primary's client. The network layer calls this when the connection attempt fails.
-    pub fn on_primary_connect_failed(&mut self, index: ClientIndex, error: &str) {
+    pub(crate) fn on_primary_connect_failed(&mut self, index: ClientIndex, error: &str) {
         log::warn!("Error condition on socket for SYNC: {error}");
         self.close_client(index, CloseMode::Now);
     }
@@ -261,7 +261,7 @@ impl Server {
     }
 
     /// Sends `REPLCONF ACK` to the primary, or a newline as a keepalive if the link is not up yet.
-    pub(crate) fn send_ack_to_primary(&mut self) {
+    fn send_ack_to_primary(&mut self) {
         let Some(link) = &mut self.replication.link else { return };
         link.last_ack_at = self.time.now.mono();
         link.ack_requested = false;
@@ -274,7 +274,7 @@ impl Server {
     }
 
     /// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on.
-    pub(crate) fn encode_replconf_ack(&self) -> Vec<u8> {
+    fn encode_replconf_ack(&self) -> Vec<u8> {
         let written = self.repl_stream.end_offset().0.to_string();
         let mut args: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", written.as_bytes()];
         let synced =
