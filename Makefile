@@ -1,6 +1,7 @@
 # make            Build a release binary and link it as ./aikv.
 # make check      Check formatting, run Clippy, and run the tests that need no server process.
-# make test       Check formatting, run Clippy, and run all tests. The Tcl suites need tclsh and redis-cli.
+# make test       Check formatting, run Clippy and rustdoc, and run all tests. The Tcl suites need tclsh
+#                 and redis-cli.
 # make docs       Regenerate config.toml, docs/config.md, docs/commands.md and the generated files in packaging/.
 # make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files and 40,000 scripts.
 # make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
@@ -16,7 +17,7 @@ PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all profile check test lint docs bench install deb dist fuzz sim clean
+.PHONY: all profile check test lint rustdoc docs bench install deb dist fuzz sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
@@ -52,7 +53,7 @@ profile:
 check: lint
 	$(CARGO) test --lib --test in_process -- --skip sim::
 
-test: lint
+test: lint rustdoc
 	$(CARGO) test
 	if [ -n "$${CI+set}" ] || { command -v tclsh && command -v redis-cli; } >/dev/null; then \
 		$(MAKE) all && tests-tcl/run; \
@@ -61,6 +62,10 @@ test: lint
 lint:
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --all-targets -- -D warnings
+
+# Fails on a broken link in a doc comment. The pages include private items, so links to those are valid.
+rustdoc:
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" $(CARGO) doc --no-deps --document-private-items
 
 docs:
 	AIKV_UPDATE_DOCS=1 $(CARGO) test --test in_process -- docs:: conformance::
