@@ -32,6 +32,7 @@ const LAYERS: &[&str] = &[
     "server",
     "net",
     "startup",
+    "testing",
 ];
 
 /// Words that the project once used in place of standard terms. Use the terms in `docs/architecture.md`.

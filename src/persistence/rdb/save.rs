@@ -66,11 +66,10 @@ impl RdbState {
 }
 
 /// The error for writes under `stop-writes-on-bgsave-error`.
-pub(crate) const MISCONF: &str = "MISCONF Redis is configured to save RDB snapshots, but it's currently unable to \
-                       persist to disk. Commands that may modify the data set are disabled, because this \
-                       instance is configured to report errors during writes if RDB snapshotting fails \
-                       (stop-writes-on-bgsave-error option). Please check the Redis logs for details about \
-                       the RDB error.";
+pub(crate) const MISCONF: &str = "MISCONF Redis is configured to save RDB snapshots, but it's currently \
+    unable to persist to disk. Commands that may modify the data set are disabled, because this instance is \
+    configured to report errors during writes if RDB snapshotting fails (stop-writes-on-bgsave-error \
+    option). Please check the Redis logs for details about the RDB error.";
 
 /// Returns the name under which a process writes its RDB file until the file is complete.
 fn temp_rdb_path(pid: Pid) -> PathBuf {
