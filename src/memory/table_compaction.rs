@@ -1,6 +1,7 @@
 //! Reclaims the gaps that key tables leave in allocator slabs when their segments grow or shrink. These gaps
 //! cost 2 to 3 resident bytes per key. Compaction runs whenever the key count has stabilized at a new level.
-//! It runs even if `activedefrag` is off, because there are few segments and moving one reads no keys.
+//! Compaction runs even if `activedefrag` is off, because there are few segments and moving one reads no
+//! keys.
 
 use crate::keyspace::Keyspace;
 use aikv_sys::defrag::Defragger;

@@ -38,8 +38,8 @@ const LAYERS: &[&str] = &[
 /// Words that the project once used in place of standard terms. Use the terms in `docs/architecture.md`.
 const RETIRED_WORDS: &str = "\
     anew farewell figures fodder folder folders glance glimpse heir heirs kindred mend mended mends mishap \
-    mishaps nobody patience reluctant roam roomy seat seats secrecy somebody stepper steppers swamped tend \
-    unled upkeep whoever";
+    mishaps nobody patience reluctant roam roomy seat seats secrecy somebody stepper steppers \
+    swamped tend unled upkeep whoever";
 
 const MAX_COLUMNS: usize = 110;
 const MAX_FILE_LINES: usize = 1_000;

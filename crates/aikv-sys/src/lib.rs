@@ -1,7 +1,8 @@
 //! The lowest layer of AiKv: safe interfaces to the operating system, jemalloc and the C library, and the
 //! small helpers in [`util`].
 //!
-//! It covers memory, clocks, files, sockets, background threads, fork, signals, crash reports and logging.
+//! The crate covers memory, clocks, files, sockets, background threads, fork, signals, crash reports and
+//! logging.
 //! Linking this crate installs the global allocator in [`alloc`].
 
 pub mod alloc;
