@@ -527,8 +527,10 @@ fn failover_aborts_endless_script() {
     let runs = std::thread::spawn(move || client.try_call(&[b"EVAL", script, b"1", b"count"]));
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(cluster.run(1, "CLUSTER FAILOVER"), Reply::Text("OK".into()));
-    let set = call(&ports, &mut ports[1].clone(), &[b"SET", b"key", b"value"]);
-    assert_eq!(set, Some(Reply::Text("OK".into())));
+    // The first attempt can reach the old primary just before it steps down. That node then disconnects the
+    // client, because it cannot know whether the write will commit.
+    let set = || call(&ports, &mut ports[1].clone(), &[b"SET", b"key", b"value"]);
+    assert_eq!(set().or_else(set), Some(Reply::Text("OK".into())));
     assert!(!matches!(runs.join().expect("no panic"), Some(Reply::Int(_))), "the script must be aborted");
 }
 
