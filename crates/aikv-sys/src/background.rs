@@ -176,7 +176,8 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Res
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
 }
 
-/// Blocks the server's signals in the calling thread, so that they interrupt the main thread's system calls.
+/// Blocks the server's signals in the calling thread. The kernel then delivers them to the main thread, where
+/// they interrupt system calls.
 fn block_signals() {
     // SAFETY: all-zero is a valid `sigset_t`, and the set is initialized before use. Only this thread's mask
     // changes. Fault signals such as SIGSEGV are not in the set and still reach the faulting thread.

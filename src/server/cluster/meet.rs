@@ -2,8 +2,9 @@
 //! port, authenticates with `masteruser` and `masterauth`, and sends `CLUSTER INVITE` with its cluster
 //! secret.
 //!
-//! A single node joins the other side's cluster. If both are single nodes, the one with the greater node ID
-//! joins. If both clusters have several nodes, the smaller one merges into the larger.
+//! If only one of the two nodes is alone in its cluster, that node joins the other's cluster. If both are
+//! alone, the one with the greater node ID joins. If both clusters have several nodes, the smaller cluster
+//! merges into the larger.
 
 use crate::client::blocked::WatchedKeys;
 use crate::client::{BlockReason, Client, CloseMode};

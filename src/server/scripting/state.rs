@@ -39,7 +39,8 @@ pub struct ScriptState {
     pub(crate) session: Option<Box<DebugSession>>,
     /// The child processes of forked debugging sessions.
     pub(crate) forked_sessions: Vec<Pid>,
-    /// The script reply being written contains an error that has not yet been counted as a failed call.
+    /// True if an error has been written to the current script's reply, and the call has not yet been counted
+    /// as failed.
     pub(crate) reply_has_error: bool,
 }
 

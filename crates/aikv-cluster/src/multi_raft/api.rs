@@ -29,8 +29,8 @@ pub enum ClusterRequest {
     ApplyResult { member_id: MemberId, result: ApplyResult },
     /// Proposes a topology change. If there is an ID, the result arrives as [`ClusterEvent::ProposalResult`].
     Propose { proposal_id: Option<ProposalId>, change: TopologyChange },
-    /// This single node has agreed to join another cluster. Its proposals are withheld for a while, because
-    /// changes to its old topology would be lost.
+    /// This node is alone in its cluster and has agreed to join another. Its proposals are withheld for a
+    /// while, because changes to its old topology would be lost.
     JoinPending,
     /// A new `cluster-node-timeout`, in microseconds.
     SetNodeTimeout(u64),

@@ -13,8 +13,8 @@ use crate::topology::{TopologyChange, TopologyError};
 const PROPOSAL_RETRY_US: u64 = 200_000;
 /// Time after which a pending proposal fails with [`TopologyError::NoQuorum`].
 const PROPOSAL_TIMEOUT_US: u64 = 10_000_000;
-/// How long a single node withholds proposals while it waits for the topology of the cluster that it is
-/// joining.
+/// How long a node that is alone in its cluster withholds proposals while it waits for the topology of the
+/// cluster that it is joining.
 const JOIN_TIMEOUT_US: u64 = 5_000_000;
 
 /// A topology proposal of this node that has not been applied yet.
@@ -35,7 +35,7 @@ struct InFlightProposal {
 pub(super) struct Proposals {
     in_flight: Vec<InFlightProposal>,
     last_seq: u64,
-    /// Proposals are withheld until this time while this single node joins another cluster.
+    /// Proposals are withheld until this time while this node joins another cluster.
     withheld_until_us: Option<u64>,
 }
 
@@ -65,7 +65,7 @@ impl Proposals {
         });
     }
 
-    /// Withholds proposals until this single node has joined another cluster, or the join times out.
+    /// Withholds proposals until this node has joined another cluster, or the join times out.
     pub(super) fn withhold_for_join(&mut self, now_us: u64) {
         self.withheld_until_us = Some(now_us + JOIN_TIMEOUT_US);
     }

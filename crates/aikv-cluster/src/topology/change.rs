@@ -24,7 +24,7 @@ pub enum TopologyChange {
     /// A change without effect, used as a read barrier: once its result arrives, the local topology includes
     /// every change that was committed before it was proposed.
     Noop,
-    /// Adds a single node with its shard and slots.
+    /// Adds the only node of another cluster, with its shard and slots.
     AddNode(JoiningNode),
     /// First step of a cluster merge: adds all nodes and shards of the incoming topology.
     MergeIn(Box<Topology>),

@@ -146,7 +146,7 @@ pub struct JoinTarget {
     pub cluster_port: u16,
 }
 
-/// The state that a single node contributes when it joins a cluster.
+/// The state that the only node of a cluster contributes when it joins another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoiningNode {
     pub node_id: NodeId,
