@@ -110,7 +110,7 @@ pub struct BlockedStats {
     pub clients: usize,
     /// `total_blocking_keys`.
     pub keys: usize,
-    /// Keys with a client that is woken by any write, including deletion.
+    /// Keys on which a client waits for any write, including deletion.
     pub any_write_keys: usize,
     /// `total_watched_keys`.
     pub watched_keys: usize,
@@ -417,7 +417,7 @@ impl BlockedClients {
         self.mark_key_ready(db, key);
     }
 
-    /// Fails the watches on keys that existed, and wakes the clients that are woken by any write.
+    /// Fails the watches on keys that existed, and wakes the clients that wait for any write to a key.
     fn on_flush(&mut self, dbs: &[usize]) {
         self.mark_dirty_in_dbs(dbs, |_, existed| existed);
         dbs.iter().for_each(|db| self.mark_db_ready(*db));

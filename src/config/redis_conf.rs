@@ -72,8 +72,8 @@ fn redact_line(line: &[u8]) -> String {
     }
 }
 
-/// Returns true if a directive that is not an option may contain a password: a `user` line, or a misspelled
-/// password option.
+/// Returns true if the line that starts with `name` may contain a password. Used for names that are not known
+/// options, such as `user` or a misspelled password option.
 fn may_be_secret(name: &[u8]) -> bool {
     let name = lossy(name).to_ascii_lowercase();
     ["user", "pas", "auth", "secret"].iter().any(|part| name.contains(part))

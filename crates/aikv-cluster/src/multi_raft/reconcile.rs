@@ -128,7 +128,7 @@ impl MultiRaft {
                 .is_some_and(|shard| shard.node_of(old_member_id).is_some());
             if is_listed && !self.proposals.has_background_proposal() {
                 ready.log_lines.push(format!(
-                    "Shard {shard_id:x} lost entries in a power failure that this node had committed; \
+                    "A power failure made shard {shard_id:x} lose entries that this node had committed; \
                      discarding the local copy and resynchronizing"
                 ));
                 let new_member_id = MemberId::random(&mut self.rng);

@@ -222,7 +222,7 @@ impl TimingWheel {
         chains.flat_map(Chain::iter).find(|hash| is_match(*hash))
     }
 
-    /// Discards stale items from the front of the order in which `find` searches, up to the first live one.
+    /// Discards stale items in the same order as `find` visits them, and stops at the first live item.
     /// Otherwise a caller that deletes each key it finds would have to skip more stale items on every call.
     pub fn discard_leading_stale(&mut self, is_stale: &mut dyn FnMut(u64) -> bool) {
         let mut drain_stale = |chain: &mut Chain| {
@@ -267,8 +267,8 @@ impl TimingWheel {
     }
 
     /// Returns the earliest time at which `advance` has work, or `None` if the wheel is empty. The result is
-    /// often before the earliest deadline. It is after that deadline only if the deadline had already passed
-    /// at the last call to `advance`.
+    /// often before the earliest deadline. The result is never later than that deadline, unless the deadline
+    /// had already passed at the last call to `advance`.
     pub fn next_due_ms(&self) -> Option<i64> {
         let rescheduling = self.rescheduling.chains.front().map_or(i64::MAX, |&(event, _)| event);
         if self.is_empty() { None } else { Some(self.next_event.min(rescheduling)) }
