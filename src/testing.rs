@@ -120,7 +120,7 @@ pub mod tls {
 
 pub mod value {
     pub use crate::value::{
-        Direction, EncodingLimits, Entry, ListpackValue, VALUE_TYPES, ValueType, empty_entry,
+        Direction, EncodingLimits, Entry, ListpackValue, VALUE_TYPES, ValueType, empty_entry, encoding,
     };
 
     pub mod digest {
@@ -128,7 +128,7 @@ pub mod value {
     }
 
     pub mod hash {
-        pub use crate::value::hash::{FieldTtl, set};
+        pub use crate::value::hash::{FieldTtl, set, view};
     }
 
     pub mod list {
@@ -136,7 +136,7 @@ pub mod value {
     }
 
     pub mod set {
-        pub use crate::value::set::{Probe, add};
+        pub use crate::value::set::{Probe, add, view};
     }
 
     pub mod stream {
@@ -148,6 +148,6 @@ pub mod value {
     }
 
     pub mod zset {
-        pub use crate::value::zset::set;
+        pub use crate::value::zset::{set, view};
     }
 }

@@ -2,8 +2,6 @@
 //! as `list::view(&entry)`. They are modified through functions that take the entry and the current limits,
 //! and that convert the value when it outgrows its encoding.
 
-#[cfg(test)]
-mod bench;
 pub(crate) mod defrag;
 pub(crate) mod digest;
 pub(crate) mod hash;
@@ -144,7 +142,7 @@ pub(crate) fn entry_type(entry: &Entry) -> ValueType {
 }
 
 /// Returns the encoding name that `OBJECT ENCODING` reports.
-pub(crate) fn encoding(entry: &Entry) -> &'static str {
+pub fn encoding(entry: &Entry) -> &'static str {
     match entry_type(entry) {
         ValueType::String => string::encoding(entry),
         ValueType::List => list::view(entry).encoding(),

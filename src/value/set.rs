@@ -63,7 +63,7 @@ impl<'a> Probe<'a> {
 
 /// A read-only view of a set in any encoding.
 #[derive(Clone, Copy)]
-pub(crate) enum SetView<'a> {
+pub enum SetView<'a> {
     Intset(&'a [u8]),
     Listpack(&'a [u8]),
     Table(&'a SetTable),
@@ -71,7 +71,7 @@ pub(crate) enum SetView<'a> {
 
 /// Returns a view of the set in `entry`, which must hold a set.
 #[inline]
-pub(crate) fn view(entry: &Entry) -> SetView<'_> {
+pub fn view(entry: &Entry) -> SetView<'_> {
     match entry.payload() {
         Payload::Object(Object::Set(table)) => SetView::Table(table),
         _ => {
@@ -127,7 +127,7 @@ impl<'a> SetView<'a> {
     }
 
     #[inline]
-    pub(crate) fn contains(self, member: &Probe<'_>) -> bool {
+    pub fn contains(self, member: &Probe<'_>) -> bool {
         match self {
             SetView::Intset(bytes) => member.value.as_int().is_some_and(|n| intset::contains(bytes, n)),
             SetView::Listpack(bytes) => find(bytes, member.value).is_some(),

@@ -63,7 +63,7 @@ pub enum FieldTtl {
 
 /// A hash field with its value and expire time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FieldEntry<'a> {
+pub struct FieldEntry<'a> {
     pub field: ListpackValue<'a>,
     pub value: ListpackValue<'a>,
     /// Unix time in ms, or `None` if the field has no TTL.
@@ -84,7 +84,7 @@ pub(crate) enum HashRepr<'a> {
 
 /// A read-only view of a hash that hides the fields expired at a given time.
 #[derive(Clone, Copy)]
-pub(crate) struct HashView<'a> {
+pub struct HashView<'a> {
     repr: HashRepr<'a>,
     now_ms: i64,
 }
@@ -92,7 +92,7 @@ pub(crate) struct HashView<'a> {
 /// Returns a view of the hash in `entry`, which must hold a hash, as of `now_ms` (Unix time in ms). Pass
 /// `i64::MIN` to include expired fields.
 #[inline]
-pub(crate) fn view(entry: &Entry, now_ms: i64) -> HashView<'_> {
+pub fn view(entry: &Entry, now_ms: i64) -> HashView<'_> {
     let repr = match entry.payload() {
         Payload::Object(Object::Hash(HashObject::Table(table))) => HashRepr::Table(table),
         Payload::Object(Object::Hash(HashObject::ListpackEx(bytes))) => HashRepr::ListpackEx(bytes),
@@ -198,7 +198,7 @@ impl<'a> HashView<'a> {
 
     /// Returns the value of a field, or `None` if it is missing or expired.
     #[inline]
-    pub(crate) fn get(self, field: &[u8]) -> Option<ListpackValue<'a>> {
+    pub fn get(self, field: &[u8]) -> Option<ListpackValue<'a>> {
         match self.repr {
             HashRepr::Shaped(shaped) => shaped.position(field).map(|field_index| shaped.value(field_index)),
             _ => self.item(field).map(|item| item.value),
@@ -229,7 +229,7 @@ impl<'a> HashView<'a> {
     }
 
     /// Iterates over the unexpired fields.
-    pub(crate) fn iter(self) -> impl Iterator<Item = FieldEntry<'a>> {
+    pub fn iter(self) -> impl Iterator<Item = FieldEntry<'a>> {
         let hiding = self.has_expired_fields();
         self.items().filter(move |item| !hiding || !self.is_expired(item))
     }

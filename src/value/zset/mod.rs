@@ -32,7 +32,7 @@ pub struct ZsetLimits {
 
 /// A read-only view of a sorted set in either encoding.
 #[derive(Clone, Copy)]
-pub(crate) enum ZsetView<'a> {
+pub enum ZsetView<'a> {
     /// Alternating members and scores.
     Listpack(&'a [u8]),
     /// A B+ tree with a hash table.
@@ -41,7 +41,7 @@ pub(crate) enum ZsetView<'a> {
 
 /// Returns a view of the sorted set in `entry`, which must hold a sorted set.
 #[inline]
-pub(crate) fn view(entry: &Entry) -> ZsetView<'_> {
+pub fn view(entry: &Entry) -> ZsetView<'_> {
     match entry.payload() {
         Payload::Object(Object::Zset(set)) => ZsetView::Skiplist(set),
         _ => ZsetView::Listpack(packed::bytes(entry).expect("a sorted set is packed or a tree")),
@@ -49,7 +49,7 @@ pub(crate) fn view(entry: &Entry) -> ZsetView<'_> {
 }
 
 /// An iterator over members and scores in rank order.
-pub(crate) enum ZsetIter<'a> {
+pub enum ZsetIter<'a> {
     Listpack(listpack::ListpackIter<'a>, Direction),
     Skiplist(sorted_set::SortedSetIter<'a>),
 }
@@ -127,7 +127,7 @@ impl<'a> ZsetView<'a> {
     }
 
     /// Iterates over the members with these ranks, clamped to the length.
-    pub(crate) fn range(self, ranks: Range<usize>, direction: Direction) -> ZsetIter<'a> {
+    pub fn range(self, ranks: Range<usize>, direction: Direction) -> ZsetIter<'a> {
         match self {
             ZsetView::Skiplist(set) => ZsetIter::Skiplist(set.range(ranks, direction)),
             ZsetView::Listpack(bytes) => {
@@ -139,7 +139,7 @@ impl<'a> ZsetView<'a> {
     }
 
     /// Iterates over all members in ascending order.
-    pub(crate) fn iter(self) -> ZsetIter<'a> {
+    pub fn iter(self) -> ZsetIter<'a> {
         self.range(0..self.len(), Direction::Forward)
     }
 

@@ -14,8 +14,6 @@
 //!
 //! Read `segment` first: it defines the bit layouts and the terms lane, slot word, window and home bucket.
 
-#[cfg(test)]
-mod bench;
 mod defrag;
 mod handle;
 mod prefetch;

@@ -7,8 +7,6 @@
 //! Every range query becomes a range of ranks: a [`SortedBound`] is converted to the number of members before
 //! it.
 
-#[cfg(test)]
-mod bench;
 mod btree;
 mod defrag;
 mod member;

@@ -1,9 +1,9 @@
-//! Manual microbenchmark of the sorted set:
-//! `cargo test --release --lib -- --ignored --nocapture bench_sorted`
+//! Microbenchmark of the sorted set. Run with `cargo bench -p aikv-collections --bench sorted_set`.
 
-use super::*;
-use crate::testing::Random;
+use aikv_collections::hash::hash_bytes;
+use aikv_collections::sorted_set::{Direction, SortedSet};
 use aikv_sys::clock::Moment;
+use aikv_sys::util::rng::Rng;
 use std::hint::black_box;
 
 fn member(number: u64) -> [u8; 16] {
@@ -19,11 +19,9 @@ fn time(label: &str, count: u64, work: impl FnOnce()) {
     println!("  {label}: {:.0} ns", start.elapsed().as_nanos() as f64 / count as f64);
 }
 
-#[test]
-#[ignore = "manual benchmark"]
-fn bench_sorted() {
+fn main() {
     const COUNT: u64 = 1_000_000;
-    type Score = fn(&mut Random, u64) -> f64;
+    type Score = fn(&mut Rng, u64) -> f64;
     let kinds: [(&str, Score); 3] = [
         ("random scores", |random, _| random.below(1 << 40) as f64),
         ("millisecond timestamps", |random, _| 1.7e12 + random.below(86_400_000) as f64),
@@ -31,7 +29,7 @@ fn bench_sorted() {
     ];
     for (name, score) in kinds {
         println!("{name}:");
-        let mut random = Random::new(1);
+        let mut random = Rng::from_seed(1);
         let mut set = SortedSet::new();
         time("insert", COUNT, || {
             for i in 0..COUNT {
@@ -45,8 +43,8 @@ fn bench_sorted() {
             "  bytes per member: {:.1} (allocation {:.1}, table {:.1}, tree {:.1})",
             per(members + set.memory_bytes()),
             per(members),
-            per(set.members.memory_bytes()),
-            per(set.tree.memory_bytes())
+            per(set.members().memory_bytes()),
+            per(set.memory_bytes() - set.members().memory_bytes())
         );
         let sampled: Vec<_> = (0..COUNT).map(|_| member(random.below(COUNT))).collect();
         time("rank", COUNT, || {

@@ -1,11 +1,11 @@
-//! Manual microbenchmark of the hash table with real entries:
-//! `cargo test --release --lib -- --ignored --nocapture bench_dict`
+//! Microbenchmark of the hash table with real entries. Run with
+//! `cargo bench -p aikv-collections --bench dict`.
 
-use super::Dict;
-use crate::entry::{Entry, NewPayload, Payload};
-use crate::hash::hash_key;
-use crate::testing::Random;
+use aikv_collections::dict::Dict;
+use aikv_collections::entry::{Entry, NewPayload, Payload};
+use aikv_collections::hash::hash_key;
 use aikv_sys::clock::Moment;
+use aikv_sys::util::rng::Rng;
 use std::hint::black_box;
 use std::time::Duration;
 
@@ -117,10 +117,8 @@ fn removals(dict: &mut Dict<Entry<()>>, keys: &[[u8; 16]]) -> (f64, WorstLatency
     (nanos(start.elapsed(), keys.len() as u64), worst)
 }
 
-#[test]
-#[ignore = "manual benchmark"]
-fn bench_dict() {
-    let mut random = Random::new(1);
+fn main() {
+    let mut random = Rng::from_seed(1);
     let start = Moment::now();
     for _ in 0..1_000_000 {
         black_box(Moment::now());

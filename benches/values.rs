@@ -1,10 +1,11 @@
-//! Microbenchmarks of the data types. Run them with `cargo test --release --lib -- --ignored --nocapture
-//! bench_values`.
+//! Microbenchmarks of the data types. Run with `cargo bench --bench values`.
 
-use super::*;
-use aikv_collections::testing::Random;
+use aikv::testing::config::Config;
+use aikv::testing::value::{Direction, EncodingLimits, Entry, ValueType, empty_entry, encoding};
+use aikv::testing::value::{hash, list, set, zset};
 use aikv_sys::alloc;
 use aikv_sys::clock::Moment;
+use aikv_sys::util::rng::Rng;
 use std::hint::black_box;
 
 const COUNT: u64 = 1_000_000;
@@ -37,7 +38,7 @@ fn build(label: &str, kind: ValueType, mut add: impl FnMut(&mut Entry, u64)) -> 
     entry
 }
 
-fn lists(limits: &EncodingLimits, random: &mut Random) {
+fn lists(limits: &EncodingLimits, random: &mut Rng) {
     for end in [list::ListEnd::Back, list::ListEnd::Front] {
         let entry = build("push", ValueType::List, |entry, i| {
             list::push(entry, &limits.list, end, [&text(b"element:", i)[..]].into_iter());
@@ -54,7 +55,7 @@ fn lists(limits: &EncodingLimits, random: &mut Random) {
     }
 }
 
-fn sets(limits: &EncodingLimits, random: &mut Random) {
+fn sets(limits: &EncodingLimits, random: &mut Rng) {
     let entry = build("sadd", ValueType::Set, |entry, i| {
         set::add(entry, &limits.set, &set::Probe::new(&text(b"element:", i)));
     });
@@ -65,7 +66,7 @@ fn sets(limits: &EncodingLimits, random: &mut Random) {
     });
 }
 
-fn hashes(limits: &EncodingLimits, random: &mut Random) {
+fn hashes(limits: &EncodingLimits, random: &mut Rng) {
     let entry = build("hset", ValueType::Hash, |entry, i| {
         let (field, value) = (text(b"field:00", i), text(b"value:00", i));
         hash::set(entry, &limits.hash, &field, &value, hash::FieldTtl::Clear);
@@ -91,7 +92,7 @@ fn hashes(limits: &EncodingLimits, random: &mut Random) {
     });
 }
 
-fn sorted_sets(limits: &EncodingLimits, random: &mut Random) {
+fn sorted_sets(limits: &EncodingLimits, random: &mut Rng) {
     let entry = build("zadd", ValueType::Zset, |entry, i| {
         let score = random.below(1 << 40) as f64;
         zset::set(entry, &limits.zset, &text(b"element:", i), score);
@@ -118,16 +119,14 @@ fn sorted_sets(limits: &EncodingLimits, random: &mut Random) {
     });
 }
 
-#[test]
-#[ignore = "benchmark"]
-fn bench_values() {
+fn main() {
     let limits = EncodingLimits::from_config(&Config::default());
-    let mut random = Random::new(1);
+    let mut random = Rng::from_seed(1);
     time("baseline: format and box one element", COUNT, || {
         (0..COUNT).for_each(|i| drop(black_box(Box::new(text(b"element:", i)))));
     });
     for (name, run) in [
-        ("lists", lists as fn(&EncodingLimits, &mut Random)),
+        ("lists", lists as fn(&EncodingLimits, &mut Rng)),
         ("sets", sets),
         ("hashes", hashes),
         ("sorted sets", sorted_sets),
