@@ -1,6 +1,6 @@
 //! Listening sockets: TCP on each configured address, and a Unix socket.
 
-use super::LISTENERS;
+use super::FIRST_LISTENER_TOKEN;
 use super::connection::Stream;
 use crate::client::ConnInfo;
 use crate::config::Config;
@@ -23,7 +23,8 @@ enum Listener {
 /// The server's TCP, TLS and Unix listening sockets.
 #[derive(Default)]
 pub(super) struct Listeners {
-    /// Listener `i` has token `LISTENERS + i`, so its index must not change while it is registered.
+    /// Listener `i` has token `FIRST_LISTENER_TOKEN + i`, so its index must not change while it is
+    /// registered.
     list: Vec<Option<Listener>>,
 }
 
@@ -115,7 +116,7 @@ impl Listeners {
     }
 
     fn add(&mut self, mut listener: Listener, registry: &Registry) -> io::Result<()> {
-        let token = Token(LISTENERS + self.list.len());
+        let token = Token(FIRST_LISTENER_TOKEN + self.list.len());
         match &mut listener {
             Listener::Tcp { socket, .. } => registry.register(socket, token, Interest::READABLE)?,
             Listener::Unix(unix, _) => registry.register(unix, token, Interest::READABLE)?,
@@ -147,7 +148,7 @@ impl Listeners {
 
     /// Re-registers listener `i`, so that epoll reports pending connections again.
     pub(crate) fn rearm(&mut self, i: usize, registry: &Registry) {
-        let token = Token(LISTENERS + i);
+        let token = Token(FIRST_LISTENER_TOKEN + i);
         let result = match &mut self.list[i] {
             Some(Listener::Tcp { socket, .. }) => registry.reregister(socket, token, Interest::READABLE),
             Some(Listener::Unix(unix, _)) => registry.reregister(unix, token, Interest::READABLE),

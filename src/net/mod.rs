@@ -52,8 +52,8 @@ const WAKER: Token = Token(RESERVED_TOKENS + 2);
 const RDB_PIPE: Token = Token(RESERVED_TOKENS + 3);
 /// The HTTP thread requests a metrics snapshot.
 const METRICS: Token = Token(RESERVED_TOKENS - 1);
-/// Listener `i` has token `LISTENERS + i`.
-const LISTENERS: usize = RESERVED_TOKENS + 4;
+/// Listener `i` has token `FIRST_LISTENER_TOKEN + i`.
+const FIRST_LISTENER_TOKEN: usize = RESERVED_TOKENS + 4;
 /// Maximum number of events per poll.
 const EVENTS_MAX: usize = 1024;
 /// The low bits of a client token hold the client index. The bits above hold the low bits of the client ID,
@@ -221,7 +221,7 @@ impl Reactor {
             }
             RDB_PIPE => self.server.on_rdb_pipe_readable(),
             METRICS => self.publish_metrics(),
-            Token(token) if token >= LISTENERS => self.accept(token - LISTENERS),
+            Token(token) if token >= FIRST_LISTENER_TOKEN => self.accept(token - FIRST_LISTENER_TOKEN),
             Token(token) => {
                 let index = token_index(token);
                 let Some(connection) = self.connections.get_mut(index) else {

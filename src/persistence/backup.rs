@@ -94,7 +94,7 @@ impl Backup {
     }
 
     /// Hard-links an AOF file into the backup directory.
-    fn link(&mut self, from: &Path, dir: &Path) -> io::Result<()> {
+    fn hard_link(&mut self, from: &Path, dir: &Path) -> io::Result<()> {
         let to = dir.join(from.file_name().unwrap_or_default());
         std::fs::hard_link(from, &to)?;
         self.files.push(to);
@@ -197,7 +197,7 @@ impl Persistence {
         let dir = self.backup.dir.clone();
         let name =
             self.aof.files().manifest().base.as_ref().map_or_else(String::new, |entry| entry.name.clone());
-        match self.backup.link(&self.aof.files().dir().file(&name), &dir) {
+        match self.backup.hard_link(&self.aof.files().dir().file(&name), &dir) {
             Ok(()) => self.backup.phase = BackupState::Incrementing(name),
             Err(error) => self.fail_backup(ctx, format!("{}: {error}", dir.display())),
         }
@@ -253,7 +253,7 @@ impl Persistence {
         manifest.incrs.pop();
         manifest.history.clear();
         for entry in &manifest.incrs {
-            self.backup.link(&aof_dir.file(&entry.name), &dir)?;
+            self.backup.hard_link(&aof_dir.file(&entry.name), &dir)?;
         }
         let path = dir.join(Manifest::file_name(&aof_dir.aof_name));
         manifest.store(&path)?;

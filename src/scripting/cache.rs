@@ -47,7 +47,7 @@ pub struct Script {
     pub flags: ScriptFlags,
     function: FunctionRef,
     /// Position in the LRU list, or `None` if the script is pinned.
-    links: Option<LruLinks>,
+    lru_links: Option<LruLinks>,
 }
 
 /// The cached EVAL scripts and the Lua VM that runs them.
@@ -148,26 +148,26 @@ impl ScriptCache {
         }
         let (sha, body): (Sha, Arc<[u8]>) = (hex_sha(body), body.into());
         self.body_bytes += body.len();
-        let id = self.scripts.insert(Script { sha, body: body.clone(), flags, function, links: None });
+        let id = self.scripts.insert(Script { sha, body: body.clone(), flags, function, lru_links: None });
         self.by_body.insert(body, id);
         self.by_sha.insert(sha, id);
         if origin == ScriptOrigin::Eval {
-            self.link(id);
+            self.lru_push(id);
         }
         Ok(ScriptId(id))
     }
 
     /// Exempts a script from eviction.
     pub(crate) fn pin(&mut self, id: ScriptId) {
-        self.unlink(id.0);
+        self.lru_remove(id.0);
     }
 
     /// Marks a script as most recently used.
     #[inline]
     pub(crate) fn touch(&mut self, id: ScriptId) {
-        if self.newest != Some(id.0) && self.scripts[id.0].links.is_some() {
-            self.unlink(id.0);
-            self.link(id.0);
+        if self.newest != Some(id.0) && self.scripts[id.0].lru_links.is_some() {
+            self.lru_remove(id.0);
+            self.lru_push(id.0);
         }
     }
 
@@ -215,7 +215,7 @@ impl ScriptCache {
     }
 
     fn remove(&mut self, id: usize) {
-        self.unlink(id);
+        self.lru_remove(id);
         let script = self.scripts.remove(id);
         self.by_body.remove(&script.body);
         self.by_sha.remove(&script.sha);
@@ -224,31 +224,31 @@ impl ScriptCache {
     }
 
     /// Inserts a script at the most recently used end of the LRU list.
-    fn link(&mut self, id: usize) {
-        self.scripts[id].links = Some(LruLinks { older: self.newest, newer: None });
+    fn lru_push(&mut self, id: usize) {
+        self.scripts[id].lru_links = Some(LruLinks { older: self.newest, newer: None });
         match self.newest {
-            Some(newest) => self.links(newest).newer = Some(id),
+            Some(newest) => self.lru_links_mut(newest).newer = Some(id),
             None => self.oldest = Some(id),
         }
         self.newest = Some(id);
         self.evictable += 1;
     }
 
-    fn unlink(&mut self, id: usize) {
-        let Some(LruLinks { older, newer }) = self.scripts[id].links.take() else { return };
+    fn lru_remove(&mut self, id: usize) {
+        let Some(LruLinks { older, newer }) = self.scripts[id].lru_links.take() else { return };
         match older {
-            Some(older) => self.links(older).newer = newer,
+            Some(older) => self.lru_links_mut(older).newer = newer,
             None => self.oldest = newer,
         }
         match newer {
-            Some(newer) => self.links(newer).older = older,
+            Some(newer) => self.lru_links_mut(newer).older = older,
             None => self.newest = older,
         }
         self.evictable -= 1;
     }
 
-    fn links(&mut self, id: usize) -> &mut LruLinks {
-        self.scripts[id].links.as_mut().expect("neighbors are in the LRU list")
+    fn lru_links_mut(&mut self, id: usize) -> &mut LruLinks {
+        self.scripts[id].lru_links.as_mut().expect("neighbors are in the LRU list")
     }
 }
 

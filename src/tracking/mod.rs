@@ -136,7 +136,8 @@ pub struct Tracking {
     /// A vector, so that a random key can be picked for eviction.
     table: Vec<TrackedKey>,
     indexes: HashMap<Arc<[u8]>, usize>,
-    items: usize,
+    /// Number of (key, client) pairs in `table` (`tracking_total_items` in INFO).
+    pair_count: usize,
     prefixes: BTreeMap<Box<[u8]>, PrefixState>,
     /// Prefixes with pending invalidations.
     dirty_prefixes: BTreeSet<Box<[u8]>>,
@@ -174,7 +175,7 @@ impl Tracking {
 
     /// Returns the number of (key, client) pairs in the table.
     pub(crate) fn item_count(&self) -> usize {
-        self.items
+        self.pair_count
     }
 
     pub(crate) fn prefix_count(&self) -> usize {
@@ -244,12 +245,12 @@ impl Tracking {
             }
         };
         let clients = &mut self.table[index].clients;
-        self.items += usize::from(clients.insert(id));
+        self.pair_count += usize::from(clients.insert(id));
         // The IDs of clients that stopped tracking are removed lazily.
         if clients.len() > 2 * self.clients.len() + STALE_CLIENTS_MAX {
             let all = clients.len();
             clients.retain(|id| self.clients.contains_key(id));
-            self.items -= all - clients.len();
+            self.pair_count -= all - clients.len();
         }
     }
 
@@ -270,7 +271,7 @@ impl Tracking {
         if let Some(moved) = self.table.get(index) {
             *self.indexes.get_mut(&moved.key).expect("every tracked key is indexed") = index;
         }
-        self.items -= clients.len();
+        self.pair_count -= clients.len();
         (key, clients)
     }
 
@@ -306,7 +307,7 @@ impl Tracking {
     pub fn clear(&mut self) {
         self.table = Vec::new();
         self.indexes = HashMap::new();
-        self.items = 0;
+        self.pair_count = 0;
     }
 
     /// Evicts a bounded number of random keys if the table has more than `max` (0 means no limit). Returns

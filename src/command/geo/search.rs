@@ -196,11 +196,12 @@ enum CenterSyntax {
 /// Where a command puts its result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Target {
-    Replied,
+    /// In the reply.
+    Reply,
     /// In a key if STORE or STOREDIST is given, otherwise in the reply.
-    MayBeStored,
+    ReplyOrKey,
     /// In the first key argument.
-    Stored,
+    Key,
 }
 
 /// Describes one of the search commands.
@@ -232,12 +233,12 @@ const fn search_variant(target: Target) -> SearchVariant {
         with_option_error: SEARCH_STORE_CONFLICT,
     }
 }
-const GEORADIUS: SearchVariant = radius_variant(CenterSyntax::Coordinates, Target::MayBeStored);
-const GEORADIUS_RO: SearchVariant = radius_variant(CenterSyntax::Coordinates, Target::Replied);
-const GEORADIUSBYMEMBER: SearchVariant = radius_variant(CenterSyntax::Member, Target::MayBeStored);
-const GEORADIUSBYMEMBER_RO: SearchVariant = radius_variant(CenterSyntax::Member, Target::Replied);
-const GEOSEARCH: SearchVariant = search_variant(Target::Replied);
-const GEOSEARCHSTORE: SearchVariant = search_variant(Target::Stored);
+const GEORADIUS: SearchVariant = radius_variant(CenterSyntax::Coordinates, Target::ReplyOrKey);
+const GEORADIUS_RO: SearchVariant = radius_variant(CenterSyntax::Coordinates, Target::Reply);
+const GEORADIUSBYMEMBER: SearchVariant = radius_variant(CenterSyntax::Member, Target::ReplyOrKey);
+const GEORADIUSBYMEMBER_RO: SearchVariant = radius_variant(CenterSyntax::Member, Target::Reply);
+const GEOSEARCH: SearchVariant = search_variant(Target::Reply);
+const GEOSEARCHSTORE: SearchVariant = search_variant(Target::Key);
 
 /// The sort order of the result, by distance from the center.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -256,7 +257,7 @@ struct Query<'a> {
     /// Length of the distance unit in meters.
     unit: f64,
     with_distance: bool,
-    with_score: bool,
+    with_hash: bool,
     with_coord: bool,
     order: Option<Order>,
     /// Maximum number of results, or 0 for no limit.
@@ -280,12 +281,12 @@ impl<'a> Query<'a> {
             polygon: None,
             unit: 1.0,
             with_distance: false,
-            with_score: false,
+            with_hash: false,
             with_coord: false,
             order: None,
             count: 0,
             any: false,
-            to: (variant.target == Target::Stored).then(|| HashedKey::new(args.get(1))),
+            to: (variant.target == Target::Key).then(|| HashedKey::new(args.get(1))),
             store_distances: false,
         };
         let options = match variant.center_syntax {
@@ -302,7 +303,7 @@ impl<'a> Query<'a> {
                 }
                 5
             }
-            CenterSyntax::Options if variant.target == Target::Stored => 3,
+            CenterSyntax::Options if variant.target == Target::Key => 3,
             CenterSyntax::Options => 2,
         };
         let mut from_member = false;
@@ -363,7 +364,7 @@ impl<'a> Query<'a> {
         if cursor.take_keyword("withdist") {
             self.with_distance = true;
         } else if cursor.take_keyword("withhash") {
-            self.with_score = true;
+            self.with_hash = true;
         } else if cursor.take_keyword("withcoord") {
             self.with_coord = true;
         } else if cursor.take_keyword("any") {
@@ -389,7 +390,7 @@ impl<'a> Query<'a> {
         variant: &SearchVariant,
     ) -> Result<bool, CmdError> {
         match variant.target {
-            Target::MayBeStored if cursor.remaining() >= 2 => {
+            Target::ReplyOrKey if cursor.remaining() >= 2 => {
                 self.store_distances = match () {
                     () if cursor.take_keyword("store") => false,
                     () if cursor.take_keyword("storedist") => true,
@@ -398,7 +399,7 @@ impl<'a> Query<'a> {
                 self.to = Some(HashedKey::new(cursor.take()?));
                 Ok(true)
             }
-            Target::Stored if cursor.take_keyword("storedist") => {
+            Target::Key if cursor.take_keyword("storedist") => {
                 self.store_distances = true;
                 Ok(true)
             }
@@ -447,7 +448,7 @@ impl<'a> Query<'a> {
 
     /// Rejects incompatible options and applies the default order.
     fn check(&mut self, args: Args<'_>, variant: &SearchVariant, from_member: bool) -> Result<(), CmdError> {
-        if self.to.is_some() && (self.with_distance || self.with_score || self.with_coord) {
+        if self.to.is_some() && (self.with_distance || self.with_hash || self.with_coord) {
             return Err(variant.with_option_error.clone());
         }
         let exactly_one = |of: &str| {
@@ -523,7 +524,7 @@ fn find(query: &Query<'_>, view: zset::ZsetView<'_>) -> Vec<Hit> {
 }
 
 fn search(ctx: &mut Ctx<'_>, variant: &SearchVariant) -> CmdResult {
-    let source = ctx.key(if variant.target == Target::Stored { 2 } else { 1 });
+    let source = ctx.key(if variant.target == Target::Key { 2 } else { 1 });
     let entry = check_type(ctx.ks.read(ctx.db, source), ValueType::Zset)?;
     let view = entry.as_ref().map(|entry| zset::view(entry));
     let query = Query::parse(ctx.args, variant, view)?;
@@ -542,7 +543,7 @@ fn search(ctx: &mut Ctx<'_>, variant: &SearchVariant) -> CmdResult {
 }
 
 fn reply_hits(reply: &mut Reply, query: &Query<'_>, hits: &[Hit]) {
-    let extras = [query.with_distance, query.with_score, query.with_coord];
+    let extras = [query.with_distance, query.with_hash, query.with_coord];
     let extras = extras.into_iter().filter(|wanted| *wanted).count();
     reply.array(hits.len());
     for hit in hits {
@@ -553,7 +554,7 @@ fn reply_hits(reply: &mut Reply, query: &Query<'_>, hits: &[Hit]) {
         if query.with_distance {
             reply_distance(reply, hit.distance / query.unit);
         }
-        if query.with_score {
+        if query.with_hash {
             reply.int(hit.score as i64);
         }
         if query.with_coord {

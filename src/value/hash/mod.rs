@@ -569,7 +569,7 @@ pub(super) fn load(
         (Some(shaped), _) => new_key.entry(ValueType::Hash, packed::payload(&shaped)),
         (None, 2) => {
             let shape = shape::for_names(listpack::iter(&lp).step_by(2));
-            shape.iter().for_each(|shape| shape::record_guess(key, shape));
+            shape.iter().for_each(|shape| shape::record_recent_shape(key, shape));
             let shaped = shape.and_then(|shape| shaped::pack(shape, listpack::iter(&lp).skip(1).step_by(2)));
             new_key.entry(ValueType::Hash, packed::payload(shaped.as_deref().unwrap_or(&lp)))
         }

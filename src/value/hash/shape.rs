@@ -160,7 +160,7 @@ struct ShapeRegistry {
     lookup: [AtomicU16; LOOKUP_SLOTS],
     /// Field lists that are not shapes yet. Each slot holds some hash bits and a request count.
     candidates: [AtomicU32; CANDIDATE_SLOTS],
-    /// Recently used shape IDs plus one. See [`guess`].
+    /// Recently used shape IDs plus one. See [`recent_shape`].
     recent: [AtomicU16; RECENT_SLOTS],
     /// Maximum number of shapes.
     limit: usize,
@@ -253,14 +253,14 @@ pub(super) fn for_names<'n>(
 }
 
 /// Returns the shape last recorded for `key`. The caller derives `key` from what it knows before it has read
-/// all names, and must verify the guess.
-pub(super) fn guess(key: u64) -> Option<&'static Shape> {
+/// all names, and must verify that the shape matches.
+pub(super) fn recent_shape(key: u64) -> Option<&'static Shape> {
     let id = SHAPES.recent[key as usize % RECENT_SLOTS].load(Relaxed).checked_sub(1)?;
     Some(by_id(id))
 }
 
-/// Records `shape` as the result of [`guess`] for `key`.
-pub(super) fn record_guess(key: u64, shape: &Shape) {
+/// Records `shape` as the result of [`recent_shape`] for `key`.
+pub(super) fn record_recent_shape(key: u64, shape: &Shape) {
     SHAPES.recent[key as usize % RECENT_SLOTS].store(shape.id + 1, Relaxed);
 }
 

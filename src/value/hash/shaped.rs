@@ -155,10 +155,14 @@ pub(super) struct ShapedBuilder {
 }
 
 impl ShapedBuilder {
-    /// Starts with the shape that [`shape::guess`] returns for `key`, if any. `bytes` is an upper bound on
-    /// the size of the values.
+    /// Starts with the shape that [`shape::recent_shape`] returns for `key`, if any. `bytes` is an upper
+    /// bound on the size of the values.
     pub(super) fn new(key: u64, bytes: usize) -> Option<ShapedBuilder> {
-        shape::guess(key).map(|shape| ShapedBuilder { shape, count: 0, values: Vec::with_capacity(bytes) })
+        shape::recent_shape(key).map(|shape| ShapedBuilder {
+            shape,
+            count: 0,
+            values: Vec::with_capacity(bytes),
+        })
     }
 
     /// Consumes the next field name. Returns false if it does not match the guessed shape.

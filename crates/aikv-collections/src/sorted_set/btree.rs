@@ -95,7 +95,7 @@ impl SortedBound<'_> {
 
     /// Returns true if this bound falls within or after the child at `at`.
     #[inline(always)]
-    fn reaches(&self, inner: &Inner, at: usize) -> bool {
+    fn is_in_or_after_child(&self, inner: &Inner, at: usize) -> bool {
         let score = inner.entries.scores[at];
         match self {
             // A member belongs to the child that starts with it. The scores usually decide, which saves a
@@ -130,8 +130,8 @@ impl SortedBound<'_> {
         while low < high {
             let middle = (low + high) / 2;
             let is_after = match rounded_score {
-                Some(key) if leaf.keys[middle] < key => true,
-                Some(key) if leaf.keys[middle] > key => false,
+                Some(bound) if leaf.rounded_scores[middle] < bound => true,
+                Some(bound) if leaf.rounded_scores[middle] > bound => false,
                 _ => exact(leaf.link(middle)),
             };
             if is_after {
@@ -149,7 +149,7 @@ impl SortedBound<'_> {
         let (mut low, mut high) = (0, inner.len() - 1);
         while low < high {
             let middle = (low + high).div_ceil(2);
-            if self.reaches(inner, middle) {
+            if self.is_in_or_after_child(inner, middle) {
                 low = middle;
             } else {
                 high = middle - 1;
@@ -237,7 +237,7 @@ impl BTree {
                 at = bound.child_in(inner);
             }
             inner.entries.counts[at] += 1;
-            if at == 0 && !bound.reaches(inner, 0) {
+            if at == 0 && !bound.is_in_or_after_child(inner, 0) {
                 inner.entries.scores[0] = score;
                 inner.entries.firsts[0] = Some(link);
             }
@@ -336,7 +336,7 @@ impl BTree {
         if height > 0 {
             // SAFETY: a child above height 0 is an inner node, and the tree is mutably borrowed.
             let child = unsafe { inner(parent.node(at)) };
-            let at_end = last && bound.reaches(child, child.len() - 1);
+            let at_end = last && bound.is_in_or_after_child(child, child.len() - 1);
             self.split_inner(parent, at, if at_end { INNER_CAPACITY - 2 } else { INNER_CAPACITY / 2 });
             return;
         }
@@ -555,7 +555,7 @@ impl BTree {
         // SAFETY: links in the tree point to live members.
         let fits = unsafe { bound.is_after(before.score(), before) && !bound.is_after(after.score(), after) };
         if fits {
-            leaf.keys[pos.slot] = new as f32;
+            leaf.rounded_scores[pos.slot] = new as f32;
         }
         fits
     }
@@ -652,7 +652,7 @@ impl BTree {
             for slot in 0..leaf.len() {
                 // SAFETY: links in the tree point to live members.
                 let (score, bytes) = unsafe { (leaf.link(slot).score(), leaf.link(slot).bytes()) };
-                assert_eq!(leaf.keys[slot], score as f32);
+                assert_eq!(leaf.rounded_scores[slot], score as f32);
                 assert!(before.is_none_or(|(s, b)| s < score || (s == score && b < bytes)));
                 before = Some((score, bytes));
             }

@@ -21,7 +21,7 @@ pub(super) struct Leaf {
     pub(super) prev: Option<NonNull<Leaf>>,
     pub(super) next: Option<NonNull<Leaf>>,
     /// Scores rounded to `f32`. `a as f32 < b as f32` implies `a < b`.
-    pub(super) keys: [f32; LEAF_CAPACITY],
+    pub(super) rounded_scores: [f32; LEAF_CAPACITY],
     pub(super) links: [Option<MemberPtr>; LEAF_CAPACITY],
 }
 
@@ -66,7 +66,7 @@ impl Leaf {
             len: 0,
             prev: None,
             next: None,
-            keys: [0.0; LEAF_CAPACITY],
+            rounded_scores: [0.0; LEAF_CAPACITY],
             links: [None; LEAF_CAPACITY],
         })
     }
@@ -82,9 +82,9 @@ impl Leaf {
 
     pub(super) fn insert(&mut self, slot: usize, link: MemberPtr, score: f64) {
         let len = self.len();
-        open_gap(&mut self.keys, len, slot, 1);
+        open_gap(&mut self.rounded_scores, len, slot, 1);
         open_gap(&mut self.links, len, slot, 1);
-        self.keys[slot] = score as f32;
+        self.rounded_scores[slot] = score as f32;
         self.links[slot] = Some(link);
         self.len += 1;
     }
@@ -92,10 +92,10 @@ impl Leaf {
     /// Prepends the members of `run`, which is in descending order.
     pub(super) fn prepend(&mut self, run: &[(MemberPtr, f64)]) {
         let (len, n) = (self.len(), run.len());
-        open_gap(&mut self.keys, len, 0, n);
+        open_gap(&mut self.rounded_scores, len, 0, n);
         open_gap(&mut self.links, len, 0, n);
         for (slot, (link, score)) in run.iter().rev().enumerate() {
-            self.keys[slot] = *score as f32;
+            self.rounded_scores[slot] = *score as f32;
             self.links[slot] = Some(*link);
         }
         self.len += n as u32;
@@ -103,7 +103,7 @@ impl Leaf {
 
     pub(super) fn remove(&mut self, slot: usize, n: usize) {
         let len = self.len();
-        close_gap(&mut self.keys, len, slot, n);
+        close_gap(&mut self.rounded_scores, len, slot, n);
         close_gap(&mut self.links, len, slot, n);
         self.len -= n as u32;
     }
@@ -111,7 +111,7 @@ impl Leaf {
     /// Moves the first `n` of `right` to the end of `self`.
     pub(super) fn take_front_of(&mut self, right: &mut Leaf, n: usize) {
         let len = self.len();
-        self.keys[len..len + n].copy_from_slice(&right.keys[..n]);
+        self.rounded_scores[len..len + n].copy_from_slice(&right.rounded_scores[..n]);
         self.links[len..len + n].copy_from_slice(&right.links[..n]);
         self.len += n as u32;
         right.remove(0, n);
@@ -120,9 +120,9 @@ impl Leaf {
     /// Moves the last `n` of `left` to the front of `self`.
     pub(super) fn take_back_of(&mut self, left: &mut Leaf, n: usize) {
         let (len, from) = (self.len(), left.len() - n);
-        open_gap(&mut self.keys, len, 0, n);
+        open_gap(&mut self.rounded_scores, len, 0, n);
         open_gap(&mut self.links, len, 0, n);
-        self.keys[..n].copy_from_slice(&left.keys[from..from + n]);
+        self.rounded_scores[..n].copy_from_slice(&left.rounded_scores[from..from + n]);
         self.links[..n].copy_from_slice(&left.links[from..from + n]);
         self.len += n as u32;
         left.len -= n as u32;
