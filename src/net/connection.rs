@@ -10,7 +10,7 @@ use crate::tls::{TlsContext, TlsStream, describe_error};
 use aikv_collections::blob::zeroed;
 use aikv_sys::blocking_socket;
 use aikv_sys::log;
-use mio::event::Source;
+use mio::event::{Event, Source};
 use mio::net::{TcpStream, UnixStream};
 use mio::{Interest, Registry, Token};
 use std::io::{self, IoSlice, Read, Write};
@@ -146,19 +146,19 @@ pub(super) struct Connection {
     stream: Stream,
     token: usize,
     /// The socket may have data to read.
-    pub readable: bool,
+    readable: bool,
     /// The socket may have send buffer space.
-    pub writable: bool,
+    writable: bool,
     /// The peer has closed its write side. Reading continues until EOF.
-    pub read_closed: bool,
+    read_closed: bool,
     /// The connection is broken, so nothing more can be sent.
-    pub failed: bool,
+    failed: bool,
     /// The connection is on a ready list or in the handshake queue.
-    pub queued: bool,
+    queued: bool,
     /// Output is waiting for the socket to become writable.
     pub blocked_on_write: bool,
     /// The TCP connect or the TLS handshake is still in progress.
-    pub connecting: bool,
+    connecting: bool,
     /// Size of the last read in bytes.
     pub last_read: usize,
     /// Current receive low-water mark (`SO_RCVLOWAT`) in bytes.
@@ -203,6 +203,87 @@ impl Connections {
 }
 
 impl Connection {
+    /// Returns true if the socket may have data to read.
+    #[inline]
+    pub(super) fn is_readable(&self) -> bool {
+        self.readable
+    }
+
+    /// Returns true if the socket may have send buffer space.
+    #[inline]
+    pub(super) fn is_writable(&self) -> bool {
+        self.writable
+    }
+
+    /// Returns true if the peer has closed its write side.
+    #[inline]
+    pub(super) fn is_read_closed(&self) -> bool {
+        self.read_closed
+    }
+
+    /// Returns true if the connection is broken.
+    #[inline]
+    pub(super) fn has_failed(&self) -> bool {
+        self.failed
+    }
+
+    /// Returns true if the connection is on a ready list or in the handshake queue.
+    #[inline]
+    pub(super) fn is_queued(&self) -> bool {
+        self.queued
+    }
+
+    /// Returns true during the TCP connect and the TLS handshake.
+    #[inline]
+    pub(super) fn is_connecting(&self) -> bool {
+        self.connecting
+    }
+
+    /// Marks the connection as queued. Returns false if it already was, so that it is never queued twice.
+    #[inline]
+    pub(super) fn try_mark_queued(&mut self) -> bool {
+        !std::mem::replace(&mut self.queued, true)
+    }
+
+    /// Records that the connection was taken off its queue.
+    #[inline]
+    pub(super) fn mark_dequeued(&mut self) {
+        self.queued = false;
+    }
+
+    /// Keeps an accepted connection out of service until its TLS handshake is complete.
+    pub(super) fn await_handshake(&mut self) {
+        self.connecting = true;
+    }
+
+    /// Keeps an outgoing connection out of service until it is connected.
+    pub(super) fn await_connect(&mut self) {
+        self.connecting = true;
+        self.readable = false;
+    }
+
+    /// Records a close that is reported during the TLS handshake, because the edge-triggered event will not
+    /// repeat.
+    pub(super) fn on_event_while_connecting(&mut self, event: &Event) {
+        self.read_closed |= event.is_read_closed() && self.is_tls();
+    }
+
+    /// Records a writable event. Returns true if output was waiting for it.
+    #[inline]
+    pub(super) fn on_writable(&mut self) -> bool {
+        self.writable = true;
+        std::mem::take(&mut self.blocked_on_write)
+    }
+
+    /// Records an event that reports input, a close or an error.
+    #[inline]
+    pub(super) fn on_readable(&mut self, event: &Event) {
+        self.readable = true;
+        self.read_closed |= event.is_read_closed() || event.is_error();
+        // A closed Unix socket does not report an error event.
+        self.failed |= event.is_error() || (event.is_write_closed() && self.is_unix());
+    }
+
     /// Puts the connection into normal service once it is connected and any TLS handshake is complete.
     pub(crate) fn mark_established(&mut self) {
         self.connecting = false;

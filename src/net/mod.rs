@@ -230,28 +230,19 @@ impl Reactor {
                 if connection.token() != token {
                     return;
                 }
-                if connection.connecting {
-                    // The event is edge-triggered and will not repeat.
-                    connection.read_closed |= event.is_read_closed() && connection.is_tls();
+                if connection.is_connecting() {
+                    connection.on_event_while_connecting(event);
                     return if connection.is_tls() {
                         self.queue_handshake(index)
                     } else {
                         self.finish_connecting(index)
                     };
                 }
-                if event.is_writable() {
-                    connection.writable = true;
-                    if connection.blocked_on_write {
-                        connection.blocked_on_write = false;
-                        self.server.clients.schedule_write(index);
-                    }
+                if event.is_writable() && connection.on_writable() {
+                    self.server.clients.schedule_write(index);
                 }
                 if event.is_readable() || event.is_read_closed() || event.is_error() {
-                    connection.readable = true;
-                    connection.read_closed |= event.is_read_closed() || event.is_error();
-                    // A closed Unix socket does not report an error event.
-                    connection.failed |=
-                        event.is_error() || (event.is_write_closed() && connection.is_unix());
+                    connection.on_readable(event);
                     self.enqueue(index);
                 }
             }
@@ -261,9 +252,8 @@ impl Reactor {
     /// Adds a client to the current ready list unless it is already queued.
     fn enqueue(&mut self, index: ClientIndex) {
         if let Some(connection) = self.connections.get_mut(index)
-            && !connection.queued
+            && connection.try_mark_queued()
         {
-            connection.queued = true;
             self.ready.push(index);
         }
     }
@@ -273,10 +263,9 @@ impl Reactor {
     /// that closed client.
     fn enqueue_next(&mut self, index: ClientIndex) {
         if let Some(connection) = self.connections.get_mut(index)
-            && !connection.queued
-            && !connection.connecting
+            && !connection.is_connecting()
+            && connection.try_mark_queued()
         {
-            connection.queued = true;
             self.next_ready.push(index);
         }
     }
@@ -371,7 +360,7 @@ impl Reactor {
             |stream| Connection::register(stream, token, &self.server.config, self.poll.registry());
         match stream.and_then(register) {
             Ok(mut connection) if conn_info.is_tls => {
-                connection.connecting = true;
+                connection.await_handshake();
                 self.connections.insert(index, connection);
                 self.start_handshake_timeout(token);
             }
@@ -413,8 +402,7 @@ impl Reactor {
         });
         match registered {
             Ok(mut connection) => {
-                connection.connecting = true;
-                connection.readable = false;
+                connection.await_connect();
                 self.connections.insert(index, connection);
             }
             Err(error) => self.server.on_primary_connect_failed(index, &io_error_text(&error)),

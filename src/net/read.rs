@@ -26,7 +26,7 @@ pub(super) const BATCH_BUFFERS_BYTES: usize = BATCH_READ_BYTES * PREFETCH_CLIENT
 fn batch_read_socket<'a>(connection: &'a Connection, client: &Client) -> Option<BorrowedFd<'a>> {
     let is_normal = client.role == ClientRole::Normal && client.close.is_none();
     let is_between_requests = !client.query_buf.has_more() && !client.query_buf.is_mid_request();
-    let was_short = connection.readable && connection.last_read <= SHORT_INPUT;
+    let was_short = connection.is_readable() && connection.last_read <= SHORT_INPUT;
     connection.batchable_socket().filter(|_| is_normal && is_between_requests && was_short)
 }
 
@@ -42,7 +42,7 @@ impl Reactor {
         let has_data = self.batch_read(indexes);
         for (&index, was_read) in indexes.iter().zip(has_data) {
             let Some(connection) = self.connections.get_mut(index) else { continue };
-            connection.queued = false;
+            connection.mark_dequeued();
             if !(was_read || self.read_client(index)) || (indexes.len() > 1 && self.defer_for_prefetch(index))
             {
                 continue;
@@ -116,7 +116,7 @@ impl Reactor {
     /// clients. This saves about a twelfth of the cost of a single GET. Returns false if the client is not
     /// eligible.
     fn defer_for_prefetch(&mut self, index: ClientIndex) -> bool {
-        let is_drained = self.connections.get(index).is_some_and(|connection| !connection.readable);
+        let is_drained = self.connections.get(index).is_some_and(|connection| !connection.is_readable());
         let Some(client) = self.server.clients.get_mut(index) else { return false };
         if !is_drained || client.query_buf.pending_bytes() > SHORT_INPUT {
             return false;
@@ -153,21 +153,21 @@ impl Reactor {
         let Some(client) = self.server.clients.get_mut(index) else { return false };
         if client.close.is_some() {
             // Remaining output is still flushed, unless the connection is broken.
-            if connection.failed {
+            if connection.has_failed() {
                 self.server.close_client(index, CloseMode::Now);
             }
             return false;
         }
         // Do not read while earlier requests are waiting to run, so that a client cannot fill memory by
         // sending faster than it is served. A blocked client is still read, to detect a disconnect.
-        if connection.readable && !client.query_buf.has_more() {
+        if connection.is_readable() && !client.query_buf.has_more() {
             let budget = if client.role == ClientRole::Primary { PRIMARY_READ_BUDGET } else { READ_BUDGET };
             client.query_buf.borrow_shared(&mut self.shared_query_buffer);
             let result = connection.read(&mut client.query_buf, budget);
             // Update the mark before any request runs, because the Lua debugger reads from the same socket.
-            if connection
-                .set_low_water_mark(client.query_buf.big_arg_remaining().filter(|_| !connection.readable))
-            {
+            if connection.set_low_water_mark(
+                client.query_buf.big_arg_remaining().filter(|_| !connection.is_readable()),
+            ) {
                 self.low_water_clients.push(index);
             }
             match result {
@@ -178,13 +178,13 @@ impl Reactor {
                     // The client may have half-closed the connection and still expect a reply that is held
                     // until it is durable.
                     let has_held_reply =
-                        client.has_held_output() && client.blocked.is_none() && !connection.failed;
+                        client.has_held_output() && client.blocked.is_none() && !connection.has_failed();
                     let close = if has_held_reply { CloseMode::AfterReply } else { CloseMode::Now };
                     self.server.close_client(index, close);
                     return false;
                 }
             }
-        } else if connection.read_closed && client.blocked.is_some() {
+        } else if connection.is_read_closed() && client.blocked.is_some() {
             // The client disconnected while blocked. Its remaining requests are dropped.
             self.server.close_client(index, CloseMode::Now);
             return false;
@@ -210,9 +210,9 @@ impl Reactor {
     /// repeat the event for that data or for EOF. A client is not read while its earlier requests are waiting
     /// to run. The exception is a client that has disconnected while blocked on other clients.
     fn should_read_again(&self, index: ClientIndex) -> bool {
-        let Some(connection) = self.connections.get(index).filter(|c| c.readable) else { return false };
+        let Some(connection) = self.connections.get(index).filter(|c| c.is_readable()) else { return false };
         let is_blocked = |c: &Client| c.blocked.as_deref().is_some_and(BlockReason::is_indefinite);
-        let can_read = |c: &Client| !c.query_buf.has_more() || (connection.read_closed && is_blocked(c));
+        let can_read = |c: &Client| !c.query_buf.has_more() || (connection.is_read_closed() && is_blocked(c));
         self.server.clients.get(index).is_some_and(|c| c.close.is_none() && can_read(c))
     }
 }

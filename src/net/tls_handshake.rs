@@ -62,7 +62,7 @@ impl Reactor {
     /// Queues a handshake after an event on its socket.
     pub(super) fn queue_handshake(&mut self, index: ClientIndex) {
         if let Some(connection) = self.connections.get_mut(index)
-            && !std::mem::replace(&mut connection.queued, true)
+            && connection.try_mark_queued()
         {
             self.handshakes.ready.push_back(connection.token());
         }
@@ -89,7 +89,7 @@ impl Reactor {
         if connection.token() != token {
             return;
         }
-        connection.queued = false;
+        connection.mark_dequeued();
         match connection.handshake() {
             Ok(true) => self.finish_handshake(index),
             Ok(false) => {}
@@ -140,7 +140,7 @@ impl Reactor {
         while let Some((token, since)) = self.handshakes.incoming.front().copied() {
             let index = token_index(token);
             let connection = self.connections.get(index);
-            let connection = connection.filter(|known| known.token() == token && known.connecting);
+            let connection = connection.filter(|known| known.token() == token && known.is_connecting());
             if connection.is_some() && now.ms_since(since) < HANDSHAKE_TIMEOUT_MS {
                 return;
             }
@@ -149,7 +149,9 @@ impl Reactor {
                 None => {}
                 // The handshake is still queued on this server, so the client is not at fault. Restart its
                 // timeout.
-                Some(connection) if connection.queued => self.handshakes.incoming.push_back((token, now)),
+                Some(connection) if connection.is_queued() => {
+                    self.handshakes.incoming.push_back((token, now))
+                }
                 Some(_) => self.fail_handshake(index, &io::ErrorKind::TimedOut.into()),
             }
         }

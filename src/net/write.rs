@@ -78,9 +78,9 @@ impl Reactor {
         // A client with held replies is scheduled again when they become durable.
         let held = client.sendable_bytes(self.server.repl_stream.durable_offset()) == 0;
         let should_close = result.is_err() || (all_sent && client.close == Some(CloseMode::AfterReply));
-        connection.blocked_on_write = result.is_ok() && !all_sent && !connection.writable;
+        connection.blocked_on_write = result.is_ok() && !all_sent && !connection.is_writable();
         // If the write budget ran out before the socket buffer did, no writable event will follow.
-        let has_more = result.is_ok() && !all_sent && !held && connection.writable;
+        let has_more = result.is_ok() && !all_sent && !held && connection.is_writable();
         if drained_over_soft_limit {
             self.server.clients.on_output_written(index);
         }

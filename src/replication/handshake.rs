@@ -12,7 +12,7 @@ const VALKEY_VERSION: &[u8] = b"9.0.0";
 
 /// The handshake command whose reply is expected next, in protocol order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HandshakeStep {
+pub(crate) enum HandshakeStep {
     Ping,
     /// `AUTH`, sent only if `masterauth` is set.
     Auth,

@@ -14,7 +14,7 @@ use crate::propagation::{ReplId, ReplOffset};
 use aikv_sys::clock::MonoMs;
 
 /// The state of a replica's link to its primary (`repl_state` in Redis).
-pub enum LinkState {
+pub(crate) enum LinkState {
     /// Disconnected. Holds the time of the next attempt.
     Down(MonoMs),
     Connecting,
@@ -30,17 +30,17 @@ pub enum LinkState {
 
 /// A replica's connection to its primary, including the state that survives a reconnect.
 pub struct PrimaryLink {
-    pub state: LinkState,
+    pub(super) state: LinkState,
     /// ID of the client that represents the connection.
     pub client: Option<ClientId>,
     /// Time of the last input from the primary.
     pub last_io_at: MonoMs,
     /// Unix time since which the link has been down; `None` while it is up.
-    pub down_since_s: Option<i64>,
+    down_since_s: Option<i64>,
     /// The replication ID and offset from which to request a partial resync. `None` forces a full resync.
-    pub resume_from: Option<(ReplId, ReplOffset)>,
+    pub(super) resume_from: Option<(ReplId, ReplOffset)>,
     /// The replication ID and offset from `+FULLRESYNC`, kept until the RDB is loaded.
-    pub full_resync_point: Option<(ReplId, ReplOffset)>,
+    pub(super) full_resync_point: Option<(ReplId, ReplOffset)>,
     /// The received bytes of an incomplete transaction, which are forwarded after its `EXEC`.
     pub partial_unit: Vec<u8>,
     /// True while applying is suspended by a local disk error.
@@ -50,9 +50,9 @@ pub struct PrimaryLink {
     /// Time of the last periodic `REPLCONF ACK` or keepalive.
     pub last_ack_at: MonoMs,
     /// Number of consecutive failures to receive, load or apply the primary's data.
-    pub failures: u32,
+    failures: u32,
     /// Delay between the end of this connection and the next attempt.
-    pub backoff_ms: u64,
+    backoff_ms: u64,
 }
 
 /// Base interval between attempts to connect to the primary.
@@ -75,6 +75,89 @@ impl PrimaryLink {
             failures: 0,
             backoff_ms: 0,
         }
+    }
+
+    #[inline]
+    pub(crate) fn state(&self) -> &LinkState {
+        &self.state
+    }
+
+    /// Returns the Unix time since which the link has been down, or `None` while it is up.
+    pub(crate) fn down_since_s(&self) -> Option<i64> {
+        self.down_since_s
+    }
+
+    /// Returns the point from which to request a partial resync, or `None` if a full resync is required.
+    pub(crate) fn resume_from(&self) -> Option<&(ReplId, ReplOffset)> {
+        self.resume_from.as_ref()
+    }
+
+    /// Returns the replication ID from `+FULLRESYNC`, until the RDB is loaded.
+    pub(crate) fn full_resync_id(&self) -> Option<&ReplId> {
+        self.full_resync_point.as_ref().map(|(id, _)| id)
+    }
+
+    /// Returns the RDB receiver in the `Receiving` state.
+    pub(crate) fn receiver_mut(&mut self) -> Option<&mut RdbReceiver> {
+        match &mut self.state {
+            LinkState::Receiving(receiver) => Some(receiver),
+            _ => None,
+        }
+    }
+
+    /// Enters `Connecting`, with `client` representing the new connection.
+    pub(crate) fn start_connecting(&mut self, client: ClientId, now: MonoMs) {
+        self.client = Some(client);
+        self.state = LinkState::Connecting;
+        self.last_io_at = now;
+    }
+
+    /// Enters `Loading`. Returns the RDB receiver if the link was in the `Receiving` state.
+    pub(crate) fn start_loading(&mut self) -> Option<Box<RdbReceiver>> {
+        match std::mem::replace(&mut self.state, LinkState::Loading) {
+            LinkState::Receiving(receiver) => Some(receiver),
+            _ => None,
+        }
+    }
+
+    /// Enters `Up`. A full resync uses [`PrimaryLink::finish_full_resync`] instead.
+    pub(crate) fn mark_up(&mut self) {
+        self.state = LinkState::Up;
+        self.down_since_s = None;
+    }
+
+    /// Enters `Up` after the RDB is loaded. Returns the replication ID and offset from `+FULLRESYNC`.
+    ///
+    /// # Panics
+    /// Panics if no full resync is in progress.
+    pub(crate) fn finish_full_resync(&mut self) -> (ReplId, ReplOffset) {
+        let point = self.full_resync_point.take().expect("a full resync starts with +FULLRESYNC");
+        self.mark_up();
+        self.failures = 0;
+        point
+    }
+
+    /// Enters `Down` and returns the previous state. The next attempt is due after the delay set by
+    /// [`PrimaryLink::back_off`], or immediately if there is none.
+    pub(crate) fn mark_down(&mut self, now: MonoMs) -> LinkState {
+        let retry_at = now.plus_ms(std::mem::take(&mut self.backoff_ms));
+        std::mem::replace(&mut self.state, LinkState::Down(retry_at))
+    }
+
+    /// Enters `Down`, with the next attempt due at `at` regardless of any backoff.
+    pub(crate) fn reconnect_at(&mut self, at: MonoMs) {
+        self.state = LinkState::Down(at);
+    }
+
+    /// Records when a link that was up went down, and the point from which to resume.
+    pub(crate) fn record_outage(&mut self, resume_from: Option<(ReplId, ReplOffset)>, now_s: i64) {
+        self.resume_from = resume_from;
+        self.down_since_s = Some(now_s);
+    }
+
+    /// Makes the next handshake request a full resync.
+    pub(crate) fn require_full_resync(&mut self) {
+        self.resume_from = None;
     }
 
     /// Delays the next attempt after a failure that would make the primary resend the same data. The delay

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 /// The way in which the end of an RDB transfer is detected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RdbFraming {
+pub(crate) enum RdbFraming {
     /// The header was `$<length>`. Holds the number of bytes remaining.
     Length(u64),
     /// The header was `$EOF:<mark>`. The payload ends with this mark, and the primary sends nothing more
@@ -19,7 +19,7 @@ pub enum RdbFraming {
 
 /// An RDB transfer from the primary in progress.
 #[derive(Default)]
-pub struct RdbReceiver {
+pub(crate) struct RdbReceiver {
     /// `None` until the header has arrived.
     pub framing: Option<RdbFraming>,
     /// The temporary file; `None` for a diskless load.
@@ -119,7 +119,7 @@ impl RdbReceiver {
     }
 
     /// Fsyncs the completed file and returns its path. Deletes the file on failure.
-    pub fn finish(mut self) -> io::Result<PathBuf> {
+    pub(crate) fn finish(mut self) -> io::Result<PathBuf> {
         let (file, path) = self.file.take().expect("the payload was written to a file");
         // The file is loaded next, so leave it in the page cache.
         if let Err(error) = file.sync() {

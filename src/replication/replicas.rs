@@ -98,7 +98,7 @@ pub struct Replica {
     pub sink: Option<SinkId>,
     /// The AOF catch-up to start after the RDB, if the replica exceeded its output buffer limit during the
     /// transfer.
-    pub pending_catch_up: Option<Box<AofCatchUp>>,
+    pending_catch_up: Option<Box<AofCatchUp>>,
     /// Bytes to send before any other output: the `PSYNC` reply, the RDB header or a keepalive.
     pub psync_reply: Vec<u8>,
     /// The offset at which the resync started. During AOF catch-up, this field advances to the last offset
@@ -107,11 +107,11 @@ pub struct Replica {
     /// Time of the last `REPLCONF ACK`.
     pub last_ack_at: MonoMs,
     /// The connection's input byte count when it was last checked.
-    pub input_bytes: u64,
+    input_bytes: u64,
     /// Time at which `input_bytes` last changed.
-    pub last_input_at: MonoMs,
+    last_input_at: MonoMs,
     /// Time since which the replica has exceeded the soft output buffer limit.
-    pub over_soft_limit_since: Option<MonoMs>,
+    over_soft_limit_since: Option<MonoMs>,
     /// The lag in the last warning, or 0 if the replica has since caught up.
     pub logged_lag_bytes: u64,
 }
@@ -146,6 +146,39 @@ impl Replica {
             Some(catch_up) => ReplicaState::AofCatchUp(catch_up),
             None => ReplicaState::Online { streaming: true },
         };
+    }
+
+    /// Switches to AOF catch-up: immediately if the replica is streaming, otherwise after the RDB transfer.
+    /// Returns true if the switch was immediate.
+    pub(crate) fn schedule_catch_up(&mut self, catch_up: AofCatchUp) -> bool {
+        self.pending_catch_up = Some(Box::new(catch_up));
+        self.over_soft_limit_since = None;
+        let was_streaming = matches!(self.state, ReplicaState::Online { streaming: true });
+        if was_streaming {
+            self.start_streaming();
+        }
+        was_streaming
+    }
+
+    /// Records the connection's total input byte count. A change counts as activity for
+    /// [`Replica::idle_ms`].
+    pub(crate) fn record_input(&mut self, total_bytes: u64, now: MonoMs) {
+        if self.input_bytes != total_bytes {
+            self.input_bytes = total_bytes;
+            self.last_input_at = now;
+        }
+    }
+
+    /// Returns the time since the last input or acknowledgment.
+    pub(crate) fn idle_ms(&self, now: MonoMs) -> u64 {
+        now.ms_since(self.last_input_at.max(self.last_ack_at))
+    }
+
+    /// Records whether the replica exceeds the soft output buffer limit. Returns for how many milliseconds it
+    /// has done so without interruption, or `None` if it is within the limit.
+    pub(crate) fn track_soft_limit(&mut self, is_exceeded: bool, now: MonoMs) -> Option<u64> {
+        self.over_soft_limit_since = is_exceeded.then(|| self.over_soft_limit_since.unwrap_or(now));
+        self.over_soft_limit_since.map(|since| now.ms_since(since))
     }
 
     /// Returns true if a child is writing this replica's RDB to `target`.

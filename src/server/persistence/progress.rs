@@ -2,7 +2,7 @@
 //! values on demand.
 
 use crate::persistence::child::ChildKind;
-use crate::replication::primary_link::LinkState;
+use crate::replication::primary_link::{LinkState, PrimaryLink};
 use crate::server::Server;
 use aikv_sys::log;
 use aikv_sys::util::memsize::human_bytes;
@@ -31,7 +31,7 @@ impl Server {
                 log::info!("Loading data: {status} (of {size})");
             }
         }
-        if let Some(LinkState::Receiving(receiver)) = self.replication.link.as_ref().map(|link| &link.state) {
+        if let Some(LinkState::Receiving(receiver)) = self.replication.link.as_ref().map(PrimaryLink::state) {
             let received = human_bytes(receiver.received);
             log::info!("Receiving RDB from the primary: {received} received");
         }

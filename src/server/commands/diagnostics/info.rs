@@ -528,9 +528,9 @@ fn primary_link(s: &Server, f: &mut Fields) {
     );
     // Sentinel promotes the replica with the highest offset, so a replica that does not have the primary's
     // data reports offset 1.
-    let has_data = link.is_up() || (link.resume_from.is_some() && !link.is_syncing());
+    let has_data = link.is_up() || (link.resume_from().is_some() && !link.is_syncing());
     f.add("slave_repl_offset", if has_data { s.repl_stream.end_offset().0 } else { 1 });
-    if let LinkState::Receiving(incoming) = &link.state {
+    if let LinkState::Receiving(incoming) = link.state() {
         let (total, received) = (incoming.total, incoming.received);
         f.add("master_sync_total_bytes", total);
         f.add("master_sync_read_bytes", received);
@@ -538,7 +538,7 @@ fn primary_link(s: &Server, f: &mut Fields) {
         f.add("master_sync_perc", format_args!("{:.2}", percent(received, total)));
         f.add("master_sync_last_io_seconds_ago", idle_s);
     }
-    if let Some(since_s) = link.down_since_s {
+    if let Some(since_s) = link.down_since_s() {
         f.add("master_link_down_since_seconds", now.wall_ms / 1000 - since_s);
     }
     f.add("slave_priority", s.config.replica_priority);

@@ -56,14 +56,11 @@ impl Server {
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         let Some(client) = self.clients.get(replica.client_index) else { return };
         let pending = client.reply.pending_bytes() as u64;
-        if replica.input_bytes != client.bytes_in {
-            replica.input_bytes = client.bytes_in;
-            replica.last_input_at = now;
-        }
+        replica.record_input(client.bytes_in, now);
         let timed_out = match replica.state {
             ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_) if replica.pre_psync => None,
             ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_)
-                if now.ms_since(replica.last_input_at.max(replica.last_ack_at)) > timeout_ms =>
+                if replica.idle_ms(now) > timeout_ms =>
             {
                 Some("streaming sync")
             }
@@ -93,11 +90,9 @@ impl Server {
         let backlog_size = self.config.repl_backlog_size;
         let from_disk = matches!(replica.state, ReplicaState::AofCatchUp(_));
         let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size) && !from_disk;
-        replica.over_soft_limit_since =
-            exceeds(limit.soft).then(|| replica.over_soft_limit_since.unwrap_or(now));
         let too_long = replica
-            .over_soft_limit_since
-            .is_some_and(|since| now.ms_since(since) > limit.soft_seconds.saturating_mul(1000));
+            .track_soft_limit(exceeds(limit.soft), now)
+            .is_some_and(|exceeded_ms| exceeded_ms > limit.soft_seconds.saturating_mul(1000));
         if exceeds(limit.hard) || too_long {
             if let Some(catch_up) = read_offset
                 .and_then(|taken| self.persistence.aof.files().offset_index().catch_up_from(taken.0))
@@ -122,12 +117,7 @@ impl Server {
             "Replica {} exceeded its output buffer limit; serving it from the AOF until it catches up.",
             replica.name()
         );
-        replica.pending_catch_up = Some(Box::new(catch_up));
-        replica.over_soft_limit_since = None;
-        let was_streaming = matches!(replica.state, ReplicaState::Online { streaming: true });
-        if was_streaming {
-            replica.start_streaming();
-        }
+        let was_streaming = replica.schedule_catch_up(catch_up);
         if let Some(sink) = replica.sink.take() {
             if was_streaming {
                 replica.start_offset = self.repl_stream.written_offset(sink);

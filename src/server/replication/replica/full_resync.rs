@@ -12,7 +12,7 @@ use crate::persistence::Persistence;
 use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
 use crate::propagation::{ReplId, ReplIds, ReplOffset};
 use crate::rdb::RdbLoadStatus;
-use crate::replication::primary_link::LinkState;
+use crate::replication::primary_link::PrimaryLink;
 use crate::replication::rdb_receiver::{HeaderLine, RdbFraming, ReceiveProgress};
 use crate::scripting::functions::RestorePolicy as LibraryPolicy;
 use crate::server::Server;
@@ -31,8 +31,7 @@ const MAX_UNPARSED_BYTES: usize = 4 << 20;
 
 impl Server {
     pub(super) fn receive_rdb(&mut self, client: &mut Client) -> LinkStep {
-        let Some(LinkState::Receiving(receiver)) = self.replication.link.as_mut().map(|link| &mut link.state)
-        else {
+        let Some(receiver) = self.replication.link.as_mut().and_then(PrimaryLink::receiver_mut) else {
             return LinkStep::Stop;
         };
         if receiver.framing.is_some() {
@@ -72,7 +71,7 @@ impl Server {
         client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
         let diskless = self.should_load_diskless();
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
-        let LinkState::Receiving(receiver) = &mut link.state else { return LinkStep::Stop };
+        let Some(receiver) = link.receiver_mut() else { return LinkStep::Stop };
         let (to, total) = (if diskless { "to parser" } else { "to disk" }, receiver.total);
         match &receiver.framing {
             Some(RdbFraming::EofMark(_)) => {
@@ -90,8 +89,7 @@ impl Server {
         }
         // If the replication ID is unchanged, the old dataset is only an earlier state of the same history,
         // so `swapdb` can serve reads from it during the load.
-        let same_replid =
-            link.full_resync_point.as_ref().is_some_and(|(id, _)| *id == self.repl_stream.repl_ids().replid);
+        let same_replid = link.full_resync_id().is_some_and(|id| *id == self.repl_stream.repl_ids().replid);
         let swap = self.config.repl_diskless_load == DisklessLoadMode::Swapdb;
         if !swap {
             self.empty_for_full_resync();
@@ -126,7 +124,7 @@ impl Server {
 
     fn receive_rdb_to_file(&mut self, client: &mut Client) -> LinkStep {
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
-        let LinkState::Receiving(receiver) = &mut link.state else { return LinkStep::Stop };
+        let Some(receiver) = link.receiver_mut() else { return LinkStep::Stop };
         let bytes = client.query_buf.unparsed();
         let length = bytes.len();
         let taken = receiver.write_chunk(bytes);
@@ -157,7 +155,7 @@ impl Server {
     /// Installs the completely received file as this server's RDB file and starts loading it.
     fn load_received_rdb(&mut self, client: &mut Client) -> LinkStep {
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
-        let LinkState::Receiving(receiver) = std::mem::replace(&mut link.state, LinkState::Loading) else {
+        let Some(receiver) = link.start_loading() else {
             return LinkStep::Stop;
         };
         let path = PathBuf::from(&self.config.dbfilename);
@@ -192,8 +190,7 @@ impl Server {
     }
 
     fn receive_rdb_diskless(&mut self, client: &mut Client) -> LinkStep {
-        let Some(LinkState::Receiving(receiver)) = self.replication.link.as_mut().map(|link| &mut link.state)
-        else {
+        let Some(receiver) = self.replication.link.as_mut().and_then(PrimaryLink::receiver_mut) else {
             return LinkStep::Stop;
         };
         let Some(LoadInput::Diskless(diskless)) = self.load.as_mut().map(|load| &mut load.input) else {
@@ -245,8 +242,7 @@ impl Server {
         if stepped.map_err(|error| error.to_string())? == RdbLoadStatus::More {
             return Ok(false);
         }
-        let Some(LinkState::Receiving(receiver)) = self.replication.link.as_mut().map(|link| &mut link.state)
-        else {
+        let Some(receiver) = self.replication.link.as_mut().and_then(PrimaryLink::receiver_mut) else {
             return Err("lost the connection to the primary".to_owned());
         };
         let rest = rdb_load.streaming_loader().trailing_bytes();
@@ -273,7 +269,7 @@ impl Server {
         // partial resync can start from it in either direction.
         self.change_repl_id();
         if let Some(link) = &mut self.replication.link {
-            link.resume_from = None;
+            link.require_full_resync();
         }
     }
 
@@ -312,7 +308,7 @@ impl Server {
             // too.
             link.back_off();
         }
-        link.state = LinkState::Down(self.time.now.mono().plus_ms(std::mem::take(&mut link.backoff_ms)));
+        link.mark_down(self.time.now.mono());
         if let Some(index) = link.client.take().and_then(|id| self.clients.index_of(id)) {
             self.close_client(index, crate::client::CloseMode::Now);
         }
@@ -347,10 +343,7 @@ impl Server {
             }
         }
         let Some(link) = &mut self.replication.link else { return };
-        let (id, offset) = link.full_resync_point.take().expect("a full resync starts with +FULLRESYNC");
-        link.state = LinkState::Up;
-        link.down_since_s = None;
-        link.failures = 0;
+        let (id, offset) = link.finish_full_resync();
         let client = link.client.and_then(|id| self.clients.index_of(id));
         self.reset_repl_stream(id, offset);
         self.repl_stream.forward(&[], stream_db);
@@ -363,9 +356,8 @@ impl Server {
             // The connection closed during the load. Keep the data and reconnect with a partial resync.
             let (resume_from, now) = (self.repl_stream.psync_point(), self.time.now);
             if let Some(link) = &mut self.replication.link {
-                link.state = LinkState::Down(now.mono());
-                link.resume_from = resume_from;
-                link.down_since_s = Some(now.wall_ms / 1000);
+                link.reconnect_at(now.mono());
+                link.record_outage(resume_from, now.wall_ms / 1000);
             }
         }
         if let Some(mut client) = client.and_then(|index| self.clients.check_out(index)) {

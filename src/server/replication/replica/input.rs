@@ -49,7 +49,7 @@ impl Server {
             return LinkStep::Stop;
         }
         link.last_io_at = now;
-        match &link.state {
+        match link.state() {
             LinkState::Handshake(_) => self.handle_handshake_reply(client),
             LinkState::Receiving(_) => self.receive_rdb(client),
             LinkState::Up if self.lifecycle.current_pause().is_some() => {
@@ -108,9 +108,8 @@ impl Server {
     /// included one.
     fn finish_partial_resync(&mut self, replid: Option<ReplId>) {
         let Some(link) = &mut self.replication.link else { return };
-        let Some((requested_id, offset)) = link.resume_from.clone() else { return };
-        link.state = LinkState::Up;
-        link.down_since_s = None;
+        let Some((requested_id, offset)) = link.resume_from().cloned() else { return };
+        link.mark_up();
         let replid = replid.unwrap_or_else(|| requested_id.clone());
         if replid != self.repl_stream.repl_ids().replid {
             log::info!("Master replication ID changed to {replid}");

@@ -36,7 +36,7 @@ impl Server {
         let resume_from = match self.replication.link.take() {
             Some(link) => {
                 let resume_from =
-                    if link.is_up() { self.repl_stream.psync_point() } else { link.resume_from.clone() };
+                    if link.is_up() { self.repl_stream.psync_point() } else { link.resume_from().cloned() };
                 self.close_primary_link(link);
                 resume_from
             }
@@ -151,9 +151,7 @@ impl Server {
         let mut client = self.clients.check_out(index).expect("just added");
         client.role = ClientRole::Primary;
         client.set_authenticated(true);
-        link.client = Some(client.id);
-        link.state = LinkState::Connecting;
-        link.last_io_at = now;
+        link.start_connecting(client.id, now);
         self.clients.check_in(client);
         let source_addr = self.config.bind_source_addr.clone();
         self.env.request(NetOp::Connect(
@@ -191,20 +189,18 @@ impl Server {
         let now = self.time.now;
         link.client = None;
         link.partial_unit.clear();
-        if matches!(link.state, LinkState::Loading) && self.load.is_some() {
+        if matches!(link.state(), LinkState::Loading) && self.load.is_some() {
             // The complete RDB is on disk and may be the only remaining copy of the data, so finish loading
             // it.
             return;
         }
-        let retry_at = now.mono().plus_ms(std::mem::take(&mut link.backoff_ms));
-        match std::mem::replace(&mut link.state, LinkState::Down(retry_at)) {
+        match link.mark_down(now.mono()) {
             LinkState::Up => {
                 log::warn!("Connection with master lost.");
-                link.down_since_s = Some(now.wall_ms / 1000);
-                link.resume_from = self.repl_stream.psync_point();
+                link.record_outage(self.repl_stream.psync_point(), now.wall_ms / 1000);
             }
             LinkState::Receiving(_) | LinkState::Loading => self.abort_full_resync(),
-            _ => link.state = LinkState::Down(now.mono().plus_ms(RECONNECT_INTERVAL_MS)),
+            _ => link.reconnect_at(now.mono().plus_ms(RECONNECT_INTERVAL_MS)),
         }
         self.refresh_derived_state();
     }
@@ -239,7 +235,7 @@ impl Server {
         // Suspend the timeout while this server is not reading from the connection.
         let is_reading = !link.stalled_on_disk && !is_paused;
         let timed_out = is_reading && now.ms_since(link.last_io_at) > timeout_ms;
-        let message = match &link.state {
+        let message = match link.state() {
             LinkState::Down(at) if now >= *at => return self.connect_to_primary(),
             LinkState::Connecting | LinkState::Handshake(_) if timed_out => {
                 "Timeout connecting to the MASTER..."
@@ -266,7 +262,7 @@ impl Server {
         link.last_ack_at = self.time.now.mono();
         link.ack_requested = false;
         let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) else { return };
-        let ack = match link.state {
+        let ack = match link.state() {
             LinkState::Up => self.encode_replconf_ack(),
             _ => b"\n".to_vec(),
         };
