@@ -46,6 +46,13 @@ enum FileRole {
     Incr,
 }
 
+/// A file's position among the files of an AOF.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileOrder {
+    Earlier,
+    Last,
+}
+
 impl FileRole {
     fn title(self) -> &'static str {
         match self {
@@ -97,7 +104,7 @@ impl<'a> AofChecker<'a> {
             self.check_multi_part(&path)
         } else {
             writeln!(self.out, "Start checking Old-Style AOF")?;
-            self.check_file(&path, FileRole::Legacy, true)
+            self.check_file(&path, FileRole::Legacy, FileOrder::Last)
         }
     }
 
@@ -128,7 +135,8 @@ impl<'a> AofChecker<'a> {
                 }
                 _ => {}
             }
-            if self.check_file(&file, role, i + 1 == aof_files.len())? == CheckResult::Invalid {
+            let order = if i + 1 == aof_files.len() { FileOrder::Last } else { FileOrder::Earlier };
+            if self.check_file(&file, role, order)? == CheckResult::Invalid {
                 return Ok(CheckResult::Invalid);
             }
         }
@@ -137,9 +145,9 @@ impl<'a> AofChecker<'a> {
     }
 
     /// Checks one file. Only the last file of an AOF may be truncated.
-    fn check_file(&mut self, path: &Path, role: FileRole, last: bool) -> io::Result<CheckResult> {
+    fn check_file(&mut self, path: &Path, role: FileRole, order: FileOrder) -> io::Result<CheckResult> {
         let (name, title) = (path.display(), role.title());
-        let may_truncate = last && self.mode != CheckMode::ReadOnly;
+        let may_truncate = order == FileOrder::Last && self.mode != CheckMode::ReadOnly;
         let _lock = may_truncate.then(|| file::lock_unused(path)).transpose()?;
         let scan = self.scan_file(path)?;
         if scan.length == 0 {
@@ -150,7 +158,7 @@ impl<'a> AofChecker<'a> {
             return Ok(CheckResult::Invalid);
         }
         if let (CheckMode::TruncateTo(seconds), None) = (self.mode, &scan.error) {
-            return self.truncate_to(path, role, &scan, seconds, last);
+            return self.truncate_to(path, role, &scan, seconds, order);
         }
         let Some(error) = &scan.error else {
             self.print_analysis(path, &scan)?;
@@ -168,7 +176,7 @@ impl<'a> AofChecker<'a> {
             writeln!(self.out, "{title} {name} is not valid. Use the --fix option to try fixing it.")?;
             return Ok(CheckResult::Invalid);
         }
-        if !last {
+        if order != FileOrder::Last {
             writeln!(self.out, "Failed to truncate AOF {name} because it is not the last file")?;
             return Ok(CheckResult::Invalid);
         }
@@ -255,18 +263,18 @@ impl<'a> AofChecker<'a> {
         role: FileRole,
         scan: &FileScan,
         seconds: i64,
-        last: bool,
+        order: FileOrder,
     ) -> io::Result<CheckResult> {
         let name = path.display();
         let Some(offset) = scan.first_late_offset else {
-            if last {
+            if order == FileOrder::Last {
                 writeln!(self.out, "Truncate nothing in AOF {name} to timestamp {seconds}")?
             } else {
                 writeln!(self.out, "{} {name} is valid", role.title())?
             }
             return Ok(CheckResult::Valid);
         };
-        if !last {
+        if order != FileOrder::Last {
             writeln!(
                 self.out,
                 "Failed to truncate AOF {name} to timestamp {seconds} because it is not the last file"

@@ -110,11 +110,14 @@ pub(crate) enum DefragProgress {
 }
 
 impl DefragState {
-    /// Returns the total running time and the duration of the current run, in microseconds.
-    pub(crate) fn times_us(&self, now_ns: u64) -> (u64, u64) {
-        let current =
-            if self.cpu_percent > 0 { now_ns.saturating_sub(self.running_since_ns) / 1000 } else { 0 };
-        (self.stats.total_us + current, current)
+    /// Returns the duration of the current run in microseconds, or 0 if defragmentation is not running.
+    pub(crate) fn current_run_us(&self, now_ns: u64) -> u64 {
+        if self.cpu_percent > 0 { now_ns.saturating_sub(self.running_since_ns) / 1000 } else { 0 }
+    }
+
+    /// Returns the total running time in microseconds, including the current run.
+    pub(crate) fn total_run_us(&self, now_ns: u64) -> u64 {
+        self.stats.total_us + self.current_run_us(now_ns)
     }
 
     /// Resets the statistics (CONFIG RESETSTAT).
@@ -138,7 +141,7 @@ impl DefragState {
             self.running_since_ns = now_ns;
         }
         if cpu_percent == 0 {
-            self.stats.total_us = self.times_us(now_ns).0;
+            self.stats.total_us = self.total_run_us(now_ns);
         }
         self.cpu_percent = cpu_percent;
     }

@@ -171,12 +171,15 @@ impl EvictionState {
         }
     }
 
-    /// Returns the total time above the limit and the duration of the current period above it, in
-    /// microseconds.
-    pub(crate) fn exceeded_us(&self, now_ns: u64) -> (u64, u64) {
+    /// Returns the microseconds since memory usage rose above `maxmemory`, or 0 if it is within the limit.
+    pub(crate) fn current_exceeded_us(&self, now_ns: u64) -> u64 {
         // The limit may have been exceeded after the command read the clock.
-        let current = self.exceeded_since_ns.map_or(0, |since| now_ns.saturating_sub(since) / 1000);
-        (self.exceeded_us + current, current)
+        self.exceeded_since_ns.map_or(0, |since| now_ns.saturating_sub(since) / 1000)
+    }
+
+    /// Returns the total microseconds spent above `maxmemory`, including the current period.
+    pub(crate) fn total_exceeded_us(&self, now_ns: u64) -> u64 {
+        self.exceeded_us + self.current_exceeded_us(now_ns)
     }
 
     /// Resets the statistics (CONFIG RESETSTAT).

@@ -62,9 +62,14 @@ impl Backup {
         if let BackupState::Failed(error) = &self.phase { error } else { "" }
     }
 
-    /// Returns the start and end as Unix time in seconds. A time that has not occurred yet is 0.
-    pub fn times(&self) -> (i64, i64) {
-        (self.started_s, self.ended_s)
+    /// Returns the start as Unix time in seconds, or 0 if no backup has started.
+    pub(crate) fn started_s(&self) -> i64 {
+        self.started_s
+    }
+
+    /// Returns the end as Unix time in seconds, or 0 if the backup has not ended.
+    pub(crate) fn ended_s(&self) -> i64 {
+        self.ended_s
     }
 
     /// Returns the files created so far.

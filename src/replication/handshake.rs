@@ -30,6 +30,14 @@ pub(crate) enum HandshakeStep {
     PsyncAfterFailover,
 }
 
+/// The form of a `PSYNC` request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PsyncMode {
+    Plain,
+    /// With the `FAILOVER` option, which promotes the other server.
+    Failover,
+}
+
 /// The values that a replica sends during the handshake.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HandshakeParams {
@@ -88,7 +96,7 @@ impl PrimaryLink {
             // An earlier attempt may have promoted the target and lost the connection before the reply.
             HandshakeStep::Psync if params.failover && text.contains("can't be sent to a master") => {
                 self.state = LinkState::Handshake(HandshakeStep::PsyncAfterFailover);
-                return HandshakeEvent::Send(self.psync_request(false));
+                return HandshakeEvent::Send(self.psync_request(PsyncMode::Plain));
             }
             HandshakeStep::PsyncAfterFailover if !text.starts_with("+CONTINUE") => {
                 return HandshakeEvent::Failed(format!(
@@ -104,7 +112,8 @@ impl PrimaryLink {
         }
         self.state = LinkState::Handshake(next);
         if next == HandshakeStep::Psync {
-            HandshakeEvent::Send(self.psync_request(params.failover))
+            let mode = if params.failover { PsyncMode::Failover } else { PsyncMode::Plain };
+            HandshakeEvent::Send(self.psync_request(mode))
         } else {
             HandshakeEvent::Pending
         }
@@ -133,7 +142,7 @@ impl PrimaryLink {
         HandshakeEvent::Send(out)
     }
 
-    fn psync_request(&self, failover: bool) -> Vec<u8> {
+    fn psync_request(&self, mode: PsyncMode) -> Vec<u8> {
         let (id, offset) = match &self.resume_from {
             Some((id, applied)) => {
                 let offset = (applied.0 + 1).to_string();
@@ -146,7 +155,7 @@ impl PrimaryLink {
             }
         };
         let args: &[&[u8]] = &[b"PSYNC", id.as_bytes(), offset.as_bytes(), b"FAILOVER"];
-        request(&args[..if failover { 4 } else { 3 }])
+        request(&args[..if mode == PsyncMode::Failover { 4 } else { 3 }])
     }
 
     fn handle_psync_reply(&mut self, reply: &str) -> HandshakeEvent {

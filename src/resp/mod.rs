@@ -11,4 +11,4 @@ pub use encode::push_request;
 pub(crate) use encode::{push_arg, push_header, request_len};
 pub(crate) use reply::{Proto, Reply, ReplyMark};
 pub use request::QueryBuffer;
-pub(crate) use request::{RequestLimits, TLS_UNEXPECTED};
+pub(crate) use request::{ProtocolError, RequestLimits};

@@ -41,10 +41,6 @@ const INLINE_BYTES_MAX: usize = 64 * 1024;
 pub(crate) const BATCH_REQUESTS_MAX: usize = 64;
 /// The first bytes of a TLS ClientHello.
 const TLS_HELLO: &[u8] = &[0x16, 0x03];
-/// Error for a TLS client on a plaintext port. The client cannot decode the reply, so operators see it in the
-/// server log.
-pub(crate) const TLS_UNEXPECTED: &str =
-    "Protocol error: TLS handshake on a plaintext port; connect to tls-port instead";
 /// Limits on the argument count and argument length before authentication, as in Redis.
 const UNAUTHENTICATED_ARGS_MAX: i64 = 10;
 const UNAUTHENTICATED_BULK_MAX: i64 = 16384;
@@ -59,8 +55,22 @@ pub struct RequestLimits {
 }
 
 /// A protocol violation. The server sends the text as an error reply and closes the connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ProtocolError(pub String);
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ProtocolError {
+    /// A malformed or oversized request. Holds the complete error text.
+    #[error("{0}")]
+    Invalid(String),
+    /// A TLS client on a plaintext port. The client cannot decode the reply, so operators see the text in the
+    /// server log.
+    #[error("Protocol error: TLS handshake on a plaintext port; connect to tls-port instead")]
+    UnexpectedTls,
+}
+
+impl From<&str> for ProtocolError {
+    fn from(text: &str) -> ProtocolError {
+        ProtocolError::Invalid(text.to_owned())
+    }
+}
 
 /// Size of the first read after a big argument: enough for the start of the next request, up to its own big
 /// argument.
@@ -547,7 +557,7 @@ impl QueryBuffer {
             match self.step(limits) {
                 Ok(true) => {}
                 Ok(false) => return,
-                Err(text) => self.error = Some(ProtocolError(text)),
+                Err(error) => self.error = Some(error),
             }
         }
     }
@@ -578,7 +588,7 @@ impl QueryBuffer {
 
     /// Runs one step of the state machine. Returns false if more input is needed.
     #[inline]
-    fn step(&mut self, limits: RequestLimits) -> Result<bool, String> {
+    fn step(&mut self, limits: RequestLimits) -> Result<bool, ProtocolError> {
         if self.parse_pos > INPUT_BYTES_MAX {
             return Err("Protocol error: too long request".into());
         }
@@ -590,7 +600,7 @@ impl QueryBuffer {
         }
     }
 
-    fn parse_start(&mut self, limits: RequestLimits) -> Result<bool, String> {
+    fn parse_start(&mut self, limits: RequestLimits) -> Result<bool, ProtocolError> {
         match self.buf[..self.filled].get(self.parse_pos) {
             None => Ok(false),
             Some(b'*') => self.parse_multibulk_header(limits),
@@ -598,7 +608,7 @@ impl QueryBuffer {
         }
     }
 
-    fn parse_multibulk_header(&mut self, limits: RequestLimits) -> Result<bool, String> {
+    fn parse_multibulk_header(&mut self, limits: RequestLimits) -> Result<bool, ProtocolError> {
         let Some((line, next)) = self.header_line("Protocol error: too big mbulk count string")? else {
             return Ok(false);
         };
@@ -619,13 +629,16 @@ impl QueryBuffer {
     }
 
     #[inline]
-    fn parse_bulk_header(&mut self, left: i64, limits: RequestLimits) -> Result<bool, String> {
+    fn parse_bulk_header(&mut self, left: i64, limits: RequestLimits) -> Result<bool, ProtocolError> {
         let Some((line, next)) = self.header_line("Protocol error: too big bulk count string")? else {
             return Ok(false);
         };
         let first = self.buf[self.parse_pos];
         if first != b'$' {
-            return Err(format!("Protocol error: expected '$', got '{}'", printable(first)));
+            return Err(ProtocolError::Invalid(format!(
+                "Protocol error: expected '$', got '{}'",
+                printable(first)
+            )));
         }
         let len = parse_header_number(&self.buf[line])
             .filter(|n| *n >= 0 && *n as u64 <= limits.bulk_bytes_max)
@@ -704,10 +717,10 @@ impl QueryBuffer {
         self.partial = self.args.len();
     }
 
-    fn parse_inline(&mut self) -> Result<bool, String> {
+    fn parse_inline(&mut self) -> Result<bool, ProtocolError> {
         let rest = &self.buf[self.parse_pos..self.filled];
         if rest.starts_with(TLS_HELLO) {
-            return Err(TLS_UNEXPECTED.into());
+            return Err(ProtocolError::UnexpectedTls);
         }
         let Some(end) = rest.iter().position(|b| *b == b'\n') else {
             if rest.len() > INLINE_BYTES_MAX {
@@ -741,7 +754,7 @@ impl QueryBuffer {
     /// Returns the range of the header line at `parse_pos` without its type byte, and the offset of the next
     /// line. Returns `None` if the line is incomplete.
     #[inline]
-    fn header_line(&self, too_long: &str) -> Result<Option<(std::ops::Range<usize>, usize)>, String> {
+    fn header_line(&self, too_long: &str) -> Result<Option<(std::ops::Range<usize>, usize)>, ProtocolError> {
         let rest = &self.buf[self.parse_pos..self.filled];
         // Nearly all header lines are short, so check the first 8 bytes before starting a general search.
         let near = rest.len().min(8);

@@ -18,7 +18,7 @@ fn drain(input: &mut QueryBuffer, limits: RequestLimits, out: &mut Outcome) {
             out.0.push(input.args(request).iter().map(<[u8]>::to_vec).collect());
         }
         if let Some(error) = input.take_error() {
-            out.1 = Some(error.0);
+            out.1 = Some(error.to_string());
             return;
         }
         if !input.has_more() {

@@ -7,7 +7,7 @@ use crate::command::args::is_keyword;
 use crate::command::error::{CmdError, MAX_QUOTED_BYTES, clip, unknown_subcommand, wrong_arity};
 use crate::command::spec::Flags;
 use crate::command::table::Command;
-use crate::resp::{Args, TLS_UNEXPECTED};
+use crate::resp::{Args, ProtocolError};
 use crate::server::Server;
 use aikv_sys::log;
 
@@ -94,11 +94,14 @@ impl Server {
     }
 
     /// Replies with a protocol error and closes the connection after the reply.
-    pub(super) fn protocol_error(&mut self, client: &mut Client, text: String) {
-        let level = if text == TLS_UNEXPECTED { log::Level::Info } else { log::Level::Debug };
-        log::log!(level, "Protocol error from {}: {text}", client.conn.addr);
+    pub(super) fn protocol_error(&mut self, client: &mut Client, error: &ProtocolError) {
+        let level = match error {
+            ProtocolError::UnexpectedTls => log::Level::Info,
+            ProtocolError::Invalid(_) => log::Level::Debug,
+        };
+        log::log!(level, "Protocol error from {}: {error}", client.conn.addr);
         let mark = client.reply.mark();
-        self.reply_error(client, &CmdError::text(format!("ERR {text}")));
+        self.reply_error(client, &CmdError::text(format!("ERR {error}")));
         if client.reply_mode != ReplyMode::On {
             self.suppress_reply(client, mark);
         }

@@ -63,7 +63,7 @@ impl Server {
         self.batch = batch;
         let is_active = client.close.is_none() && client.blocked.is_none();
         if is_active && let Some(error) = input.take_error() {
-            self.protocol_error(&mut client, error.0);
+            self.protocol_error(&mut client, &error);
         }
         let more = is_active && input.has_more();
         client.query_buf = input;

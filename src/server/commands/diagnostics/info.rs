@@ -376,9 +376,8 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("evicted_clients", s.clients.limit_stats.evicted);
     f.add("evicted_scripts", c.evicted_scripts);
     let now_ns = s.time.now.mono_ns;
-    let (exceeded_us, current_us) = s.memory.eviction.exceeded_us(now_ns);
-    f.add("total_eviction_exceeded_time", exceeded_us / 1000);
-    f.add("current_eviction_exceeded_time", current_us / 1000);
+    f.add("total_eviction_exceeded_time", s.memory.eviction.total_exceeded_us(now_ns) / 1000);
+    f.add("current_eviction_exceeded_time", s.memory.eviction.current_exceeded_us(now_ns) / 1000);
     f.add("keyspace_hits", k.hits);
     f.add("keyspace_misses", k.misses);
     f.add("pubsub_channels", s.pubsub.len(SubscriptionKind::Channel));
@@ -386,13 +385,13 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("pubsubshard_channels", s.pubsub.len(SubscriptionKind::Shard));
     f.add("latest_fork_usec", c.latest_fork_us);
     f.add("total_forks", c.forks);
-    let (defrag, (defrag_us, current_us)) = (&s.memory.defrag.stats, s.memory.defrag.times_us(now_ns));
+    let defrag = &s.memory.defrag.stats;
     f.add("active_defrag_hits", defrag.hits);
     f.add("active_defrag_misses", defrag.misses);
     f.add("active_defrag_key_hits", defrag.key_hits);
     f.add("active_defrag_key_misses", defrag.key_misses);
-    f.add("total_active_defrag_time", defrag_us / 1000);
-    f.add("current_active_defrag_time", current_us / 1000);
+    f.add("total_active_defrag_time", s.memory.defrag.total_run_us(now_ns) / 1000);
+    f.add("current_active_defrag_time", s.memory.defrag.current_run_us(now_ns) / 1000);
     f.add("migrate_cached_sockets", s.env.migrate_conns.len());
     f.add("slave_expires_tracked_keys", s.replication.local_expires.len());
     f.add("tracking_total_keys", s.tracking.key_count());

@@ -87,13 +87,12 @@ fn reply_with(ctx: &mut ServerCtx<'_>, result: Result<(), String>) -> CmdResult 
 fn status(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let persist = &ctx.server.persistence;
     let (backup, reply) = (&persist.backup, &mut ctx.client.reply);
-    let (started_s, ended_s) = backup.times();
     reply.map(4);
     for (name, value) in [
         ("state", backup.state(persist.aof.rewrite.is_running())),
         ("error", backup.error()),
-        ("start_time", &started_s.to_string()),
-        ("end_time", &ended_s.to_string()),
+        ("start_time", &backup.started_s().to_string()),
+        ("end_time", &backup.ended_s().to_string()),
     ] {
         reply.bulk_str(name);
         reply.bulk_str(value);

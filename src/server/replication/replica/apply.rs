@@ -26,7 +26,7 @@ impl Server {
         self.replication.stats.input_bytes += taken.len() as u64;
         self.forward_repl_bytes(client.db, &taken[..complete_len], &taken[complete_len..]);
         if let Some(error) = input.take_error() {
-            log::warn!("Protocol error from the primary: {}", error.0);
+            log::warn!("Protocol error from the primary: {error}");
             client.close_now();
         }
         client.query_buf = input;
