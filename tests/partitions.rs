@@ -494,8 +494,8 @@ fn report(program: &str, stats: &[Arc<Mutex<WorkerStats>>], mut gaps: Vec<(Durat
         |percent: usize| gaps.get((gaps.len() * percent / 100).min(gaps.len().saturating_sub(1)));
     let percentile = |percent: usize| percentile(percent).map_or(Duration::ZERO, |gap| gap.0);
     println!(
-        "{program}: {all} writes acknowledged, {lost} lost, {duplicated} doubled, {stale} stale reads, {unknown} \
-         unknown; {} faults, time without a write: median {:?}, p99 {:?}",
+        "{program}: {all} writes acknowledged, {lost} lost, {duplicated} doubled, {stale} stale reads, \
+         {unknown} unknown; {} faults, time without a write: median {:?}, p99 {:?}",
         gaps.len(),
         percentile(50),
         percentile(99)

@@ -39,8 +39,9 @@ fn document(id: u64) -> String {
     let logins: Vec<String> = (0..8)
         .map(|n| format!(r#"{{"at":{},"what":"login","from":"10.0.0.{n}"}}"#, 1_700_000_000 + n))
         .collect();
+    let tags = r#"["alpha","beta","gamma"]"#;
     let mut text = format!(
-        r#"{{"id":{id},"name":"user number {id:06}","active":true,"score":12.5,"tags":["alpha","beta","gamma"],
+        r#"{{"id":{id},"name":"user number {id:06}","active":true,"score":12.5,"tags":{tags},
         "address":{{"street":"Long Street 12","city":"Springfield","geo":{{"lat":52.52,"lon":13.4}}}},
         "counters":{{"visits":1000000,"likes":20,"posts":7}},"history":[{}],"notes":""#,
         logins.join(",")

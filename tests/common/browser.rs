@@ -41,7 +41,8 @@ impl Browser {
     pub fn evaluate(&mut self, expression: &str) -> String {
         let text = expression.replace('\\', "\\\\").replace('"', "\\\"");
         self.send(&format!(
-            "{{\"id\":1,\"method\":\"Runtime.evaluate\",\"params\":{{\"returnByValue\":true,\"expression\":\"{text}\"}}}}"
+            "{{\"id\":1,\"method\":\"Runtime.evaluate\",\
+             \"params\":{{\"returnByValue\":true,\"expression\":\"{text}\"}}}}"
         ));
         loop {
             let response = self.receive();

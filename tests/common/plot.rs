@@ -66,8 +66,8 @@ pub fn plot(table: &str) -> String {
         y += GAP;
     }
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 760 {y}\" font-family=\"system-ui, sans-serif\" \
-         font-size=\"14\"><style>{STYLE}</style>\n{}\n{body}</svg>\n",
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 760 {y}\" \
+         font-family=\"system-ui, sans-serif\" font-size=\"14\"><style>{STYLE}</style>\n{}\n{body}</svg>\n",
         legend(servers)
     )
 }

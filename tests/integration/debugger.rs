@@ -216,7 +216,8 @@ const SESSIONS: &[(&str, &str)] = &[
     (
         "local a = 1\nlocal t = {1,2,{3,4},k='v'}\nlocal function f(x)\n  local y = x * 2\n  return y\nend\n\
          a = f(21)\nredis.call('set', KEYS[1], ARGV[1])\nlocal r = redis.pcall('incr', KEYS[1])\n\
-         redis.debug('x', a, t[3], nil, 1.5)\nredis.breakpoint()\nlocal z = redis.pcall('nosuch')\nreturn r\n\n",
+         redis.debug('x', a, t[3], nil, 1.5)\nredis.breakpoint()\n\
+         local z = redis.pcall('nosuch')\nreturn r\n\n",
         "w|p|n|p a|l|l 2|l 2 1|list 3 -1|list x y|b|b 5|b 5 99 0x 9|b|w|c|t|p|p x|p nope|p KEYS|p ARGV|b -5|\
          b -5|m|m 10|m 0|m x|m 1 2|e 1+1|e a=1|e nope|e redis.call('get','no')|e {1,{2}}|e x x x|r|r get k|\
          r set k 5|r incr k|r nosuch|r get|r lpush k 1|redis config get x|r echo 1 2 3 4 5 6 7 8 9 10 11 12|\

@@ -38,14 +38,18 @@ for i = 1, 300 do deep = {deep, deep} end
 for i = 1, 20000 do big[i] = i % 7 end
 local V = {
   0, 1, -1, 2, 3, 0.5, 1e9, 2^31, -2^31, 2^53, 2^63, 1e300, 1/0, -1/0, 0/0, true, false,
-  '', 'a', '0', '%', '%1', '[', '(', ')', '-', '\0', '\r\n', '*k', 'no', 'b0', '>!8iI16c0s', '{"a":[1]}', '\220\255\255',
+  '', 'a', '0', '%', '%1', '[', '(', ')', '-', '\0', '\r\n', '*k', 'no', 'b0',
+  '>!8iI16c0s', '{"a":[1]}', '\220\255\255',
   ('a'):rep(1000), ('a-'):rep(200), ('(.*)'):rep(20), (' %d'):rep(100), ('['):rep(5000), ('x'):rep(2e6),
   'return ...', 'while true do end', 'get', 'k',
-  cycle, deep, big, {}, {1, 2, 3}, {a = 1}, {[1e9] = 1}, {err = 'BAD x'}, {ok = 1}, {map = cycle}, {set = big}, {double = 0/0},
-  {err = 'a\r\nb', source = {}, line = cycle}, {verbatim_string = {format = '', string = 'x'}}, {big_number = '\n'},
+  cycle, deep, big, {}, {1, 2, 3}, {a = 1}, {[1e9] = 1}, {err = 'BAD x'}, {ok = 1},
+  {map = cycle}, {set = big}, {double = 0/0},
+  {err = 'a\r\nb', source = {}, line = cycle}, {verbatim_string = {format = '', string = 'x'}},
+  {big_number = '\n'},
   _G, redis, string, cjson.null, KEYS,
   function(...) return ... end, function() error({}) end, function() error() end, function() return 'x' end,
-  coroutine.create(function(...) while true do coroutine.yield(...) end end), coroutine.wrap(function() return 1 end),
+  coroutine.create(function(...) while true do coroutine.yield(...) end end),
+  coroutine.wrap(function() return 1 end),
 }
 local function v(i) local x = V[i % #V + 1] if x == nil then return false end return x end
 local function keep(...)
@@ -89,14 +93,18 @@ const STATEMENTS: &[&str] = &[
     "keep(pcall(table.sort, {3, 1, 2, v(A), 5, 4}, function(x, y) $ return v(B) end))",
     "keep(pcall(table.foreach, {1, 2, 3}, function(...) $ end))",
     "local n = 0 keep(pcall(load, function() n = n + 1 $ return n < 4 and text(A) or nil end))",
-    "local g = coroutine.wrap(function(...) $ coroutine.yield(v(A)) $ return v(B) end) keep(pcall(g)) keep(pcall(g, v(C)))",
+    "local g = coroutine.wrap(function(...) $ coroutine.yield(v(A)) $ return v(B) end) \
+     keep(pcall(g)) keep(pcall(g, v(C)))",
     "keep(xpcall(function() error(v(A)) end, function(e) $ return e end))",
     "keep(xpcall(f(A), f(B)))",
-    "local m = {__index = f(A), __newindex = f(B), __call = f(C), __concat = f(D), __lt = f(A), __le = f(B), __eq = f(C), \
+    "local m = {__index = f(A), __newindex = f(B), __call = f(C), __concat = f(D), \
+     __lt = f(A), __le = f(B), __eq = f(C), \
      __unm = f(D), __len = f(A), __tostring = f(B), __mode = 'kv', __metatable = v(C), __gc = f(D)} \
      local t, u = keep(pcall(setmetatable, {}, m)) u = setmetatable({}, m) \
-     keep(pcall(function() return t.x end)) keep(pcall(function() u[v(A)] = v(B) end)) keep(pcall(function() return u .. v(A) end)) \
-     keep(pcall(function() return u < setmetatable({}, m) end)) keep(pcall(function() return u(v(C)) end)) keep(u)",
+     keep(pcall(function() return t.x end)) keep(pcall(function() u[v(A)] = v(B) end)) \
+     keep(pcall(function() return u .. v(A) end)) \
+     keep(pcall(function() return u < setmetatable({}, m) end)) \
+     keep(pcall(function() return u(v(C)) end)) keep(u)",
     "for i = 1, 3 do $ end",
     "redis.setresp(A % 2 + 2) keep(redis.pcall(@))",
     "keep(redis.pcall(@))",

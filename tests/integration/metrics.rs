@@ -229,7 +229,8 @@ fn dashboard_renders_and_recovers_after_restart() {
     page.wait_for("document.querySelectorAll('.plot path').length >= 15");
     // An open dashboard enables hot key sampling. Key names must be rendered as text, not as HTML.
     let start = Instant::now();
-    let found = "document.getElementById('tables').innerText.includes('<b>busy</b>') && !document.querySelector('td b')";
+    let found = "document.getElementById('tables').innerText.includes('<b>busy</b>') \
+                 && !document.querySelector('td b')";
     while page.evaluate(found) != "true" {
         (0..500).for_each(|_| drop(client.line("GET <b>busy</b>")));
         assert!(start.elapsed() < TEST_TIMEOUT, "the hot key is not shown");

@@ -227,8 +227,8 @@ fn certificate_reload_keeps_connections_open() {
     });
     assert_eq!(name(&connect_tls(server.tls_port, &context)), "fourth");
     let error = first.inline("CONFIG SET maxclients 77 tls-cert-file second.crt");
-    let start = "-ERR CONFIG SET failed (possibly related to argument 'tls-cert-file') - Unable to update TLS \
-                 configuration: tls-cert-file /";
+    let start = "-ERR CONFIG SET failed (possibly related to argument 'tls-cert-file') - \
+                 Unable to update TLS configuration: tls-cert-file /";
     assert!(error.starts_with(start), "{error}");
     assert_eq!(server.process.connect().line("CONFIG GET maxclients"), reply(&["maxclients", "10000"]));
     assert_eq!(first.inline("PING"), "+PONG");
