@@ -7,10 +7,10 @@
 //!
 //! `AIKV_SEED` and `AIKV_SEEDS` select the seeds, and `AIKV_TRACE=1` prints a trace.
 //!
-//! - `world`: the event queue, clocks, disks and network.
+//! - `world`: the event queue, clocks, disks, network and faults.
 //! - `node`: one event loop iteration of a server.
 //! - `client`: the workers.
-//! - `scenario`: the operator, the faults and the final checks.
+//! - `scenario`: the scenarios, the operator and the final checks.
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
 mod client;
@@ -18,6 +18,7 @@ mod node;
 mod scenario;
 mod world;
 
+use scenario::failures;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 fn env_or(name: &str, default: u64) -> u64 {
@@ -40,7 +41,7 @@ const REGRESSION_SEEDS: &[u64] = &[330, 367, 382, 878, 911, 1102, 2348, 2436, 12
 
 #[test]
 fn minority_recovers_with_forced_takeover() {
-    run_seeds(4, 100, scenario::run_forced_takeover);
+    run_seeds(4, 100, failures::run_forced_takeover);
 }
 
 #[test]
@@ -49,7 +50,7 @@ fn nodes_converge_after_power_loss_everywhere() {
     let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", 8).min(1000));
     let mut total = world::SimStats::default();
     for seed in first..first + count {
-        match scenario::run_power_loss(seed) {
+        match failures::run_power_loss(seed) {
             Ok(stats) => total.add(&stats),
             Err(error) => panic!("AIKV_SEED={seed}: {error}"),
         }
@@ -60,29 +61,29 @@ fn nodes_converge_after_power_loss_everywhere() {
 
 #[test]
 fn one_broken_link_marks_no_node_as_failed() {
-    run_seeds(8, 1000, scenario::run_with_broken_link);
+    run_seeds(8, 1000, failures::run_with_broken_link);
 }
 
 #[test]
 fn merge_includes_briefly_partitioned_nodes() {
-    run_seeds(4, 1000, scenario::run_merge_with_partition);
+    run_seeds(4, 1000, failures::run_merge_with_partition);
 }
 
 #[test]
 fn primary_with_slow_disk_fails_over() {
-    run_seeds(8, 1000, scenario::run_with_slow_disk);
+    run_seeds(8, 1000, failures::run_with_slow_disk);
 }
 
 #[test]
 fn one_stalled_disk_keeps_cluster_available() {
-    run_seeds(8, 1000, scenario::run_with_stalled_disk);
+    run_seeds(8, 1000, failures::run_with_stalled_disk);
 }
 
 #[test]
 #[ignore = "takes more than a minute; run with make sim"]
 fn topology_change_reaches_200_nodes_within_a_second() {
     aikv_collections::hash::seed_hashes(7);
-    let took = scenario::measure_propagation(100).unwrap();
+    let took = failures::measure_propagation(100).unwrap();
     println!("a change reaches 200 nodes within {took:?}");
     assert!(took < std::time::Duration::from_secs(1));
 }
@@ -94,7 +95,7 @@ fn history_is_linearizable_under_faults_and_migrations() {
     let regressions = REGRESSION_SEEDS.iter().copied().filter(|_| std::env::var("AIKV_SEED").is_err());
     let (mut total, mut failed) = (world::SimStats::default(), Vec::new());
     for seed in regressions.chain((0..count).map(|i| first + i * step)) {
-        let outcome = catch_unwind(AssertUnwindSafe(|| scenario::run(seed)));
+        let outcome = catch_unwind(AssertUnwindSafe(|| failures::run(seed)));
         let text = |panic: Box<dyn std::any::Any + Send>| match panic.downcast::<String>() {
             Ok(text) => *text,
             Err(other) => other.downcast_ref::<&str>().map_or("a panic", |text| text).to_owned(),

@@ -1,0 +1,117 @@
+//! The checks at the end of a scenario: the history is linearizable and all nodes agree.
+
+use super::operator::{NO_REPLY, call, owner_of, shard_primary_of};
+use super::{RECOVERY_TIMEOUT, REPLY_TIMEOUT};
+use crate::client::{KEYS, RespReply, Worker, command_for};
+use crate::world::{step_until, world};
+use aikv_cluster::linearizability::{Op, Reply, check_key};
+use aikv_cluster::multi_raft::MultiRaft;
+use aikv_sys::util::hash_slot::key_slot;
+use std::time::Duration;
+
+/// Appends to or reads a key, following redirects and retrying until the cluster has recovered.
+pub fn call_key(key: u8, append: Option<u32>) -> Result<RespReply, String> {
+    call_key_at(0, key, append)
+}
+
+pub fn call_key_at(first: usize, key: u8, append: Option<u32>) -> Result<RespReply, String> {
+    let args = command_for(key, append);
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let start = world(|world| world.now);
+    let mut idx = first;
+    while world(|world| world.now < start + RECOVERY_TIMEOUT.as_micros() as u64) {
+        match call(idx, &args) {
+            Ok(reply) => return Ok(reply),
+            Err(error) if error.starts_with("MOVED") => {
+                let address = error.rsplit(' ').next().unwrap_or_default();
+                let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+                idx = world(|world| world.node_at(host)).ok_or(error)?;
+            }
+            Err(error) if append.is_some() && error.contains(NO_REPLY) => return Err(error),
+            Err(_) => {
+                step_until(Duration::from_millis(20), || false);
+            }
+        }
+        if let Some(failure) = world(|world| world.failure.clone()) {
+            return Err(failure);
+        }
+    }
+    let groups = world(|world| world.describe());
+    Err(format!("no node serves {} after all faults have ended\n{groups}", KEYS[key as usize]))
+}
+
+/// Appends one value to every list, starting each request at node `first`.
+pub fn append_to_all(first: usize) -> Result<(), String> {
+    for key in 0..KEYS.len() as u8 {
+        let mut reply = Reply::Unknown;
+        while reply == Reply::Unknown {
+            let (value, began) = world(|world| (world.next_value(), world.now));
+            reply = match call_key_at(first, key, Some(value)) {
+                Ok(_) => Reply::Done,
+                // The append may have taken effect, so retry with a new value.
+                Err(error) if error.contains(NO_REPLY) => Reply::Unknown,
+                Err(error) => return Err(error),
+            };
+            let (ended, reply) = (world(|world| world.now), Some(reply.clone()));
+            world(|world| world.ops.push(Op { key, append: Some(value), began, ended, reply }));
+        }
+    }
+    Ok(())
+}
+
+pub fn final_check(size: usize) -> Result<(), String> {
+    step_until(REPLY_TIMEOUT, || world(|world| world.workers.iter().all(Worker::is_idle)));
+    let mut lists = Vec::new();
+    append_to_all(0)?;
+    for key in 0..KEYS.len() as u8 {
+        lists.push(call_key(key, None)?.numbers().ok_or("no list")?);
+    }
+    step_until(Duration::from_secs(2), || false);
+    world(|world| {
+        for (key, last) in lists.iter().enumerate() {
+            let ops: Vec<&Op> = world.ops.iter().filter(|op| op.key as usize == key).collect();
+            check_key(&ops, last, |_| false).map_err(|error| format!("{}: {error}", KEYS[key]))?;
+        }
+        // Replica reads may be stale, but must be prefixes of the final list.
+        let is_invalid =
+            |(key, _, _, seen): &&(u8, usize, u64, Vec<u32>)| !lists[*key as usize].starts_with(seen);
+        match world.replica_reads.iter().find(is_invalid) {
+            Some(read) => Err(format!("a replica returned a state that never existed: {read:?}")),
+            None => Ok(()),
+        }
+    })?;
+    check_convergence(size, &lists)
+}
+
+/// Checks that all nodes converge on one topology, and all members of a shard on the expected lists.
+pub fn check_convergence(size: usize, lists: &[Vec<u32>]) -> Result<(), String> {
+    let differs = || {
+        world(|world| {
+            let topology = |idx: usize| world.nodes[idx].raft.as_ref().map(MultiRaft::topology);
+            (1..size).find(|idx| topology(*idx) != topology(0))
+        })
+    };
+    if !step_until(RECOVERY_TIMEOUT, || differs().is_none()) {
+        let groups = world(|world| world.describe());
+        return Err(format!("nodes 0 and {:?} have different topologies\n{groups}", differs()));
+    }
+    for (key, list) in lists.iter().enumerate() {
+        let slot = key_slot(KEYS[key].as_bytes());
+        let owner = owner_of(slot).ok_or("a slot without an owner")?;
+        for idx in (0..size).filter(|idx| shard_primary_of(*idx) == Some(owner)) {
+            let found = || world(|world| world.list(idx, KEYS[key]));
+            step_until(RECOVERY_TIMEOUT, || found() == *list);
+            let found = found();
+            if found != *list {
+                let groups = world(|world| world.describe());
+                return Err(format!(
+                    "node {idx} has {} in {}, not {}: {found:?}\n{groups}",
+                    found.len(),
+                    KEYS[key],
+                    list.len()
+                ));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! The operator, who sends commands, creates clusters, migrates slots and triggers failovers.
+
+use super::{REPLY_TIMEOUT, ScenarioConfig};
+use crate::client::{KEYS, RespReply, request};
+use crate::node::{PORT, host};
+use crate::world::{ConnOwner, World, step_until, world};
+use aikv_sys::util::hash_slot::key_slot;
+use std::time::Duration;
+
+/// Sends a command to a node and waits for the reply.
+pub fn call(idx: usize, args: &[&str]) -> Result<RespReply, String> {
+    wait_for_reply(send_command(idx, args), idx, args)
+}
+
+/// Part of the error text for a missing reply.
+pub const NO_REPLY: &str = "did not reply to";
+
+/// Sends a command on a new connection and returns the connection ID.
+pub fn send_command(idx: usize, args: &[&str]) -> u64 {
+    world(|world| {
+        let conn_id = world.connect(idx, ConnOwner::Operator);
+        world.send_request(conn_id, request(args));
+        conn_id
+    })
+}
+
+pub fn wait_for_reply(conn_id: u64, idx: usize, args: &[&str]) -> Result<RespReply, String> {
+    let reply = || {
+        world(|world| {
+            world
+                .connections
+                .get(&conn_id)
+                .map(|c| (c.ended, RespReply::parse(&c.input).map(|(reply, _)| reply)))
+        })
+    };
+    step_until(REPLY_TIMEOUT, || reply().is_none_or(|(ended, reply)| ended || reply.is_some()));
+    let reply = reply().and_then(|(_, reply)| reply);
+    world(|world| {
+        world.close_connection(conn_id);
+        world.log_trace(|| format!("node {idx}, {}: {reply:?}", args.join(" ")));
+    });
+    match reply {
+        None => Err(format!("node {idx} {NO_REPLY} {args:?}")),
+        Some(RespReply::Error(error)) => Err(error),
+        Some(reply) => Ok(reply),
+    }
+}
+
+/// Creates a separate cluster for each shard.
+pub fn make_clusters(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+    for idx in 0..config.shards {
+        let (first, last) = (16384 * idx / config.shards, 16384 * (idx + 1) / config.shards - 1);
+        call(idx, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
+        for replica in (idx + config.shards..size).step_by(config.shards) {
+            call(replica, &["CLUSTER", "MEET", &host(idx), &PORT.to_string()])?;
+            call(replica, &["CLUSTER", "REPLICATE", &node_id_of(idx)])?;
+        }
+    }
+    Ok(())
+}
+
+/// Merges the per-shard clusters into one.
+pub fn merge_clusters(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+    for idx in 1..config.shards {
+        call(idx, &["CLUSTER", "MEET", &host(0), &PORT.to_string()])?;
+    }
+    wait_for_cluster_info("cluster_state:ok", size)?;
+    wait_for_cluster_info(&format!("cluster_known_nodes:{size}"), size)?;
+    wait_for_cluster_info(&format!("cluster_size:{}", config.shards), size)
+}
+
+/// Starts all nodes and forms a cluster.
+pub fn make_cluster(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+    (0..size).for_each(|idx| world(|world| world.boot(idx)));
+    if config.merges {
+        make_clusters(config, size)?;
+        return merge_clusters(config, size);
+    }
+    for idx in 1..size {
+        call(0, &["CLUSTER", "MEET", &host(idx), &PORT.to_string()])?;
+    }
+    for idx in 0..config.shards {
+        let (first, last) = (16384 * idx / config.shards, 16384 * (idx + 1) / config.shards - 1);
+        call(idx, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
+    }
+    wait_for_cluster_info("cluster_state:ok", size)?;
+    for idx in config.shards..size {
+        let primary = node_id_of(idx % config.shards);
+        call(idx, &["CLUSTER", "REPLICATE", &primary])?;
+    }
+    wait_for_cluster_info(&format!("cluster_size:{}", config.shards), size)
+}
+
+/// Waits until CLUSTER INFO contains `expected` on all nodes.
+pub fn wait_for_cluster_info(expected: &str, size: usize) -> Result<(), String> {
+    let reports =
+        |idx: usize| call(idx, &["CLUSTER", "INFO"]).is_ok_and(|info| info.text().contains(expected));
+    if (0..100).any(|_| (0..size).all(reports) || step_until(Duration::from_millis(20), || false)) {
+        Ok(())
+    } else {
+        Err(format!("not all nodes report {expected}"))
+    }
+}
+
+pub fn node_id_of(idx: usize) -> String {
+    world(|world| world.nodes[idx].node_id.to_string())
+}
+
+/// A slot migration by the operator. `from` and `to` are nodes of the source and the target shard.
+#[derive(Debug)]
+pub struct SlotMove {
+    slot: u16,
+    /// Use atomic slot migration instead of moving key by key.
+    atomic: bool,
+    from: usize,
+    to: usize,
+}
+
+pub struct Operator {
+    pub moving: Option<SlotMove>,
+}
+
+/// Returns the primary of a node's shard, according to the newest topology.
+pub fn shard_primary_of(idx: usize) -> Option<usize> {
+    world(|world| {
+        let topology = world.newest_topology()?;
+        let shard = topology.nodes.get(&world.nodes[idx].node_id)?.shard_id;
+        let primary = topology.primary_of(shard)?;
+        world.nodes.iter().position(|node| node.node_id == *primary)
+    })
+}
+
+pub fn owner_of(slot: u16) -> Option<usize> {
+    world(|world| {
+        let topology = world.newest_topology()?;
+        let primary = topology.primary_of_slot(slot)?;
+        world.nodes.iter().position(|node| node.node_id == *primary)
+    })
+}
+
+impl Operator {
+    pub fn act(&mut self) {
+        if self.moving.is_some() {
+            return self.advance_migration();
+        }
+        let (kind, key, any, atomic) = world(|world| {
+            let (size, rng) = (world.nodes.len() as u64, &mut world.rng);
+            (rng.below(8), rng.below(KEYS.len() as u64), rng.below(size) as usize, rng.below(2) == 0)
+        });
+        let slot = key_slot(KEYS[key as usize].as_bytes());
+        match kind {
+            0..=4 => {
+                let (Some(from), Some(to)) = (owner_of(slot), shard_primary_of(any)) else { return };
+                if from != to {
+                    self.moving = Some(SlotMove { slot, atomic, from, to });
+                    self.advance_migration();
+                }
+            }
+            5 | 6 => {
+                let done = call(any, &["CLUSTER", "FAILOVER"]);
+                world(|world| world.stats.failovers += u64::from(done.is_ok()));
+            }
+            _ => {
+                let _result = call(any, &["CLUSTER", "FAILOVER", "FORCE"]);
+            }
+        }
+    }
+
+    /// Advances an atomic slot migration, restarting it if it has failed.
+    pub fn advance_atomic_migration(&mut self, slot: u16, from: usize, to: usize) {
+        if owner_of(slot) == Some(to) {
+            world(|world| world.stats.atomic_migrations += 1);
+            self.moving = None;
+            return;
+        }
+        let in_progress = |world: &mut World| {
+            world.newest_topology().is_some_and(|topology| {
+                topology.active_migrations().any(|migration| migration.contains(slot))
+            })
+        };
+        if !world(in_progress) {
+            let (slot, target) = (slot.to_string(), node_id_of(to));
+            let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot, &slot, "NODE", &target];
+            let _retried_later = call(from, &args);
+        }
+        step_until(Duration::from_millis(50), || false);
+    }
+
+    /// Advances the current migration. A key-by-key migration follows the steps of `redis-cli`, and is
+    /// retried on the next call if one fails.
+    pub fn advance_migration(&mut self) {
+        let Some(moving) = &self.moving else { return };
+        if moving.atomic {
+            let (slot, from, to) = (moving.slot, shard_primary_of(moving.from), shard_primary_of(moving.to));
+            match from.zip(to) {
+                Some((from, to)) => return self.advance_atomic_migration(slot, from, to),
+                None => {
+                    step_until(Duration::from_millis(50), || false);
+                    return;
+                }
+            }
+        }
+        let slot = moving.slot.to_string();
+        let (Some(from), Some(to)) = (shard_primary_of(moving.from), shard_primary_of(moving.to)) else {
+            step_until(Duration::from_millis(50), || false);
+            return;
+        };
+        let (source, target) = (node_id_of(from), node_id_of(to));
+        let moved = (|| {
+            if owner_of(moving.slot) != Some(to) {
+                call(to, &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source])?;
+                call(from, &["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
+                while let RespReply::Array(keys) = call(from, &["CLUSTER", "GETKEYSINSLOT", &slot, "1"])? {
+                    let Some(key) = keys.first().map(RespReply::text) else { break };
+                    let (host, port) = (host(to), PORT.to_string());
+                    call(from, &["MIGRATE", &host, &port, "", "0", "800", "REPLACE", "KEYS", &key])?;
+                }
+            }
+            call(to, &["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;
+            call(from, &["CLUSTER", "SETSLOT", &slot, "NODE", &target])
+        })();
+        match moved {
+            Ok(_) => {
+                world(|world| world.stats.key_migrations += 1);
+                self.moving = None;
+            }
+            Err(error) => {
+                world(|world| world.log_trace(|| format!("moving slot {slot}: {error}")));
+                step_until(Duration::from_millis(50), || false);
+            }
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The simulated disks, which complete WAL writes after a delay.
+
+use super::{DiskJob, MemberDisk, SimEvent, World, WrittenBatch};
+use aikv_cluster::multi_raft::MemberBatch;
+use aikv_cluster::raft_group::MemberLog;
+
+impl World {
+    pub(super) fn queue_for_disk(&mut self, idx: usize, job: DiskJob) {
+        let quick = self.everysec && !matches!(&job, DiskJob::Write(write) if write.batch.must_sync);
+        let mut latency = if quick { 10 } else { 60 + self.rng.below(300) };
+        if self.nodes[idx].slow_disk_until > self.now {
+            latency += self.rng.below(100_000);
+        }
+        let (now, node) = (self.now, &mut self.nodes[idx]);
+        node.disk.free_at = node.disk.free_at.max(now) + latency;
+        node.disk.queue.push_back(job);
+        let (after, incarnation) = (node.disk.free_at - now, node.incarnation);
+        self.schedule(after, SimEvent::DiskDone(idx, incarnation));
+    }
+
+    /// Fsyncs all logs of a node.
+    pub fn sync(&mut self, idx: usize) {
+        self.nodes[idx].disk.members.values_mut().for_each(|stored| stored.synced = stored.written.clone());
+    }
+
+    /// Completes the next pending disk job.
+    pub(super) fn complete_disk_job(&mut self, idx: usize) {
+        let everysec = self.everysec;
+        let node = &mut self.nodes[idx];
+        match node.disk.queue.pop_front() {
+            None => {}
+            Some(DiskJob::Drop(member)) => drop(node.disk.members.remove(&member)),
+            Some(DiskJob::Write(write)) => {
+                let MemberBatch { group_id, member_id, kind, batch } = *write;
+                let new = || MemberDisk {
+                    group_id,
+                    kind,
+                    written: MemberLog::default(),
+                    synced: MemberLog::default(),
+                };
+                let stored = node.disk.members.entry(member_id).or_insert_with(new);
+                stored.written.apply_batch(&batch);
+                let must_sync =
+                    batch.must_sync || batch.snapshot.is_some() || batch.install_snapshot.is_some();
+                if !everysec || must_sync || batch.lost_tail == Some(false) {
+                    stored.synced = stored.written.clone();
+                } else {
+                    let state = &stored.written.hard_state;
+                    stored.synced.hard_state.term = state.term;
+                    stored.synced.hard_state.vote = state.vote;
+                    stored.synced.lost_tail = stored.written.lost_tail;
+                }
+                let (ready_number, messages) = (batch.ready_number, batch.messages);
+                node.written.push(WrittenBatch { group_id, member_id, ready_number, messages });
+            }
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Injects and heals faults, and inspects the state of all nodes.
+
+use super::{Network, SimEvent, SimNode, World};
+use aikv_cluster::multi_raft::MultiRaft;
+use aikv_cluster::topology::Topology;
+use std::sync::Arc;
+
+/// Which of an isolated node's messages are dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Direction {
+    Incoming,
+    Outgoing,
+    Both,
+}
+
+impl World {
+    /// Returns the newest topology that any running node has.
+    pub fn newest_topology(&self) -> Option<Arc<Topology>> {
+        let topologies =
+            self.nodes.iter().filter_map(|node| Some(Arc::clone(node.raft.as_ref()?.topology())));
+        topologies.max_by_key(|topology| topology.version)
+    }
+
+    pub fn topology_of(&self, idx: usize) -> Option<&Arc<Topology>> {
+        self.nodes[idx].raft.as_ref().map(MultiRaft::topology)
+    }
+
+    /// Returns the status of all Raft groups on all nodes.
+    pub fn describe(&self) -> String {
+        let lines = |(idx, node): (usize, &SimNode)| {
+            let groups = node.raft.as_ref().map(|peer| peer.describe().join("\n")).unwrap_or_default();
+            format!("node {idx}\n{groups}\n")
+        };
+        self.nodes.iter().enumerate().map(lines).collect()
+    }
+
+    /// Injects or heals a random fault, and schedules the next one.
+    pub fn inject_fault(&mut self) {
+        if self.healed {
+            return;
+        }
+        let size = self.nodes.len();
+        let victim = self.rng.below(size as u64) as usize;
+        let kind = self.rng.below(20);
+        self.log_trace(|| format!("fault {kind} for node {victim}"));
+        match kind {
+            0 | 1 => self.isolate(victim, Direction::Both),
+            2 => self.isolate(victim, Direction::Incoming),
+            3 => self.isolate(victim, Direction::Outgoing),
+            4 => {
+                let side = self.rng.next_u64();
+                for (a, b) in (0..size).flat_map(|a| (0..size).map(move |b| (a, b))) {
+                    if (side >> a) & 1 != (side >> b) & 1 {
+                        self.network.cut_links.insert((a, b));
+                    }
+                }
+            }
+            5..=8 => self.network.cut_links.clear(),
+            9..=11 => {
+                self.kill(victim);
+                self.boot_after(victim, 700_000);
+            }
+            12 if !self.any_lost_tail() && self.nodes[victim].up && !self.holds_only_copy(victim) => {
+                self.cut_power(victim);
+                self.boot_after(victim, 300_000);
+            }
+            13 | 14 => {
+                let max_us = [100_000, 500_000, 2_000_000][self.rng.below(3) as usize];
+                self.nodes[victim].paused_until = self.now + self.rng.below(max_us);
+            }
+            15 | 16 => self.nodes[victim].busy_until = self.now + self.rng.below(2_000_000),
+            17 => self.nodes[victim].slow_disk_until = self.now + 800_000,
+            18 => {
+                self.network.loss_rate = [0, 20, 150][self.rng.below(3) as usize];
+                self.network.delay_rate = [0, 20, 150][self.rng.below(3) as usize];
+            }
+            _ => {
+                let ms = self.rng.below(7_200_000) as i64 - 3_600_000;
+                self.nodes[victim].jump_clock(ms);
+            }
+        }
+        let after = 50_000 + self.rng.below(500_000);
+        self.schedule(after, SimEvent::Fault);
+    }
+
+    /// Returns true if a power loss on this node could destroy the only copy of acknowledged writes.
+    pub fn holds_only_copy(&self, idx: usize) -> bool {
+        self.everysec && self.nodes[idx].raft.as_ref().is_none_or(MultiRaft::has_single_voter)
+    }
+
+    pub fn boot_after(&mut self, idx: usize, max_us: u64) {
+        let after = 5_000 + self.rng.below(max_us);
+        self.schedule(after, SimEvent::Boot(idx));
+    }
+
+    pub fn isolate(&mut self, idx: usize, direction: Direction) {
+        for other in (0..self.nodes.len()).filter(|other| *other != idx) {
+            if direction != Direction::Incoming {
+                self.network.cut_links.insert((idx, other));
+            }
+            if direction != Direction::Outgoing {
+                self.network.cut_links.insert((other, idx));
+            }
+        }
+    }
+
+    pub fn heal(&mut self) {
+        self.log_trace(|| "all faults healed".to_owned());
+        self.healed = true;
+        self.network = Network::default();
+        for idx in 0..self.nodes.len() {
+            self.clear_node_faults(idx);
+            self.boot(idx);
+        }
+    }
+}

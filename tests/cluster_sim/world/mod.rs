@@ -1,0 +1,478 @@
+//! The simulated machines, clocks, disks and network.
+//!
+//! Everything that happens is a timed event, and [`step`] runs the next one. A server's iteration runs
+//! without borrowing the [`World`], so that a server that blocks on another one (MIGRATE) can keep stepping
+//! the simulation.
+
+mod disk;
+pub mod faults;
+mod network;
+mod process;
+
+use crate::client::{WORKERS, Worker};
+use crate::node::{LoopInput, SimServer};
+use aikv::testing::keyspace::HashedKey;
+use aikv::testing::value::{Direction, ListpackValue, list};
+use aikv_cluster::ids::{GroupId, MemberId, NodeId, ProposalId};
+use aikv_cluster::linearizability::Op;
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
+use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftMessage};
+use aikv_sys::clock::Clock;
+use aikv_sys::util::rng::{Rng, random_hex};
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Initial value of all wall clocks, as Unix time in milliseconds.
+const START_MS: i64 = 1_767_225_600_000;
+/// Raft tick duration. Longer than in production, which reduces the number of events.
+pub const TICK_US: u64 = 20_000;
+
+/// More consecutive iterations without sleeping than this indicate a busy loop.
+const MAX_BUSY_ITERATIONS: u64 = 10_000;
+
+/// A scheduled event. A leading `(usize, u64)` of a thread, timer or disk event is a node index and its
+/// incarnation; the event is ignored if that process has ended.
+pub enum SimEvent {
+    /// Runs one iteration of the node's Raft thread.
+    RaftThread(usize, u64),
+    /// Runs one iteration of the node's main thread.
+    MainThread(usize, u64),
+    Tick(usize, u64),
+    DiskDone(usize, u64),
+    Fsync(usize, u64),
+    /// A snapshot transfer ended.
+    SnapshotSent(usize, u64, SnapshotReport),
+    /// `(receiver, sender_node_id, message)`: a cluster message arrives.
+    Deliver(usize, NodeId, Box<ClusterMessage>),
+    /// `(conn_id, bytes)`: request bytes reach the server.
+    RequestBytes(u64, Vec<u8>),
+    /// `(conn_id, bytes)`: reply bytes reach the client.
+    ReplyBytes(u64, Vec<u8>),
+    /// `(conn_id)`: the server notices that the client has closed the connection.
+    ClientClosed(u64),
+    /// `(conn_id)`: the client notices that the server has closed the connection.
+    ServerClosed(u64),
+    /// `(worker)`: the worker starts its next operation.
+    StartOp(usize),
+    /// The worker resends an operation, after ASKING if `asking` is set.
+    RetryOp {
+        worker: usize,
+        op: usize,
+        asking: bool,
+    },
+    /// The timeout of an operation expires.
+    OpTimeout {
+        worker: usize,
+        op: usize,
+    },
+    Fault,
+    Boot(usize),
+}
+
+/// The result of a snapshot transfer between two members.
+pub struct SnapshotReport {
+    from: MemberId,
+    to: MemberId,
+    succeeded: bool,
+}
+
+/// The client side of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnOwner {
+    Worker(usize),
+    /// A node that runs MIGRATE. Like the operator, it polls the connection for replies.
+    Node(usize),
+    Operator,
+    /// `(node, proposal_id)`: a node that runs the CLUSTER MEET handshake.
+    Meet(usize, ProposalId),
+}
+
+/// A simulated client connection to a server.
+pub struct Connection {
+    pub to: usize,
+    incarnation: u64,
+    pub owner: ConnOwner,
+    pub input: Vec<u8>,
+    pub ended: bool,
+    /// Arrival time of the last reply bytes.
+    last_reply_at: u64,
+}
+
+enum DiskJob {
+    Write(Box<MemberBatch>),
+    Drop(MemberId),
+}
+
+/// A member's log on a simulated disk: `written` survives a process crash, and `synced` also a power loss.
+struct MemberDisk {
+    group_id: GroupId,
+    kind: MemberKind,
+    written: MemberLog,
+    synced: MemberLog,
+}
+
+#[derive(Default)]
+struct Disk {
+    members: BTreeMap<MemberId, MemberDisk>,
+    queue: VecDeque<DiskJob>,
+    free_at: u64,
+}
+
+/// A written WAL batch, and the messages that waited for it.
+struct WrittenBatch {
+    group_id: GroupId,
+    member_id: MemberId,
+    ready_number: Option<u64>,
+    messages: Vec<RaftMessage>,
+}
+
+/// A simulated machine with one server process.
+pub struct SimNode {
+    pub node_id: NodeId,
+    cluster_secret: String,
+    incarnation: u64,
+    pub up: bool,
+    clock: Clock,
+    /// Clock speed in thousandths of real time.
+    clock_rate: u64,
+    /// `None` while the server runs an iteration or is down.
+    server: Option<SimServer>,
+    pub raft: Option<MultiRaft>,
+    status: Arc<SharedRaftStatus>,
+    disk: Disk,
+    input: LoopInput,
+    inbox: Vec<(NodeId, ClusterMessage)>,
+    cluster_requests: Vec<ClusterRequest>,
+    written: Vec<WrittenBatch>,
+    snapshot_reports: Vec<SnapshotReport>,
+    tick_due: bool,
+    raft_scheduled: bool,
+    /// When the main thread's next iteration is scheduled.
+    main_due_at: u64,
+    /// The whole process is paused until this time.
+    pub paused_until: u64,
+    /// The main thread runs a slow command until this time.
+    pub busy_until: u64,
+    pub slow_disk_until: u64,
+    /// The machine lost power and has not restarted since.
+    lost_power: bool,
+    /// Consecutive iterations without sleeping.
+    busy_iterations: u64,
+}
+
+/// The current network faults: directed links that are cut, and rates per thousand messages.
+#[derive(Default)]
+pub struct Network {
+    pub cut_links: BTreeSet<(usize, usize)>,
+    pub loss_rate: u64,
+    pub delay_rate: u64,
+}
+
+/// Counters of one run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SimStats {
+    pub elections: u64,
+    pub succeeded: u64,
+    pub unknown: u64,
+    pub snapshots: u64,
+    pub key_migrations: u64,
+    pub atomic_migrations: u64,
+    pub failovers: u64,
+    /// Members that were replaced because their committed log conflicted with the leader's.
+    pub replaced_members: u64,
+}
+
+impl SimStats {
+    pub fn add(&mut self, other: &SimStats) {
+        self.elections += other.elections;
+        self.succeeded += other.succeeded;
+        self.unknown += other.unknown;
+        self.snapshots += other.snapshots;
+        self.key_migrations += other.key_migrations;
+        self.atomic_migrations += other.atomic_migrations;
+        self.failovers += other.failovers;
+        self.replaced_members += other.replaced_members;
+    }
+}
+
+/// The state of one simulation run. All times are in microseconds.
+pub struct World {
+    pub now: u64,
+    event_seq: u64,
+    queue: BinaryHeap<Reverse<(u64, u64)>>,
+    events: BTreeMap<u64, SimEvent>,
+    pub rng: Rng,
+    pub everysec: bool,
+    dir: PathBuf,
+    file_count: u64,
+    pub nodes: Vec<SimNode>,
+    pub network: Network,
+    pub connections: BTreeMap<u64, Connection>,
+    last_connection: u64,
+    /// Arrival time of the last request bytes between each pair of nodes, which keeps them in order.
+    last_request_at: BTreeMap<(usize, usize), u64>,
+    running: Vec<usize>,
+    pub workers: Vec<Worker>,
+    pub owner_before_ask: BTreeMap<usize, (u8, usize)>,
+    last_value: u32,
+    pub ops: Vec<Op>,
+    /// Reads from replicas: key, node, time and list.
+    pub replica_reads: Vec<(u8, usize, u64, Vec<u32>)>,
+    pub healed: bool,
+    pub failure: Option<String>,
+    pub stats: SimStats,
+    trace: bool,
+}
+
+thread_local! {
+    static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };
+}
+
+/// Installs the thread's world, or removes it.
+pub fn set_world(new: Option<World>) {
+    let old = WORLD.replace(new);
+    drop(old);
+}
+
+/// Runs a function on the thread's world.
+pub fn world<R>(action: impl FnOnce(&mut World) -> R) -> R {
+    WORLD.with_borrow_mut(|world| action(world.as_mut().expect("a simulation is running")))
+}
+
+/// Closes a connection. Does nothing if the world is borrowed, which happens when it drops the server that
+/// owns the connection.
+pub fn close_connection(conn_id: u64) {
+    WORLD.with(|world| {
+        if let Ok(mut world) = world.try_borrow_mut()
+            && let Some(world) = world.as_mut()
+        {
+            world.close_connection(conn_id);
+        }
+    });
+}
+
+/// Runs the next event.
+pub fn step() {
+    let Some(event) = world(World::next) else { return };
+    if let SimEvent::MainThread(idx, incarnation) = event {
+        run_main_thread(idx, incarnation);
+    } else {
+        world(|world| world.handle_event(event));
+    }
+}
+
+/// Runs events until `done` returns true. Returns false on timeout or failure.
+pub fn step_until(timeout: Duration, done: impl Fn() -> bool) -> bool {
+    let until = world(|world| world.now) + timeout.as_micros() as u64;
+    while !done() {
+        if world(|world| world.now >= until || world.failure.is_some()) {
+            return false;
+        }
+        step();
+    }
+    world(World::set_running_clock);
+    true
+}
+
+fn run_main_thread(idx: usize, incarnation: u64) {
+    let Some((mut server, input)) = world(|world| world.start_iteration(idx, incarnation)) else { return };
+    let output = server.run_iteration(input);
+    world(|world| world.finish_iteration(idx, incarnation, server, output));
+}
+
+impl World {
+    pub fn new(seed: u64, size: usize, everysec: bool, dir: PathBuf) -> World {
+        let mut world = World {
+            now: 1_000_000,
+            event_seq: 0,
+            queue: BinaryHeap::new(),
+            events: BTreeMap::new(),
+            rng: Rng::from_seed(seed),
+            everysec,
+            dir,
+            file_count: 0,
+            nodes: Vec::new(),
+            network: Network::default(),
+            connections: BTreeMap::new(),
+            last_connection: 0,
+            last_request_at: BTreeMap::new(),
+            running: Vec::new(),
+            workers: (0..WORKERS).map(|_| Worker::default()).collect(),
+            owner_before_ask: BTreeMap::new(),
+            last_value: 0,
+            ops: Vec::new(),
+            replica_reads: Vec::new(),
+            healed: false,
+            failure: None,
+            stats: SimStats::default(),
+            trace: std::env::var("AIKV_TRACE").is_ok(),
+        };
+        for _ in 0..size {
+            let node = SimNode::new(&mut world.rng);
+            world.nodes.push(node);
+        }
+        world
+    }
+
+    pub fn schedule(&mut self, after_us: u64, event: SimEvent) {
+        self.event_seq += 1;
+        self.queue.push(Reverse((self.now + after_us, self.event_seq)));
+        self.events.insert(self.event_seq, event);
+    }
+
+    pub fn log_trace(&self, line: impl FnOnce() -> String) {
+        if self.trace {
+            println!("{:>9} {}", self.now, line());
+        }
+    }
+
+    pub fn next_value(&mut self) -> u32 {
+        self.last_value += 1;
+        self.last_value
+    }
+
+    fn local_us(&self, idx: usize) -> u64 {
+        self.now * self.nodes[idx].clock_rate / 1000
+    }
+
+    fn set_clock(&mut self, idx: usize) {
+        let (now_us, clock) = (self.local_us(idx), &self.nodes[idx].clock);
+        clock.advance((now_us * 1000).saturating_sub(clock.mono_ns()));
+    }
+
+    /// Returns the node whose main thread is running.
+    pub fn running(&self) -> usize {
+        *self.running.last().expect("only servers dial")
+    }
+
+    fn set_running_clock(&mut self) {
+        if let Some(idx) = self.running.last().copied() {
+            self.set_clock(idx);
+        }
+    }
+
+    /// Reads a list directly from a node's keyspace, regardless of its role and slots.
+    pub fn list(&mut self, idx: usize, key: &str) -> Vec<u32> {
+        let server = self.nodes[idx].server.as_ref().expect("the server is between iterations");
+        let entry = server.server.keyspace.peek(0, HashedKey::new(key.as_bytes()));
+        let mut all = Vec::new();
+        let mut add = |value: ListpackValue<'_>| match value {
+            ListpackValue::Int(number) => all.push(number as u32),
+            ListpackValue::Str(other) => panic!("{other:?} is not a number"),
+        };
+        entry.iter().for_each(|entry| {
+            let list = list::view(entry);
+            list.range(0, list.len(), Direction::Forward, &mut add);
+        });
+        all
+    }
+
+    // ---- events ----
+
+    fn next(&mut self) -> Option<SimEvent> {
+        let Reverse((time, event_seq)) = self.queue.pop().expect("ticks keep the queue non-empty");
+        self.now = time;
+        let event = self.events.remove(&event_seq).expect("the event was scheduled");
+        let is_running = |idx: &usize, incarnation: &u64| {
+            self.nodes[*idx].up && self.nodes[*idx].incarnation == *incarnation
+        };
+        let is_current = match &event {
+            SimEvent::RaftThread(idx, incarnation)
+            | SimEvent::MainThread(idx, incarnation)
+            | SimEvent::Tick(idx, incarnation)
+            | SimEvent::DiskDone(idx, incarnation)
+            | SimEvent::Fsync(idx, incarnation)
+            | SimEvent::SnapshotSent(idx, incarnation, _) => is_running(idx, incarnation),
+            _ => true,
+        };
+        is_current.then_some(event)
+    }
+
+    fn handle_event(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::RaftThread(idx, _) => self.run_raft_thread(idx),
+            SimEvent::Tick(idx, incarnation) => {
+                self.nodes[idx].tick_due = true;
+                self.wake_raft_thread(idx, 0);
+                let after = TICK_US * 1000 / self.nodes[idx].clock_rate;
+                self.schedule(after, SimEvent::Tick(idx, incarnation));
+            }
+            SimEvent::DiskDone(idx, _) => {
+                self.complete_disk_job(idx);
+                self.wake_raft_thread(idx, 0);
+            }
+            SimEvent::Fsync(idx, incarnation) => {
+                self.sync(idx);
+                self.schedule(400_000, SimEvent::Fsync(idx, incarnation));
+            }
+            SimEvent::SnapshotSent(idx, _, report) => {
+                self.nodes[idx].snapshot_reports.push(report);
+                self.wake_raft_thread(idx, 0);
+            }
+            SimEvent::Deliver(to, from, message) => {
+                if self.nodes[to].up {
+                    self.nodes[to].inbox.push((from, *message));
+                    let after = self.rng.below(60);
+                    self.wake_raft_thread(to, after);
+                }
+            }
+            SimEvent::RequestBytes(conn_id, bytes) => self.on_request_bytes(conn_id, bytes),
+            SimEvent::ReplyBytes(conn_id, bytes) => self.on_reply_bytes(conn_id, &bytes),
+            SimEvent::ClientClosed(conn_id) => {
+                if let Some(connection) = self.connections.remove(&conn_id)
+                    && self.nodes[connection.to].incarnation == connection.incarnation
+                {
+                    self.nodes[connection.to].input.disconnected.push(conn_id);
+                    self.wake_main_thread(connection.to, 0);
+                }
+            }
+            SimEvent::ServerClosed(conn_id) => self.on_server_closed(conn_id),
+            SimEvent::StartOp(worker) => self.start_op(worker),
+            SimEvent::RetryOp { worker, op, asking } => self.retry_op(worker, op, asking),
+            SimEvent::OpTimeout { worker, op } => self.on_op_timeout(worker, op),
+            SimEvent::Fault => self.inject_fault(),
+            SimEvent::Boot(idx) => self.boot(idx),
+            SimEvent::MainThread(..) => {}
+        }
+    }
+}
+
+impl SimNode {
+    fn new(rng: &mut Rng) -> SimNode {
+        SimNode {
+            node_id: random_hex(rng, 40).into(),
+            cluster_secret: random_hex(rng, 64),
+            incarnation: 0,
+            up: false,
+            clock: Clock::fake(START_MS),
+            clock_rate: 990 + rng.below(21),
+            server: None,
+            raft: None,
+            status: Arc::default(),
+            disk: Disk::default(),
+            input: LoopInput::default(),
+            inbox: Vec::new(),
+            cluster_requests: Vec::new(),
+            written: Vec::new(),
+            snapshot_reports: Vec::new(),
+            tick_due: false,
+            raft_scheduled: false,
+            main_due_at: u64::MAX,
+            paused_until: 0,
+            busy_until: 0,
+            slow_disk_until: 0,
+            lost_power: false,
+            busy_iterations: 0,
+        }
+    }
+
+    /// Moves the node's wall clock by `ms`.
+    pub fn jump_clock(&self, ms: i64) {
+        self.clock.jump_wall_ms(ms);
+    }
+}

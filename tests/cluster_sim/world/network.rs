@@ -1,0 +1,160 @@
+//! The simulated network: messages between nodes, and client connections.
+
+use super::{ConnOwner, Connection, SimEvent, SnapshotReport, World};
+use crate::client::RespReply;
+use crate::node::host;
+use aikv_cluster::ids::NodeId;
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::multi_raft::ClusterEvent;
+use std::path::PathBuf;
+
+impl World {
+    /// Returns true if two nodes can communicate in both directions.
+    pub fn can_reach(&self, from: usize, to: usize) -> bool {
+        !self.network.cut_links.contains(&(from, to)) && !self.network.cut_links.contains(&(to, from))
+    }
+
+    pub(super) fn send(&mut self, idx: usize, node_id: &NodeId, mut message: ClusterMessage) {
+        let to =
+            self.nodes.iter().position(|node| node.node_id == *node_id).expect("message to a known node");
+        let same_cluster = self.nodes[idx].cluster_secret == self.nodes[to].cluster_secret;
+        let cut = self.network.cut_links.contains(&(idx, to)) || !same_cluster;
+        let lost = cut || !self.nodes[to].up || self.rng.below(1000) < self.network.loss_rate;
+        let mut after = 80 + self.rng.below(150);
+        if let ClusterMessage::Raft { group_id, envelope } = &mut message
+            && let Some(data) = envelope.snapshot_data()
+        {
+            let mut succeeded = !lost;
+            if !group_id.is_meta() && !data.is_empty() {
+                let path = PathBuf::from(String::from_utf8_lossy(data).into_owned());
+                self.file_count += 1;
+                let copy = self.dir.join(format!("received-{}.rdb", self.file_count));
+                succeeded &= std::fs::copy(path, &copy).is_ok();
+                envelope.set_snapshot_data(copy.to_string_lossy().into_owned().into_bytes().into());
+                after += 2_000 + self.rng.below(5_000);
+            }
+            let (group, incarnation) = (*group_id, self.nodes[idx].incarnation);
+            self.log_trace(|| format!("node {idx} sends a snapshot of {group:x} to node {to}: {succeeded}"));
+            let report = SnapshotReport { from: envelope.from, to: envelope.to, succeeded };
+            self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, report));
+        }
+        if lost {
+            return;
+        }
+        if self.rng.below(1000) < self.network.delay_rate {
+            let max_delay = [3_000, 40_000, 400_000][self.rng.below(3) as usize];
+            after += self.rng.below(max_delay);
+        }
+        let from = self.nodes[idx].node_id.clone();
+        self.schedule(after, SimEvent::Deliver(to, from, Box::new(message)));
+    }
+
+    // ---- client connections ----
+
+    /// Opens a connection to a server and returns its ID.
+    pub fn connect(&mut self, to: usize, owner: ConnOwner) -> u64 {
+        self.last_connection += 1;
+        let incarnation = self.nodes[to].incarnation;
+        let connection =
+            Connection { to, incarnation, owner, input: Vec::new(), ended: false, last_reply_at: 0 };
+        self.connections.insert(self.last_connection, connection);
+        self.last_connection
+    }
+
+    /// Returns the client's IP address of a connection.
+    pub fn client_host(&self, conn_id: u64) -> String {
+        match self.connections.get(&conn_id).map(|connection| connection.owner) {
+            Some(ConnOwner::Node(idx) | ConnOwner::Meet(idx, _)) => host(idx),
+            _ => "10.0.1.1".to_owned(),
+        }
+    }
+
+    /// Sends request bytes on a connection.
+    pub fn send_request(&mut self, conn_id: u64, bytes: Vec<u8>) {
+        let Some(connection) = self.connections.get(&conn_id) else { return };
+        let (to, from) = (connection.to, connection.owner);
+        let after = 50 + self.rng.below(200);
+        let time = match from {
+            ConnOwner::Node(from) => {
+                let last = self.last_request_at.entry((from, to)).or_insert(0);
+                *last = (*last + 1).max(self.now + after);
+                *last
+            }
+            _ => self.now + after,
+        };
+        self.schedule(time - self.now, SimEvent::RequestBytes(conn_id, bytes));
+    }
+
+    /// Closes a connection from the client side.
+    pub fn close_connection(&mut self, conn_id: u64) {
+        self.schedule(200, SimEvent::ClientClosed(conn_id));
+        if let Some(connection) = self.connections.get_mut(&conn_id) {
+            connection.ended = true;
+        }
+    }
+
+    pub(super) fn is_cut(&self, connection: &Connection) -> bool {
+        match connection.owner {
+            ConnOwner::Node(from) | ConnOwner::Meet(from, _) => !self.can_reach(from, connection.to),
+            ConnOwner::Worker(_) | ConnOwner::Operator => false,
+        }
+    }
+
+    pub(super) fn on_request_bytes(&mut self, conn_id: u64, bytes: Vec<u8>) {
+        let Some(connection) = self.connections.get(&conn_id) else { return };
+        let (to, node) = (connection.to, &self.nodes[connection.to]);
+        if !node.up || node.incarnation != connection.incarnation {
+            return self.schedule(50, SimEvent::ServerClosed(conn_id));
+        }
+        if !self.is_cut(connection) {
+            self.nodes[to].input.requests.push((conn_id, bytes));
+            let after = self.rng.below(100);
+            self.wake_main_thread(to, after);
+        }
+    }
+
+    pub(super) fn on_reply_bytes(&mut self, conn_id: u64, bytes: &[u8]) {
+        let Some(connection) = self.connections.get(&conn_id) else { return };
+        if self.is_cut(connection) || connection.ended {
+            return;
+        }
+        let owner = connection.owner;
+        self.connections.get_mut(&conn_id).expect("the connection exists").input.extend_from_slice(bytes);
+        match owner {
+            ConnOwner::Worker(worker) => self.on_worker_input(worker, conn_id),
+            ConnOwner::Meet(idx, proposal_id) => {
+                let reply = RespReply::parse(&self.connections[&conn_id].input);
+                let Some((reply, _)) = reply else { return };
+                let reply = match reply {
+                    RespReply::Error(error) => Err(error),
+                    other => Ok(other.text()),
+                };
+                self.close_connection(conn_id);
+                self.nodes[idx]
+                    .input
+                    .events
+                    .push(ClusterEvent::MeetResponse { proposal_id, response: reply });
+                self.wake_main_thread(idx, 0);
+            }
+            ConnOwner::Node(_) | ConnOwner::Operator => {}
+        }
+    }
+
+    pub(super) fn on_server_closed(&mut self, conn_id: u64) {
+        let Some(connection) = self.connections.get_mut(&conn_id) else { return };
+        let (owner, was_open) = (connection.owner, !connection.ended);
+        connection.ended = true;
+        match owner {
+            ConnOwner::Worker(worker) if was_open => self.on_worker_disconnected(worker, conn_id),
+            ConnOwner::Meet(idx, proposal_id) if was_open => {
+                let error = Err("connection closed".to_owned());
+                self.nodes[idx]
+                    .input
+                    .events
+                    .push(ClusterEvent::MeetResponse { proposal_id, response: error });
+                self.wake_main_thread(idx, 0);
+            }
+            _ => {}
+        }
+    }
+}

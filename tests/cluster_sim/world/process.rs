@@ -1,0 +1,321 @@
+//! Starts and stops the simulated processes, and runs their main and Raft threads.
+
+use super::{
+    ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SnapshotReport, TICK_US,
+    World, WrittenBatch,
+};
+use crate::client::request;
+use crate::node::{LoopInput, LoopOutput, SimServer};
+use aikv::testing::server::cluster::NodeBootstrap;
+use aikv::testing::server::environment::{MeetRequest, NetOp};
+use aikv_cluster::multi_raft::{MultiRaftReady, RecoveredMember};
+use aikv_cluster::node_file::NodeIdentity;
+use aikv_cluster::raft_group::RaftConfig;
+use aikv_cluster::raft_group::safety_rules::SafetyRules;
+
+impl World {
+    /// Starts a node's process, unless it is running.
+    pub fn boot(&mut self, idx: usize) {
+        let seed = self.rng.next_u64();
+        self.set_clock(idx);
+        let node_dir = self.dir.join(format!("node-{idx}"));
+        std::fs::create_dir_all(&node_dir).expect("create node directory");
+        let node = &mut self.nodes[idx];
+        if node.up {
+            return;
+        }
+        let lost_power = std::mem::take(&mut node.lost_power);
+        node.up = true;
+        node.incarnation += 1;
+        let mut members = Vec::new();
+        for (member, stored) in &mut node.disk.members {
+            stored.written.lost_tail |= lost_power;
+            stored.written.recover(stored.kind);
+            // Like `Wal::open`, fsync the recovered log before sending anything.
+            stored.synced = stored.written.clone();
+            members.push(RecoveredMember {
+                group_id: stored.group_id,
+                member_id: *member,
+                kind: stored.kind,
+                log: stored.written.clone(),
+            });
+        }
+        let identity = NodeIdentity {
+            node_id: node.node_id.clone(),
+            cluster_secret: node.cluster_secret.clone(),
+            incarnation: node.incarnation,
+            boot_id: String::new(),
+        };
+        let config = RaftConfig {
+            tick_us: TICK_US,
+            heartbeat_ticks: 2,
+            election_ticks: 15,
+            max_election_ticks: 27,
+            retained_entries: 20,
+            snapshot_threshold_bytes: 2_000,
+            max_witness_log_bytes: u64::MAX,
+            max_pending_bytes: 4_000,
+            ..RaftConfig::default()
+        };
+        let bootstrap = NodeBootstrap {
+            identity,
+            recovered: members,
+            dir: node_dir,
+            raft_config: config,
+            rules: SafetyRules::default(),
+            seed,
+        };
+        let clock = node.clock.clone();
+        node.server = Some(SimServer::start(idx, clock, bootstrap));
+        self.log_trace(|| format!("node {idx} starts"));
+        self.wake_main_thread(idx, 0);
+    }
+
+    /// Kills a node's process. A random prefix of its pending disk jobs still completes.
+    pub fn kill(&mut self, idx: usize) {
+        let queued = self.nodes[idx].disk.queue.len() as u64;
+        let completed = self.rng.below(queued + 1);
+        if !self.nodes[idx].up {
+            return;
+        }
+        self.log_trace(|| format!("node {idx} is killed"));
+        for _ in 0..completed {
+            self.complete_disk_job(idx);
+        }
+        let node = &mut self.nodes[idx];
+        node.disk.queue.clear();
+        node.up = false;
+        node.server = None;
+        node.raft = None;
+        node.input = LoopInput::default();
+        node.inbox.clear();
+        node.cluster_requests.clear();
+        node.written.clear();
+        node.snapshot_reports.clear();
+        node.raft_scheduled = false;
+        node.main_due_at = u64::MAX;
+        node.tick_due = false;
+        node.paused_until = 0;
+        node.busy_until = 0;
+        let broken: Vec<u64> =
+            self.connections.iter().filter(|(_, c)| c.to == idx).map(|(conn_id, _)| *conn_id).collect();
+        broken.into_iter().for_each(|conn_id| self.schedule(100, SimEvent::ServerClosed(conn_id)));
+        let is_outgoing = |connection: &Connection| connection.owner == ConnOwner::Node(idx);
+        let outgoing: Vec<u64> =
+            self.connections.iter().filter(|(_, c)| is_outgoing(c)).map(|(conn_id, _)| *conn_id).collect();
+        outgoing.into_iter().for_each(|conn_id| self.close_connection(conn_id));
+    }
+
+    /// Simulates a power loss: kills the process and discards everything that was not fsynced.
+    pub fn cut_power(&mut self, idx: usize) {
+        self.kill(idx);
+        let everysec = self.everysec;
+        let node = &mut self.nodes[idx];
+        node.lost_power = everysec;
+        for stored in node.disk.members.values_mut() {
+            if everysec {
+                let state = &stored.written.hard_state;
+                stored.synced.hard_state.term = state.term;
+                stored.synced.hard_state.vote = state.vote;
+                stored.written = stored.synced.clone();
+            }
+        }
+    }
+
+    /// Returns true if any node may be missing entries that it acknowledged.
+    pub fn any_lost_tail(&self) -> bool {
+        self.nodes
+            .iter()
+            .any(|node| node.lost_power || node.disk.members.values().any(|stored| stored.written.lost_tail))
+    }
+
+    // ---- main thread ----
+
+    pub(super) fn wake_main_thread(&mut self, idx: usize, after_us: u64) {
+        let now = self.now;
+        let node = &mut self.nodes[idx];
+        let due = (now + after_us).max(node.paused_until).max(node.busy_until);
+        if node.up && due < node.main_due_at {
+            node.main_due_at = due;
+            let incarnation = node.incarnation;
+            self.schedule(due - now, SimEvent::MainThread(idx, incarnation));
+        }
+    }
+
+    /// Ends all pauses and disk faults of a node. Pending disk jobs complete at once, because a slow disk
+    /// could take minutes to drain them.
+    pub fn clear_node_faults(&mut self, idx: usize) {
+        while !self.nodes[idx].disk.queue.is_empty() {
+            self.complete_disk_job(idx);
+        }
+        let node = &mut self.nodes[idx];
+        node.disk.free_at = 0;
+        node.paused_until = 0;
+        node.busy_until = 0;
+        node.slow_disk_until = 0;
+        node.raft_scheduled = false;
+        node.main_due_at = u64::MAX;
+        self.wake_raft_thread(idx, 0);
+        self.wake_main_thread(idx, 0);
+    }
+
+    /// Stalls a node's disk until [`World::clear_node_faults`] is called.
+    pub fn stall_disk(&mut self, idx: usize) {
+        self.nodes[idx].disk.free_at = u64::MAX / 2;
+    }
+
+    pub(super) fn start_iteration(&mut self, idx: usize, incarnation: u64) -> Option<(SimServer, LoopInput)> {
+        let now = self.now;
+        let node = &mut self.nodes[idx];
+        if node.incarnation != incarnation || node.main_due_at != now {
+            return None;
+        }
+        node.main_due_at = u64::MAX;
+        let due = node.paused_until.max(node.busy_until);
+        if due > now {
+            self.wake_main_thread(idx, 0);
+            return None;
+        }
+        // A server that is blocked on another one is rescheduled when its current iteration ends.
+        let server = node.server.take()?;
+        let input = std::mem::take(&mut node.input);
+        self.set_clock(idx);
+        self.running.push(idx);
+        Some((server, input))
+    }
+
+    pub(super) fn finish_iteration(
+        &mut self,
+        idx: usize,
+        incarnation: u64,
+        server: SimServer,
+        output: LoopOutput,
+    ) {
+        self.running.pop();
+        if self.nodes[idx].incarnation != incarnation || !self.nodes[idx].up {
+            return;
+        }
+        self.nodes[idx].server = Some(server);
+        for op in output.net_ops {
+            self.handle_net_op(idx, op);
+        }
+        if !output.cluster_requests.is_empty() {
+            self.nodes[idx].cluster_requests.extend(output.cluster_requests);
+            let after = self.rng.below(100);
+            self.wake_raft_thread(idx, after);
+        }
+        for (conn_id, bytes) in output.replies {
+            let earliest = self.now + 50 + self.rng.below(200);
+            let Some(connection) = self.connections.get_mut(&conn_id) else { continue };
+            // Keep the bytes of a connection in order.
+            connection.last_reply_at = earliest.max(connection.last_reply_at + 1);
+            let after = connection.last_reply_at - self.now;
+            self.schedule(after, SimEvent::ReplyBytes(conn_id, bytes));
+        }
+        output
+            .closed
+            .into_iter()
+            .for_each(|connection| self.schedule(300, SimEvent::ServerClosed(connection)));
+        let next_us = if self.nodes[idx].input.is_empty() { output.next_us } else { 50 };
+        let busy_iterations = if output.next_us == 50 { self.nodes[idx].busy_iterations + 1 } else { 0 };
+        self.nodes[idx].busy_iterations = busy_iterations;
+        if busy_iterations > MAX_BUSY_ITERATIONS {
+            self.failure.get_or_insert(format!("the server of node {idx} is in a busy loop"));
+        }
+        self.wake_main_thread(idx, next_us);
+    }
+
+    pub(super) fn handle_net_op(&mut self, idx: usize, op: NetOp) {
+        match op {
+            NetOp::StartRaftThread(params) => {
+                let node = &mut self.nodes[idx];
+                node.status = params.raft_status;
+                for RecoveredMember { group_id, member_id, kind, log } in params.recovered {
+                    let stored = MemberDisk { group_id, kind, written: log.clone(), synced: log };
+                    node.disk.members.entry(member_id).or_insert(stored);
+                }
+                node.raft = Some(params.multi_raft);
+                let incarnation = node.incarnation;
+                self.schedule(TICK_US, SimEvent::Tick(idx, incarnation));
+                if self.everysec {
+                    self.schedule(50_000, SimEvent::Fsync(idx, incarnation));
+                }
+            }
+            NetOp::JoinCluster(target) => self.nodes[idx].cluster_secret = target.cluster_secret,
+            NetOp::Meet(MeetRequest { proposal_id, to: address, args, .. }) => {
+                let to = self.node_at(&address.host).expect("meet with a known node");
+                let args: Vec<String> =
+                    args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();
+                let connection = self.connect(to, ConnOwner::Meet(idx, proposal_id));
+                self.send_request(connection, request(&args.iter().map(String::as_str).collect::<Vec<_>>()));
+            }
+            NetOp::Fail(error) => drop(self.failure.get_or_insert(format!("node {idx} fails: {error}"))),
+            _ => {}
+        }
+    }
+
+    // ---- Raft thread ----
+
+    pub(super) fn wake_raft_thread(&mut self, idx: usize, after_us: u64) {
+        let now = self.now;
+        let node = &mut self.nodes[idx];
+        if node.up && !std::mem::replace(&mut node.raft_scheduled, true) {
+            let (incarnation, wait) = (node.incarnation, node.paused_until.saturating_sub(now));
+            self.schedule(after_us.max(wait), SimEvent::RaftThread(idx, incarnation));
+        }
+    }
+
+    pub(super) fn run_raft_thread(&mut self, idx: usize) {
+        let now_us = self.local_us(idx);
+        let node = &mut self.nodes[idx];
+        node.raft_scheduled = false;
+        if node.paused_until > self.now {
+            return self.wake_raft_thread(idx, 0);
+        }
+        let Some(mut raft) = node.raft.take() else { return };
+        let mut ready = MultiRaftReady::default();
+        for (from, message) in std::mem::take(&mut node.inbox) {
+            raft.handle_message(&from, message, &mut ready);
+        }
+        for WrittenBatch { group_id, member_id, ready_number, messages } in std::mem::take(&mut node.written)
+        {
+            raft.on_persisted(member_id, ready_number, &mut ready);
+            messages.into_iter().for_each(|envelope| raft.route(group_id, envelope, &mut ready));
+        }
+        for cluster_request in std::mem::take(&mut node.cluster_requests) {
+            raft.handle_request(cluster_request, &mut ready);
+        }
+        for SnapshotReport { from, to, succeeded } in std::mem::take(&mut node.snapshot_reports) {
+            raft.report_snapshot(from, to, succeeded, &mut ready);
+        }
+        if std::mem::take(&mut node.tick_due) {
+            raft.tick(now_us, &mut ready);
+        }
+        raft.handle_ready(&mut ready);
+        raft.publish_status(&node.status, &mut ready);
+        node.raft = Some(raft);
+        self.deliver(idx, ready);
+    }
+
+    pub(super) fn deliver(&mut self, idx: usize, ready: MultiRaftReady) {
+        ready.messages.into_iter().for_each(|(node_id, message)| self.send(idx, &node_id, message));
+        for line in &ready.log_lines {
+            self.log_trace(|| format!("node {idx}: {line}"));
+            self.stats.elections += u64::from(line.starts_with("Elected"));
+            self.stats.replaced_members += u64::from(line.ends_with("resynchronizing"));
+        }
+        for write in ready.wal_batches {
+            self.stats.snapshots += u64::from(write.batch.snapshot.is_some() && !write.group_id.is_meta());
+            self.queue_for_disk(idx, DiskJob::Write(Box::new(write)));
+        }
+        ready
+            .dropped_members
+            .into_iter()
+            .for_each(|member| self.queue_for_disk(idx, DiskJob::Drop(member.member_id)));
+        if !ready.events.is_empty() {
+            self.nodes[idx].input.events.extend(ready.events);
+            let after = self.rng.below(150);
+            self.wake_main_thread(idx, after);
+        }
+    }
+}

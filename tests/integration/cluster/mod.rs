@@ -1,0 +1,9 @@
+//! Cluster tests with real server processes, set up as an operator would with CLUSTER MEET, ADDSLOTS and
+//! REPLICATE. Primaries are killed under load, and every acknowledged write must survive. The Raft logic
+//! itself is tested by the simulator in `aikv-cluster`, which can time faults more precisely.
+
+mod commands;
+mod failover;
+pub mod harness;
+mod membership;
+mod slots;
