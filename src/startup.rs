@@ -3,10 +3,10 @@
 
 use crate::aof::check::{AofChecker, CheckMode, CheckResult};
 use crate::config::{
-    CliAction, CommandLine, Config, ConfigError, ConfigWarning, Engine, Supervised, YesNoAuto,
+    CliAction, CommandLine, Config, ConfigError, ConfigWarning, Engine, LOCK_FILE, Supervised, YesNoAuto,
 };
 use crate::net::Reactor;
-use crate::persistence::{LOCK_FILE, aof_dir_in};
+use crate::persistence::aof_dir_in;
 use crate::progress_bar::{ProgressReader, ProgressStdout};
 use crate::rdb;
 use crate::server::Server;
@@ -235,13 +235,11 @@ fn default_config_file(line: &CommandLine, cwd: &Path) -> Option<PathBuf> {
     (!line.stdin && path.is_file()).then_some(path)
 }
 
-/// Changes to the data directory, creating it if needed. Its parent must exist.
+/// Changes to the data directory, creating it and its parents if needed.
 fn enter_data_dir(config: &Config) -> Result<(), StartupError> {
     let dir = &config.dir;
     let failed = |e: io::Error| format!("data_dir {}: {}", dir.display(), error_with_hint(&e));
-    if !dir.exists() {
-        std::fs::create_dir(dir).map_err(failed)?;
-    }
+    std::fs::create_dir_all(dir).map_err(failed)?;
     process::chdir(dir).map_err(failed)
 }
 

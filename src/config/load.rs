@@ -2,10 +2,11 @@
 //! command line options, and the last value wins. Loading has no side effects apart from reading files.
 
 use super::command_line::CommandLine;
+use super::data_files::Conflict;
 use super::error::{ConfigError, ConfigWarning, Location, redact_value};
 use super::setting::{Occurrence, PORT, Setting, ValueError};
 use super::spec::OptionSpec;
-use super::{Config, OPTIONS, redis_conf, toml_file};
+use super::{Config, Engine, OPTIONS, redis_conf, toml_file};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
@@ -66,6 +67,9 @@ impl Loader {
         let known = self.seen.iter().position(|(given, _)| given.name == option.name);
         let occurrence = if known.is_some() { Occurrence::Repeated } else { Occurrence::First };
         let text = String::from_utf8_lossy(&args.join(&b' ')).into_owned();
+        if option.name == "dir" {
+            self.config.dir = self.config.base_dir().to_owned();
+        }
         let set = (option.set)(&mut self.config, args, occurrence);
         set.map_err(|error| ConfigError::about(key, Some(redact_value(option, &text)), &error, location))?;
         match known {
@@ -97,11 +101,11 @@ impl Loader {
     /// Checks constraints between options and adds warnings for ignored options.
     fn finish(mut self) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         self.check_reachable()?;
+        self.config.expand_dir();
+        self.check_consistent().map_err(|Conflict { option, reason }| {
+            ConfigError::about(option, None, &ValueError::new(reason), &self.location_of(option))
+        })?;
         let config = &mut self.config;
-        if config.cluster_enabled && config.replicaof.is_some() {
-            let error = ValueError::new("replicaof directive not allowed in cluster mode");
-            return Err(ConfigError::about("replicaof", None, &error, &self.location_of("replicaof")));
-        }
         if config.cluster_enabled && config.databases > 1 {
             config.databases = 1;
             let location = self.location_of("cluster-enabled");
@@ -114,6 +118,27 @@ impl Loader {
             }
         }
         Ok((self.config, self.warnings))
+    }
+
+    /// Rejects options that contradict each other.
+    fn check_consistent(&self) -> Result<(), Conflict> {
+        let config = &self.config;
+        let reject = |option, reason: &str| Err(Conflict { option, reason: reason.to_owned() });
+        if config.cluster_enabled && config.replicaof.is_some() {
+            return reject("replicaof", "replicaof directive not allowed in cluster mode");
+        }
+        if config.storage_engine == Engine::Aidb && self.is_set("appendonly") && !config.appendonly {
+            return reject(
+                "appendonly",
+                "the AOF cannot be disabled with engine aidb. Remove this option or set engine to memory. To \
+                 load an RDB file, run aikv --restore FILE",
+            );
+        }
+        config.check_distinct_files()
+    }
+
+    fn is_set(&self, name: &str) -> bool {
+        self.seen.iter().any(|(option, _)| option.name == name)
     }
 
     /// Rejects `port = 0` in a TOML file if there is no Unix socket or TLS port either. Port 0 disables TCP,

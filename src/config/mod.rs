@@ -8,6 +8,7 @@
 mod command_line;
 pub(crate) mod completion;
 mod compound;
+mod data_files;
 mod debug;
 pub(crate) mod docs;
 mod enums;
@@ -25,6 +26,7 @@ mod toml_file;
 pub(crate) use command_line::CliAction;
 pub use command_line::CommandLine;
 pub(crate) use compound::{BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags};
+pub(crate) use data_files::LOCK_FILE;
 pub(crate) use debug::{DebugSettings, REPLY_PEAK_RESET_MS};
 pub use enums::*;
 pub(crate) use error::{ConfigError, ConfigWarning};
@@ -177,6 +179,11 @@ impl Config {
                 pending.push(PendingApply { apply: option.apply, option: option.name });
             }
         }
+        next.expand_dir();
+        next.check_distinct_files().map_err(|conflict| SetError::Failed {
+            option: pairs.first().map_or_else(|| conflict.option.to_owned(), |(name, _)| lossy(name)),
+            reason: conflict.reason,
+        })?;
         *self = next;
         Ok(pending)
     }

@@ -11,6 +11,7 @@
 //! `tests/fixtures/config-defaults.tsv`.
 
 use super::compound::*;
+use super::data_files::{aof_dir_name, aof_file_name, backup_dir_name, db_file_name};
 use super::enums::*;
 use super::setting::*;
 use super::spec::options;
@@ -223,7 +224,7 @@ options! {
             checked("a directory name", aof_dir_name), IMMUTABLE;
         /// Name of the directory that BACKUP writes to, inside the data directory.
         "backupdirname" backupdirname: String = "backupdir".to_owned(),
-            checked("a directory name", aof_dir_name), MODIFIABLE;
+            checked("a directory name", backup_dir_name), MODIFIABLE;
         /// Clean up a sealed backup after this many seconds. 0 keeps it.
         "backup-sealed-ttl" backup_sealed_ttl: u64 = 0, int(0, 31_536_000), MODIFIABLE;
         /// When to fsync the AOF.
@@ -770,26 +771,6 @@ options! {
 
 fn default_save_points() -> Vec<SavePoint> {
     [(3600, 1), (300, 100), (60, 10000)].map(|(seconds, changes)| SavePoint { seconds, changes }).to_vec()
-}
-
-fn db_file_name(name: &str) -> Result<(), &'static str> {
-    if name.contains('/') { Err("dbfilename can't be a path, just a filename") } else { Ok(()) }
-}
-
-fn aof_file_name(name: &str) -> Result<(), &'static str> {
-    match name {
-        "" => Err("appendfilename can't be empty"),
-        _ if name.contains('/') => Err("appendfilename can't be a path, just a filename"),
-        _ => Ok(()),
-    }
-}
-
-fn aof_dir_name(name: &str) -> Result<(), &'static str> {
-    match name {
-        "" => Err("appenddirname can't be empty"),
-        _ if name.contains('/') => Err("appenddirname can't be a path, just a dirname"),
-        _ => Ok(()),
-    }
 }
 
 /// Validates an IP address or hostname. The value is stored as one token in the topology's text encoding.

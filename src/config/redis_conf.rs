@@ -153,7 +153,7 @@ fn include(loader: &mut Loader, pattern: &str, location: &Location, depth: usize
             location,
         ));
     }
-    let path = loader.config.dir.join(pattern);
+    let path = loader.config.base_dir().join(pattern);
     let files = if pattern.contains(['*', '?', '[']) { expand_glob(&path) } else { vec![path] };
     for file in files {
         let location = Location { file: Some(file.clone()), line: None };

@@ -36,9 +36,10 @@ impl Config {
         syntax: ConfigSyntax,
         scope: RewriteScope,
     ) -> Result<String, ConfigError> {
+        let config = self.for_next_start();
         match syntax {
-            ConfigSyntax::RedisConf => Ok(rewrite_conf(self, old, scope)),
-            ConfigSyntax::Toml => rewrite_toml(self, old, scope),
+            ConfigSyntax::RedisConf => Ok(rewrite_conf(&config, old, scope)),
+            ConfigSyntax::Toml => rewrite_toml(&config, old, scope),
         }
     }
 

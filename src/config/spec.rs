@@ -208,6 +208,8 @@ macro_rules! options {
             pub config_file: Option<PathBuf>,
             /// The working directory at startup, against which relative paths were resolved.
             pub start_dir: PathBuf,
+            /// The value of `dir` before `{port}` was expanded. `None` if it had no placeholder.
+            pub dir_template: Option<PathBuf>,
             /// Settings changed by DEBUG.
             pub debug: super::DebugSettings,
         }
@@ -220,6 +222,7 @@ macro_rules! options {
                     users: Vec::new(),
                     config_file: None,
                     start_dir: PathBuf::from("."),
+                    dir_template: None,
                     debug: super::DebugSettings::default(),
                 }
             }

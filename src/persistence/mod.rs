@@ -30,9 +30,6 @@ use backup::Backup;
 use child::Child;
 use std::fs::File;
 
-/// The file that a server with the `aidb` engine locks to claim its data directory.
-pub(crate) const LOCK_FILE: &str = "aikv.lock";
-
 /// The server state that persistence operations borrow for one call.
 pub struct PersistCtx<'a> {
     pub keyspace: &'a mut Keyspace,

@@ -8,8 +8,8 @@ test "startup fails with status 1 if the port is in use" {
     assert_match "*Address already in use*" $output
 }
 
-test "startup fails if the parent of the data directory is missing" {
-    lassign [run $aikv --port [free_port] --dir /no/such/place] status output
+test "startup fails if the data directory cannot be created" {
+    lassign [run $aikv --port [free_port] --dir /proc/no/such/place] status output
     assert_equal 1 $status
     assert_match "*No such file or directory*" $output
 }

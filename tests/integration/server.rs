@@ -124,7 +124,7 @@ fn configuration_errors_name_the_cause() {
         path.display().to_string()
     };
     let cases: [(Vec<String>, &str); 5] = [
-        (vec!["--data-dir".into(), "/nonexistent/aikv".into()], "data_dir"),
+        (vec!["--data-dir".into(), "/dev/null/aikv".into()], "data_dir"),
         (vec!["--port".into(), "x".into()], "port"),
         (vec!["--config".into(), file("[server]\nprot = 1\n")], "prot"),
         (vec!["--config".into(), "missing.toml".into()], "missing.toml"),

@@ -1,0 +1,149 @@
+//! Rules for the options that locate the data files: the `{port}` placeholder in `dir`, valid file names, and
+//! combinations of options that would prevent a save or the next start.
+
+use super::{Config, Engine};
+use std::path::{Path, PathBuf};
+
+/// Stands for the server's port in `dir`, so that several servers can share one configuration file.
+const PORT_PLACEHOLDER: &str = "{port}";
+
+/// The file that a server with the `aidb` engine locks to claim its data directory.
+pub(crate) const LOCK_FILE: &str = "aikv.lock";
+
+/// The prefix of the directories that receive data files which the server must not overwrite.
+pub(crate) const KEPT_DIR_PREFIX: &str = "kept-";
+
+/// Leaves room within `NAME_MAX` (255) for the prefixes and suffixes of temporary and archived files.
+const MAX_NAME_BYTES: usize = 200;
+
+/// An option whose value contradicts another option.
+#[derive(Debug)]
+pub(super) struct Conflict {
+    pub option: &'static str,
+    pub reason: String,
+}
+
+impl Config {
+    /// Returns the port that identifies this server: the plaintext port, or else the TLS port.
+    pub(crate) fn identifying_port(&self) -> u16 {
+        if self.port == 0 { self.tls_port } else { self.port }
+    }
+
+    /// Returns the data directory of a server on `port`, or `None` if `dir` was given without `{port}`.
+    pub(crate) fn dir_for_port(&self, port: u16) -> Option<PathBuf> {
+        let template = self.configured_part(self.dir_template.as_ref()?);
+        let expanded = template.to_string_lossy().replace(PORT_PLACEHOLDER, &port.to_string());
+        Some(self.start_dir.join(expanded))
+    }
+
+    /// Removes the start directory from `path`. Braces in that directory's name are not placeholders.
+    fn configured_part<'a>(&self, path: &'a Path) -> &'a Path {
+        path.strip_prefix(&self.start_dir).unwrap_or(path)
+    }
+
+    fn has_port_placeholder(&self) -> bool {
+        self.configured_part(&self.dir).to_string_lossy().contains(PORT_PLACEHOLDER)
+    }
+
+    /// Returns the directory against which relative paths are resolved while the configuration is read. That
+    /// is `dir`, as in Redis, unless `dir` depends on the port, which is not known yet.
+    pub(super) fn base_dir(&self) -> &Path {
+        if self.has_port_placeholder() { &self.start_dir } else { &self.dir }
+    }
+
+    /// Replaces `{port}` in `dir`, and remembers the original value for CONFIG REWRITE.
+    pub(super) fn expand_dir(&mut self) {
+        if self.has_port_placeholder() {
+            self.dir_template = Some(self.dir.clone());
+            self.dir = self.dir_for_port(self.identifying_port()).expect("the template was just set");
+        }
+    }
+
+    /// Returns the configuration that CONFIG REWRITE must write for the next start to find the same data.
+    /// `{port}` is kept only while it still leads to the directory in use, which `CONFIG SET port` can end.
+    pub(super) fn for_next_start(&self) -> Config {
+        let mut config = self.clone();
+        if let Some(template) = &self.dir_template
+            && self.dir_for_port(self.identifying_port()).as_ref() == Some(&self.dir)
+        {
+            config.dir.clone_from(template);
+        }
+        // A cluster node turns the AOF off, but `appendonly no` would contradict the engine at startup.
+        config.appendonly |= self.storage_engine == Engine::Aidb;
+        config
+    }
+
+    /// Checks that no two options name the same entry of the data directory.
+    pub(super) fn check_distinct_files(&self) -> Result<(), Conflict> {
+        let data_files = [
+            ("dbfilename", &self.dbfilename),
+            ("appendfilename", &self.appendfilename),
+            ("appenddirname", &self.appenddirname),
+            ("backupdirname", &self.backupdirname),
+        ];
+        let other_files = [
+            ("logfile", &self.logfile),
+            ("pidfile", &self.pidfile),
+            ("unixsocket", &self.unixsocket),
+            ("aclfile", &self.aclfile),
+        ];
+        for (index, (option, name)) in data_files.into_iter().enumerate() {
+            let path = self.dir.join(name);
+            let mut others = data_files[index + 1..].iter().chain(&other_files);
+            if let Some((other, _)) = others.find(|(_, other)| self.dir.join(other).starts_with(&path)) {
+                return Err(Conflict { option, reason: format!("{option} and {other} both use '{name}'") });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks the rules that apply to every name in the data directory.
+fn check_name(name: &str) -> Result<(), &'static str> {
+    let has_number_after = |prefix: &str| {
+        name.strip_prefix(prefix).is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
+    };
+    let numbered =
+        ["temp-", "temp-sync-", "temp-rewriteaof-bg-", "temp-restore-", "cluster-", KEPT_DIR_PREFIX];
+    if name == "." || name == ".." || name.contains('\0') {
+        Err("the name can't be '.' or '..', or contain a null byte")
+    } else if name.len() > MAX_NAME_BYTES {
+        Err("the name can't be longer than 200 bytes")
+    } else if name == LOCK_FILE || name == "cluster" || numbered.into_iter().any(has_number_after) {
+        Err("the name is reserved for the server's own files")
+    } else {
+        Ok(())
+    }
+}
+
+pub(super) fn db_file_name(name: &str) -> Result<(), &'static str> {
+    match name {
+        "" => Err("dbfilename can't be empty"),
+        _ if name.contains('/') => Err("dbfilename can't be a path, just a filename"),
+        _ => check_name(name),
+    }
+}
+
+pub(super) fn aof_file_name(name: &str) -> Result<(), &'static str> {
+    match name {
+        "" => Err("appendfilename can't be empty"),
+        _ if name.contains('/') => Err("appendfilename can't be a path, just a filename"),
+        _ => check_name(name),
+    }
+}
+
+pub(super) fn aof_dir_name(name: &str) -> Result<(), &'static str> {
+    match name {
+        "" => Err("appenddirname can't be empty"),
+        _ if name.contains('/') => Err("appenddirname can't be a path, just a dirname"),
+        _ => check_name(name),
+    }
+}
+
+pub(super) fn backup_dir_name(name: &str) -> Result<(), &'static str> {
+    match name {
+        "" => Err("backupdirname can't be empty"),
+        _ if name.contains('/') => Err("backupdirname can't be a path, just a dirname"),
+        _ => check_name(name),
+    }
+}
