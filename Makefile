@@ -2,7 +2,7 @@
 # make check      Check formatting, run Clippy, and run the tests that need no server process.
 # make test       Check formatting, run Clippy and rustdoc, and run all tests. The Tcl suites need tclsh
 #                 and redis-cli.
-# make docs       Regenerate config.toml, docs/config.md, docs/commands.md and the generated files in packaging/.
+# make docs       Regenerate docs/config.md, docs/commands.md and the shell completions in packaging/.
 # make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files and 40,000 scripts.
 # make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.

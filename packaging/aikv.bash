@@ -3,13 +3,9 @@ _aikv() {
     local cur=${COMP_WORDS[COMP_CWORD]} prev=${COMP_WORDS[COMP_CWORD-1]} words=
     case $prev in
         --config | --check-config | --check-rdb | --check-aof) ;;
-        --mptcp) words='yes no' ;;
         --protected-mode) words='yes no' ;;
         --daemonize) words='yes no' ;;
         --supervised) words='upstart systemd auto no' ;;
-        --dynamic-hz) words='yes no' ;;
-        --io-threads-do-reads) words='yes no' ;;
-        --extended-redis-compatibility) words='yes no' ;;
         --set-proc-title) words='yes no' ;;
         --engine | --storage-engine) words='memory aidb' ;;
         --rdbcompression) words='yes no' ;;
@@ -32,27 +28,22 @@ _aikv() {
         --syslog-enabled) words='yes no' ;;
         --syslog-facility) words='user local0 local1 local2 local3 local4 local5 local6 local7' ;;
         --crash-log-enabled) words='yes no' ;;
-        --crash-memcheck-enabled) words='yes no' ;;
         --hide-user-data-from-log) words='yes no' ;;
-        --always-show-logo) words='yes no' ;;
         --latency-tracking) words='yes no' ;;
         --acl-pubsub-default) words='allchannels resetchannels' ;;
         --enable-protected-configs) words='no yes local' ;;
         --enable-debug-command) words='no yes local' ;;
-        --enable-module-command) words='no yes local' ;;
         --maxmemory-policy) words='volatile-lru volatile-lrm volatile-lfu volatile-random volatile-ttl allkeys-lru allkeys-lrm allkeys-lfu allkeys-random noeviction' ;;
         --lazyfree-lazy-eviction) words='yes no' ;;
         --lazyfree-lazy-expire) words='yes no' ;;
         --lazyfree-lazy-server-del) words='yes no' ;;
         --lazyfree-lazy-user-del) words='yes no' ;;
         --lazyfree-lazy-user-flush) words='yes no' ;;
-        --activerehashing) words='yes no' ;;
         --jemalloc-bg-thread) words='yes no' ;;
         --io-uring) words='yes no' ;;
         --disable-thp) words='yes no' ;;
         --oom-score-adj) words='no yes absolute relative' ;;
         --activedefrag) words='yes no' ;;
-        --vset-force-single-threaded-execution) words='yes no' ;;
         --import-mode) words='yes no' ;;
         --replica-serve-stale-data) words='yes no' ;;
         --replica-read-only) words='yes no' ;;
@@ -63,8 +54,6 @@ _aikv() {
         --repl-disable-tcp-nodelay) words='yes no' ;;
         --repl-diskless-sync) words='yes no' ;;
         --repl-diskless-load) words='disabled on-empty-db swapdb' ;;
-        --dual-channel-replication-enabled) words='yes no' ;;
-        --repl-mptcp) words='yes no' ;;
         --propagation-error-behavior) words='ignore panic panic-on-replicas' ;;
         --cluster-enabled) words='yes no' ;;
         --cluster-preferred-endpoint-type) words='ip hostname unknown-endpoint' ;;
@@ -81,6 +70,18 @@ _aikv() {
         --tls-cluster) words='yes no' ;;
         --tls-prefer-server-ciphers) words='yes no' ;;
         --tls-session-caching) words='yes no' ;;
+        --mptcp) words='yes no' ;;
+        --dynamic-hz) words='yes no' ;;
+        --io-threads-do-reads) words='yes no' ;;
+        --extended-redis-compatibility) words='yes no' ;;
+        --crash-memcheck-enabled) words='yes no' ;;
+        --always-show-logo) words='yes no' ;;
+        --enable-module-command) words='no yes local' ;;
+        --activerehashing) words='yes no' ;;
+        --key-memory-histograms) words='yes no' ;;
+        --vset-force-single-threaded-execution) words='yes no' ;;
+        --dual-channel-replication-enabled) words='yes no' ;;
+        --repl-mptcp) words='yes no' ;;
         *) words='--help --version --fix --truncate-to-timestamp
             --config
             --check-config
@@ -93,38 +94,24 @@ _aikv() {
             --unixsocket
             --unixsocketperm
             --unixsocketgroup
-            --mptcp
-            --rdma-bind
-            --rdma-port
-            --rdma-rx-size
-            --rdma-completion-vector
             --bind-source-addr
-            --socket-mark-id
             --protected-mode
             --databases
             --daemonize
             --supervised
             --pidfile
             --hz
-            --dynamic-hz
             --shutdown-timeout
             --shutdown-on-sigint
             --shutdown-on-sigterm
-            --io-threads
-            --io-threads-do-reads
-            --events-per-io-thread
-            --prefetch-batch-max-size
             --availability-zone
-            --extended-redis-compatibility
             --set-proc-title
             --proc-title-template
             --locale-collate
             --server-cpulist
-            --bio-cpulist
             --aof-rewrite-cpulist
             --bgsave-cpulist
             --announce-redis-version
-            --ignore-warnings
             --maxclients
             --timeout
             --tcp-keepalive
@@ -144,7 +131,6 @@ _aikv() {
             --rdbcompression
             --rdbchecksum
             --rdb-version
-            --rdb-version-check
             --stop-writes-on-bgsave-error
             --rdb-save-incremental-fsync
             --rdb-del-sync-files
@@ -175,9 +161,7 @@ _aikv() {
             --syslog-ident
             --syslog-facility
             --crash-log-enabled
-            --crash-memcheck-enabled
             --hide-user-data-from-log
-            --always-show-logo
             --slowlog-log-slower-than
             --slowlog-max-len
             --commandlog-request-larger-than
@@ -196,21 +180,17 @@ _aikv() {
             --acllog-max-len
             --enable-protected-configs
             --enable-debug-command
-            --enable-module-command
             --maxmemory
             --maxmemory-policy
             --maxmemory-samples
             --maxmemory-eviction-tenacity
             --lfu-log-factor
             --lfu-decay-time
-            --active-expire-effort
-            --hash-seed
             --lazyfree-lazy-eviction
             --lazyfree-lazy-expire
             --lazyfree-lazy-server-del
             --lazyfree-lazy-user-del
             --lazyfree-lazy-user-flush
-            --activerehashing
             --jemalloc-bg-thread
             --io-uring
             --disable-thp
@@ -223,12 +203,10 @@ _aikv() {
             --active-defrag-cycle-min
             --active-defrag-cycle-max
             --active-defrag-max-scan-fields
-            --active-defrag-cycle-us
             --hash-max-listpack-entries
             --hash-max-listpack-value
             --list-max-listpack-size
             --list-compress-depth
-            --vset-force-single-threaded-execution
             --set-max-intset-entries
             --set-max-listpack-entries
             --set-max-listpack-value
@@ -264,14 +242,10 @@ _aikv() {
             --repl-diskless-sync-delay
             --repl-diskless-sync-max-replicas
             --repl-diskless-load
-            --dual-channel-replication-enabled
-            --replica-full-sync-buffer-limit
-            --repl-mptcp
             --min-replicas-to-write
             --min-replicas-max-lag
             --propagation-error-behavior
             --cluster-enabled
-            --cluster-config-file
             --cluster-node-timeout
             --cluster-port
             --cluster-announce-ip
@@ -279,7 +253,6 @@ _aikv() {
             --cluster-announce-tls-port
             --cluster-announce-bus-port
             --cluster-announce-hostname
-            --cluster-announce-human-nodename
             --cluster-preferred-endpoint-type
             --cluster-write-acks
             --cluster-require-full-coverage
@@ -288,6 +261,61 @@ _aikv() {
             --cluster-allow-replica-migration
             --cluster-migration-barrier
             --cluster-replica-no-failover
+            --cluster-slot-stats-enabled
+            --tls-port
+            --tls-cert-file
+            --tls-key-file
+            --tls-key-file-pass
+            --tls-auto-reload-interval
+            --tls-client-cert-file
+            --tls-client-key-file
+            --tls-client-key-file-pass
+            --tls-ca-cert-file
+            --tls-ca-cert-dir
+            --tls-auth-clients
+            --tls-auth-clients-user
+            --tls-replication
+            --tls-cluster
+            --tls-protocols
+            --tls-ciphers
+            --tls-ciphersuites
+            --tls-prefer-server-ciphers
+            --tls-session-caching
+            --tls-session-cache-timeout
+            --mptcp
+            --rdma-bind
+            --rdma-port
+            --rdma-rx-size
+            --rdma-completion-vector
+            --socket-mark-id
+            --dynamic-hz
+            --io-threads
+            --io-threads-do-reads
+            --events-per-io-thread
+            --prefetch-batch-max-size
+            --extended-redis-compatibility
+            --bio-cpulist
+            --ignore-warnings
+            --lookahead
+            --rdb-version-check
+            --aof-load-corrupt-tail-max-size
+            --crash-memcheck-enabled
+            --always-show-logo
+            --enable-module-command
+            --active-expire-effort
+            --hash-seed
+            --activerehashing
+            --active-defrag-cycle-us
+            --key-memory-histograms
+            --vset-force-single-threaded-execution
+            --array-slice-size
+            --array-sparse-kmax
+            --array-sparse-kmin
+            --dual-channel-replication-enabled
+            --replica-full-sync-buffer-limit
+            --repl-mptcp
+            --cluster-config-file
+            --cluster-announce-human-nodename
             --cluster-replica-validity-factor
             --cluster-blacklist-ttl
             --cluster-compatibility-sample-ratio
@@ -301,29 +329,10 @@ _aikv() {
             --cluster-announce-client-port
             --cluster-announce-client-tls-port
             --cluster-link-sendbuf-limit
-            --cluster-slot-stats-enabled
-            --tls-port
-            --tls-cert-file
-            --tls-key-file
-            --tls-key-file-pass
-            --tls-auto-reload-interval
-            --tls-client-cert-file
-            --tls-client-key-file
-            --tls-client-key-file-pass
+            --cluster-slot-migration-handoff-max-lag-bytes
+            --cluster-slot-migration-write-pause-timeout
             --tls-dh-params-file
-            --tls-ca-cert-file
-            --tls-ca-cert-dir
-            --tls-auth-clients
-            --tls-auth-clients-user
-            --tls-replication
-            --tls-cluster
-            --tls-protocols
-            --tls-ciphers
-            --tls-ciphersuites
-            --tls-prefer-server-ciphers
-            --tls-session-caching
-            --tls-session-cache-size
-            --tls-session-cache-timeout' ;;
+            --tls-session-cache-size' ;;
     esac
     if [ -n "$words" ] && [[ $prev != aikv || $cur == -* ]]; then
         COMPREPLY=($(compgen -W "$words" -- "$cur"))

@@ -43,7 +43,7 @@ pub mod config {
     }
 
     pub mod docs {
-        pub use crate::config::docs::{config_markdown, config_toml, package_toml};
+        pub use crate::config::docs::config_markdown;
     }
 }
 

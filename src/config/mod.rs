@@ -13,6 +13,7 @@ mod debug;
 pub(crate) mod docs;
 mod enums;
 mod error;
+mod ignored;
 mod load;
 mod oom;
 mod options;

@@ -2,10 +2,10 @@
 //!
 //! An entry lists the option name, the `Config` field (the name with `_` for `-`), its type, its default, the
 //! `Setting` that parses it, and its flags. Optional attributes follow: the TOML key, a command line alias,
-//! aliases, the apply hook, and a note that explains why the option is ignored.
+//! aliases and the apply hook. Options that are accepted but have no effect are in the `ignored` module.
 //!
-//! The doc comment of an entry is the user-facing description in `config.toml` and `docs/config.md`. Its
-//! first line is also the help text in zsh completion, so that line should be a complete sentence.
+//! The doc comment of an entry is the user-facing description in `docs/config.md`. Its first line is also the
+//! help text in zsh completion, so that line should be a complete sentence.
 //!
 //! Names, defaults, bounds and flags match Redis 7.4, except as listed in
 //! `tests/fixtures/config-defaults.tsv`.
@@ -13,25 +13,17 @@
 use super::compound::*;
 use super::data_files::{aof_dir_name, aof_file_name, backup_dir_name, db_file_name};
 use super::enums::*;
+use super::ignored::*;
 use super::setting::*;
-use super::spec::options;
 use super::{
     ALLOW_SAME_VALUE, ApplyHook, DENY_LOADING, HIDDEN, IMMUTABLE, MODIFIABLE, MULTI_ARG, PROTECTED,
     SENSITIVE, VOLATILE,
 };
 use std::path::PathBuf;
 
-const NO_IO_THREADS: Option<&str> = Some("AiKv runs commands on one thread");
-const UNSUPPORTED_TRANSPORT: Option<&str> = Some("AiKv supports only TCP, TLS and Unix sockets");
-const SINGLE_CONNECTION: Option<&str> = Some("replication uses a single connection");
-const SINGLE_ADDRESS: Option<&str> =
-    Some("cluster-announce-ip and cluster-announce-port apply to both clients and nodes");
 const NO_SYSLOG: Option<&str> = Some("use logfile, or let the supervisor collect standard output");
-const NO_DH: Option<&str> = Some("key exchange uses elliptic curves, which need no parameter file");
-const NO_SESSIONS: Option<&str> = Some("sessions are stored by clients in encrypted tickets");
-const NO_MODULES: Option<&str> = Some("modules are not supported");
 
-options! {
+options_with_ignored! {
     Server {
         /// Addresses to listen on.
         /// `*` means all IPv4 addresses and `::*` all IPv6 addresses. Prefix an address with `-` to skip it
@@ -50,24 +42,9 @@ options! {
         /// Group that owns the Unix socket. Empty uses the group of the process.
         "unixsocketgroup" unixsocketgroup: String = String::new(), TEXT, MODIFIABLE,
             apply: ApplyHook::SocketGroup;
-        /// Accept Multipath TCP connections from clients.
-        "mptcp" mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
-        /// Addresses to listen on for RDMA connections.
-        "rdma-bind" rdma_bind: String = String::new(), TEXT, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
-        /// Port to listen on for RDMA connections.
-        "rdma-port" rdma_port: u16 = 0, int(0, 65_535), MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
-        /// Receive buffer size of each RDMA connection, in bytes.
-        "rdma-rx-size" rdma_rx_size: u32 = 1 << 20, int(64 << 10, 16 << 20), MODIFIABLE,
-            note: UNSUPPORTED_TRANSPORT;
-        /// Completion vector (interrupt) used for RDMA connections.
-        "rdma-completion-vector" rdma_completion_vector: i32 = -1, int(-1, 1024), MODIFIABLE,
-            note: UNSUPPORTED_TRANSPORT;
         /// Source address for connections to a primary and for CLUSTER MEET.
         /// Empty lets the kernel choose.
         "bind-source-addr" bind_source_addr: String = String::new(), TEXT, MODIFIABLE;
-        /// Firewall mark (SO_MARK) for listening sockets. 0 sets no mark.
-        "socket-mark-id" socket_mark_id: u32 = 0, int(0, UINT_MAX), IMMUTABLE,
-            note: Some("AiKv does not set socket marks");
         /// Reject clients from other hosts while the default user has no password.
         "protected-mode" protected_mode: bool = true, YesNo, MODIFIABLE;
         /// Number of databases available to SELECT.
@@ -80,9 +57,6 @@ options! {
         "pidfile" pidfile: String = String::new(), TEXT, IMMUTABLE;
         /// Frequency of periodic background tasks, in runs per second.
         "hz" hz: u32 = 10, Int { clamp: Some((1, 500)), ..int(0, INT_MAX) }, MODIFIABLE, apply: ApplyHook::Hz;
-        /// Raise `hz` automatically when many clients are connected.
-        "dynamic-hz" dynamic_hz: bool = true, YesNo, MODIFIABLE,
-            note: Some("each periodic task has its own interval");
         /// Maximum time in seconds that a shutdown waits for lagging replicas to catch up.
         "shutdown-timeout" shutdown_timeout: u32 = 10, int(0, INT_MAX), MODIFIABLE;
         /// SHUTDOWN modifiers to apply on SIGINT.
@@ -91,21 +65,8 @@ options! {
         /// SHUTDOWN modifiers to apply on SIGTERM.
         "shutdown-on-sigterm" shutdown_on_sigterm: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
             MODIFIABLE | MULTI_ARG;
-        /// Number of I/O threads.
-        "io-threads" io_threads: u32 = 1, int(1, 128), IMMUTABLE, note: NO_IO_THREADS;
-        /// Use I/O threads for reads as well as writes.
-        "io-threads-do-reads" io_threads_do_reads: bool = false, YesNo, IMMUTABLE, note: NO_IO_THREADS;
-        /// Number of pending events per active I/O thread.
-        "events-per-io-thread" events_per_io_thread: u32 = 2, int(0, INT_MAX), MODIFIABLE,
-            note: NO_IO_THREADS;
-        /// Maximum number of commands whose keys are prefetched in one batch.
-        "prefetch-batch-max-size" prefetch_batch_max_size: u32 = 16, int(0, 128), MODIFIABLE,
-            note: Some("AiKv prefetches the keys of pipelined commands automatically");
         /// Availability zone reported by INFO and HELLO, so that clients can prefer nearby replicas.
         "availability-zone" availability_zone: String = String::new(), TEXT, MODIFIABLE;
-        /// Identify the server to clients as Redis.
-        "extended-redis-compatibility" extended_redis_compatibility: bool = false, YesNo, MODIFIABLE,
-            note: Some("AiKv always identifies itself as Redis");
         /// Set the process title shown by `ps` from `proc-title-template`.
         "set-proc-title" set_proc_title: bool = true, YesNo, IMMUTABLE;
         /// Template for the process title shown by `ps`.
@@ -117,9 +78,6 @@ options! {
         /// CPUs to pin the server to.
         "server-cpulist" server_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["server_cpulist"];
-        /// CPUs to pin the background threads to.
-        "bio-cpulist" bio_cpulist: String = String::new(), CpuList, IMMUTABLE, aliases: &["bio_cpulist"],
-            note: Some("background threads use the CPU affinity of the main thread");
         /// CPUs to pin the AOF rewrite child process to.
         "aof-rewrite-cpulist" aof_rewrite_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["aof_rewrite_cpulist"];
@@ -131,9 +89,6 @@ options! {
         /// them.
         "announce-redis-version" announce_redis_version: String = String::new(),
             checked("a version such as 8.2.0", version), MODIFIABLE;
-        /// Names of startup checks whose failure should not stop the server.
-        "ignore-warnings" ignore_warnings: String = String::new(), TEXT, MODIFIABLE,
-            note: Some("AiKv has no such checks");
     }
     Clients {
         /// Maximum number of connected clients.
@@ -167,9 +122,6 @@ options! {
         /// Maximum number of keys tracked for client-side caching. 0 means no limit.
         /// Above the limit, the oldest keys are invalidated.
         "tracking-table-max-keys" tracking_table_max_keys: usize = 1_000_000, int(0, LONG_MAX), MODIFIABLE;
-        /// RESP version of new connections.
-        "client-default-resp" client_default_resp: u8 = 2, int(2, 3), IMMUTABLE | HIDDEN,
-            note: Some("connections always start with RESP2");
     }
     Storage {
         /// Storage engine. Both engines serve all data from memory.
@@ -199,10 +151,6 @@ options! {
         /// Automatic uses the lowest version that can hold the data, so that older servers can load the file.
         /// With a fixed version, saving fails if the data needs a newer one.
         "rdb-version" rdb_version: u16 = 0, int(0, 14), MODIFIABLE;
-        /// Whether to reject RDB files with a newer format version.
-        "rdb-version-check" rdb_version_check: String = "strict".to_owned(),
-            checked("strict or relaxed", strict_or_relaxed), MODIFIABLE,
-            note: Some("AiKv rejects RDB content that it does not support, regardless of the version");
         /// Reject writes while the most recent RDB snapshot has failed.
         "stop-writes-on-bgsave-error" stop_writes_on_bgsave_error: bool = true, YesNo, MODIFIABLE,
             apply: ApplyHook::Save;
@@ -298,13 +246,8 @@ options! {
             note: NO_SYSLOG;
         /// Log registers, a stack trace and server state when the process crashes.
         "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::CrashLog;
-        /// Run a memory test after a crash.
-        "crash-memcheck-enabled" crash_memcheck_enabled: bool = true, YesNo, MODIFIABLE,
-            note: Some("AiKv has no memory test");
         /// Omit keys and values from the server log.
         "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE;
-        /// Print the logo at startup even if standard output is not a terminal.
-        "always-show-logo" always_show_logo: bool = false, YesNo, IMMUTABLE, note: Some("AiKv has no logo");
         /// Check internal invariants after every event loop iteration. For tests.
         "enable-debug-assert" enable_debug_assert: bool = false, YesNo, IMMUTABLE | HIDDEN;
         /// Exit instead of aborting on a panic. For tests.
@@ -373,9 +316,6 @@ options! {
         "enable-protected-configs" enable_protected_configs: YesNoLocal = YesNoLocal::No, OneOf, IMMUTABLE;
         /// Which clients may run DEBUG.
         "enable-debug-command" enable_debug_command: YesNoLocal = YesNoLocal::Local, OneOf, IMMUTABLE;
-        /// Which clients may run MODULE.
-        "enable-module-command" enable_module_command: YesNoLocal = YesNoLocal::No, OneOf, IMMUTABLE,
-            note: NO_MODULES;
     }
     Memory {
         /// Memory limit, enforced according to `maxmemory-policy`. 0 means no limit.
@@ -395,12 +335,6 @@ options! {
         "lfu-log-factor" lfu_log_factor: u32 = 10, int(0, INT_MAX), MODIFIABLE;
         /// Idle time in minutes after which a key's LFU counter is decremented. 0 disables decay.
         "lfu-decay-time" lfu_decay_time: u32 = 1, int(0, INT_MAX), MODIFIABLE;
-        /// Effort spent on deleting expired keys in the background, from 1 to 10.
-        "active-expire-effort" active_expire_effort: u32 = 1, int(1, 10), MODIFIABLE,
-            note: Some("AiKv always deletes keys when they expire");
-        /// Seed for the hash function of the keyspace.
-        "hash-seed" hash_seed: String = String::new(), TEXT, MODIFIABLE,
-            note: Some("each hash table has its own random seed");
         /// Free the values of evicted keys on a background thread.
         "lazyfree-lazy-eviction" lazyfree_lazy_eviction: bool = false, YesNo, MODIFIABLE;
         /// Free the values of expired keys on a background thread.
@@ -411,9 +345,6 @@ options! {
         "lazyfree-lazy-user-del" lazyfree_lazy_user_del: bool = false, YesNo, MODIFIABLE;
         /// Make ASYNC the default mode of FLUSHALL, FLUSHDB, FUNCTION FLUSH and SCRIPT FLUSH.
         "lazyfree-lazy-user-flush" lazyfree_lazy_user_flush: bool = false, YesNo, MODIFIABLE;
-        /// Rehash the keyspace incrementally in the background.
-        "activerehashing" activerehashing: bool = true, YesNo, MODIFIABLE,
-            note: Some("AiKv's hash tables grow one segment at a time and need no full rehash");
         /// Let jemalloc return unused memory to the OS from a background thread.
         "jemalloc-bg-thread" jemalloc_bg_thread: bool = true, YesNo, MODIFIABLE,
             apply: ApplyHook::JemallocThread;
@@ -446,9 +377,6 @@ options! {
         /// Maximum number of elements of one value that active defragmentation processes at once.
         "active-defrag-max-scan-fields" active_defrag_max_scan_fields: usize = 1000, int(1, LONG_MAX),
             MODIFIABLE;
-        /// Duration of one active defragmentation cycle, in microseconds.
-        "active-defrag-cycle-us" active_defrag_cycle_us: u32 = 500, int(0, 100_000), MODIFIABLE,
-            note: Some("AiKv chooses the cycle duration automatically");
     }
     Types {
         /// Maximum number of fields in a hash that uses the compact listpack encoding.
@@ -465,9 +393,6 @@ options! {
         /// Number of uncompressed nodes at each end of a list. 0 disables list compression.
         "list-compress-depth" list_compress_depth: u32 = 0, int(0, INT_MAX), MODIFIABLE,
             apply: ApplyHook::Encodings;
-        /// Run vector set commands on the main thread.
-        "vset-force-single-threaded-execution" vset_force_single_threaded_execution: bool = false, YesNo,
-            MODIFIABLE, note: Some("AiKv has no vector sets");
         /// Maximum number of members in a set of integers that uses the compact intset encoding.
         "set-max-intset-entries" set_max_intset_entries: usize = 512, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Encodings;
@@ -583,15 +508,6 @@ options! {
         /// and `swapdb` loads directly and keeps the old data in memory until the load is complete.
         "repl-diskless-load" repl_diskless_load: DisklessLoadMode = DisklessLoadMode::Disabled, OneOf,
             MODIFIABLE | DENY_LOADING;
-        /// Send the RDB to replicas over a separate connection during a full resync.
-        "dual-channel-replication-enabled" dual_channel_replication_enabled: bool = false, YesNo, MODIFIABLE,
-            note: SINGLE_CONNECTION;
-        /// Maximum amount of replication data that a replica buffers while it loads the RDB.
-        /// 0 uses the output buffer limit for replicas.
-        "replica-full-sync-buffer-limit" replica_full_sync_buffer_limit: u64 = 0,
-            Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE, note: SINGLE_CONNECTION;
-        /// Connect to the primary with Multipath TCP.
-        "repl-mptcp" repl_mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
         /// Reject writes if fewer than this many replicas are within `min-replicas-max-lag`.
         /// 0 disables the check.
         "min-replicas-to-write" min_replicas_to_write: u32 = 0, int(0, INT_MAX), MODIFIABLE,
@@ -606,9 +522,6 @@ options! {
     Cluster {
         /// Run as a cluster node.
         "cluster-enabled" cluster_enabled: bool = false, YesNo, IMMUTABLE;
-        /// File in which a node stores its cluster configuration.
-        "cluster-config-file" cluster_config_file: String = "nodes.conf".to_owned(), TEXT, IMMUTABLE,
-            note: Some("the topology is stored in the `cluster` directory inside the data directory");
         /// Time in milliseconds after which an unreachable node is considered to be failing.
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Cluster;
@@ -630,9 +543,6 @@ options! {
         /// Hostname that this node announces to the cluster.
         "cluster-announce-hostname" cluster_announce_hostname: String = String::new(),
             checked("a hostname", host_name), MODIFIABLE, apply: ApplyHook::Cluster;
-        /// Human-readable name of this node in log messages.
-        "cluster-announce-human-nodename" cluster_announce_human_nodename: String = String::new(),
-            checked("a name", node_name), MODIFIABLE, note: Some("log messages identify nodes by ID");
         /// How nodes are identified in MOVED and ASK redirections.
         "cluster-preferred-endpoint-type" cluster_preferred_endpoint_type: EndpointType = EndpointType::Ip,
             OneOf,
@@ -656,48 +566,6 @@ options! {
         /// Prevent this replica from failing over automatically.
         "cluster-replica-no-failover" cluster_replica_no_failover: bool = false, YesNo, MODIFIABLE,
             aliases: &["cluster-slave-no-failover"], apply: ApplyHook::Cluster;
-        /// Maximum age of a replica's data for a failover, in node timeouts. 0 means no limit.
-        "cluster-replica-validity-factor" cluster_replica_validity_factor: u32 = 10, int(0, INT_MAX),
-            MODIFIABLE,
-            aliases: &["cluster-slave-validity-factor"],
-            note: Some("only a replica that has every committed write can be elected");
-        /// Time in seconds for which a node removed by CLUSTER FORGET cannot rejoin.
-        "cluster-blacklist-ttl" cluster_blacklist_ttl: u64 = 60, int(0, LONG_MAX), MODIFIABLE,
-            note: Some("nodes join only through CLUSTER MEET");
-        /// Percentage of commands that are checked for compatibility with cluster mode.
-        "cluster-compatibility-sample-ratio" cluster_compatibility_sample_ratio: u32 = 0, int(0, 100),
-            MODIFIABLE, note: Some("AiKv does not perform this check");
-        /// Number of databases in cluster mode.
-        "cluster-databases" cluster_databases: u32 = 1, int(1, INT_MAX), MODIFIABLE,
-            note: Some("cluster mode supports only one database");
-        /// How a node reacts when it cannot save its cluster configuration.
-        "cluster-config-save-behavior" cluster_config_save_behavior: String = "sync".to_owned(),
-            checked("sync or best-effort", sync_or_best_effort), MODIFIABLE,
-            note: Some("topology changes are always written to disk before they take effect");
-        /// Timeout for a manual failover, in milliseconds.
-        "cluster-manual-failover-timeout" cluster_manual_failover_timeout: u32 = 5000, int(1, INT_MAX),
-            MODIFIABLE, note: Some("the timeout is fixed at 0.4 seconds");
-        /// Number of finished slot migrations to keep in the migration history.
-        "cluster-slot-migration-log-max-len" cluster_slot_migration_log_max_len: u64 = 1000,
-            int(0, LONG_MAX), MODIFIABLE, note: Some("the 16 most recent migrations are kept");
-        /// Maximum number of unsent bytes at which a slot migration may switch ownership.
-        "slot-migration-max-failover-repl-bytes" slot_migration_max_failover_repl_bytes: i64 = 0,
-            int(-1, SIGNED_MAX as i128), MODIFIABLE, note: Some("AiKv waits until almost no data is pending");
-        /// IPv4 address announced to clients, if it differs from the address used between nodes.
-        "cluster-announce-client-ipv4" cluster_announce_client_ipv4: String = String::new(), TEXT, MODIFIABLE,
-            note: SINGLE_ADDRESS;
-        /// IPv6 address announced to clients, if it differs from the address used between nodes.
-        "cluster-announce-client-ipv6" cluster_announce_client_ipv6: String = String::new(), TEXT, MODIFIABLE,
-            note: SINGLE_ADDRESS;
-        /// Port announced to clients, if it differs from `cluster-announce-port`.
-        "cluster-announce-client-port" cluster_announce_client_port: u16 = 0, int(0, 65_535), MODIFIABLE,
-            note: SINGLE_ADDRESS;
-        /// TLS port announced to clients, if it differs from `cluster-announce-tls-port`.
-        "cluster-announce-client-tls-port" cluster_announce_client_tls_port: u16 = 0, int(0, 65_535),
-            MODIFIABLE, note: SINGLE_ADDRESS;
-        /// Maximum size of the send buffer for each other node. 0 means no limit.
-        "cluster-link-sendbuf-limit" cluster_link_sendbuf_limit: u64 = 0, Memory { min: 0, max: u64::MAX },
-            MODIFIABLE, note: Some("the limit is fixed at about 64 MiB");
         /// Track CPU time and network bytes per hash slot for CLUSTER SLOT-STATS.
         "cluster-slot-stats-enabled" cluster_slot_stats_enabled: bool = false, YesNo, MODIFIABLE,
             apply: ApplyHook::Slowlog;
@@ -729,9 +597,6 @@ options! {
         /// Passphrase for `tls-client-key-file`.
         "tls-client-key-file-pass" tls_client_key_file_pass: Secret = Secret::default(), TEXT,
             MODIFIABLE | SENSITIVE, apply: ApplyHook::Tls;
-        /// File with Diffie-Hellman parameters.
-        "tls-dh-params-file" tls_dh_params_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
-            apply: ApplyHook::Tls, note: NO_DH;
         /// File with trusted CA certificates, in PEM format.
         "tls-ca-cert-file" tls_ca_cert_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls;
@@ -760,9 +625,6 @@ options! {
             apply: ApplyHook::Tls;
         /// Allow clients to resume TLS sessions.
         "tls-session-caching" tls_session_caching: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::Tls;
-        /// Maximum number of TLS sessions cached on the server.
-        "tls-session-cache-size" tls_session_cache_size: u32 = 20480, int(0, INT_MAX), MODIFIABLE,
-            note: NO_SESSIONS;
         /// Time in seconds for which a client can resume a TLS session.
         "tls-session-cache-timeout" tls_session_cache_timeout: u32 = 300, int(0, INT_MAX), MODIFIABLE,
             apply: ApplyHook::Tls;

@@ -24,6 +24,42 @@ impl SourceFile<'_> {
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
         Location { file: Some(self.path.to_owned()), line: Some(line) }
     }
+
+    /// Converts an error of the TOML parser, whose messages do not name the key.
+    fn syntax_error(&self, error: &toml::de::Error) -> ConfigError {
+        let span = error.span().unwrap_or(0..0);
+        let location = self.location(span.clone());
+        let lines: Vec<&str> = self.text.lines().take(location.line.unwrap_or(0)).map(str::trim).collect();
+        let (line, earlier) = lines.split_last().map_or(("", &[][..]), |(line, earlier)| (*line, earlier));
+        let message = error.message();
+        let reason = match key_of_line(line) {
+            _ if message.starts_with("duplicate key") => {
+                duplicate_message(self.text.get(span).unwrap_or_default(), line, earlier)
+            }
+            // The value is not shown, because it may be a password.
+            Some(key) => format!("not valid TOML in the value of '{key}': {message}"),
+            None => format!("not valid TOML: {message}"),
+        };
+        ConfigError::at(&location, reason)
+    }
+}
+
+/// Returns the key of a `key = value` line.
+fn key_of_line(line: &str) -> Option<&str> {
+    Some(line.split_once('=')?.0.trim()).filter(|key| !key.contains(' '))
+}
+
+/// Describes the second definition of the section or key `name` on `line`, which follows the `earlier` lines.
+fn duplicate_message(name: &str, line: &str, earlier: &[&str]) -> String {
+    let place =
+        |index: Option<usize>| index.map_or_else(String::new, |index| format!(" on line {}", index + 1));
+    if line.starts_with('[') {
+        let first = place(earlier.iter().position(|line| line.starts_with(&format!("[{name}]"))));
+        format!("section [{name}] is already defined{first}; move these settings there")
+    } else {
+        let first = place(earlier.iter().rposition(|line| key_of_line(line) == Some(name)));
+        format!("key '{name}' is already defined{first}; keep only one of the two")
+    }
 }
 
 /// Returns true if `key` equals `name`, ignoring case and treating `_` and `-` as equal.
@@ -45,10 +81,7 @@ pub(super) const RENAME: &str = "rename_command";
 /// Parses `text`, the contents of the file at `path`, into `loader`.
 pub(super) fn read(loader: &mut Loader, text: &str, path: &Path) -> Result<(), ConfigError> {
     let file = SourceFile { path, text };
-    let table = DeTable::parse(text).map_err(|error| {
-        let location = file.location(error.span().unwrap_or(0..0));
-        ConfigError::at(&location, format!("not valid TOML: {}", error.message()))
-    })?;
+    let table = DeTable::parse(text).map_err(|error| file.syntax_error(&error))?;
     let mut sections: Vec<_> = table.get_ref().iter().collect();
     sections.sort_by_key(|(name, _)| name.span().start);
     for (name, value) in sections {

@@ -20,13 +20,7 @@ fn assert_up_to_date(path: &str, wanted: &str) {
 }
 
 #[test]
-fn config_toml_is_up_to_date() {
-    assert_up_to_date("config.toml", &docs::config_toml());
-}
-
-#[test]
 fn package_files_are_up_to_date() {
-    assert_up_to_date("packaging/config.toml", &docs::package_toml());
     assert_up_to_date("packaging/aikv.bash", &completion::bash());
     assert_up_to_date("packaging/_aikv", &completion::zsh());
 }
@@ -54,34 +48,70 @@ fn commands_markdown_is_up_to_date() {
     );
 }
 
-/// Loads `text` as `config.toml` and returns the configuration and the number of warnings.
-fn load(text: &str) -> (Config, usize) {
+const SHIPPED: &str = include_str!("../../config.toml");
+const PACKAGED: &str = include_str!("../../packaging/config.toml");
+
+/// Loads `text` as `config.toml`, which must produce no warnings.
+fn load(text: &str) -> Result<Config, String> {
     let directory = tempfile::TempDir::new().expect("a directory");
     std::fs::write(directory.path().join("config.toml"), text).expect("a file");
     let line = CommandLine::parse(std::iter::once(OsString::from("aikv"))).expect("no arguments are fine");
-    let (mut config, warnings) = Config::load(&line, directory.path()).expect("the shipped file is valid");
-    config.config_file = None;
-    config.dir = config.dir.strip_prefix(&config.start_dir).expect("dir is inside start_dir").to_owned();
-    config.start_dir = Default::default();
-    (config, warnings.len())
+    let (config, warnings) = Config::load(&line, directory.path()).map_err(|error| error.to_string())?;
+    assert_eq!(warnings, []);
+    Ok(config)
 }
 
 #[test]
-fn shipped_config_is_valid_and_lists_defaults() {
-    let text = docs::config_toml();
-    let (mut defaults, _) = load("");
-    // The shipped file overrides three defaults: it binds to loopback, persists data and enables the
-    // dashboard.
-    defaults.bind = vec!["127.0.0.1".to_owned(), "-::1".to_owned()];
-    defaults.storage_engine = Engine::Aidb;
-    defaults.metrics_port = 9121;
-    assert!(load(&text) == (defaults.clone(), 0), "the shipped file shows the defaults");
-    // Uncommenting every option must change nothing, because the commented values are the defaults.
-    let is_option = |line: &str| line.starts_with("# ") && line.contains(" = ") && !line.contains(". ");
-    let all: String = text
-        .lines()
-        .map(|line| if is_option(line) { format!("{}\n", &line[2..]) } else { format!("{line}\n") })
-        .collect();
-    assert!(all.lines().filter(|line| line.contains(" = ")).count() > 170);
-    assert_eq!(load(&all), (defaults, 0));
+fn shipped_configs_change_only_the_listed_defaults() {
+    let defaults = load("").unwrap().get(b"*");
+    let changed = |text: &str| {
+        let config = load(text).unwrap();
+        assert_eq!(config.bind, ["127.0.0.1", "-::1"]);
+        assert_eq!((config.storage_engine, config.metrics_port), (Engine::Aidb, 9121));
+        let options = config.get(b"*").into_iter().filter(|option| !defaults.contains(option));
+        // The engine implies `appendonly`.
+        options.map(|(name, _)| name).filter(|name| *name != "appendonly").collect::<Vec<_>>()
+    };
+    assert_eq!(changed(SHIPPED), ["bind", "storage-engine", "dir", "metrics-port"]);
+    assert_eq!(changed(PACKAGED), ["bind", "storage-engine", "dir", "logfile", "metrics-port"]);
+}
+
+#[test]
+fn examples_in_shipped_configs_are_valid() {
+    let uncomment = |line: &'static str| match line.strip_prefix("# ") {
+        Some(example) if example.split(' ').nth(1) == Some("=") => example,
+        _ => line,
+    };
+    for text in [SHIPPED, PACKAGED] {
+        let config = load(&text.lines().map(uncomment).collect::<Vec<_>>().join("\n")).unwrap();
+        assert_eq!((config.maxmemory, config.tls_port), (2 << 30, 6380));
+    }
+}
+
+#[test]
+fn troubleshooting_guide_edits_work_on_shipped_configs() {
+    let edits =
+        [r#"host = "0.0.0.0""#, r#"engine = "aidb""#, r#"data_dir = "/data/aikv""#, r#"level = "debug""#];
+    let edit = |line: &'static str| {
+        edits.into_iter().find(|edit| edit.split(' ').next() == line.split(' ').next()).unwrap_or(line)
+    };
+    for text in [SHIPPED, PACKAGED] {
+        let config = load(&text.lines().map(edit).collect::<Vec<_>>().join("\n")).unwrap();
+        assert_eq!(config.bind, ["0.0.0.0"]);
+        assert_eq!(config.dir, Path::new("/data/aikv"));
+        assert_eq!(config.get(b"loglevel")[0].1, "debug");
+    }
+}
+
+#[test]
+fn pasted_duplicate_names_the_key_and_both_lines() {
+    let line_of = |start: &str| 1 + SHIPPED.lines().position(|line| line.starts_with(start)).unwrap();
+    let error = load(&format!("{SHIPPED}[logging]\nlevel = \"debug\"\n")).unwrap_err();
+    let (first, second) = (line_of("[logging]"), SHIPPED.lines().count() + 1);
+    let expected = format!("config.toml:{second}: section [logging] is already defined on line {first}");
+    assert!(error.contains(&expected), "{error}");
+    let error = load(&SHIPPED.replace("port = 9121\n", "port = 9121\nport = 1\n")).unwrap_err();
+    let first = line_of("port = 9121");
+    let expected = format!("config.toml:{}: key 'port' is already defined on line {first}", first + 1);
+    assert!(error.contains(&expected), "{error}");
 }

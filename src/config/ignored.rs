@@ -1,0 +1,232 @@
+//! The options of Redis and Valkey that have no effect in AiKv. They are accepted so that existing
+//! configuration files and tools work, and each has a note that explains why it is ignored.
+//!
+//! The entries have the format of the table in the `options` module, and are expanded there.
+
+pub(super) const NO_IO_THREADS: Option<&str> = Some("AiKv runs commands on one thread");
+pub(super) const UNSUPPORTED_TRANSPORT: Option<&str> = Some("AiKv supports only TCP, TLS and Unix sockets");
+pub(super) const SINGLE_CONNECTION: Option<&str> = Some("replication uses a single connection");
+pub(super) const SINGLE_ADDRESS: Option<&str> =
+    Some("cluster-announce-ip and cluster-announce-port apply to both clients and nodes");
+pub(super) const NO_DH: Option<&str> =
+    Some("key exchange uses elliptic curves, which need no parameter file");
+pub(super) const NO_SESSIONS: Option<&str> = Some("sessions are stored by clients in encrypted tickets");
+pub(super) const NO_MODULES: Option<&str> = Some("modules are not supported");
+pub(super) const AUTOMATIC_PREFETCH: Option<&str> =
+    Some("AiKv prefetches the keys of pipelined commands automatically");
+pub(super) const NO_ARRAYS: Option<&str> = Some("AiKv has no arrays");
+pub(super) const FIXED_MIGRATION_LIMITS: Option<&str> = Some("the limits of slot migrations are fixed");
+
+/// Generates `Config` and `OPTIONS` from the given table followed by the ignored options.
+#[rustfmt::skip]
+macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
+    $($table)*
+    Server {
+        /// Accept Multipath TCP connections from clients.
+        "mptcp" mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
+        /// Addresses to listen on for RDMA connections.
+        "rdma-bind" rdma_bind: String = String::new(), TEXT, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
+        /// Port to listen on for RDMA connections.
+        "rdma-port" rdma_port: u16 = 0, int(0, 65_535), MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
+        /// Receive buffer size of each RDMA connection, in bytes.
+        "rdma-rx-size" rdma_rx_size: u32 = 1 << 20, int(64 << 10, 16 << 20), MODIFIABLE,
+            note: UNSUPPORTED_TRANSPORT;
+        /// Completion vector (interrupt) used for RDMA connections.
+        "rdma-completion-vector" rdma_completion_vector: i32 = -1, int(-1, 1024), MODIFIABLE,
+            note: UNSUPPORTED_TRANSPORT;
+        /// Firewall mark (SO_MARK) for listening sockets. 0 sets no mark.
+        "socket-mark-id" socket_mark_id: u32 = 0, int(0, UINT_MAX), IMMUTABLE,
+            note: Some("AiKv does not set socket marks");
+        /// Raise `hz` automatically when many clients are connected.
+        "dynamic-hz" dynamic_hz: bool = true, YesNo, MODIFIABLE,
+            note: Some("each periodic task has its own interval");
+        /// Number of I/O threads.
+        "io-threads" io_threads: u32 = 1, int(1, 256), IMMUTABLE, note: NO_IO_THREADS;
+        /// Use I/O threads for reads as well as writes.
+        "io-threads-do-reads" io_threads_do_reads: bool = false, YesNo, IMMUTABLE, note: NO_IO_THREADS;
+        /// Number of pending events per active I/O thread.
+        "events-per-io-thread" events_per_io_thread: u32 = 2, int(0, INT_MAX), MODIFIABLE,
+            note: NO_IO_THREADS;
+        /// Maximum number of commands whose keys are prefetched in one batch.
+        "prefetch-batch-max-size" prefetch_batch_max_size: u32 = 16, int(0, 128), MODIFIABLE,
+            note: AUTOMATIC_PREFETCH;
+        /// Identify the server to clients as Redis.
+        "extended-redis-compatibility" extended_redis_compatibility: bool = false, YesNo, MODIFIABLE,
+            note: Some("AiKv always identifies itself as Redis");
+        /// CPUs to pin the background threads to.
+        "bio-cpulist" bio_cpulist: String = String::new(), CpuList, IMMUTABLE, aliases: &["bio_cpulist"],
+            note: Some("background threads use the CPU affinity of the main thread");
+        /// Names of startup checks whose failure should not stop the server.
+        "ignore-warnings" ignore_warnings: String = String::new(), TEXT, MODIFIABLE,
+            note: Some("AiKv has no such checks");
+        /// Number of pipelined commands that are decoded and prefetched at once.
+        "lookahead" lookahead: u32 = 16, int(1, INT_MAX), MODIFIABLE, note: AUTOMATIC_PREFETCH;
+        /// Keep the I/O threads active without load.
+        "io-threads-always-active" io_threads_always_active: bool = false, YesNo, MODIFIABLE | HIDDEN,
+            note: NO_IO_THREADS;
+        /// Number of I/O threads from which replies are sent without a copy.
+        "min-io-threads-avoid-copy-reply" min_io_threads_avoid_copy_reply: u32 = 7, int(0, INT_MAX),
+            MODIFIABLE | HIDDEN, note: NO_IO_THREADS;
+        /// Size in bytes from which a string is sent without a copy.
+        "min-string-size-avoid-copy-reply" min_string_size_avoid_copy_reply: u32 = 16384, int(0, INT_MAX),
+            MODIFIABLE | HIDDEN, note: Some("the size is fixed");
+        /// Size in bytes from which I/O threads send a string without a copy.
+        "min-string-size-avoid-copy-reply-threaded" min_string_size_avoid_copy_reply_threaded: u32 = 65536,
+            int(0, INT_MAX), MODIFIABLE | HIDDEN, note: NO_IO_THREADS;
+    }
+    Clients {
+        /// RESP version of new connections.
+        "client-default-resp" client_default_resp: u8 = 2, int(2, 3), IMMUTABLE | HIDDEN,
+            note: Some("connections always start with RESP2");
+    }
+    Persistence {
+        /// Whether to reject RDB files with a newer format version.
+        "rdb-version-check" rdb_version_check: String = "strict".to_owned(),
+            checked("strict or relaxed", strict_or_relaxed), MODIFIABLE,
+            note: Some("AiKv rejects RDB content that it does not support, regardless of the version");
+        /// Maximum size in bytes of a corrupt AOF tail that is discarded at startup.
+        "aof-load-corrupt-tail-max-size" aof_load_corrupt_tail_max_size: u64 = 0, int(0, LONG_MAX),
+            MODIFIABLE, note: Some("repair a corrupt AOF with `aikv --check-aof --fix`");
+    }
+    Logging {
+        /// Run a memory test after a crash.
+        "crash-memcheck-enabled" crash_memcheck_enabled: bool = true, YesNo, MODIFIABLE,
+            note: Some("AiKv has no memory test");
+        /// Print the logo at startup even if standard output is not a terminal.
+        "always-show-logo" always_show_logo: bool = false, YesNo, IMMUTABLE, note: Some("AiKv has no logo");
+        /// Text that is added to crash reports.
+        "debug-context" debug_context: String = String::new(), TEXT, MODIFIABLE | HIDDEN,
+            note: Some("crash reports have no such field");
+    }
+    Security {
+        /// Which clients may run MODULE.
+        "enable-module-command" enable_module_command: YesNoLocal = YesNoLocal::No, OneOf, IMMUTABLE,
+            note: NO_MODULES;
+    }
+    Memory {
+        /// Effort spent on deleting expired keys in the background, from 1 to 10.
+        "active-expire-effort" active_expire_effort: u32 = 1, int(1, 10), MODIFIABLE,
+            note: Some("AiKv always deletes keys when they expire");
+        /// Seed for the hash function of the keyspace.
+        "hash-seed" hash_seed: String = String::new(), TEXT, MODIFIABLE,
+            note: Some("each hash table has its own random seed");
+        /// Rehash the keyspace incrementally in the background.
+        "activerehashing" activerehashing: bool = true, YesNo, MODIFIABLE,
+            note: Some("AiKv's hash tables grow one segment at a time and need no full rehash");
+        /// Duration of one active defragmentation cycle, in microseconds.
+        "active-defrag-cycle-us" active_defrag_cycle_us: u32 = 500, int(0, 100_000), MODIFIABLE,
+            note: Some("AiKv chooses the cycle duration automatically");
+        /// Report histograms of the memory usage of keys in INFO.
+        "key-memory-histograms" key_memory_histograms: bool = false, YesNo, MODIFIABLE,
+            note: Some("AiKv does not track memory usage per key");
+        /// Delete the expired keys that SCAN and RANDOMKEY find in a transaction or script.
+        "lazyexpire-nested-arbitrary-keys" lazyexpire_nested_arbitrary_keys: bool = true, YesNo,
+            MODIFIABLE | HIDDEN, note: Some("AiKv always deletes keys when they expire");
+    }
+    Types {
+        /// Run vector set commands on the main thread.
+        "vset-force-single-threaded-execution" vset_force_single_threaded_execution: bool = false, YesNo,
+            MODIFIABLE, note: Some("AiKv has no vector sets");
+        /// Number of elements in each slice of an array.
+        "array-slice-size" array_slice_size: u32 = 4096, int(256, 65_536), MODIFIABLE, note: NO_ARRAYS;
+        /// Number of elements above which an array slice becomes dense.
+        "array-sparse-kmax" array_sparse_kmax: u32 = 10, int(0, 256), MODIFIABLE, note: NO_ARRAYS;
+        /// Number of elements below which an array slice becomes sparse.
+        "array-sparse-kmin" array_sparse_kmin: u32 = 5, int(0, 256), MODIFIABLE, note: NO_ARRAYS;
+    }
+    Replication {
+        /// Send the RDB to replicas over a separate connection during a full resync.
+        "dual-channel-replication-enabled" dual_channel_replication_enabled: bool = false, YesNo, MODIFIABLE,
+            note: SINGLE_CONNECTION;
+        /// Maximum amount of replication data that a replica buffers while it loads the RDB.
+        /// 0 uses the output buffer limit for replicas.
+        "replica-full-sync-buffer-limit" replica_full_sync_buffer_limit: u64 = 0,
+            Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE, note: SINGLE_CONNECTION;
+        /// Connect to the primary with Multipath TCP.
+        "repl-mptcp" repl_mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
+        /// Send the RDB to replicas over a separate connection (Redis option).
+        "repl-rdb-channel" repl_rdb_channel: bool = true, YesNo, MODIFIABLE | HIDDEN, note: SINGLE_CONNECTION;
+    }
+    Cluster {
+        /// File in which a node stores its cluster configuration.
+        "cluster-config-file" cluster_config_file: String = "nodes.conf".to_owned(), TEXT, IMMUTABLE,
+            note: Some("the topology is stored in the `cluster` directory inside the data directory");
+        /// Human-readable name of this node in log messages.
+        "cluster-announce-human-nodename" cluster_announce_human_nodename: String = String::new(),
+            checked("a name", node_name), MODIFIABLE, note: Some("log messages identify nodes by ID");
+        /// Maximum age of a replica's data for a failover, in node timeouts. 0 means no limit.
+        "cluster-replica-validity-factor" cluster_replica_validity_factor: u32 = 10, int(0, INT_MAX),
+            MODIFIABLE,
+            aliases: &["cluster-slave-validity-factor"],
+            note: Some("only a replica that has every committed write can be elected");
+        /// Time in seconds for which a node removed by CLUSTER FORGET cannot rejoin.
+        "cluster-blacklist-ttl" cluster_blacklist_ttl: u64 = 60, int(0, LONG_MAX), MODIFIABLE,
+            note: Some("nodes join only through CLUSTER MEET");
+        /// Percentage of commands that are checked for compatibility with cluster mode.
+        "cluster-compatibility-sample-ratio" cluster_compatibility_sample_ratio: u32 = 0, int(0, 100),
+            MODIFIABLE, note: Some("AiKv does not perform this check");
+        /// Number of databases in cluster mode.
+        "cluster-databases" cluster_databases: u32 = 1, int(1, INT_MAX), MODIFIABLE,
+            note: Some("cluster mode supports only one database");
+        /// How a node reacts when it cannot save its cluster configuration.
+        "cluster-config-save-behavior" cluster_config_save_behavior: String = "sync".to_owned(),
+            checked("sync or best-effort", sync_or_best_effort), MODIFIABLE,
+            note: Some("topology changes are always written to disk before they take effect");
+        /// Timeout for a manual failover, in milliseconds.
+        "cluster-manual-failover-timeout" cluster_manual_failover_timeout: u32 = 5000, int(1, INT_MAX),
+            MODIFIABLE, note: Some("the timeout is fixed at 0.4 seconds");
+        /// Number of finished slot migrations to keep in the migration history.
+        "cluster-slot-migration-log-max-len" cluster_slot_migration_log_max_len: u64 = 1000,
+            int(0, LONG_MAX), MODIFIABLE, note: Some("the 16 most recent migrations are kept");
+        /// Maximum number of unsent bytes at which a slot migration may switch ownership.
+        "slot-migration-max-failover-repl-bytes" slot_migration_max_failover_repl_bytes: i64 = 0,
+            int(-1, SIGNED_MAX as i128), MODIFIABLE, note: Some("AiKv waits until almost no data is pending");
+        /// IPv4 address announced to clients, if it differs from the address used between nodes.
+        "cluster-announce-client-ipv4" cluster_announce_client_ipv4: String = String::new(), TEXT, MODIFIABLE,
+            note: SINGLE_ADDRESS;
+        /// IPv6 address announced to clients, if it differs from the address used between nodes.
+        "cluster-announce-client-ipv6" cluster_announce_client_ipv6: String = String::new(), TEXT, MODIFIABLE,
+            note: SINGLE_ADDRESS;
+        /// Port announced to clients, if it differs from `cluster-announce-port`.
+        "cluster-announce-client-port" cluster_announce_client_port: u16 = 0, int(0, 65_535), MODIFIABLE,
+            note: SINGLE_ADDRESS;
+        /// TLS port announced to clients, if it differs from `cluster-announce-tls-port`.
+        "cluster-announce-client-tls-port" cluster_announce_client_tls_port: u16 = 0, int(0, 65_535),
+            MODIFIABLE, note: SINGLE_ADDRESS;
+        /// Maximum size of the send buffer for each other node. 0 means no limit.
+        "cluster-link-sendbuf-limit" cluster_link_sendbuf_limit: u64 = 0, Memory { min: 0, max: u64::MAX },
+            MODIFIABLE, note: Some("the limit is fixed at about 64 MiB");
+        /// Maximum lag in bytes at which a slot migration pauses writes to switch ownership.
+        "cluster-slot-migration-handoff-max-lag-bytes" cluster_slot_migration_handoff_max_lag_bytes:
+            u64 = 1 << 20,
+            Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE, note: FIXED_MIGRATION_LIMITS;
+        /// Maximum time in milliseconds for which a slot migration pauses writes.
+        "cluster-slot-migration-write-pause-timeout" cluster_slot_migration_write_pause_timeout: u64 = 10_000,
+            int(0, LONG_MAX), MODIFIABLE, note: FIXED_MIGRATION_LIMITS;
+        /// Maximum time in milliseconds for the target of a slot migration to apply its buffer.
+        "cluster-slot-migration-sync-buffer-drain-timeout" cluster_slot_migration_sync_buffer_drain_timeout:
+            u64 = 60_000,
+            int(0, LONG_MAX), MODIFIABLE | HIDDEN, note: FIXED_MIGRATION_LIMITS;
+        /// Number of finished slot migrations to keep (Redis option).
+        "cluster-slot-migration-max-archived-tasks" cluster_slot_migration_max_archived_tasks: u32 = 32,
+            int(1, INT_MAX), MODIFIABLE | HIDDEN, note: FIXED_MIGRATION_LIMITS;
+        /// Percentage of the nodes that each gossip message describes.
+        "cluster-message-gossip-perc" cluster_message_gossip_perc: u32 = 10, int(1, 100), MODIFIABLE | HIDDEN,
+            note: Some("nodes use Raft instead of gossip");
+    }
+    Tls {
+        /// File with Diffie-Hellman parameters.
+        "tls-dh-params-file" tls_dh_params_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+            apply: ApplyHook::Tls, note: NO_DH;
+        /// Maximum number of TLS sessions cached on the server.
+        "tls-session-cache-size" tls_session_cache_size: u32 = 20480, int(0, INT_MAX), MODIFIABLE,
+            note: NO_SESSIONS;
+    }
+    Lua {
+        /// Give scripts access to deprecated Lua functions.
+        "lua-enable-deprecated-api" lua_enable_deprecated_api: bool = false, YesNo, MODIFIABLE | HIDDEN,
+            aliases: &["lua-enable-insecure-api"],
+            note: Some("scripts always have getfenv and setfenv, and never newproxy");
+    }
+} } }
+pub(super) use options_with_ignored;
