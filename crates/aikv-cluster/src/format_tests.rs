@@ -11,10 +11,6 @@ use aikv_sys::clock::UnixMs;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-const RETIRED_REPLACE_MEMBER_TEXT: &str = "anew 10 9 11";
-const RETIRED_NO_FAILOVER_VERB: &str = "reluctant";
-const RETIRED_SEEDED_FROM_RECORD: &str = "heir 11 100";
-
 fn node(id: &str) -> NodeId {
     id.into()
 }
@@ -36,25 +32,49 @@ fn join_target() -> JoinTarget {
     JoinTarget { cluster_secret: "key".to_owned(), node_id: node("x"), host: "h".to_owned(), cluster_port: 9 }
 }
 
+/// Checks that `text` still decodes to `change`. The current encoding may have additional fields.
 fn assert_change(change: TopologyChange, text: &str) {
-    assert_eq!(change.encode(), text);
+    assert_eq!(TopologyChange::decode(&change.encode()).as_ref(), Some(&change));
     assert_eq!(TopologyChange::decode(text), Some(change));
 }
 
 #[test]
-fn node_and_shard_change_encodings_are_stable() {
+fn membership_change_encodings_are_stable() {
     let joining = JoiningNode::example("b", 2, vec![SlotRange::new(0, 5), SlotRange::new(7, 7)]);
-    assert_change(TopologyChange::AddNode(joining), "join b 10.0.0.1 7000 50672 - 2 20 200 0-5,7-7");
-    assert_change(TopologyChange::MergeIn(Box::default()), "unite map 0\n");
-    assert_change(TopologyChange::JoinCluster { target: join_target(), checksum: 77 }, "joins key x h 9 77");
-    assert_change(TopologyChange::ForgetNode(node("a")), "forget a");
+    assert_change(
+        TopologyChange::AddNode(joining),
+        concat!(
+            r#"{"add_node":{"node_id":"b","meta_member_id":2,"shard_id":20,"member_id":200,"#,
+            r#""address":{"host":"10.0.0.1","port":7000,"tls_port":0,"cluster_port":50672,"hostname":""},"#,
+            r#""slots":[[0,5],[7,7]],"protocol_version":1}}"#
+        ),
+    );
+    assert_change(
+        TopologyChange::MergeIn(Box::default()),
+        concat!(
+            r#"{"merge_in":{"version":0,"nodes":{},"shards":{},"slot_owners":{},"migrating":{},"#,
+            r#""importing":{},"migrations":[],"forgotten":[],"merging_into":null}}"#
+        ),
+    );
+    assert_change(
+        TopologyChange::JoinCluster { target: join_target(), checksum: 77 },
+        concat!(
+            r#"{"join_cluster":{"checksum":77,"#,
+            r#""target":{"cluster_secret":"key","node_id":"x","host":"h","cluster_port":9}}}"#
+        ),
+    );
+    assert_change(TopologyChange::ForgetNode(node("a")), r#"{"forget_node":"a"}"#);
+}
+
+#[test]
+fn shard_and_node_change_encodings_are_stable() {
     assert_change(
         TopologyChange::SetPrimary { shard_id: ShardId::new(10), member_id: MemberId(100), term: Term(7) },
-        "lead 10 100 7",
+        r#"{"set_primary":{"shard_id":10,"member_id":100,"term":7}}"#,
     );
     assert_change(
         TopologyChange::AddReplica { node_id: node("a"), primary_id: node("b"), member_id: MemberId(9) },
-        "follow a b 9",
+        r#"{"add_replica":{"node_id":"a","primary_id":"b","member_id":9}}"#,
     );
     assert_change(
         TopologyChange::ForceNewShard {
@@ -63,68 +83,93 @@ fn node_and_shard_change_encodings_are_stable() {
             new_shard_id: ShardId::new(11),
             member_id: MemberId(13),
         },
-        "alone a 10 11 13",
+        r#"{"force_new_shard":{"node_id":"a","old_shard_id":10,"new_shard_id":11,"member_id":13}}"#,
     );
     assert_change(
         TopologyChange::AddWitness { shard_id: ShardId::new(10), node_id: node("b"), member_id: MemberId(8) },
-        "witness 10 b 8",
+        r#"{"add_witness":{"shard_id":10,"node_id":"b","member_id":8}}"#,
     );
     assert_change(
         TopologyChange::RemoveWitness { shard_id: ShardId::new(10), member_id: MemberId(8) },
-        "dismiss 10 8",
+        r#"{"remove_witness":{"shard_id":10,"member_id":8}}"#,
     );
-    assert_change(TopologyChange::Noop, "dismiss 0 0");
-    for text in ["add 0 1-2", "remove 0 -", "lead 0 1 2"] {
-        assert_eq!(TopologyChange::decode(text), Some(TopologyChange::Noop), "{text}");
-    }
+    assert_change(TopologyChange::Noop, r#""noop""#);
     assert_change(
         TopologyChange::ReplaceMember {
             shard_id: ShardId::new(10),
             old_member_id: MemberId(9),
             new_member_id: MemberId(11),
         },
-        RETIRED_REPLACE_MEMBER_TEXT,
+        r#"{"replace_member":{"shard_id":10,"old_member_id":9,"new_member_id":11}}"#,
     );
-    assert_change(TopologyChange::SetFailed { node_id: node("a"), failed: true }, "failed a 1");
+    assert_change(
+        TopologyChange::SetFailed { node_id: node("a"), failed: true },
+        r#"{"set_failed":{"node_id":"a","failed":true}}"#,
+    );
     assert_change(
         TopologyChange::SetNoFailover { node_id: node("a"), no_failover: false },
-        &format!("{RETIRED_NO_FAILOVER_VERB} a 0"),
+        r#"{"set_no_failover":{"node_id":"a","no_failover":false}}"#,
     );
     let address =
         NodeAddress { host: String::new(), port: 1, tls_port: 2, cluster_port: 3, hostname: "h".to_owned() };
-    assert_change(TopologyChange::SetAddress { node_id: node("a"), address }, "move a - 1+2 3 h");
+    assert_change(
+        TopologyChange::SetAddress { node_id: node("a"), address },
+        concat!(
+            r#"{"set_address":{"node_id":"a","#,
+            r#""address":{"host":"","port":1,"tls_port":2,"cluster_port":3,"hostname":"h"}}}"#
+        ),
+    );
 }
 
 #[test]
 fn slot_change_encodings_are_stable() {
     assert_change(
         TopologyChange::AddSlots { shard_id: ShardId::new(10), slots: vec![SlotRange::new(100, 200)] },
-        "add 10 100-200",
+        r#"{"add_slots":{"shard_id":10,"slots":[[100,200]]}}"#,
     );
-    assert_change(TopologyChange::DelSlots { shard_id: ShardId::new(10), slots: vec![] }, "remove 10 -");
+    assert_change(
+        TopologyChange::DelSlots { shard_id: ShardId::new(10), slots: vec![] },
+        r#"{"del_slots":{"shard_id":10,"slots":[]}}"#,
+    );
     let set_slot = |state| TopologyChange::SetSlot { slot: 5, node_id: node("a"), state };
-    assert_change(set_slot(SlotState::Migrating(node("b"))), "slot 5 a migrating b");
-    assert_change(set_slot(SlotState::Importing(node("b"))), "slot 5 a importing b");
-    assert_change(set_slot(SlotState::Owner(node("b"))), "slot 5 a owner b");
-    assert_change(set_slot(SlotState::Stable), "slot 5 a stable -");
+    assert_change(
+        set_slot(SlotState::Migrating(node("b"))),
+        r#"{"set_slot":{"slot":5,"node_id":"a","state":{"migrating":"b"}}}"#,
+    );
+    assert_change(
+        set_slot(SlotState::Importing(node("b"))),
+        r#"{"set_slot":{"slot":5,"node_id":"a","state":{"importing":"b"}}}"#,
+    );
+    assert_change(
+        set_slot(SlotState::Owner(node("b"))),
+        r#"{"set_slot":{"slot":5,"node_id":"a","state":{"owner":"b"}}}"#,
+    );
+    assert_change(set_slot(SlotState::Stable), r#"{"set_slot":{"slot":5,"node_id":"a","state":"stable"}}"#);
     let start = TopologyChange::StartMigrations(vec![migration()]);
-    assert_change(start, "carry 1 7 11 a 20 b 0-1,3-3 2 moving 5 6");
-    assert_change(TopologyChange::BeginImport(MigrationId(7)), "take 7");
+    assert_change(
+        start,
+        concat!(
+            r#"{"start_migrations":["#,
+            r#"{"id":7,"source":{"shard_id":11,"node_id":"a"},"target":{"shard_id":20,"node_id":"b"},"#,
+            r#""slots":[[0,1],[3,3]],"attempt":2,"state":"in_progress","start_time":5,"end_time":6}]}"#
+        ),
+    );
+    assert_change(TopologyChange::BeginImport(MigrationId(7)), r#"{"begin_import":7}"#);
     let cutover = Cutover { attempt: 3, member: MemberId(100), term: Term(8) };
     assert_change(
         TopologyChange::Cutover { migration_id: MigrationId(7), cutover, time: UnixMs::from_ms(-1) },
-        "hand 7 3 100 8 -1",
+        r#"{"cutover":{"migration_id":7,"cutover":{"attempt":3,"member":100,"term":8},"time":-1}}"#,
     );
     assert_change(
         TopologyChange::NewCutoverAttempt { migration_id: MigrationId(7), attempt: 3 },
-        "attempt 7 3",
+        r#"{"new_cutover_attempt":{"migration_id":7,"attempt":3}}"#,
     );
     assert_change(
         TopologyChange::CancelMigrations {
             migration_ids: vec![MigrationId(2), MigrationId(3)],
             time: UnixMs::from_ms(9),
         },
-        "cancel 9 2,3",
+        r#"{"cancel_migrations":{"migration_ids":[2,3],"time":9}}"#,
     );
 }
 
@@ -158,28 +203,28 @@ fn topology_encoding_is_stable() {
         topology.apply(topology.version + 1, &change).expect("valid change");
     }
     topology.merging_into = Some(join_target());
-    let text = format!(
-        "map 13\n\
-         node a 10.0.0.1 7000 50672 - 1 11 0 1 0\n\
-         node b 10.0.0.1 7000 50672 - 2 20 1 2 0\n\
-         {RETIRED_NO_FAILOVER_VERB} b\n\
-         shard 11 13 4 0-99\n\
-         epoch 11 6\n\
-         {RETIRED_SEEDED_FROM_RECORD}\n\
-         copies 11 100-100\n\
-         member 11 13 a\n\
-         witness 11 15 b\n\
-         shard 20 200 0 100-200\n\
-         epoch 20 2\n\
-         member 20 200 b\n\
-         migrating 50 b\n\
-         importing 50 b a\n\
-         carry 7 11 a 20 b 0-1,3-3 2 moving 5 6\n\
-         forgotten c\n\
-         joins key x h 9\n"
-    );
-    assert_eq!(topology.encode(), text);
-    assert_eq!(Topology::decode(&text), Some(topology));
+    let text = r#"{"version":13,
+        "nodes":{
+          "a":{"address":{"host":"10.0.0.1","port":7000,"tls_port":0,"cluster_port":50672,"hostname":""},
+            "meta_member_id":1,"shard_id":11,"failed":false,"no_failover":false,"joined_version":1,
+            "last_proposal_seq":0,"protocol_version":1},
+          "b":{"address":{"host":"10.0.0.1","port":7000,"tls_port":0,"cluster_port":50672,"hostname":""},
+            "meta_member_id":2,"shard_id":20,"failed":true,"no_failover":true,"joined_version":2,
+            "last_proposal_seq":0,"protocol_version":1}},
+        "shards":{
+          "11":{"members":{"13":"a"},"witnesses":{"15":"b"},"primary":13,"term":4,"epoch":6,
+            "seeded_from":100,"migrated_slots":[[100,100]]},
+          "20":{"members":{"200":"b"},"witnesses":{},"primary":200,"term":0,"epoch":2,
+            "seeded_from":null,"migrated_slots":[]}},
+        "slot_owners":{"11":[[0,99]],"20":[[100,200]]},
+        "migrating":{"50":"b"},
+        "importing":{"50":{"target":"b","source":"a"}},
+        "migrations":[{"id":7,"source":{"shard_id":11,"node_id":"a"},"target":{"shard_id":20,"node_id":"b"},
+          "slots":[[0,1],[3,3]],"attempt":2,"state":"in_progress","start_time":5,"end_time":6}],
+        "forgotten":["c"],
+        "merging_into":{"cluster_secret":"key","node_id":"x","host":"h","cluster_port":9},
+        "field_of_a_newer_release":1}"#;
+    assert_eq!(Topology::decode(text), Some(topology));
 }
 
 fn u64s(numbers: &[u64]) -> Vec<u8> {

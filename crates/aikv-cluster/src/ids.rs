@@ -1,7 +1,9 @@
 //! Identifiers and positions in a cluster. Each has its own type, so the compiler rejects code that mixes
 //! them up. They become plain integers only in the codecs and at the boundary to the `raft` crate.
 
+use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
+use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
 use std::fmt;
 use std::num::{NonZeroU64, ParseIntError};
@@ -12,7 +14,8 @@ use std::str::FromStr;
 macro_rules! integer_newtype {
     ($(#[$attribute:meta])* $name:ident($visibility:vis $inner:ty)) => {
         $(#[$attribute])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[serde(transparent)]
         pub struct $name($visibility $inner);
 
         integer_newtype!(@format $name: Debug, Display, LowerHex);
@@ -70,6 +73,11 @@ integer_newtype! {
 integer_newtype! {
     /// Identifies an atomic slot migration.
     MigrationId(pub u64)
+}
+
+integer_newtype! {
+    /// A version of the node protocol, which includes the topology changes. See [`crate::version`].
+    ProtocolVersion(pub u32)
 }
 
 impl LogIndex {
@@ -169,7 +177,8 @@ impl MemberId {
 }
 
 /// Identifies a node: 40 hexadecimal digits, as in Redis Cluster.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct NodeId(String);
 
 impl From<String> for NodeId {
@@ -211,10 +220,25 @@ impl fmt::Display for NodeId {
 }
 
 /// An inclusive range of hash slots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "[u16; 2]", into = "[u16; 2]")]
 pub struct SlotRange {
     pub first: u16,
     pub last: u16,
+}
+
+impl TryFrom<[u16; 2]> for SlotRange {
+    type Error = &'static str;
+
+    fn try_from([first, last]: [u16; 2]) -> Result<SlotRange, &'static str> {
+        if first <= last && last < SLOTS { Ok(SlotRange { first, last }) } else { Err("invalid slot range") }
+    }
+}
+
+impl From<SlotRange> for [u16; 2] {
+    fn from(range: SlotRange) -> [u16; 2] {
+        [range.first, range.last]
+    }
 }
 
 impl SlotRange {

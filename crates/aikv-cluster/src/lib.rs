@@ -5,11 +5,12 @@
 //! persists their logs, and the main thread executes commands. See `docs/design/cluster.md`.
 //!
 //! - `ids`: the identifier types.
-//! - `topology`: nodes, shards and slot owners, with slot migration, cluster merge and the text encoding.
+//! - `topology`: nodes, shards and slot owners, with slot migration, cluster merge and the JSON encoding.
 //! - `raft_group`: this node's member of one Raft group.
 //! - `multi_raft`: all Raft groups of this node, reconciled with the topology.
 //! - `message`: the node-to-node wire format.
 //! - `wal`, `node_file`: the persistent state.
+//! - `version`: the protocol and format versions.
 //! - `sim`: a deterministic simulator for `raft_group`, built only for tests.
 #![forbid(unsafe_code)]
 
@@ -25,4 +26,5 @@ pub mod raft_group;
 #[cfg(test)]
 mod sim;
 pub mod topology;
+pub mod version;
 pub mod wal;

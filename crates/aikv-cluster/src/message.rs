@@ -27,8 +27,7 @@ const REJECTED_OFFSET: u64 = u64::MAX - 1;
 pub enum ClusterMessage {
     /// A message for a member of a Raft group.
     Raft { group_id: GroupId, envelope: RaftMessage },
-    /// A topology proposal, forwarded to the metadata leader. The text is `<node ID> <sequence number>
-    /// <encoded change>` and becomes the log entry.
+    /// A topology proposal, forwarded to the metadata leader. The text becomes the log entry.
     Propose(String),
     /// A liveness signal from `node_id`, which other nodes relay to the metadata leader. `proposal` is the
     /// node's oldest pending proposal as in [`ClusterMessage::Propose`], or empty.

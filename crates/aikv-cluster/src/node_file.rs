@@ -126,6 +126,7 @@ impl NodeIdentity {
         generate_ids: impl FnOnce() -> (NodeId, String),
     ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
         fs::create_dir_all(dir)?;
+        crate::version::claim_node_dir(dir)?;
         let path = dir.join("node");
         let boot_id =
             fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();

@@ -7,6 +7,7 @@ use crate::net::blocking_conn::dial;
 use crate::server::migrate_conn::MigrateTransport;
 use crate::tls::TlsContext;
 use aikv_cluster::ids::NodeId;
+use aikv_cluster::version::{check_greeting, greeting};
 use std::io::{self, BufRead, BufReader, Read};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -64,11 +65,12 @@ pub(super) fn connect_authenticated(params: &DialParams, timeout: Duration) -> i
     let nonce = new_nonce();
     let conn = BlockingConn::dial(&address.ip().to_string(), address.port(), timeout, tls.as_ref())?;
     let mut conn = BufReader::new(conn);
-    conn.get_mut().send(format!("AIKV {my_id} {nonce} -\n").as_bytes())?;
+    conn.get_mut().send(format!("{} {my_id} {nonce} -\n", greeting()).as_bytes())?;
     let mut line = String::new();
     conn.read_line(&mut line)?;
     let tokens: Vec<&str> = line.trim_end().split(' ').collect();
-    let ["AIKV", their_id, other_nonce, their_tag] = tokens[..] else {
+    check_greeting(tokens[0])?;
+    let [_, their_id, other_nonce, their_tag] = tokens[..] else {
         return Err(io::Error::other("the peer is not an AiKv cluster node"));
     };
     let dialer = Hello { node_id: my_id, nonce: &nonce };

@@ -2,8 +2,8 @@
 //! sides prove that they know the cluster secret:
 //!
 //! ```text
-//! dialer:   AIKV <node ID> <nonce> <cluster port, or "-" for a one-way connection>
-//! acceptor: AIKV <node ID> <nonce> <auth tag>
+//! dialer:   AIKV/<versions> <node ID> <nonce> <cluster port, or "-" for a one-way connection>
+//! acceptor: AIKV/<versions> <node ID> <nonce> <auth tag>
 //! dialer:   <auth tag>
 //! ```
 //!
@@ -15,6 +15,7 @@ use crate::net::connection::Stream;
 use crate::tls::{TlsContext, describe_error};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};
+use aikv_cluster::version::{check_greeting, greeting};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::process::os_random;
 use aikv_sys::util::digest::{hex, hmac_sha256_hex};
@@ -231,7 +232,7 @@ impl NodeConn {
     pub(crate) fn send_hello(&mut self, my_id: &str, port: u16) -> io::Result<()> {
         if self.state == ConnState::Connecting {
             let port = if self.one_way { "-".to_owned() } else { port.to_string() };
-            let line = format!("AIKV {my_id} {} {port}\n", self.nonce);
+            let line = format!("{} {my_id} {} {port}\n", greeting(), self.nonce);
             // This is the first write, so the socket buffer has space for it.
             if self.stream.write(line.as_bytes())? < line.len() {
                 return Err(ErrorKind::WriteZero.into());
@@ -318,20 +319,24 @@ impl NodeConn {
     pub(crate) fn advance_handshake(&mut self, my_id: &str, cluster_secret: &str) -> io::Result<bool> {
         let Some(line) = self.take_line()? else { return Ok(false) };
         let tokens: Vec<&str> = line.split(' ').collect();
+        if self.state == ConnState::AwaitingHello {
+            check_greeting(tokens[0])?;
+        }
         let auth_error =
             || io::Error::other("authentication failed: the peer does not belong to this cluster");
         match (&self.state, &tokens[..]) {
-            (ConnState::AwaitingHello, ["AIKV", node_id, nonce, port]) if !self.dialed => {
+            (ConnState::AwaitingHello, [_, node_id, nonce, port]) if !self.dialed => {
                 self.listen_address = self.announced_address(port);
                 let dialer = Hello { node_id, nonce };
                 let acceptor = Hello { node_id: my_id, nonce: &self.nonce };
                 let my_tag = auth_tag(cluster_secret, "accept", dialer, acceptor);
                 let expected_tag = auth_tag(cluster_secret, "dial", dialer, acceptor);
-                self.output.push_copy(format!("AIKV {my_id} {} {my_tag}\n", self.nonce).as_bytes());
+                let reply = format!("{} {my_id} {} {my_tag}\n", greeting(), self.nonce);
+                self.output.push_copy(reply.as_bytes());
                 self.node_id = (*node_id).into();
                 self.state = ConnState::AwaitingAuthTag(expected_tag);
             }
-            (ConnState::AwaitingHello, ["AIKV", node_id, nonce, their_tag]) if self.dialed => {
+            (ConnState::AwaitingHello, [_, node_id, nonce, their_tag]) if self.dialed => {
                 let dialer = Hello { node_id: my_id, nonce: &self.nonce };
                 let acceptor = Hello { node_id, nonce };
                 if *their_tag != auth_tag(cluster_secret, "accept", dialer, acceptor) {

@@ -13,6 +13,7 @@ use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{self, RaftConfig};
 use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology};
+use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::{self, ResetMode};
 use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
@@ -157,6 +158,7 @@ impl Server {
             shard_id: ShardId::random(&mut rng),
             member_id: MemberId::random(&mut rng),
             slots: Vec::new(),
+            protocol_version: PROTOCOL_VERSION,
         });
         let recovered = if recovered.is_empty() { bootstrap_members(my_id, &single_node) } else { recovered };
         let multi_raft = MultiRaft::new(MultiRaftParams {

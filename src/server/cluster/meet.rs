@@ -18,6 +18,7 @@ use crate::server::environment::{MeetRequest, NetOp, RemoteAddress};
 use aikv_cluster::ids::{MemberId, ProposalId};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::{JoinTarget, JoiningNode, NodeAddress, Topology, TopologyChange, TopologyError};
+use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::{self, ResetMode};
 use aikv_sys::clock::MonoMs;
 use std::sync::atomic::Ordering;
@@ -329,7 +330,7 @@ impl ClusterState {
                 Ok(Some(target))
             }
             "unite" => {
-                let incoming_topology = Topology::decode(&rest.replace('\t', "\n")).ok_or_else(invalid)?;
+                let incoming_topology = Topology::decode(rest).ok_or_else(invalid)?;
                 self.send(propose(TopologyChange::MergeIn(Box::new(incoming_topology))));
                 Ok(None)
             }
@@ -380,6 +381,7 @@ impl ClusterState {
             shard_id,
             member_id,
             slots: self.topology().slot_ranges(shard_id),
+            protocol_version: PROTOCOL_VERSION,
         })
     }
 
@@ -401,7 +403,7 @@ impl ClusterState {
         if self.topology().merge_rank() < theirs.merge_rank() {
             theirs.check_merge(self.topology())?;
             if !theirs.includes(self.topology()) {
-                return Ok(format!("unite {}", self.topology_for_merge().encode().replace('\n', "\t")));
+                return Ok(format!("unite {}", self.topology_for_merge().encode()));
             }
             self.propose(TopologyChange::JoinCluster {
                 target: requester,

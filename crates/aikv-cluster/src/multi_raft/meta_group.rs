@@ -1,12 +1,14 @@
 //! This node's member of the metadata group, and its state machine, the topology.
 
 use super::{GroupMember, RecoveredMember};
-use crate::ids::{GroupId, LogIndex, MemberId, NodeId};
+use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ProtocolVersion};
 use crate::raft_group::{
     ApplyResult, ApplyTask, GroupReady, GroupSnapshot, MemberKind, MemberLog, RaftGroup, SnapshotSource,
 };
 use crate::topology::{Topology, TopologyChange, TopologyError};
+use crate::version::PROTOCOL_VERSION;
 use raft::eraftpb::EntryType;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// An applied proposal.
@@ -100,23 +102,46 @@ impl MetaGroup {
     }
 }
 
+/// An entry of the metadata log. Every release can read all fields but `change`.
+#[derive(Serialize, Deserialize)]
+struct MetaEntry<Change> {
+    /// The proposing node.
+    node_id: NodeId,
+    seq: u64,
+    /// The newest protocol version that the proposing node supports.
+    supports: ProtocolVersion,
+    /// See [`TopologyChange::required_version`].
+    requires: ProtocolVersion,
+    change: Change,
+}
+
+/// Encodes the proposal number `seq` of the local node as a metadata log entry.
+pub(super) fn encode_entry(node_id: &NodeId, seq: u64, change: &TopologyChange) -> String {
+    let requires = change.required_version();
+    let entry = MetaEntry { node_id: node_id.clone(), seq, supports: PROTOCOL_VERSION, requires, change };
+    serde_json::to_string(&entry).expect("all map keys are strings or integers")
+}
+
 /// Applies one metadata log entry. Returns `None` if the entry is malformed or a duplicate. Sequence numbers
 /// make each proposal take effect at most once (Raft dissertation, section 6.3).
 fn apply_entry(topology: &mut Topology, entry: &[u8]) -> Option<ProposalOutcome> {
-    let (node_id, rest) = std::str::from_utf8(entry).ok()?.split_once(' ')?;
-    let (seq, change) = rest.split_once(' ')?;
-    let seq = seq.parse::<u64>().ok()?;
-    if topology.nodes.get(node_id).is_some_and(|node| node.last_proposal_seq >= seq) {
-        return None;
+    let MetaEntry::<serde_json::Value> { node_id, seq, supports, requires, change } =
+        serde_json::from_slice(entry).ok()?;
+    if let Some(node) = topology.nodes.get_mut(&node_id) {
+        if node.last_proposal_seq >= seq {
+            return None;
+        }
+        node.protocol_version = node.protocol_version.max(supports);
     }
-    let result = match TopologyChange::decode(change) {
-        Some(change) => topology.apply(topology.version + 1, &change),
-        None => Err(TopologyError::UnknownChange),
-    };
-    if let Some(node) = topology.nodes.get_mut(node_id) {
+    // Check the version before decoding, so that the result does not depend on what this release can decode.
+    let result = topology
+        .check_version(requires)
+        .and_then(|()| serde_json::from_value(change).map_err(|_| TopologyError::UnknownChange))
+        .and_then(|change| topology.apply(topology.version + 1, &change));
+    if let Some(node) = topology.nodes.get_mut(&node_id) {
         node.last_proposal_seq = seq;
     }
-    Some(ProposalOutcome { node_id: node_id.into(), seq, result })
+    Some(ProposalOutcome { node_id, seq, result })
 }
 
 /// Returns the last committed topology that the recovered members contain, or `None` if there is no metadata
@@ -173,4 +198,41 @@ pub fn bootstrap_members(node_id: &NodeId, topology: &Topology) -> Vec<Recovered
             log: initial_log(member_id, String::new()),
         },
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::topology::JoiningNode;
+
+    fn apply(topology: &mut Topology, entry: &str) -> Result<(), TopologyError> {
+        apply_entry(topology, entry.as_bytes()).expect("a new entry").result
+    }
+
+    #[test]
+    fn entry_encoding_is_stable() {
+        let entry = r#"{"node_id":"a","seq":5,"supports":1,"requires":1,"change":"noop"}"#;
+        assert_eq!(encode_entry(&"a".into(), 5, &TopologyChange::Noop), entry);
+    }
+
+    #[test]
+    fn change_of_newer_release_waits_until_all_nodes_are_upgraded() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![]));
+        let add = |name, n| TopologyChange::AddNode(JoiningNode::example(name, n, vec![]));
+        topology.apply(2, &add("b", 2)).expect("valid change");
+        let entry = |node: &str, seq: u64, requires: u32, change: &str| {
+            let header = format!(r#""node_id":"{node}","seq":{seq},"supports":2,"requires":{requires}"#);
+            format!(r#"{{{header},"change":{change}}}"#)
+        };
+        let new_field = r#"{"set_failed":{"node_id":"b","failed":true,"reason":"disk"}}"#;
+        let too_old = |name: &str| Err(TopologyError::NodeTooOld(name.into()));
+        assert_eq!(apply(&mut topology, &entry("a", 1, 2, r#"{"new_change":1}"#)), too_old("b"));
+        assert_eq!(apply(&mut topology, &entry("a", 2, 2, new_field)), too_old("b"));
+        assert_eq!((topology.version, topology.nodes["b"].failed), (2, false));
+        assert_eq!(apply(&mut topology, &entry("b", 1, 1, r#""noop""#)), Ok(()));
+        assert_eq!(apply(&mut topology, &entry("a", 3, 2, new_field)), Ok(()));
+        assert_eq!(topology.apply(9, &add("c", 3)), too_old("c"));
+        let old_cluster = Topology::single_node(JoiningNode::example("c", 3, vec![]));
+        assert_eq!(topology.check_merge(&old_cluster), too_old("c"));
+    }
 }

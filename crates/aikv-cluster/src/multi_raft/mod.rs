@@ -217,6 +217,7 @@ impl MultiRaft {
                 self.reconcile_with_topology(ready);
             }
             self.replace_conflicting_members(ready);
+            self.announce_protocol_version();
             self.invite_faster_successors(ready);
             self.meta_leader_cron();
         }

@@ -2,7 +2,7 @@
 //! this node applies it. Applying the proposal determines its result. A per-node sequence number makes the
 //! retries idempotent.
 
-use super::meta_group::MetaGroup;
+use super::meta_group::{MetaGroup, encode_entry};
 use super::{ClusterEvent, MultiRaftReady};
 use crate::ids::{MemberId, NodeId, ProposalId};
 use crate::message::ClusterMessage;
@@ -54,7 +54,7 @@ impl Proposals {
     ) {
         self.last_seq += 1;
         let seq = self.last_seq;
-        let entry = format!("{node_id} {seq} {}", change.encode());
+        let entry = encode_entry(node_id, seq, change);
         self.in_flight.push(InFlightProposal {
             seq,
             proposal_id,

@@ -7,6 +7,7 @@ use super::{ClusterEvent, MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId, ShardId, Term};
 use crate::raft_group::{DesiredMembership, GroupReady, MemberKind, MemberLog};
 use crate::topology::{Shard, Topology, TopologyChange};
+use crate::version::PROTOCOL_VERSION;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -114,6 +115,16 @@ impl MultiRaft {
         group.reload_state_machine();
         ready.dropped_members.extend(self.groups.replace_data(ShardGroup { shard_id, group }));
         self.announced_term = Term::default();
+    }
+
+    /// Reports an upgrade of this node. Every metadata entry carries the version of its proposer.
+    pub(super) fn announce_protocol_version(&mut self) {
+        let myself = self.topology().nodes.get(&self.node_id);
+        if myself.is_some_and(|node| node.protocol_version < PROTOCOL_VERSION)
+            && !self.proposals.has_background_proposal()
+        {
+            self.propose(None, &TopologyChange::Noop);
+        }
     }
 
     /// Proposes replacing each local member whose committed log conflicts with its leader's.

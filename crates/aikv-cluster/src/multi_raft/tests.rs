@@ -153,7 +153,7 @@ fn restart_with_outdated_topology_keeps_newer_data_member() {
         new_shard_id: ShardId::new(31),
         member_id: MemberId(33),
     };
-    let data = format!("a 5 {}", takeover.encode()).into();
+    let data = meta_group::encode_entry(&"a".into(), 5, &takeover).into();
     members[0].log.append(&[Entry { term: 1, index: 2, data, ..Entry::default() }]);
     members.push(RecoveredMember {
         group_id: GroupId(31),

@@ -1,12 +1,14 @@
 //! The entries of the metadata Raft log, and the reasons for which one can be rejected.
 
 use super::slot_migration::{Cutover, SlotMigration};
-use super::{JoinTarget, JoiningNode, NodeAddress, Topology};
-use crate::ids::{MemberId, MigrationId, NodeId, ShardId, SlotRange, Term};
+use super::{JoinTarget, JoiningNode, NodeAddress, Topology, codec};
+use crate::ids::{MemberId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_sys::clock::UnixMs;
+use serde::{Deserialize, Serialize};
 
 /// The subcommand of `CLUSTER SETSLOT`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum SlotState {
     /// `MIGRATING`: the slot moves key by key to the given node.
     Migrating(NodeId),
@@ -19,7 +21,8 @@ pub enum SlotState {
 }
 
 /// One entry of the metadata Raft log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum TopologyChange {
     /// A change without effect, used as a read barrier: once its result arrives, the local topology includes
     /// every change that was committed before it was proposed.
@@ -38,7 +41,12 @@ pub enum TopologyChange {
     /// Unassigns slots of a shard (`CLUSTER DELSLOTS`).
     DelSlots { shard_id: ShardId, slots: Vec<SlotRange> },
     /// `CLUSTER SETSLOT`, as executed on `node_id`.
-    SetSlot { slot: u16, node_id: NodeId, state: SlotState },
+    SetSlot {
+        #[serde(deserialize_with = "codec::slot")]
+        slot: u16,
+        node_id: NodeId,
+        state: SlotState,
+    },
     /// Records the primary that a shard elected.
     SetPrimary { shard_id: ShardId, member_id: MemberId, term: Term },
     /// Moves a node into the shard of the node `primary_id`, under a new member ID (`CLUSTER REPLICATE`).
@@ -64,11 +72,28 @@ pub enum TopologyChange {
     /// deleted if the migration fails.
     BeginImport(MigrationId),
     /// Switches ownership of the migration's slots to the target.
-    Cutover { migration_id: MigrationId, cutover: Cutover, time: UnixMs },
+    Cutover {
+        migration_id: MigrationId,
+        cutover: Cutover,
+        #[serde(with = "codec::unix_ms")]
+        time: UnixMs,
+    },
     /// Invalidates all earlier cutover attempts.
     NewCutoverAttempt { migration_id: MigrationId, attempt: u64 },
     /// Cancels migrations. Their slots stay with the source.
-    CancelMigrations { migration_ids: Vec<MigrationId>, time: UnixMs },
+    CancelMigrations {
+        migration_ids: Vec<MigrationId>,
+        #[serde(with = "codec::unix_ms")]
+        time: UnixMs,
+    },
+}
+
+impl TopologyChange {
+    /// Returns the protocol version that every node must run before this change may take effect. A release
+    /// that adds a change, or a field with a value other than its default, returns its own version for it.
+    pub fn required_version(&self) -> ProtocolVersion {
+        ProtocolVersion(1)
+    }
 }
 
 /// The reason why a topology change or a failover did not succeed. `Display` gives the RESP error text,
@@ -80,6 +105,8 @@ pub enum TopologyError {
     NoQuorum,
     #[error("ERR Unknown topology change; it may come from a newer version")]
     UnknownChange,
+    #[error("ERR Node {0} runs an older AiKv release than this operation needs; upgrade that node first")]
+    NodeTooOld(NodeId),
     #[error("ERR Unknown node {0}")]
     UnknownNode(NodeId),
     #[error("ERR Unknown shard")]

@@ -37,7 +37,7 @@ impl Topology {
             shard.primary = MemberId::default();
             shard.term = Term::default();
             shard.epoch = 0;
-            // Older versions do not have this field.
+            // `Topology::includes` compares this field separately.
             shard.migrated_slots.clear();
         }
         crc64(topology.encode().as_bytes())
@@ -68,12 +68,16 @@ impl Topology {
     /// Checks that `incoming` can be merged into this topology.
     ///
     /// # Errors
-    /// Fails if an incoming node is marked as failed or if both clusters own the same slot.
+    /// Fails if an incoming node is marked as failed, the cluster versions differ, or both clusters own the
+    /// same slot.
     pub fn check_merge(&self, incoming: &Topology) -> Result<(), TopologyError> {
         if let Some(node_id) = incoming.nodes.iter().find(|(_, node)| node.failed).map(|(node_id, _)| node_id)
         {
             return Err(TopologyError::NodeUnreachable(node_id.clone()));
         }
+        // Either cluster may already use the features of its version.
+        self.cluster_version().map_or(Ok(()), |version| incoming.check_version(version))?;
+        incoming.cluster_version().map_or(Ok(()), |version| self.check_version(version))?;
         let owners = self.slot_owners.iter().zip(&incoming.slot_owners);
         let merged_shards = self.previously_merged_shards(incoming);
         let is_conflict = |owners: (&Option<ShardId>, &Option<ShardId>)| match owners {

@@ -4,16 +4,17 @@
 //! [`TopologyChange`]s in the same order, so applying a change must be deterministic, including its error.
 
 mod change;
-pub mod codec;
+mod codec;
 pub mod merge;
 mod placement;
 pub mod slot_migration;
 #[cfg(test)]
 mod tests;
 
-use crate::ids::{MemberId, NodeId, ShardId, SlotRange, Term};
+use crate::ids::{MemberId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
+use serde::{Deserialize, Serialize};
 use slot_migration::SlotMigration;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const MAX_FORGOTTEN_NODES: usize = 100;
 
 /// The network addresses that a node announces.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddress {
     /// IP address. Empty until the node learns the address under which other nodes see it.
     pub host: String,
@@ -44,7 +45,7 @@ impl NodeAddress {
 }
 
 /// A node's entry in the topology.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
     pub address: NodeAddress,
     /// The node's member ID in the metadata group.
@@ -58,10 +59,12 @@ pub struct ClusterNode {
     pub joined_version: u64,
     /// Sequence number of the node's last applied proposal, used to ignore retries.
     pub last_proposal_seq: u64,
+    /// The newest protocol version that the node has reported.
+    pub protocol_version: ProtocolVersion,
 }
 
 /// A primary and its replicas. Each shard is one Raft group whose group ID is the shard ID.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     /// Nodes that hold the shard's data, by member ID.
     pub members: BTreeMap<MemberId, NodeId>,
@@ -77,6 +80,7 @@ pub struct Shard {
     pub seeded_from: Option<MemberId>,
     /// Slots whose keys all exist on another shard, so that this shard may delete its leftover copies. Keys
     /// of any other slot that the shard does not own are kept until an operator moves them.
+    #[serde(with = "codec::slot_set")]
     pub migrated_slots: BTreeSet<u16>,
 }
 
@@ -88,14 +92,14 @@ impl Shard {
 }
 
 /// The two nodes of a key-by-key import.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportingSlot {
     pub target: NodeId,
     pub source: NodeId,
 }
 
 /// The nodes, shards and slot assignments of the cluster, replicated by the metadata Raft group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
     /// Sequence number of the last change that was applied or rejected.
     pub version: u64,
@@ -104,10 +108,13 @@ pub struct Topology {
     /// All shards, by shard ID.
     pub shards: BTreeMap<ShardId, Shard>,
     /// The owning shard ID, indexed by slot. `None` means unassigned.
+    #[serde(with = "codec::slot_owners")]
     pub slot_owners: Vec<Option<ShardId>>,
     /// Slots in `CLUSTER SETSLOT MIGRATING` state, with the target node.
+    #[serde(deserialize_with = "codec::slot_map")]
     pub migrating: BTreeMap<u16, NodeId>,
     /// Slots in `CLUSTER SETSLOT IMPORTING` state.
+    #[serde(deserialize_with = "codec::slot_map")]
     pub importing: BTreeMap<u16, ImportingSlot>,
     /// Atomic slot migrations that are in progress or have recently finished.
     pub migrations: Vec<SlotMigration>,
@@ -134,7 +141,7 @@ impl Default for Topology {
 }
 
 /// The secret and a contact node of a cluster that this node is about to join.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTarget {
     /// The shared secret of that cluster.
     pub cluster_secret: String,
@@ -147,7 +154,7 @@ pub struct JoinTarget {
 }
 
 /// The state that the only node of a cluster contributes when it joins another cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoiningNode {
     pub node_id: NodeId,
     pub address: NodeAddress,
@@ -159,6 +166,8 @@ pub struct JoiningNode {
     pub member_id: MemberId,
     /// The shard's slots.
     pub slots: Vec<SlotRange>,
+    /// The newest protocol version that the node supports.
+    pub protocol_version: ProtocolVersion,
 }
 
 impl Topology {
@@ -246,6 +255,22 @@ impl Topology {
         };
         let down: Vec<Option<ShardId>> = self.shards.keys().copied().filter(is_down).map(Some).collect();
         if down.is_empty() { 0 } else { self.slot_owners.iter().filter(|owner| down.contains(owner)).count() }
+    }
+
+    /// Returns the newest protocol version that all nodes support, or `None` if there are no nodes.
+    pub fn cluster_version(&self) -> Option<ProtocolVersion> {
+        self.nodes.values().map(|node| node.protocol_version).min()
+    }
+
+    /// Checks that every node has reported at least the protocol version `required`.
+    ///
+    /// # Errors
+    /// Names a node that has not.
+    pub fn check_version(&self, required: ProtocolVersion) -> Result<(), TopologyError> {
+        match self.nodes.iter().find(|(_, node)| node.protocol_version < required) {
+            Some((node_id, _)) => Err(TopologyError::NodeTooOld(node_id.clone())),
+            None => Ok(()),
+        }
     }
 
     // ---- changes ----
@@ -394,7 +419,8 @@ impl Topology {
     }
 
     fn add_node(&mut self, version: u64, joining: &JoiningNode) -> Result<(), TopologyError> {
-        let JoiningNode { node_id, address, meta_member_id, shard_id, member_id, slots: ranges } = joining;
+        let JoiningNode { node_id, address, meta_member_id, shard_id, member_id, slots: ranges, .. } =
+            joining;
         if let Some(node) = self.nodes.get_mut(node_id) {
             // A repeated join only updates the node.
             node.meta_member_id = *meta_member_id;
@@ -404,6 +430,9 @@ impl Topology {
         if let Some(slot) = slots_in(ranges).find(|slot| self.owner_of(*slot).is_some()) {
             return Err(TopologyError::SlotOnBothNodes(slot));
         }
+        if self.cluster_version().is_some_and(|required| joining.protocol_version < required) {
+            return Err(TopologyError::NodeTooOld(node_id.clone()));
+        }
         let node = ClusterNode {
             address: address.clone(),
             meta_member_id: *meta_member_id,
@@ -412,6 +441,7 @@ impl Topology {
             no_failover: false,
             joined_version: version,
             last_proposal_seq: 0,
+            protocol_version: joining.protocol_version,
         };
         self.nodes.insert(node_id.clone(), node);
         let members = BTreeMap::from([(*member_id, node_id.clone())]);
@@ -618,6 +648,7 @@ impl JoiningNode {
             shard_id: ShardId::new(n * 10),
             member_id: MemberId(n * 100),
             slots,
+            protocol_version: crate::version::PROTOCOL_VERSION,
         }
     }
 }

@@ -3,15 +3,17 @@
 //! The source shard serves the slots until a single topology change, the cutover, assigns them to the target.
 //! The server's `slot_migration` module moves the keys.
 
-use super::{Topology, TopologyError, slots_in};
+use super::{Topology, TopologyError, codec, slots_in};
 use crate::ids::{MemberId, MigrationId, NodeId, ShardId, SlotRange, Term};
 use aikv_sys::clock::UnixMs;
+use serde::{Deserialize, Serialize};
 
 /// Number of finished migrations that the topology keeps for status queries.
 const MAX_FINISHED_MIGRATIONS: usize = 16;
 
 /// The state of an atomic slot migration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum MigrationState {
     /// The source still owns the slots.
     InProgress,
@@ -24,26 +26,19 @@ pub enum MigrationState {
 }
 
 impl MigrationState {
-    const ALL: [(MigrationState, &'static str); 4] = [
-        (MigrationState::InProgress, "moving"),
-        (MigrationState::Succeeded, "success"),
-        (MigrationState::Cancelled, "cancelled"),
-        (MigrationState::Failed, "failed"),
-    ];
-
-    /// Returns the name used in the topology encoding and in status replies.
+    /// Returns the name used in status replies.
     pub fn as_str(self) -> &'static str {
-        MigrationState::ALL.iter().find(|(state, _)| *state == self).expect("ALL lists every state").1
-    }
-
-    /// Parses a name that [`MigrationState::as_str`] returned.
-    pub fn parse(text: &str) -> Option<MigrationState> {
-        MigrationState::ALL.iter().find(|(_, name)| *name == text).map(|(state, _)| *state)
+        match self {
+            MigrationState::InProgress => "moving",
+            MigrationState::Succeeded => "success",
+            MigrationState::Cancelled => "cancelled",
+            MigrationState::Failed => "failed",
+        }
     }
 }
 
 /// The source or the target of a migration.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationEndpoint {
     pub shard_id: ShardId,
     /// The node that was the shard's primary when the migration started.
@@ -51,7 +46,7 @@ pub struct MigrationEndpoint {
 }
 
 /// An atomic migration of slots from one shard to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotMigration {
     pub id: MigrationId,
     pub source: MigrationEndpoint,
@@ -60,14 +55,16 @@ pub struct SlotMigration {
     /// The only cutover attempt that may still succeed. Earlier attempts were aborted.
     pub attempt: u64,
     pub state: MigrationState,
+    #[serde(with = "codec::unix_ms")]
     pub start_time: UnixMs,
     /// The time of the cutover or cancellation. Otherwise equal to `start_time`.
+    #[serde(with = "codec::unix_ms")]
     pub end_time: UnixMs,
 }
 
 /// The source primary's permission to switch ownership, sent with the last chunk. The topology accepts it
 /// only if the attempt is current and the sender is still recorded as the source shard's primary.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cutover {
     /// Must match [`SlotMigration::attempt`].
     pub attempt: u64,

@@ -110,13 +110,28 @@ fn changes_and_topologies_round_trip() {
         let _result = topology.apply(i as u64 + 2, change);
         assert_eq!(Topology::decode(&topology.encode()).as_ref(), Some(&topology), "{}", topology.encode());
     }
-    for wrong in ["", "join", "add x 1-2", "add 1 2-1", "add 1 0-16384", "slot 16384 a stable -", "lead 1 2"]
-    {
+    for wrong in [
+        "",
+        r#""add_node""#,
+        r#"{"add_slots":{"shard_id":0,"slots":[[1,2]]}}"#,
+        r#"{"add_slots":{"shard_id":1,"slots":[[2,1]]}}"#,
+        r#"{"add_slots":{"shard_id":1,"slots":[[0,16384]]}}"#,
+        r#"{"set_slot":{"slot":16384,"node_id":"a","state":"stable"}}"#,
+        r#"{"set_primary":{"shard_id":1,"member_id":2}}"#,
+    ] {
         assert_eq!(TopologyChange::decode(wrong), None, "{wrong}");
     }
     // A client can supply this text through `CLUSTER INVITE`.
-    for wrong in ["migrating 16384 a", "importing 60000 a b", "shard 1 2 3 5-16384"] {
-        assert_eq!(Topology::decode(wrong), None, "{wrong}");
+    for (field, value) in [
+        ("migrating", r#"{"SLOT":"a"}"#),
+        ("importing", r#"{"SLOT":{"target":"a","source":"b"}}"#),
+        ("slot_owners", r#"{"1":[[5,SLOT]]}"#),
+    ] {
+        let decode = |slot: &str| {
+            let filled = format!(r#""{field}":{}"#, value.replace("SLOT", slot));
+            Topology::decode(&Topology::default().encode().replace(&format!(r#""{field}":{{}}"#), &filled))
+        };
+        assert!(decode("16383").is_some() && decode("16384").is_none(), "{field}");
     }
 }
 

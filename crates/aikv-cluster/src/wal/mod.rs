@@ -20,6 +20,7 @@ use crate::multi_raft::RecoveredMember;
 use crate::node_file::{DiskIntegrity, LOCK_FILE, PORT_FILE, corruption_error, mark_possible_loss};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
+use crate::version::FORMAT_FILE;
 use aikv_sys::log;
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::{file, mmap};
@@ -170,6 +171,7 @@ pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
         let path = entry?.path();
         let keep = path.ends_with(LOCK_FILE)
             || path.ends_with(PORT_FILE)
+            || path.ends_with(FORMAT_FILE)
             || (path.ends_with("node") && mode == ResetMode::Soft);
         if !keep {
             fs::remove_file(&path)?;
