@@ -11,6 +11,7 @@ mod client;
 mod client_id;
 mod command;
 mod config;
+mod import;
 mod keyspace;
 mod memory;
 mod metrics;

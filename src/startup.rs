@@ -5,6 +5,7 @@ use crate::aof::check::{AofChecker, CheckMode, CheckResult};
 use crate::config::{
     CliAction, CommandLine, Config, ConfigError, ConfigWarning, Engine, LOCK_FILE, Supervised, YesNoAuto,
 };
+use crate::import;
 use crate::net::Reactor;
 use crate::persistence::aof_dir_in;
 use crate::progress_bar::{ProgressReader, ProgressStdout};
@@ -66,8 +67,11 @@ fn print(text: &str) {
 }
 
 fn run() -> Result<u8, StartupError> {
-    let line = CommandLine::parse(args_for_binary_name(std::env::args_os()).into_iter())
-        .map_err(|e| config_failure(&e))?;
+    let args = args_for_binary_name(std::env::args_os());
+    if import::is_requested(&args) {
+        return import::run(args).map(|()| 0);
+    }
+    let line = CommandLine::parse(args.into_iter()).map_err(|e| config_failure(&e))?;
     let cwd = std::env::current_dir().map_err(|e| format!("current directory: {e}"))?;
     match &line.action {
         CliAction::Run => serve(&line, &cwd),

@@ -43,8 +43,8 @@ pub struct Ctx<'a> {
     pub in_script: bool,
     /// True if the ACL user may read every key. The BY and GET options of SORT require this.
     pub reads_all_keys: bool,
-    /// True if the command comes from the AOF or the primary. Such a command was already validated when it
-    /// first ran.
+    /// True if the command comes from the AOF, the primary or an import source. Such a command was already
+    /// validated when it first ran.
     pub is_applying: bool,
     /// Output buffer size in bytes at which the client is disconnected.
     pub max_output_bytes: usize,

@@ -201,6 +201,7 @@ fn command() -> Command {
         .about("AiKv: a Redis-compatible key-value server")
         .override_usage(
             "aikv [FILE | --config FILE | -] [--OPTION VALUE ...]\n       \
+             aikv --import SOURCE... --to HOST:PORT [--follow] (see aikv --import --help)\n       \
              aikv --check-config FILE | --check-rdb FILE\n       \
              aikv --check-aof [--fix | --truncate-to-timestamp SECONDS] FILE",
         )

@@ -102,6 +102,11 @@ impl Display for SetError {
 }
 
 impl Config {
+    /// Returns true if the server keeps an AOF. On a cluster node, the Raft WAL takes its place.
+    pub(crate) fn writes_aof(&self) -> bool {
+        self.appendonly && !self.cluster_enabled
+    }
+
     /// Returns the Redis version reported to clients in INFO and HELLO.
     pub(crate) fn announced_version(&self) -> &str {
         match &*self.announce_redis_version {

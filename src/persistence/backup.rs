@@ -172,7 +172,7 @@ impl Persistence {
             return;
         }
         self.backup.has_temp_aof = false;
-        if ctx.config.appendonly {
+        if ctx.config.writes_aof() {
             return;
         }
         if self.aof.state() != AofState::Off {
@@ -218,7 +218,7 @@ impl Persistence {
     /// Fails the backup after an I/O error in its temporary AOF. The AOF is then disabled, so that the server
     /// accepts writes again.
     pub(super) fn fail_backup_if_temp_aof(&mut self, ctx: &PersistCtx<'_>, error: &str) {
-        if self.backup.has_temp_aof && !ctx.config.appendonly {
+        if self.backup.has_temp_aof && !ctx.config.writes_aof() {
             self.fail_backup(ctx, error.to_owned());
         }
     }

@@ -122,9 +122,9 @@ impl Server {
         self.kill_debug_sessions();
         let aof_flushed = self.final_aof_flush();
         // If the AOF is enabled but incomplete, the next start would load old data or none.
-        let aof_incomplete = self.config.appendonly && self.persistence.aof.is_incomplete();
+        let aof_incomplete = self.config.writes_aof() && self.persistence.aof.is_incomplete();
         // The next start loads the AOF if it is enabled, and the RDB file otherwise.
-        let has_aof = self.config.appendonly && self.persistence.aof.state() == AofState::On;
+        let has_aof = self.config.writes_aof() && self.persistence.aof.state() == AofState::On;
         let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
             && (self.persistence.has_save_points(&self.config) || aof_incomplete);
         let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && !self.is_loading();
@@ -180,7 +180,7 @@ impl Server {
     /// NOSAVE, a script may be half done, or the operator may trust the AOF more than the dataset in memory.
     fn can_abort_rewrite(&self, flags: ShutdownFlags) -> bool {
         let is_first = self.persistence.aof.state() == AofState::WaitRewrite;
-        let is_needed = self.config.appendonly && self.persistence.aof.is_incomplete();
+        let is_needed = self.config.writes_aof() && self.persistence.aof.is_incomplete();
         let is_rewriting =
             self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::AofRewrite);
         let no_fallback = flags.contains(ShutdownFlags::NOSAVE) || (is_first && is_rewriting);

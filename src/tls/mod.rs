@@ -2,6 +2,7 @@
 //! and [`TlsStream`] encrypts any byte stream. Nothing is loaded or allocated unless an option enables TLS.
 
 mod ciphers;
+mod client_only;
 mod pem;
 mod stream;
 #[cfg(test)]
@@ -13,6 +14,7 @@ mod x509;
 use crate::config::{Config, TlsAuthClients};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
+pub(crate) use client_only::ClientFiles;
 use pem::PemFile;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;

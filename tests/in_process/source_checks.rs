@@ -31,6 +31,7 @@ const LAYERS: &[&str] = &[
     "memory",
     "server",
     "net",
+    "import",
     "startup",
     "testing",
 ];

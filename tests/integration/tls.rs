@@ -580,3 +580,20 @@ fn enabling_tls_cluster_keeps_cluster_port() {
         "{log}"
     );
 }
+
+#[test]
+fn import_uses_tls_on_both_sides() {
+    let (dir, _) = certificate_dir();
+    let source = start(dir.path(), &["--repl-diskless-sync-delay", "0", "--save", ""]);
+    let target = start(dir.path(), &["--tls-auth-clients", "no", "--save", ""]);
+    source.process.connect().line("SET a 1");
+    let import = |options: &str| {
+        let (from, to) = (source.tls_port, target.tls_port);
+        let args = format!("--import 127.0.0.1:{from} --to 127.0.0.1:{to} --to-cacert ca.crt {options}");
+        let output = Command::new(AIKV).args(args.split_whitespace()).current_dir(&dir).output().unwrap();
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    assert!(import("").contains("For TLS, use --from-cacert"));
+    assert_eq!(import("--from-cacert ca.crt --from-cert client.crt --from-key client.key"), "");
+    assert_eq!(target.process.connect().line("GET a"), Reply::Text("1".into()));
+}

@@ -33,6 +33,29 @@ pub fn has_node_file(port: u16) -> bool {
     dir_for_port(port).join("node").exists()
 }
 
+/// A node directory in the data directory.
+pub struct FoundNodeDir {
+    pub path: PathBuf,
+    /// The client port of the server that last used the directory, if it is known.
+    pub port: Option<u16>,
+    /// This is the default directory, which only a server with `cluster-enabled yes` uses.
+    pub needs_cluster_enabled: bool,
+}
+
+/// Returns the directories in the data directory that have a node file.
+pub fn find_node_dirs() -> Vec<FoundNodeDir> {
+    let inspect = |entry: fs::DirEntry| {
+        let path = PathBuf::from(entry.file_name());
+        let port = match path.to_str()?.strip_prefix(DEFAULT_DIR)? {
+            "" => fs::read_to_string(path.join(PORT_FILE)).ok().and_then(|port| port.parse().ok()),
+            suffix => Some(suffix.strip_prefix('-')?.parse().ok()?),
+        };
+        let needs_cluster_enabled = path == Path::new(DEFAULT_DIR);
+        path.join("node").exists().then_some(FoundNodeDir { path, port, needs_cluster_enabled })
+    };
+    fs::read_dir(".").into_iter().flatten().flatten().filter_map(inspect).collect()
+}
+
 /// Removes the node file after a failed attempt to become a cluster node, so that the next start is
 /// standalone.
 pub fn remove_node_file(dir: &Path) {

@@ -110,7 +110,7 @@ impl Persistence {
     /// Returns true if the AOF could not be created, so that a restart would lose new writes. Replicas are
     /// exempt, because they can resync from their primary.
     pub(crate) fn is_aof_missing(&self, config: &Config) -> bool {
-        self.aof.start_failed && config.appendonly && config.replicaof.is_none()
+        self.aof.start_failed && config.writes_aof() && config.replicaof.is_none()
     }
 
     /// Returns the `MISCONF` error for the current AOF failure, if any.

@@ -8,7 +8,7 @@ use aikv_sys::log;
 impl Persistence {
     /// Applies a change of `appendonly`. The error is the text of the reply.
     pub(crate) fn apply_appendonly(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
-        match (ctx.config.appendonly, self.aof.state) {
+        match (ctx.config.writes_aof(), self.aof.state) {
             (true, AofState::Off) => self.start_aof(ctx),
             (true, AofState::On | AofState::WaitRewrite) => self.make_temp_aof_permanent(),
             (false, AofState::On | AofState::WaitRewrite) if ctx.config.storage_engine == Engine::Aidb => {
@@ -78,7 +78,7 @@ impl Persistence {
     /// Re-enables the AOF after a full resync if `appendonly` is set (`restartAOFAfterSYNC` in Redis).
     /// Returns false on failure, after which the cron retries.
     pub(crate) fn restart_aof_after_resync(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
-        if !ctx.config.appendonly || self.aof.state != AofState::Off {
+        if !ctx.config.writes_aof() || self.aof.state != AofState::Off {
             return true;
         }
         let started = self.start_aof(ctx).is_ok();

@@ -154,6 +154,7 @@ impl Server {
     /// Submits newly executed writes to the Raft thread as log entries, and starts a requested Raft snapshot.
     /// Called once per event loop iteration.
     pub(crate) fn submit_executed_writes(&mut self) {
+        self.append_fsync_barrier();
         let Some(cluster) = &mut self.cluster else { return };
         if let (Some(sink), Some(term)) = (cluster.shard.sink(), cluster.shard.term()) {
             let mut entry = Vec::new();

@@ -197,7 +197,7 @@ impl Server {
     }
 
     /// Returns the port that identifies this server among those that share a data directory.
-    fn identifying_port(&self) -> u16 {
+    pub(super) fn identifying_port(&self) -> u16 {
         let ClientPorts { plain, tls } = self.client_ports();
         if plain == 0 { tls } else { plain }
     }

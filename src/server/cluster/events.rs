@@ -42,6 +42,7 @@ impl Server {
                 self.handle_import_ack(migration_id, stream_id, status)
             }
             ClusterEvent::FollowersAdvanced => self.process_replica_waits(),
+            ClusterEvent::WalFsynced(offsets) => self.on_wal_fsynced(offsets),
             ClusterEvent::WriteStall(true) => {
                 self.begin_pause(PauseReason::Backpressure, Pause { all: false, until: MonoMs::MAX });
             }

@@ -76,11 +76,10 @@ impl Server {
         self.memory.big_keys = BigKeys::default();
     }
 
-    /// Switches the keyspace to one database with a table per hash slot, and turns the AOF off.
+    /// Switches the keyspace to one database with a table per hash slot.
     pub fn partition_keyspace_by_slot(&mut self) {
         aikv_collections::hash::enable_slot_hashes();
         self.config.cluster_enabled = true;
-        self.config.appendonly = false;
         self.keyspace.set_databases(1);
         self.keyspace.use_slot_tables();
         self.set_process_title();

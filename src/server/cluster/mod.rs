@@ -12,9 +12,11 @@
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
+//! - `data_files`: startup checks for the files of the other mode. `wal_fsync`: WAITAOF.
 
 mod apply;
 mod bootstrap;
+mod data_files;
 mod events;
 pub(crate) mod meet;
 pub(crate) mod replica_migration;
@@ -23,6 +25,7 @@ pub(crate) mod routing;
 pub(crate) mod shard_replicas;
 pub(crate) mod slot_migration;
 pub(crate) mod state;
+mod wal_fsync;
 
 pub(crate) use bootstrap::ClusterModeSource;
 pub use bootstrap::NodeBootstrap;

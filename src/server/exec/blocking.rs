@@ -254,19 +254,28 @@ impl Server {
             self.write_acks(client, wait.kind);
         } else {
             self.replication.getack_pending |= wait.replicas > 0;
+            if wait.kind == AckWaitKind::WaitAof {
+                self.request_wal_fsync();
+            }
             self.blocked.block(client, BlockReason::Acks(wait));
         }
     }
 
     /// Returns true if the local AOF is healthy and fsynced up to `offset`.
     fn is_fsynced(&self, offset: ReplOffset) -> bool {
+        if self.cluster.is_some() {
+            return self.config.appendonly && self.fsynced_offset() >= offset;
+        }
         self.persistence.aof.state() == AofState::On
             && self.persistence.aof.failure().is_none()
             && self.fsynced_offset() >= offset
     }
 
-    /// Returns the offset up to which the local AOF is fsynced.
+    /// Returns the offset up to which the local AOF or, on a cluster node, the WAL is fsynced.
     fn fsynced_offset(&self) -> ReplOffset {
+        if self.cluster.is_some() {
+            return self.wal_fsynced_offset();
+        }
         self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
     }
 
@@ -315,7 +324,7 @@ impl Server {
     /// Unblocks the clients whose writes are now fsynced. If the AOF was turned off, all clients waiting for
     /// it get an error.
     pub(crate) fn process_aof_waits(&mut self) {
-        let aof_off = self.persistence.aof.state() == AofState::Off;
+        let aof_off = !self.has_append_only_log();
         let reached = if aof_off { ReplOffset::MAX } else { self.fsynced_offset() };
         for id in self.blocked.aof_waiters_up_to(reached) {
             let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));

@@ -113,8 +113,9 @@ impl Server {
                 );
                 ctx.reads_all_keys = reads_all_keys;
                 ctx.in_script = client.role == ClientRole::Script;
-                ctx.is_applying =
-                    self.active_checks.contains(AdmissionFlags::LOADING) || self.lifecycle.is_applying();
+                ctx.is_applying = self.lifecycle.is_applying()
+                    || self.active_checks.contains(AdmissionFlags::LOADING)
+                    || (self.active_checks.contains(AdmissionFlags::IMPORT) && client.flags.is_import_source);
                 ctx.max_output_bytes = output_max;
                 let result = run(&mut ctx);
                 (result, ctx.propagate)

@@ -42,13 +42,17 @@ impl Server {
             } else {
                 ClusterModeSource::Command
             };
-            return match self.prepare_node_bootstrap(source) {
+            let checked = self.check_files_of_standalone_server();
+            return match checked.and_then(|()| self.prepare_node_bootstrap(source)) {
                 Ok(bootstrap) => {
                     self.enable_cluster_mode(bootstrap);
                     on_ready();
                 }
                 Err(error) => self.exit_with_error(error),
             };
+        }
+        if let Err(error) = self.check_node_dirs() {
+            return self.exit_with_error(error);
         }
         let requester = LoadRequester::Startup(Box::new(on_ready));
         if self.config.appendonly {

@@ -5,5 +5,6 @@
 mod commands;
 mod failover;
 pub mod harness;
+mod import;
 mod membership;
 mod slots;

@@ -70,6 +70,8 @@ pub enum ClusterEvent {
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
     /// [`SharedRaftStatus::followers`] changed while the main thread was watching.
     FollowersAdvanced,
+    /// A member of the shard has acknowledged an fsync barrier.
+    WalFsynced(crate::raft_group::FsyncedOffsets),
     /// Client writes must pause (`true`) or may resume (`false`). See `RaftGroup::should_stall_writes`.
     WriteStall(bool),
 }

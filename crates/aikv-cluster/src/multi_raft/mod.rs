@@ -114,6 +114,8 @@ pub struct MultiRaft {
     last_cron_us: u64,
     now_us: u64,
     status_times: StatusTimes,
+    /// The last value sent in [`ClusterEvent::WalFsynced`].
+    reported_fsyncs: crate::raft_group::FsyncedOffsets,
     /// When this node was last a replica, or `None` if it has not been one since startup.
     last_replica_us: Option<u64>,
     /// The last value sent in [`ClusterEvent::WriteStall`].
@@ -155,6 +157,7 @@ impl MultiRaft {
             last_cron_us: 0,
             now_us,
             status_times: StatusTimes::new(now_us),
+            reported_fsyncs: Default::default(),
             last_replica_us: None,
             writes_stalled: false,
             last_stall_log_us: 0,

@@ -29,6 +29,15 @@ impl StatusTimes {
 }
 
 impl MultiRaft {
+    fn report_fsyncs(&mut self, ready: &mut MultiRaftReady) {
+        if let Some(offsets) = self.groups.data().fsynced_offsets()
+            && offsets != self.reported_fsyncs
+        {
+            self.reported_fsyncs = offsets.clone();
+            ready.events.push(ClusterEvent::WalFsynced(offsets));
+        }
+    }
+
     /// Refreshes the status that the main thread reads, and emits events for write stalls and follower
     /// progress.
     pub fn publish_status(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
@@ -37,6 +46,7 @@ impl MultiRaft {
         status.log_bytes.store(groups.map(|group| group.log().heap_bytes()).sum(), Ordering::Relaxed);
         self.groups.data_mut().set_snapshot_bytes(status.snapshot_bytes.load(Ordering::Relaxed));
         self.update_write_stall(ready);
+        self.report_fsyncs(ready);
         let is_watched = status.watch_followers.load(Ordering::SeqCst);
         if is_watched || self.now_us >= self.status_times.refreshed_us + STATUS_INTERVAL_US {
             self.status_times.refreshed_us = self.now_us;

@@ -384,7 +384,7 @@ impl RaftGroup {
             self.apply_state.diverged = true;
             return;
         }
-        let length = commands.len();
+        let (length, is_barrier) = (commands.len(), commands.ends_with(super::FSYNC_BARRIER));
         let mut message = Message { from: self.id.0, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
         message.entries.push(Entry { data: commands, ..Entry::default() });
@@ -392,6 +392,9 @@ impl RaftGroup {
             // The writes were executed but have no entry. Step down, which reloads the state machine.
             self.apply_state.diverged = true;
             return self.step_down(out);
+        }
+        if is_barrier {
+            self.record_barrier(end_offset);
         }
         let index = self.last_index();
         self.apply_state.applied_index = index;

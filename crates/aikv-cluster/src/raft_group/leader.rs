@@ -1,6 +1,7 @@
 //! Leader duties: checking for a quorum and transferring leadership.
 
 use super::backpressure::FailoverCandidate;
+use super::fsync_barrier::Barriers;
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
@@ -34,6 +35,7 @@ pub struct LeaderState {
     transfer_attempts: usize,
     /// The replicas whose lag can stall writes.
     pub failover_candidates: Vec<FailoverCandidate>,
+    pub barriers: Barriers,
 }
 
 /// A leadership transfer in progress (Raft dissertation, section 3.10).
@@ -86,6 +88,7 @@ impl RaftGroup {
                 transfer: None,
                 transfer_attempts: 0,
                 failover_candidates: Vec::new(),
+                barriers: Barriers::default(),
             });
             let event = self.on_elected();
             out.events.push(event);

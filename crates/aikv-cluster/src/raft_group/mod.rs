@@ -17,6 +17,7 @@
 mod apply;
 mod backpressure;
 mod election;
+mod fsync_barrier;
 mod leader;
 mod lease;
 mod logger;
@@ -32,6 +33,7 @@ use apply::ApplyState;
 pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
 use backpressure::StalenessProbe;
 use election::VoteTally;
+pub use fsync_barrier::{FSYNC_BARRIER, FsyncedOffsets};
 use leader::LeaderState;
 use membership::Membership;
 pub use membership::{DesiredMembership, Follower};
@@ -628,6 +630,7 @@ impl RaftGroup {
             self.rules.is_enabled(SafetyRule::SyncConfChanges) && batch.entries.iter().any(is_conf_change);
         // Always fsync topology changes: they are rare, and their effects on other disks cannot be undone.
         batch.must_sync |= self.kind == MemberKind::Meta && !batch.entries.is_empty();
+        batch.must_sync |= batch.entries.iter().any(fsync_barrier::is_barrier);
         let messages = ready.take_persisted_messages();
         self.maybe_finish_recovery(&messages, &mut batch);
         for message in messages {

@@ -327,7 +327,7 @@ fn aof(s: &Server, f: &mut Fields) {
     let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
     let on = aof.state() != crate::persistence::AofState::Off;
     let ok = |ok: bool| if ok { "ok" } else { "err" };
-    f.add("aof_enabled", u8::from(on));
+    f.add("aof_enabled", u8::from(s.has_append_only_log()));
     f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));
     f.add("aof_rewrite_scheduled", u8::from(rewrite.is_scheduled()));
     f.add("backup_in_progress", u8::from(s.persistence.backup.is_in_progress()));

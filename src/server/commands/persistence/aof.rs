@@ -5,7 +5,7 @@ use crate::command::args::ArgCursor;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::command::{Outcome, args};
-use crate::persistence::{AofState, Persistence, RewriteStatus};
+use crate::persistence::{Persistence, RewriteStatus};
 use crate::server::commands::replication::parse_wait_deadline;
 use crate::server::persistence::rewrite_status_reply;
 use crate::server::{ServerCtx, ServerHandler};
@@ -75,7 +75,7 @@ fn waitaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.lifecycle.is_replica() {
         return Err(IS_REPLICA);
     }
-    if local && ctx.server.persistence.aof.state() == AofState::Off {
+    if local && !ctx.server.has_append_only_log() {
         return Err(crate::server::exec::blocking::WAITAOF_WITHOUT_AOF);
     }
     let local_offset = local.then_some(ctx.client.write_offset);

@@ -235,7 +235,7 @@ impl Server {
             self.replication.replicas.iter().filter(|(_, replica)| has_acked(replica)).count();
         let always_fsyncs = || self.config.appendfsync == Appendfsync::Always;
         if self.cluster.is_none() || (matches!(durability, Durability::Fsynced) && !always_fsyncs()) {
-            return psync_replicas;
+            return psync_replicas + self.count_fsynced_shard_replicas(offset);
         }
         let followers = self.shard_replicas();
         psync_replicas

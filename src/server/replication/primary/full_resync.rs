@@ -159,7 +159,7 @@ impl Server {
 
     /// Returns true if save points or the AOF are enabled.
     fn is_persistence_enabled(&self) -> bool {
-        self.persistence.has_save_points(&self.config) || self.config.appendonly
+        self.persistence.has_save_points(&self.config) || self.config.writes_aof()
     }
 
     /// Deletes the RDB file of a full resync if `rdb-del-sync-files` is set and persistence is disabled.

@@ -285,7 +285,7 @@ impl Server {
 
     /// Restarts the AOF from the current dataset if a full resync stopped it.
     pub(crate) fn restart_aof_if_stopped(&mut self) {
-        if self.config.appendonly
+        if self.config.writes_aof()
             && self.persistence.aof.state() == AofState::Off
             && !self.with_persistence(Persistence::restart_aof_after_resync)
         {

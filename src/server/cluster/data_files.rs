@@ -1,0 +1,124 @@
+//! Startup checks for data that belongs to the other mode. A cluster node loads only its node directory, and
+//! a standalone server loads only an RDB file or an AOF. Neither may start empty next to the other's data
+//! without a message.
+
+use crate::aof::manifest::Manifest;
+use crate::persistence::aof_dir_in;
+use crate::rdb::read::{ChecksumMode, RejectReason};
+use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+use crate::server::Server;
+use crate::value::{EncodingLimits, Entry};
+use aikv_cluster::node_file;
+use aikv_sys::log;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+/// A visitor that fails at the first key or function library.
+struct RejectData;
+
+impl RdbVisitor for RejectData {
+    fn on_select_db(&mut self, _: u64) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_entry(&mut self, _: Entry, _: AccessInfo) -> Result<(), RejectReason> {
+        Err(String::new())
+    }
+
+    fn on_empty_key(&mut self, _: &[u8]) {}
+
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
+        Err(String::new())
+    }
+
+    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
+        Err(String::new())
+    }
+}
+
+/// Returns false only if the file is missing, is empty, or is an RDB without keys and functions.
+fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
+    let file = match File::open(path) {
+        Ok(file) if file.metadata().is_ok_and(|metadata| metadata.len() == 0) => return false,
+        Ok(file) => file,
+        Err(error) => return error.kind() != ErrorKind::NotFound,
+    };
+    // An empty RDB is far smaller than this, so a large first value need not be decoded.
+    const READ_BYTES_MAX: u64 = 1 << 20;
+    let mut loader = RdbLoader::new(file.take(READ_BYTES_MAX), limits, ChecksumMode::Skip);
+    let is_empty = matches!(loader.step(&mut RejectData, u64::MAX), Ok(RdbLoadStatus::Done));
+    !is_empty || !loader.into_source().1.is_empty()
+}
+
+impl Server {
+    /// Returns the RDB file and the AOF of a standalone server or of Redis, if they contain data.
+    fn standalone_data_files(&self) -> Vec<PathBuf> {
+        let has_data = |path: &Path| may_have_data(path, EncodingLimits::from_config(&self.config));
+        let aof_dir = aof_dir_in(PathBuf::new(), &self.config);
+        let mut found = vec![PathBuf::from(&self.config.dbfilename), aof_dir.legacy_file()];
+        found.retain(|path| has_data(path));
+        let has_aof = match Manifest::load(&aof_dir.manifest_path()) {
+            Ok(manifest) => {
+                manifest.iter().flat_map(Manifest::files).any(|f| has_data(&aof_dir.file(&f.name)))
+            }
+            Err(_) => true,
+        };
+        found.extend(has_aof.then(|| aof_dir.path()));
+        found
+    }
+
+    /// Checks the data directory before the server starts as a cluster node.
+    ///
+    /// # Errors
+    /// Fails if the node would be new and the directory has data that a node does not load. An existing node
+    /// only logs such files, because its own SAVE writes one.
+    pub(crate) fn check_files_of_standalone_server(&self) -> Result<(), String> {
+        let files: Vec<String> =
+            self.standalone_data_files().iter().map(|f| f.display().to_string()).collect();
+        if files.is_empty() {
+            return Ok(());
+        }
+        let (dir, files) = (self.config.dir.display(), files.join(" and "));
+        if node_file::find_node_dirs().is_empty() {
+            return Err(format!(
+                "data_dir {dir} contains {files} with data, which a cluster node does not load. Start the node \
+                 in an empty directory, and copy the data into the cluster with aikv --import (see \
+                 docs/migrating-from-redis.md). To serve these files, start without cluster-enabled"
+            ));
+        }
+        log::warn!(
+            "Not loading {files} in {dir}: a cluster node loads only its node directory. To restore a backup \
+             into a cluster, use aikv --import"
+        );
+        Ok(())
+    }
+
+    /// Checks the data directory before the server starts standalone.
+    ///
+    /// # Errors
+    /// Fails if a node with `cluster-enabled yes` last ran here on the same port. Other node directories are
+    /// only logged, because several servers may share the data directory.
+    pub(crate) fn check_node_dirs(&self) -> Result<(), String> {
+        for node in node_file::find_node_dirs() {
+            let path = self.config.dir.join(&node.path);
+            let path = path.display();
+            let port = node.port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
+            if node.needs_cluster_enabled && node.port == Some(self.identifying_port()) {
+                return Err(format!(
+                    "{path} contains the data of a cluster node, which a standalone server does not load. Set \
+                     cluster-enabled yes to start that node, or choose another data_dir"
+                ));
+            }
+            log::warn!(
+                "Starting as a standalone server, without the data of the cluster node in {path}. To start that \
+                 node instead, use {port} and cluster-enabled yes"
+            );
+        }
+        Ok(())
+    }
+}

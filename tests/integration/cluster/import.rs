@@ -1,0 +1,285 @@
+//! Tests of `aikv --import`, and of nodes and standalone servers that find each other's files.
+
+use super::harness::{Cluster, text};
+use crate::common::port::free_port;
+use crate::common::{AIKV, Readiness, Reply, ServerProcess, must_have_redis, wait_until};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+
+const OPTIONS: &[&str] = &["--bind", "127.0.0.1", "--save", "", "--enable-debug-command", "yes"];
+const NO_SYNC_DELAY: &[&str] = &["--repl-diskless-sync-delay", "0"];
+const LIBRARY: &[u8] = b"#!lua name=lib\nredis.register_function('f', function() return 1 end)";
+
+fn start(program: &str, args: &[&str]) -> ServerProcess {
+    ServerProcess::start_in_temp_dir(program, &[OPTIONS, NO_SYNC_DELAY, args].concat(), Readiness::Serving)
+}
+
+fn start_cluster(shards: usize) -> Cluster {
+    let cluster = Cluster::start(shards, &[OPTIONS, NO_SYNC_DELAY, &["--cluster-enabled", "yes"]].concat());
+    cluster.meet();
+    cluster.assign_slots(shards);
+    cluster
+}
+
+fn address(server: &ServerProcess) -> String {
+    format!("127.0.0.1:{}", server.port)
+}
+
+/// Runs each line on the first of `servers` that does not redirect it. No command may fail.
+#[track_caller]
+fn run(servers: &[ServerProcess], lines: &[&str]) {
+    for line in lines {
+        let is_redirect = |reply: &Reply| matches!(reply, Reply::Error(error) if error.starts_with("MOVED"));
+        let reply =
+            servers.iter().map(|server| server.connect().line(line)).find(|reply| !is_redirect(reply));
+        assert!(!matches!(reply, None | Some(Reply::Error(_))), "{line}: {reply:?}");
+    }
+}
+
+/// Returns the digest and the expire time of each key in database 0.
+fn dataset(servers: &[ServerProcess]) -> BTreeMap<String, [Reply; 2]> {
+    let mut keys = BTreeMap::new();
+    for mut client in servers.iter().map(ServerProcess::connect) {
+        let Reply::Array(names) = client.line("KEYS *") else { panic!("KEYS must return an array") };
+        for name in names.into_iter().map(text) {
+            let digest = client.call(&[b"DEBUG", b"DIGEST-VALUE", name.as_bytes()]);
+            keys.insert(name.clone(), [digest, client.call(&[b"PEXPIRETIME", name.as_bytes()])]);
+        }
+    }
+    keys
+}
+
+fn fill(servers: &[ServerProcess]) {
+    run(
+        servers,
+        &["SET nul\0key 1", "SET ttl 1 EX 9999", "RPUSH list a b", "HSET hash f v", "ZADD zset 1 a"],
+    );
+    run(servers, &["SADD set a b", "XADD stream 1-1 f v", "XGROUP CREATE stream group 0"]);
+    (0..40).for_each(|i| run(servers, &[&format!("SET key:{i} {i}")]));
+    for server in servers {
+        assert_eq!(text(server.connect().call(&[b"FUNCTION", b"LOAD", LIBRARY])), "lib");
+    }
+}
+
+/// An import process, whose output is its log.
+struct Import {
+    process: ServerProcess,
+    _dir: tempfile::TempDir,
+}
+
+impl Import {
+    fn start(source: &str, target: &ServerProcess, options: &[&str]) -> Import {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new(AIKV);
+        command.args(["--import", source, "--to", &address(target)]).args(options);
+        Import { process: ServerProcess::spawn(&mut command, dir.path(), 0), _dir: dir }
+    }
+
+    fn follow(source: &ServerProcess, target: &ServerProcess) -> Import {
+        let mut import = Import::start(&address(source), target, &["--follow"]);
+        wait_until("the import to follow", || {
+            assert!(import.process.child.try_wait().unwrap().is_none(), "{}", import.process.log());
+            import.process.log().contains("Following: lag 0 bytes")
+        });
+        import
+    }
+
+    #[track_caller]
+    fn expect(mut self, is_success: bool, message: &str) {
+        let (status, log) = (self.process.wait_for_exit(), self.process.log());
+        assert!(status.success() == is_success && log.contains(message), "{status}\n{log}");
+    }
+
+    #[track_caller]
+    fn cut_over(self) {
+        self.process.signal(libc::SIGINT);
+        self.expect(true, "Verified: both sides have");
+    }
+}
+
+#[test]
+fn rdb_file_is_restored_into_cluster_without_overwriting() {
+    let (source, target) = ([start(AIKV, &[])], start_cluster(2));
+    fill(&source);
+    run(&source, &["HEXPIRE hash 9999 FIELDS 1 f", "JSON.SET json $ [1]", "SAVE"]);
+    let path = source[0].dir().join("dump.rdb");
+    let import = |options| Import::start(path.to_str().unwrap(), &target.nodes[1], options);
+    import(&[]).expect(true, "Verified: the target has 48 keys.");
+    assert_eq!(dataset(&target.nodes), dataset(&source));
+    (0..2).for_each(|node| assert_eq!(target.run(node, "FCALL f 0"), Reply::Int(1)));
+
+    run(&target.nodes, &["SET key:1 newer"]);
+    let before = dataset(&target.nodes);
+    import(&[]).expect(false, "To overwrite it, use --replace");
+    assert_eq!(dataset(&target.nodes), before);
+    import(&["--replace"]).expect(true, "Replaced 48 existing keys");
+    assert_eq!(dataset(&target.nodes), dataset(&source));
+
+    // Neither a key in another database nor a wrong checksum lets any key through.
+    (0..2).for_each(|node| target.run_ok(node, "FLUSHALL"));
+    let mut corrupt = std::fs::read(&path).unwrap();
+    *corrupt.last_mut().unwrap() ^= 1;
+    std::fs::write(&path, corrupt).unwrap();
+    import(&[]).expect(false, "CRC error");
+    run(&source, &["MOVE ttl 3", "SAVE"]);
+    import(&[]).expect(false, "The source uses database 3");
+    assert!(dataset(&target.nodes).is_empty());
+}
+
+#[test]
+fn server_is_copied_with_databases_and_passwords() {
+    let (source, target) = ([start(AIKV, &["--repl-diskless-sync", "no"])], [start(AIKV, &[])]);
+    fill(&source);
+    source[0].connect().call(&[b"SET", b"\xff\r\n", b"\xfe"]);
+    run(&source, &["MOVE ttl 3", "ACL SETUSER copier on >one ~* +@all"]);
+    let digest = source[0].connect().line("DEBUG DIGEST");
+    run(&source, &["CONFIG SET requirepass other"]);
+    let mut client = target[0].connect();
+    client.line("CONFIG SET requirepass two");
+    let import = |options| Import::start(&address(&source[0]), &target[0], options);
+    import(&["--to-password", "two"]).expect(false, "Check --from-password");
+    import(&["--to-password", "two", "--from-user", "copier", "--from-password", "one"])
+        .expect(true, "Verified: the target has 48 keys.");
+    client.line("AUTH two");
+    assert_eq!(client.line("DEBUG DIGEST"), digest);
+}
+
+#[test]
+fn import_fails_verification_if_target_evicts() {
+    let (source, target) = ([start(AIKV, &[])], [start(AIKV, &["--maxmemory-policy", "allkeys-random"])]);
+    run(&source, &["DEBUG POPULATE 400 key 20000"]);
+    let used: u64 = target[0].connect().info("used_memory").parse().unwrap();
+    run(&target, &[&format!("CONFIG SET maxmemory {}", used + (4 << 20))]);
+    Import::start(&address(&source[0]), &target[0], &[]).expect(false, "Verification failed");
+}
+
+#[test]
+fn follow_translates_cross_slot_commands_and_survives_lag() {
+    let (source, target) = ([start(AIKV, &[])], start_cluster(2));
+    fill(&source);
+    let import = Import::follow(&source[0], &target.nodes[0]);
+    run(&source, &["MSET a 1 b 2 c 3", "DEL a key:1 key:2", "RENAME ttl renamed", "SMOVE set other a"]);
+    run(&source, &["SUNIONSTORE union set other", "MSETNX twice 1 x 1 twice 2", "FUNCTION DELETE lib"]);
+    let mut client = source[0].connect();
+    for line in ["MULTI", "INCR b", "INCR c", "EXEC", "MULTI", "INCR {t}a", "INCR {t}b", "EXEC"] {
+        client.line(line);
+    }
+    // The import applies these commands only after the first expire time has passed.
+    import.process.signal(libc::SIGSTOP);
+    for line in ["MULTI", "SET kept 1 PX 50", "SET gone 1 PX 60", "INCR kept", "PERSIST kept", "EXEC"] {
+        client.line(line);
+    }
+    wait_until("the key to expire", || client.line("EXISTS gone") == Reply::Int(0));
+    import.process.signal(libc::SIGCONT);
+    import.cut_over();
+    assert_eq!(dataset(&target.nodes), dataset(&source));
+    assert!(dataset(&target.nodes).contains_key("kept"));
+    for node in 0..2 {
+        assert_eq!(target.run(node, "FUNCTION LIST"), Reply::Array(vec![]));
+        assert!(format!("{:?}", target.run(node, "CONFIG GET import-mode")).contains("\"no\""));
+    }
+    Import::start(&address(&source[0]), &target.nodes[0], &["--follow"])
+        .expect(false, "needs an empty target");
+}
+
+#[test]
+fn follow_limits_flush_to_its_shard_and_stops_on_resharding() {
+    let (source, target) = (start_cluster(2), [start(AIKV, &[])]);
+    fill(&source.nodes);
+    let import = Import::follow(&source.nodes[1], &target[0]);
+    source.run_ok(0, "FLUSHALL");
+    run(&source.nodes, &["SET b 1", "SET a 1"]);
+    for node in &source.nodes {
+        node.connect().line("FUNCTION DELETE lib");
+        node.connect().call(&[b"FUNCTION", b"LOAD", LIBRARY]);
+    }
+    import.cut_over();
+    assert_eq!(dataset(&target), dataset(&source.nodes));
+    assert_eq!(target[0].connect().line("FCALL f 0"), Reply::Int(1));
+
+    run(&target, &["FLUSHALL"]);
+    let import = Import::follow(&source.nodes[1], &target[0]);
+    source.run_ok(0, &format!("CLUSTER SETSLOT 1 MIGRATING {}", text(source.run(1, "CLUSTER MYID"))));
+    import.expect(false, "resharding");
+}
+
+#[test]
+fn follow_copies_redis_cluster_and_stops_when_primary_fails() {
+    if !must_have_redis("redis-server", "") {
+        return;
+    }
+    let buses = [free_port().to_string(), free_port().to_string()];
+    let node = |bus: &String| start("redis-server", &["--cluster-enabled", "yes", "--cluster-port", bus]);
+    let (mut source, target) = (buses.each_ref().map(node), [start(AIKV, &[])]);
+    run(&source[..1], &["CLUSTER ADDSLOTSRANGE 0 5000"]);
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", source[0].port, buses[0]);
+    run(&source[1..], &["CLUSTER ADDSLOTSRANGE 5001 16383", &meet]);
+    let is_up = |node: &ServerProcess| text(node.connect().line("CLUSTER INFO")).contains("cluster_state:ok");
+    wait_until("the Redis cluster", || source.iter().all(is_up));
+    fill(&source);
+    let import = Import::follow(&source[0], &target[0]);
+    run(&source, &["XADD stream MAXLEN ~ 1 LIMIT 10 * f v", "SPOP set", "EXPIRE list 9999", "PUBLISH a b"]);
+    import.cut_over();
+    assert_eq!(dataset(&target), dataset(&source));
+
+    run(&target, &["FLUSHALL"]);
+    let import = Import::follow(&source[0], &target[0]);
+    source[1].kill();
+    import.expect(false, "The source has failed over or stopped");
+    assert!(format!("{:?}", target[0].connect().line("CONFIG GET import-mode")).contains("\"no\""));
+}
+
+/// Starts a server that must exit with an error, and returns its log.
+fn failed_start(dir: &Path, args: &[&str]) -> String {
+    let mut server = ServerProcess::spawn(Command::new(AIKV).args(["--dir", "."]).args(args), dir, 0);
+    assert!(!server.wait_for_exit().success());
+    server.log()
+}
+
+#[test]
+fn new_node_refuses_standalone_files_with_data() {
+    for (appendonly, command, file) in [("no", "SAVE", "dump.rdb"), ("yes", "PING", "appendonlydir")] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = ["--appendonly", appendonly, "--save", ""];
+        let mut server = [ServerProcess::aikv(dir.path(), &options)];
+        run(&server, &["SET a precious", command]);
+        server[0].shut_down(b"NOSAVE");
+        let log = failed_start(dir.path(), &["--port", &free_port().to_string(), "--cluster-enabled", "yes"]);
+        assert!(log.contains(&format!("{file} with data, which a cluster node does not load")), "{log}");
+        assert_eq!(text(ServerProcess::aikv(dir.path(), &options).connect().line("GET a")), "precious");
+    }
+}
+
+#[test]
+fn standalone_server_reports_node_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    // Files without data do not stop a new node.
+    ServerProcess::aikv(dir.path(), &["--appendonly", "yes"]).shut_down(b"SAVE");
+    let bus = free_port().to_string();
+    let mut node = ServerProcess::aikv(dir.path(), &["--cluster-enabled", "yes", "--cluster-port", &bus]);
+    node.shut_down(b"NOSAVE");
+    let log = failed_start(dir.path(), &["--port", &node.port.to_string()]);
+    assert!(log.contains("contains the data of a cluster node"), "{log}");
+    let log = ServerProcess::aikv(dir.path(), &[]).log();
+    assert!(log.contains(&format!("To start that node instead, use port {}", node.port)), "{log}");
+}
+
+#[test]
+fn node_keeps_appendonly_and_waitaof_waits_for_wal_fsync() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--appendonly", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(1);
+    cluster.run_ok(1, &format!("CLUSTER REPLICATE {}", text(cluster.run(0, "CLUSTER MYID"))));
+    let mut client = cluster.nodes[0].connect();
+    wait_until("the replica", || client.info("slave0").contains("state=online"));
+    assert_eq!(client.info("aof_enabled"), "1");
+    assert!(format!("{:?}", client.line("CONFIG GET appendonly")).contains("\"yes\""));
+    let counts = |local, replicas| Reply::Array(vec![Reply::Int(local), Reply::Int(replicas)]);
+    client.line("SET a 1");
+    assert_eq!(client.line("WAITAOF 0 0 0"), counts(0, 0), "no fsync has been confirmed");
+    assert_eq!(client.line("WAITAOF 1 1 0"), counts(1, 1));
+    assert!(!cluster.dirs[0].path().join("appendonlydir").exists(), "the WAL replaces the AOF");
+    client.line("CONFIG SET appendonly no");
+    assert!(matches!(client.line("WAITAOF 1 0 0"), Reply::Error(_)));
+}
