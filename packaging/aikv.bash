@@ -119,6 +119,8 @@ _aikv() {
             --client-query-buffer-limit
             --maxmemory-clients
             --proto-max-bulk-len
+            --request-memory-limit
+            --request-work-limit
             --max-new-connections-per-cycle
             --max-new-tls-connections-per-cycle
             --tracking-table-max-keys

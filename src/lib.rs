@@ -7,6 +7,7 @@
 
 mod acl;
 mod aof;
+mod budget;
 mod client;
 mod client_id;
 mod command;

@@ -208,7 +208,14 @@ impl Clients {
         client.buffer_stats.soft_limit_since = since;
         let too_long =
             since.is_some_and(|since| now.ms_since(since) > limit.soft_seconds.saturating_mul(1000));
-        if (hard || too_long) && client.close != Some(CloseMode::Now) {
+        if hard || too_long {
+            self.close_for_output(client);
+        }
+    }
+
+    /// Marks a client for closing because its output is too large.
+    pub(crate) fn close_for_output(&mut self, client: &mut Client) {
+        if client.close != Some(CloseMode::Now) {
             log::warn!(
                 "Client id={} addr={} closed for overcoming of output buffer limits.",
                 client.id,

@@ -124,6 +124,9 @@ const RANDOM_COUNT: CmdError = CmdError::new(
     "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
 );
 
+/// The work of picking one random element.
+pub(crate) const PICK_STEPS: usize = 2;
+
 /// Returns the number of elements to pick for a negative count, which allows duplicates.
 pub(crate) fn repeated_count(count: i64) -> Result<usize, CmdError> {
     let picks = count.unsigned_abs();

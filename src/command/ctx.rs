@@ -4,14 +4,23 @@
 //! keyspace, and sets [`Propagate`] to control what the AOF and replicas receive.
 
 use super::error::CmdError;
+use crate::budget::{Budget, COPIES_OF_A_WRITE};
 use crate::config::Config;
 use crate::keyspace::change_log::Subscribers;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
-use crate::value::list;
+use crate::value::{self, list};
 use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_collections::hash::hash_key;
+use std::collections::HashSet;
 use std::ops::Range;
+
+/// A command with at most this many keys is not checked for repeated keys.
+const UNCHECKED_KEYS_MAX: usize = 4;
+/// Bytes of a collection that take one step to process.
+const COLLECTION_BYTES_PER_STEP: usize = 4;
+/// Approximate size of the keywords, numbers and framing of a propagated command.
+const PROPAGATED_COMMAND_BYTES: usize = 160;
 
 /// How a command is propagated to the AOF and to replicas.
 #[derive(Default)]
@@ -46,10 +55,10 @@ pub struct Ctx<'a> {
     /// True if the command comes from the AOF, the primary or an import source. Such a command was already
     /// validated when it first ran.
     pub is_applying: bool,
-    /// Output buffer size in bytes at which the client is disconnected.
-    pub max_output_bytes: usize,
+    /// The memory and work that the request may still use.
+    pub budget: &'a Budget,
     /// The key hash computed during prefetching.
-    hash_hint: KeyHashHint,
+    pub hash_hint: KeyHashHint,
 }
 
 /// The hash of one key argument, computed during prefetching so that the command need not compute it again.
@@ -67,8 +76,8 @@ impl<'a> Ctx<'a> {
         args: Args<'a>,
         reply: &'a mut Reply,
         config: &'a Config,
+        budget: &'a Budget,
         name: &'static str,
-        hash_hint: KeyHashHint,
     ) -> Self {
         let propagate = Propagate::Verbatim;
         Ctx {
@@ -82,8 +91,8 @@ impl<'a> Ctx<'a> {
             in_script: false,
             reads_all_keys: true,
             is_applying: false,
-            max_output_bytes: usize::MAX,
-            hash_hint,
+            budget,
+            hash_hint: KeyHashHint::default(),
         }
     }
 
@@ -102,10 +111,19 @@ impl<'a> Ctx<'a> {
         }
     }
 
-    /// Returns the number of pending output bytes beyond which a handler may abandon its reply, because the
-    /// client will be disconnected anyway.
-    pub(crate) fn max_reply_bytes(&self) -> usize {
-        if self.in_script { usize::MAX } else { self.max_output_bytes }
+    /// Charges for processing a value again each time that its key is repeated among these arguments.
+    /// Returns the total size of the repeated values in bytes.
+    pub(crate) fn charge_repeated_keys(&self, keys: Range<usize>) -> Result<usize, CmdError> {
+        if keys.len() <= UNCHECKED_KEYS_MAX {
+            return Ok(0);
+        }
+        let (mut seen, mut total_bytes) = (HashSet::with_capacity(keys.len()), 0);
+        for at in keys.filter(|at| !seen.insert(self.args.get(*at))) {
+            let bytes = self.ks.peek(self.db, self.key(at)).map_or(0, |entry| value::memory_bytes(&entry));
+            self.budget.charge(bytes / COLLECTION_BYTES_PER_STEP)?;
+            total_bytes += bytes;
+        }
+        Ok(total_bytes)
     }
 
     /// Parses argument `i` as an integer.
@@ -145,6 +163,16 @@ impl<'a> Ctx<'a> {
     /// can skip building those commands.
     pub(crate) fn is_propagating(&self) -> bool {
         self.ks.changes.subscriptions.contains(Subscribers::PROPAGATION)
+    }
+
+    /// Returns the memory that it takes to propagate one command whose names have `name_bytes` in total. A
+    /// command that is propagated once per element repeats its key, and must reserve this for each of them.
+    pub(crate) fn propagation_bytes(&self, name_bytes: usize) -> usize {
+        if self.is_propagating() {
+            (COPIES_OF_A_WRITE - 1) * (PROPAGATED_COMMAND_BYTES + name_bytes)
+        } else {
+            0
+        }
     }
 
     /// Propagates `argv` instead of the original command. Does not allocate if propagation has no consumer.

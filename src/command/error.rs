@@ -3,6 +3,7 @@
 //! A handler returns a [`CmdError`] with `?`. The server then discards any partial reply and writes the
 //! error.
 
+use crate::budget::Exceeded;
 use crate::resp::Args;
 
 /// An error reply: the code and the message, without the leading `-`.
@@ -52,6 +53,12 @@ impl CmdError {
     /// Returns the error code, such as `ERR` or `WRONGTYPE`, for INFO errorstats.
     pub fn code(&self) -> &[u8] {
         code_of(self.as_bytes())
+    }
+}
+
+impl From<Exceeded> for CmdError {
+    fn from(limit: Exceeded) -> CmdError {
+        CmdError::new(limit.message())
     }
 }
 

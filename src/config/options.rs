@@ -114,6 +114,13 @@ options_with_ignored! {
         /// Maximum size of a single command argument.
         "proto-max-bulk-len" proto_max_bulk_len: usize = 512 << 20, Memory { min: 1 << 20, max: SIGNED_MAX },
             MODIFIABLE;
+        /// Maximum memory that one command, transaction or script may allocate, including its reply.
+        /// 0 selects four times `maxmemory`, but at least 256mb and at most half of the machine's memory.
+        /// Without `maxmemory`, 0 selects half of the machine's memory.
+        "request-memory-limit" request_memory_limit: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
+        /// Maximum work that one command or transaction may spend on JSON paths, glob patterns, repeated
+        /// keys and similar arguments, in steps of about 10 nanoseconds. 0 means no limit.
+        "request-work-limit" request_work_limit: u64 = 30_000_000, int(0, LONG_MAX), MODIFIABLE;
         /// Maximum number of plaintext connections accepted per event loop iteration.
         "max-new-connections-per-cycle" max_new_connections_per_cycle: u32 = 10, int(1, 1000), MODIFIABLE;
         /// Maximum number of TLS connections accepted per event loop iteration.
@@ -439,7 +446,7 @@ options_with_ignored! {
         "busy-reply-threshold" busy_reply_threshold: u64 = 5000, int(0, LONG_MAX), MODIFIABLE,
             aliases: &["lua-time-limit"];
         /// Memory limit for Lua. A script that exceeds it fails. 0 means no limit.
-        /// The limit applies separately to EVAL scripts and to functions.
+        /// The limit applies separately to EVAL scripts and to functions. `request-memory-limit` applies too.
         "lua-memory-limit" lua_memory_limit: u64 = 1 << 30, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
             apply: ApplyHook::Scripts;
     }

@@ -4,7 +4,11 @@
 //! Changes without a subscriber are not stored, so an ordinary write only increments a counter.
 
 use crate::config::NotifyFlags;
-use crate::resp::OwnedArgs;
+use crate::resp::{Args, OwnedArgs};
+
+/// As in Redis, each expired field is propagated as its own HDEL. The fields of a longer key share one, so
+/// that the copies of the key cannot exhaust memory.
+const REPEATED_KEY_BYTES_MAX: usize = 64;
 
 bitflags::bitflags! {
     /// Keyspace event classes, one per flag character of `notify-keyspace-events`.
@@ -220,8 +224,17 @@ impl ChangeLog {
 
     /// Queues an HDEL for propagation after a hash field expired.
     pub(crate) fn record_field_removal(&mut self, db: usize, key: &[u8], field: &[u8]) {
-        if self.subscriptions.contains(Subscribers::PROPAGATION) {
-            self.implicit_deletes.push((db, OwnedArgs::from_slices(&[b"HDEL", key, field])));
+        if !self.subscriptions.contains(Subscribers::PROPAGATION) {
+            return;
+        }
+        let is_same_hash = |args: Args<'_>| args.len() > 2 && args.get(1) == key;
+        match self.implicit_deletes.last_mut() {
+            Some((last_db, last))
+                if key.len() > REPEATED_KEY_BYTES_MAX && *last_db == db && is_same_hash(last.as_args()) =>
+            {
+                last.push(field);
+            }
+            _ => self.implicit_deletes.push((db, OwnedArgs::from_slices(&[b"HDEL", key, field]))),
         }
     }
 

@@ -77,6 +77,7 @@ mod tests {
             unix_seconds: 0,
             value: 0,
             args: vec![b"a\"\\\n\x00\xff\xc3\xa4</script>".to_vec()],
+            flags: crate::command::spec::SPEC.flags,
             argc: 1,
             client_addr: String::new(),
             client_name: Vec::new(),

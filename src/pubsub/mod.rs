@@ -197,10 +197,9 @@ impl Pubsub {
         patterns.filter(move |(pattern, _)| glob::matches(pattern, channel, Case::Sensitive))
     }
 
-    /// Returns the names that have subscribers and match `pattern`, sorted.
-    pub(crate) fn active(&self, kind: SubscriptionKind, pattern: Option<&[u8]>) -> Vec<&ChannelName> {
-        let is_match = |name: &&ChannelName| pattern.is_none_or(|p| glob::matches(p, name, Case::Sensitive));
-        let mut names: Vec<&ChannelName> = self.names[kind as usize].keys().filter(is_match).collect();
+    /// Returns the names that have subscribers, sorted.
+    pub(crate) fn active(&self, kind: SubscriptionKind) -> Vec<&ChannelName> {
+        let mut names: Vec<&ChannelName> = self.names[kind as usize].keys().collect();
         names.sort_unstable();
         names
     }

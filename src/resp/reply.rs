@@ -13,6 +13,15 @@ pub(crate) const SHARED_BYTES_MIN: usize = 16 * 1024;
 /// Pushes below this size are always copied, which is cheaper than tracking a shared reference.
 const PUSH_SHARED_BYTES_MIN: usize = 128;
 
+/// A reply of this size is accepted regardless of the limit.
+const ALWAYS_ALLOWED_BYTES: usize = 16 * 1024;
+
+/// Maximum size of the framing of a value, or of a line that holds a number.
+const FRAME_BYTES_MAX: usize = 32;
+
+/// A buffer of at least this capacity is shrunk when a reply is discarded.
+const SHRINK_MIN_BYTES: usize = 1 << 20;
+
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Proto {
@@ -41,7 +50,6 @@ pub(crate) struct ReplyMark {
 }
 
 /// A client's output buffer, with methods that append RESP values.
-#[derive(Default)]
 pub struct Reply {
     buf: Vec<u8>,
     /// Bytes of `buf` already sent.
@@ -50,11 +58,27 @@ pub struct Reply {
     shared: VecDeque<(usize, Bytes)>,
     shared_bytes: usize,
     pub proto: Proto,
+    /// The size in KiB beyond which `buf` does not grow. 0 means that a write has been dropped. The unit
+    /// lets the field fit in the padding.
+    limit_kib: u32,
+}
+
+impl Default for Reply {
+    fn default() -> Self {
+        Reply::new(Proto::default())
+    }
 }
 
 impl Reply {
     pub fn new(proto: Proto) -> Self {
-        Reply { proto, ..Reply::default() }
+        Reply {
+            buf: Vec::new(),
+            sent: 0,
+            shared: VecDeque::new(),
+            shared_bytes: 0,
+            proto,
+            limit_kib: u32::MAX,
+        }
     }
 
     /// Returns the number of unsent bytes.
@@ -234,19 +258,90 @@ impl Reply {
         self.buf = Vec::with_capacity(capacity);
     }
 
+    // ---- limits ----
+
+    /// Returns the unsent bytes in the inline buffer.
+    #[inline]
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.buf.len() - self.sent
+    }
+
+    /// Returns the unused capacity of the inline buffer in bytes.
+    #[inline]
+    pub(crate) fn spare_bytes(&self) -> usize {
+        self.buf.capacity() - self.buf.len()
+    }
+
+    /// Limits the unsent bytes in the inline buffer. Writes that would grow it further are dropped. The
+    /// caller must check [`Reply::is_full`] afterward, and discard the reply if that returns true.
+    #[inline]
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
+        let end = self.sent.saturating_add(bytes).max(self.buf.len() + ALWAYS_ALLOWED_BYTES);
+        self.limit_kib = u32::try_from(end / 1024 + 2).unwrap_or(u32::MAX);
+    }
+
+    #[inline]
+    pub(crate) fn remove_limit(&mut self) {
+        self.limit_kib = u32::MAX;
+    }
+
+    /// Returns true if the reply has reached its limit. A loop that can write much more than the data that
+    /// it reads should then stop.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        self.buf.len() / 1024 >= self.limit_kib as usize
+    }
+
+    /// Returns the size of the shared values since `mark`, without the largest. One value of any size can
+    /// therefore be read.
+    pub(crate) fn repeated_shared_bytes(&self, mark: ReplyMark) -> usize {
+        let sizes = self.shared.iter().skip(mark.shared).map(|(_, bytes)| bytes.len());
+        sizes.clone().sum::<usize>() - sizes.max().unwrap_or(0)
+    }
+
+    /// Like [`Reply::rewind`], but also frees the memory of a large reply.
+    #[cold]
+    pub(crate) fn discard_since(&mut self, mark: ReplyMark) {
+        self.rewind(mark);
+        if self.buf.capacity() >= SHRINK_MIN_BYTES && self.buf.len() < self.buf.capacity() / 2 {
+            self.buf.shrink_to_fit();
+        }
+    }
+
+    /// Makes room for `bytes` more. Returns false if the limit does not allow that.
+    #[inline]
+    fn make_room(&mut self, bytes: usize) -> bool {
+        bytes <= self.spare_bytes() || self.grow(bytes)
+    }
+
+    /// Doubles the buffer as `Vec` does, but not beyond the limit.
+    #[cold]
+    fn grow(&mut self, bytes: usize) -> bool {
+        let (needed, limit) = (self.buf.len() + bytes, self.limit_kib as usize * 1024);
+        if needed > limit {
+            self.limit_kib = 0;
+            return false;
+        }
+        let capacity = (2 * self.buf.capacity()).clamp(needed, limit);
+        self.buf.reserve_exact(capacity - self.buf.len());
+        true
+    }
+
     // ---- writing ----
 
     /// Appends bytes that are already RESP-encoded.
     #[inline]
     pub(crate) fn raw(&mut self, bytes: &[u8]) {
-        self.buf.extend_from_slice(bytes);
+        if self.make_room(bytes.len()) {
+            self.buf.extend_from_slice(bytes);
+        }
     }
 
     /// Appends an encoded push that is sent to many clients. The push is shared if it is large or if copying
     /// it would grow the buffer. A backlog of pushes is then stored once for all clients and freed as soon as
     /// it is sent.
     pub(crate) fn encoded(&mut self, bytes: &Bytes) {
-        let spare = self.buf.capacity() - self.buf.len();
+        let spare = self.spare_bytes();
         if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= spare && bytes.len() < SHARED_BYTES_MIN {
             if !self.buf.is_empty() {
                 // Prefetch for the next push, which comes after all other subscribers have been served. This
@@ -269,7 +364,7 @@ impl Reply {
     /// Appends a simple string. `text` must not contain CR or LF.
     pub(crate) fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']));
-        self.buf.push(b'+');
+        self.raw(b"+");
         self.raw(text.as_bytes());
         self.raw(b"\r\n");
     }
@@ -286,7 +381,7 @@ impl Reply {
 
     /// Appends a line with CR and LF replaced by spaces, so that client-supplied text cannot forge a reply.
     fn sanitized_line(&mut self, first: u8, text: &[u8]) {
-        self.buf.push(first);
+        self.raw(&[first]);
         let start = self.buf.len();
         self.raw(text);
         for byte in &mut self.buf[start..] {
@@ -311,7 +406,9 @@ impl Reply {
     /// Appends a bulk string by copying it.
     #[inline]
     pub(crate) fn bulk(&mut self, bytes: &[u8]) {
-        push_arg(&mut self.buf, bytes);
+        if self.make_room(bytes.len() + FRAME_BYTES_MAX) {
+            push_arg(&mut self.buf, bytes);
+        }
     }
 
     /// Appends a bulk string, without copying it if it has at least [`SHARED_BYTES_MIN`] bytes.
@@ -389,6 +486,9 @@ impl Reply {
 
     /// Appends a double (RESP2: a bulk string).
     pub(crate) fn double(&mut self, value: f64) {
+        if !self.make_room(2 * FRAME_BYTES_MAX) {
+            return;
+        }
         if self.proto == Proto::Resp3 {
             self.buf.push(b',');
             num::push_f64(&mut self.buf, value);
@@ -415,7 +515,7 @@ impl Reply {
         if self.proto == Proto::Resp2 {
             return self.bulk(text);
         }
-        self.buf.push(b',');
+        self.raw(b",");
         self.raw(text);
         self.raw(b"\r\n");
     }
@@ -445,7 +545,7 @@ impl Reply {
             Proto::Resp3 => {
                 self.header(b'=', text.len() as i64 + 4);
                 self.raw(&format.as_bytes()[..3]);
-                self.buf.push(b':');
+                self.raw(b":");
                 self.raw(text);
                 self.raw(b"\r\n");
             }
@@ -458,6 +558,9 @@ impl Reply {
         let mut tmp = Reply::new(self.proto);
         head(&mut tmp);
         let added = tmp.buf.len();
+        if !self.make_room(added) {
+            return;
+        }
         self.buf.splice(mark.len..mark.len, tmp.buf);
         for (position, _) in self.shared.iter_mut().skip(mark.shared) {
             *position += added;
@@ -467,7 +570,9 @@ impl Reply {
     /// Appends a type byte, a number and CRLF.
     #[inline]
     fn header(&mut self, kind: u8, n: i64) {
-        push_line(&mut self.buf, kind, n);
+        if self.make_room(FRAME_BYTES_MAX) {
+            push_line(&mut self.buf, kind, n);
+        }
     }
 }
 

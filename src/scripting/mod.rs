@@ -12,9 +12,6 @@ use functions::Functions;
 
 pub(crate) use aikv_lua::{CallArg, ReplyWriter, ScriptError, ScriptStep};
 
-/// The error for a return value whose reply would exceed `lua-memory-limit`.
-const REPLY_TOO_LONG: &[u8] = b"ERR Script reply exceeds lua-memory-limit";
-
 /// Identifies the script or function being run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScriptTarget {
@@ -71,6 +68,11 @@ impl Scripts {
         self.functions.set_limit(bytes);
     }
 
+    /// Returns the size of both Lua heaps in bytes.
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.cache.vm.used_bytes() + self.functions.vm.used_bytes()
+    }
+
     /// Returns true if a script is running or suspended.
     pub(crate) fn is_running(&self) -> bool {
         self.run.is_some()
@@ -121,8 +123,9 @@ impl Scripts {
     }
 
     /// Writes the next chunk of the script's return value to `out`. Returns `None` if more remains, in which
-    /// case the caller must call again. Otherwise ends the run and returns its result.
-    pub fn finish(&mut self, out: &mut dyn ReplyWriter) -> Option<Result<(), ScriptError>> {
+    /// case the caller must call again. Otherwise ends the run and returns its result. `too_long` is the
+    /// error for a value that exceeds the memory limit.
+    pub fn finish(&mut self, out: &mut dyn ReplyWriter, too_long: &str) -> Option<Result<(), ScriptError>> {
         let failure = match self.vm().outcome() {
             ScriptOutcome::Value => match self.vm().write_result(out) {
                 WriteProgress::Partial => return None,
@@ -130,9 +133,7 @@ impl Scripts {
                     self.clear_run();
                     return Some(Ok(()));
                 }
-                WriteProgress::TooLong => {
-                    ScriptError { text: REPLY_TOO_LONG.to_vec(), ..ScriptError::default() }
-                }
+                WriteProgress::TooLong => ScriptError { text: too_long.into(), ..ScriptError::default() },
             },
             ScriptOutcome::Error(failure) => failure,
             ScriptOutcome::Raised(mut failure) => {
@@ -154,7 +155,8 @@ impl Scripts {
         Some(Err(failure))
     }
 
-    fn clear_run(&mut self) {
+    /// Ends the run of a script that has returned, and discards what remains of its value.
+    pub(crate) fn clear_run(&mut self) {
         self.vm().reset();
         self.run = None;
     }

@@ -3,6 +3,7 @@
 //! `Server::refresh_derived_state` after changing any input instead of writing these values directly.
 
 use super::Server;
+use crate::budget::BudgetLimits;
 use crate::client::AdmissionFlags;
 use crate::client::limits::{ClientLimits, client_memory_max};
 use crate::config::Appendfsync;
@@ -20,6 +21,7 @@ impl Server {
         self.active_checks = self.compute_active_checks();
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
         self.slow_threshold_ns = self.compute_slow_threshold_ns();
+        self.budget.set_limits(BudgetLimits::from_config(&self.config));
         self.refresh_expire_policy();
         let had_limit = self.clients.limits.memory_max > 0;
         self.clients.limits = self.compute_client_limits();

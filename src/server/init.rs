@@ -9,6 +9,7 @@ use super::exec::state::ExecutionUnit;
 use super::lifecycle::Lifecycle;
 use super::scripting::state::ScriptState;
 use crate::acl::{Acl, CommandCatalog};
+use crate::budget::{Budget, BudgetLimits};
 use crate::client::{AdmissionFlags, BlockedClients, Clients};
 use crate::config::Config;
 use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
@@ -38,6 +39,7 @@ impl Server {
         let acl = Acl::new(CommandCatalog::new(table.commands().iter().map(|c| c.spec).collect()));
         let stats = Stats::new(table.commands().len());
         let scripting = ScriptState::new(config.lua_memory_limit as usize, seed);
+        let budget = Budget::new(BudgetLimits::from_config(&config));
         let mut server = Server {
             config,
             keyspace,
@@ -46,6 +48,7 @@ impl Server {
             table,
             handlers,
             unit: ExecutionUnit::default(),
+            budget,
             blocked: BlockedClients::default(),
             lifecycle: Lifecycle::default(),
             acl,
@@ -83,6 +86,8 @@ impl Server {
         self.env.process.started_mono = self.time.now.mono();
         self.apply_all();
         self.load_users()?;
+        // The limits for unauthenticated clients depend on the default user.
+        self.refresh_derived_state();
         self.stats.memory.startup = aikv_sys::alloc::used_memory();
         Ok(())
     }

@@ -26,6 +26,7 @@ mod tls;
 
 use self::exec::state::{ExecutionUnit, ResolvedCommand};
 use crate::acl::Acl;
+use crate::budget::Budget;
 use crate::client::{AdmissionFlags, BlockedClients, Client, Clients};
 use crate::command::table::{Command, CommandTable, ScriptSource};
 use crate::command::{CmdResult, Propagate};
@@ -92,6 +93,8 @@ pub struct Server {
     handlers: Vec<ServerFn>,
     /// The current execution unit.
     pub unit: ExecutionUnit,
+    /// The memory and work that the current execution unit may still use.
+    pub budget: Budget,
     /// Blocked clients and watched keys.
     pub blocked: BlockedClients,
     /// Loading, pause, replica and shutdown state.

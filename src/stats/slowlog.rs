@@ -1,5 +1,6 @@
 //! The command logs: slow commands (`slowlog-log-slower-than`), large requests and large replies.
 
+use crate::command::spec::Flags;
 use std::collections::VecDeque;
 
 /// Maximum number of arguments stored per entry.
@@ -17,6 +18,8 @@ pub struct SlowLogEntry {
     pub value: u64,
     /// The arguments, truncated and with secrets redacted.
     pub args: Vec<Vec<u8>>,
+    /// The flags of the command, which determine who may see the arguments.
+    pub flags: Flags,
     /// The original number of arguments.
     pub argc: usize,
     pub client_addr: String,

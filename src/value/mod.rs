@@ -488,6 +488,12 @@ pub(crate) fn reply(value: ListpackValue<'_>, reply: &mut Reply) {
     }
 }
 
+/// Returns the approximate number of bytes that [`reply`] writes.
+pub(crate) fn reply_bytes(value: ListpackValue<'_>) -> usize {
+    const FRAME_BYTES: usize = 8;
+    value.bytes(&mut DigitBuffer::default()).len() + FRAME_BYTES
+}
+
 /// Calls `each` for a uniformly random subset of `count` out of `len` items, in their original order. Uses
 /// selection sampling (Knuth, The Art of Computer Programming, 3.4.2, algorithm S).
 fn sample_in_order<T>(

@@ -23,6 +23,10 @@ pub(crate) trait ModuleValue {
     fn save(&self, emit: &mut dyn FnMut(ModuleField<'_>));
     /// Returns a command that recreates the value under `key`, for AOF rewrites without an RDB preamble.
     fn rewrite_command(&self, key: &[u8]) -> Vec<Vec<u8>>;
+
+    /// Returns the approximate size of the output of [`ModuleValue::save`]. If parts of the value are shared,
+    /// this can be much more than its memory usage.
+    fn saved_bytes(&self) -> usize;
 }
 
 /// One field in the RDB encoding of a module value.

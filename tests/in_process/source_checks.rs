@@ -11,6 +11,7 @@ const LAYERS: &[&str] = &[
     "client_id",
     "progress_bar",
     "config",
+    "budget",
     "resp",
     "tls",
     "value",

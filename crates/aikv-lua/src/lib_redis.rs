@@ -21,6 +21,9 @@ pub(super) const REPL_REPLICA: u8 = 2;
 /// `redis.set_repl` flag: propagate writes to both the AOF and replicas.
 pub(super) const REPL_ALL: u8 = REPL_AOF | REPL_REPLICA;
 
+/// `redis.log` truncates its message to this size. The logger copies a message several times.
+const LOG_LINE_BYTES_MAX: usize = 1 << 20;
+
 /// The `redis.log` levels, indexed by their numeric value.
 const LOG_LEVELS: [(&[u8], log::Level); 4] = [
     (b"LOG_DEBUG", log::Level::Trace),
@@ -271,6 +274,7 @@ unsafe extern "C-unwind" fn log_line(l: LuaState) -> c_int {
     for i in 2..=count {
         if ffi::lua_isstring(l, i) != 0 {
             let text = bytes_at(l, i);
+            let text = &text[..text.len().min(LOG_LINE_BYTES_MAX.saturating_sub(buffer(l).len()))];
             check_buffer(l, text.len() + 1);
             if !buffer(l).is_empty() {
                 buffer(l).push(b' ');

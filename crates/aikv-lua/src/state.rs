@@ -21,6 +21,8 @@ pub(super) const HOOK_INSTRUCTIONS: c_int = 10_000;
 const TABLE_WEIGHT_BYTES: usize = 16 * 1024 * 1024;
 /// The shared buffer is freed at the end of a script if its capacity exceeds this.
 const BUFFER_KEPT_BYTES: usize = 64 * 1024;
+/// Room in the shared buffer for brackets and separators, which are appended without a check.
+const BUFFER_SLACK_BYTES: usize = 4096;
 
 /// A standard library function that its sandboxed replacement calls after additional checks.
 #[derive(Clone, Copy)]
@@ -151,11 +153,17 @@ pub(super) unsafe fn push_buffer(l: LuaState) {
     buffer(l).clear();
 }
 
-/// Raises a Lua error if adding `more` bytes to the buffer would exceed the memory limit.
+/// Makes room for `more` bytes in the buffer, or raises a Lua error if that would exceed the memory limit.
 pub(super) unsafe fn check_buffer(l: LuaState, more: usize) {
     let ctx = context(l);
-    let buffered = (*ctx).buffer.len().saturating_add(more);
-    if (*ctx).limit > 0 && buffered.saturating_add((*ctx).used) > (*ctx).limit {
+    let max = if (*ctx).limit > 0 { (*ctx).limit.saturating_sub((*ctx).used) } else { usize::MAX };
+    let buffer = &mut (*ctx).buffer;
+    let needed = buffer.len().saturating_add(more).saturating_add(BUFFER_SLACK_BYTES);
+    // Doubling must not take the capacity beyond the limit either.
+    let fits = needed <= max
+        && (needed <= buffer.capacity()
+            || buffer.try_reserve_exact((2 * buffer.capacity()).clamp(needed, max) - buffer.len()).is_ok());
+    if !fits {
         trim_buffer(ctx);
         error(l, c"not enough memory");
     }

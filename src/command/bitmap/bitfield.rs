@@ -200,7 +200,7 @@ fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
         return Err(ONLY_GET);
     }
     let reply = &mut *ctx.reply;
-    let changes = modify_padded(ctx.ks, ctx.db, key, len_for_bit(last), |bytes, length| {
+    let changes = modify_padded(ctx.ks, ctx.budget, ctx.db, key, len_for_bit(last), |bytes, length| {
         reply.array(ops.len());
         let changed = ops.iter().filter(|op| op.run(bytes, reply) == Change::Written);
         // Growing the string is a change too, and must be propagated.

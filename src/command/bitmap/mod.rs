@@ -8,6 +8,7 @@ use super::error::{self, CmdError, CmdResult};
 use super::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key, range};
 use super::string::range::{LengthChange, modify_padded};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
+use crate::budget::COPIES_OF_A_WRITE;
 use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use crate::resp::OwnedArgs;
@@ -142,7 +143,7 @@ fn setbit(ctx: &mut Ctx<'_>) -> CmdResult {
         _ => return Err(BAD_BIT),
     };
     let key = ctx.key(1);
-    let (old, length) = modify_padded(ctx.ks, ctx.db, key, len_for_bit(at), |bytes, length| {
+    let (old, length) = modify_padded(ctx.ks, ctx.budget, ctx.db, key, len_for_bit(at), |bytes, length| {
         let old = bits::bit(bytes, at);
         bits::put_bit(bytes, at, value);
         (old, length)
@@ -256,7 +257,6 @@ fn bitrangeintarray(ctx: &mut Ctx<'_>) -> CmdResult {
             range_unit = parse_unit(cursor.take()?)?;
         }
     }
-    let bytes_max = ctx.max_reply_bytes();
     let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::String)? else {
         ctx.reply.array(0);
         return Ok(Outcome::Done);
@@ -271,8 +271,7 @@ fn bitrangeintarray(ctx: &mut Ctx<'_>) -> CmdResult {
     let count = if wanted == Bit::Set { ones } else { last - from + 1 - ones }.min(limit);
     ctx.reply.array(count as usize);
     for _ in 0..count {
-        // The client will be disconnected for exceeding its output buffer limit, so stop early.
-        if ctx.reply.pending_bytes() > bytes_max {
+        if ctx.reply.is_full() {
             break;
         }
         let at = bits::find(bytes, wanted, from, last).expect("the bits were counted above");
@@ -311,6 +310,7 @@ const OPS: &[(&str, BitopKind)] = &[
 fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
     let arg = ctx.args.get(1);
     let &(name, op) = OPS.iter().find(|(name, _)| is_keyword(arg, name)).ok_or(error::SYNTAX)?;
+    ctx.charge_repeated_keys(3..ctx.args.len())?;
     let mut result = match op {
         BitopKind::All(op) => combine_keys(ctx, 3, op)?,
         BitopKind::Not if ctx.args.len() != 4 => return Err(NOT_NEEDS_ONE_KEY),
@@ -336,6 +336,10 @@ fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
         BitopKind::One => bits_set_once(ctx)?,
     };
     result.shrink_to_fit();
+    let is_propagated_by_value = !matches!(op, BitopKind::All(_) | BitopKind::Not) && ctx.is_propagating();
+    if is_propagated_by_value {
+        ctx.budget.reserve(result.len() * COPIES_OF_A_WRITE)?;
+    }
     let (key, len) = (ctx.key(2), result.len());
     if len > 0 {
         ctx.ks.set(ctx.db, key, ValueType::String, NewPayload::Blob(result), TtlUpdate::Clear);
@@ -343,7 +347,7 @@ fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
     } else if ctx.ks.remove(ctx.db, key, DeleteReason::Server) {
         ctx.ks.record_write(ctx.db, key.bytes, event::DEL);
     }
-    if !matches!(op, BitopKind::All(_) | BitopKind::Not) {
+    if is_propagated_by_value {
         propagate_result(ctx, key);
     }
     ctx.reply.len_int(len);
@@ -352,9 +356,6 @@ fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// Propagates the result as SET or DEL, because Redis before 8.2 does not support the operation.
 fn propagate_result(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
-    if !ctx.is_propagating() {
-        return;
-    }
     let mut digits = Digits::default();
     let command = match ctx.ks.peek(ctx.db, key) {
         Some(entry) => OwnedArgs::from_slices(&[b"SET", key.bytes, string::bytes(&entry, &mut digits)]),

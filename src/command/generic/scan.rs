@@ -1,5 +1,6 @@
 //! SCAN, KEYS and RANDOMKEY, and the options that SCAN shares with SSCAN, HSCAN and ZSCAN.
 
+use crate::budget::Budget;
 use crate::command::args::ArgCursor;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
@@ -7,7 +8,6 @@ use crate::command::{Ctx, DataFn, Outcome};
 use crate::keyspace::HashedKey;
 use crate::resp::Reply;
 use crate::value::{ValueType, entry_type};
-use aikv_sys::util::glob::{self, Case};
 use aikv_sys::util::num;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
@@ -81,16 +81,19 @@ pub(crate) struct ScanOptions<'a> {
     kind: Option<Option<ValueType>>,
     /// NOVALUES or NOSCORES.
     pub no_values: bool,
+    budget: &'a Budget,
 }
 
 impl<'a> ScanOptions<'a> {
     /// Parses the options, starting at argument `from`.
     pub(crate) fn parse(
         args: crate::resp::Args<'a>,
+        budget: &'a Budget,
         from: usize,
         target: ScanTarget,
     ) -> Result<Self, CmdError> {
-        let mut options = ScanOptions { count: DEFAULT_COUNT, pattern: None, kind: None, no_values: false };
+        let mut options =
+            ScanOptions { count: DEFAULT_COUNT, pattern: None, kind: None, no_values: false, budget };
         let mut cursor = ArgCursor::new(args, from);
         while !cursor.is_done() {
             if cursor.remaining() >= 2 && cursor.take_keyword("count") {
@@ -122,7 +125,7 @@ impl<'a> ScanOptions<'a> {
     /// Returns true if `name` passes the MATCH filter.
     #[inline]
     pub(crate) fn is_match(&self, name: &[u8]) -> bool {
-        self.pattern.is_none_or(|pattern| glob::matches(pattern, name, Case::Sensitive))
+        self.pattern.is_none_or(|pattern| self.budget.matches_glob(pattern, name))
     }
 }
 
@@ -156,7 +159,7 @@ pub(crate) fn reply_scan(reply: &mut Reply, write_elements: impl FnOnce(&mut Rep
 
 fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_cursor(ctx.args.get(1))?;
-    let options = ScanOptions::parse(ctx.args, 2, ScanTarget::Keys)?;
+    let options = ScanOptions::parse(ctx.args, ctx.budget, 2, ScanTarget::Keys)?;
     let (ks, db) = (&mut *ctx.ks, ctx.db);
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
@@ -173,7 +176,7 @@ fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (pattern, bytes_max) = (ctx.args.get(1), ctx.max_reply_bytes());
+    let pattern = ctx.args.get(1);
     let mark = ctx.reply.mark();
     let mut found = 0;
     if !pattern.iter().any(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\')) {
@@ -185,10 +188,10 @@ fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
     } else {
         let all = pattern == b"*";
         for entry in ctx.ks.entries(ctx.db) {
-            if ctx.reply.pending_bytes() > bytes_max {
+            if ctx.reply.is_full() {
                 break;
             }
-            if all || glob::matches(pattern, entry.key(), Case::Sensitive) {
+            if all || ctx.budget.matches_glob(pattern, entry.key()) {
                 ctx.reply.bulk(entry.key());
                 found += 1;
             }

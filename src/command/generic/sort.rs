@@ -3,6 +3,7 @@
 //! The options are parsed into a `Plan`. The elements are copied into one buffer, so that BY and GET can look
 //! up other keys without borrowing the source. The result is written to the reply or stored as a list.
 
+use crate::budget::{BYTES_PER_STEP, COPIES_OF_A_WRITE, Exceeded};
 use crate::command::args::ArgCursor;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
@@ -102,6 +103,13 @@ fn find_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
     true
 }
 
+/// The work of one BY or GET lookup, in steps of the request budget.
+const LOOKUP_STEPS: usize = 5;
+/// The work per element that is not charged, because ordinary options need no more.
+const FREE_STEPS_PER_ELEMENT: usize = 64;
+/// The size of an element in a propagated RPUSH, in addition to its bytes.
+const ELEMENT_OVERHEAD_BYTES: usize = 8;
+
 // ---- options ----
 
 /// A BY or GET pattern, which defines the lookup for each element.
@@ -126,6 +134,16 @@ impl<'a> Pattern<'a> {
         match rest.windows(2).position(|pair| pair == b"->").filter(|at| at + 2 < rest.len()) {
             Some(at) => Pattern::Key { prefix, suffix: &rest[..at], field: Some(&rest[at + 2..]) },
             None => Pattern::Key { prefix, suffix: rest, field: None },
+        }
+    }
+
+    /// Returns the number of bytes that the pattern adds to each lookup.
+    fn len(self) -> usize {
+        match self {
+            Pattern::Element | Pattern::Nothing => 0,
+            Pattern::Key { prefix, suffix, field } => {
+                prefix.len() + suffix.len() + field.map_or(0, <[u8]>::len)
+            }
         }
     }
 }
@@ -369,6 +387,12 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
                 weight = score(&found);
             }
         });
+        if plan.by.is_some() && exists {
+            // Many elements can refer to one large value.
+            ctx.budget.charge((found.len() / BYTES_PER_STEP).saturating_sub(FREE_STEPS_PER_ELEMENT))?;
+            // The buffer of the sort keys doubles when it grows.
+            ctx.budget.reserve(if plan.alpha { elements.bytes.len() + found.len() } else { 0 })?;
+        }
         let text = match (&collation, plan.by) {
             _ if !plan.alpha || !exists => None,
             (Some(collation), _) => Some(elements.add(&collation.sort_key(&found))),
@@ -429,14 +453,26 @@ fn run(ctx: &mut Ctx<'_>, store: Store) -> CmdResult {
     let mut plan = parse(ctx, store)?;
     let mut elements = Elements::default();
     if let Some(range) = load_elements(ctx, &mut plan, &mut elements)? {
+        charge_lookups(ctx, plan.by.as_slice(), &elements)?;
         compute_sort_keys(ctx, &plan, &mut elements)?;
         sort_elements(&mut elements, &plan, range);
     }
+    charge_lookups(ctx, &plan.get, &elements)?;
     match plan.store {
-        Some(destination) => store_result(ctx, &plan, &elements, destination),
-        None => reply_result(ctx, &plan, &elements),
+        Some(destination) => store_result(ctx, &plan, &elements, destination)?,
+        None => reply_result(ctx, &plan, &elements)?,
     }
     Ok(Outcome::Done)
+}
+
+/// Charges for looking up each of the patterns for each element.
+fn charge_lookups(ctx: &Ctx<'_>, patterns: &[Pattern<'_>], elements: &Elements) -> Result<(), CmdError> {
+    let element_bytes: usize = elements.items.iter().map(|item| item.element.len()).sum();
+    let count = elements.items.len();
+    let steps_each: usize =
+        patterns.iter().map(|pattern| LOOKUP_STEPS + pattern.len() / BYTES_PER_STEP).sum();
+    let steps = count * steps_each + patterns.len().saturating_sub(1) * element_bytes / BYTES_PER_STEP;
+    Ok(ctx.budget.charge(steps.saturating_sub(count * FREE_STEPS_PER_ELEMENT))?)
 }
 
 /// Copies the elements of the source. If they need sorting, copies all of them and returns the LIMIT range.
@@ -462,6 +498,10 @@ fn load_elements(
     }
     let len = crate::value::len(&entry);
     let range = limit(plan, len);
+    let count = if needs_sort { len } else { range.len() };
+    // An item is much larger than a short element of a list.
+    ctx.budget.reserve(count * size_of::<Item>())?;
+    elements.items.reserve_exact(count);
     if needs_sort {
         elements.load(&entry, 0..len, Direction::Forward);
         return Ok(Some(range));
@@ -470,7 +510,7 @@ fn load_elements(
     Ok(None)
 }
 
-fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) {
+fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) -> Result<(), CmdError> {
     ctx.reply.array(elements.items.len() * plan.get.len().max(1));
     let mut name = Vec::new();
     for item in &elements.items {
@@ -485,12 +525,26 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) {
             });
         }
     }
+    // SORT counts as a write, so the server would disconnect the client instead of reporting the error.
+    if ctx.reply.is_full() { Err(Exceeded::Memory.into()) } else { Ok(()) }
 }
 
-fn store_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements, destination: &[u8]) {
+fn store_result(
+    ctx: &mut Ctx<'_>,
+    plan: &Plan<'_>,
+    elements: &Elements,
+    destination: &[u8],
+) -> Result<(), CmdError> {
     let (limits, destination) = (ctx.list_limits(), HashedKey::new(destination));
     let (mut result, mut name) = (empty_entry(ValueType::List), Vec::new());
-    let mut add = |bytes: &[u8]| list::push(&mut result, &limits, ListEnd::Back, std::iter::once(bytes));
+    let (budget, mut total_bytes) = (ctx.budget, 0);
+    let later_copies = if ctx.is_propagating() { COPIES_OF_A_WRITE - 1 } else { 0 };
+    let mut add = |bytes: &[u8]| {
+        total_bytes += bytes.len() + ELEMENT_OVERHEAD_BYTES;
+        if budget.status().is_ok() && budget.reserve(bytes.len() + later_copies * total_bytes).is_ok() {
+            list::push(&mut result, &limits, ListEnd::Back, std::iter::once(bytes));
+        }
+    };
     for item in &elements.items {
         let element = elements.of(&item.element);
         if plan.get.is_empty() {
@@ -502,6 +556,7 @@ fn store_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements, destina
                 None => add(b""),
             });
         }
+        budget.status()?;
     }
     list::finish_load(&mut result, &limits);
     let len = list::view(&result).len();
@@ -520,6 +575,7 @@ fn store_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements, destina
         ctx.ks.record_write(ctx.db, destination.bytes, event::DEL);
     }
     propagate_stored(ctx, destination);
+    Ok(())
 }
 
 /// Propagates the stored list as DEL and RPUSH. Running SORT on a replica could produce another result,

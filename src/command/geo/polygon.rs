@@ -5,6 +5,10 @@ use super::geohash::{Point, Shape, distance};
 
 /// Maximum number of vertices, which bounds the cost of a search.
 pub(crate) const MAX_VERTICES: usize = 10_000;
+/// Testing a point against this many vertices costs about as much as finding the point.
+const FREE_VERTICES: usize = 64;
+/// Vertices that are tested in one step of the request budget.
+const VERTICES_PER_STEP: usize = 4;
 
 /// A search area with at least three vertices.
 #[derive(Clone, Debug)]
@@ -27,6 +31,11 @@ impl Polygon {
         let first = vertices[0].longitude;
         vertices.iter_mut().for_each(|vertex| vertex.longitude = unwrap_longitude(vertex.longitude, first));
         Polygon { vertices, center }
+    }
+
+    /// Returns the work to charge for each call of [`Polygon::contains`].
+    pub(crate) fn excess_steps(&self) -> usize {
+        self.vertices.len().saturating_sub(FREE_VERTICES) / VERTICES_PER_STEP
     }
 
     /// Returns true if the point is inside. A point on an edge shared by two polygons is inside at most one

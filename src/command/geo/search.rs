@@ -1,6 +1,7 @@
 //! Geospatial queries: GEOSEARCH, GEOSEARCHSTORE and the deprecated GEORADIUS variants.
 
 use super::{GEO, parse_point, parse_unit, reply_distance, reply_point};
+use crate::budget::Budget;
 use crate::command::args::{ArgCursor, float, int_in, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::geo::geohash::{self, Point, Shape};
@@ -488,8 +489,9 @@ struct Hit {
     distance: f64,
 }
 
-/// Returns the members inside the search area, sorted and limited as the query requests.
-fn find(query: &Query<'_>, view: zset::ZsetView<'_>) -> Vec<Hit> {
+/// Returns the members inside the search area, sorted and limited as the query requests. The result is
+/// incomplete if the budget is exceeded.
+fn find(query: &Query<'_>, view: zset::ZsetView<'_>, budget: &Budget) -> Vec<Hit> {
     let (Some(center), Some(shape)) = (query.center, query.shape) else { return Vec::new() };
     let max_hits = if query.any { query.count } else { usize::MAX };
     let mut hits = Vec::new();
@@ -498,11 +500,15 @@ fn find(query: &Query<'_>, view: zset::ZsetView<'_>) -> Vec<Hit> {
         Some(polygon) => polygon.contains(point).then(|| geohash::distance(center, point)),
         None => shape.distance_inside(center, point),
     };
+    let steps_per_point = query.polygon.as_ref().map_or(0, Polygon::excess_steps);
     'cells: for cell in geohash::cells(shape, bounds_center) {
         let (from, to) = cell.scores();
         let ranks = view
             .ranks(SortedBound::Score(from, BoundSide::Before), SortedBound::Score(to, BoundSide::Before));
         for (member, score) in view.range(ranks, Direction::Forward) {
+            if budget.charge(steps_per_point).is_err() {
+                break 'cells;
+            }
             let point = geohash::point(score);
             if let Some(distance) = inside(point) {
                 hits.push(Hit { member: member.to_vec(), score, point, distance });
@@ -528,7 +534,8 @@ fn search(ctx: &mut Ctx<'_>, variant: &SearchVariant) -> CmdResult {
     let entry = check_type(ctx.ks.read(ctx.db, source), ValueType::Zset)?;
     let view = entry.as_ref().map(|entry| zset::view(entry));
     let query = Query::parse(ctx.args, variant, view)?;
-    let hits = view.map_or(Vec::new(), |view| find(&query, view));
+    let hits = view.map_or(Vec::new(), |view| find(&query, view, ctx.budget));
+    ctx.budget.status()?;
     drop(entry);
     match query.to {
         None => reply_hits(ctx.reply, &query, &hits),

@@ -482,6 +482,12 @@ fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
     };
     let at = 2 + 2 * usize::from(update.is_some()) + usize::from(persist);
     let first = parse_fields(args, at, BAD_NUMFIELDS)?;
+    if let Some(entry) = ctx.ks.peek(ctx.db, key).filter(|_| args.len() - first > 1) {
+        // A field can be repeated, and the reply must be known to fit before the first change.
+        let view = hash::view(&entry, ctx.expiry_cutoff_ms());
+        let values = args.iter().skip(first).filter_map(|field| view.get(field));
+        ctx.budget.reserve(values.map(value::reply_bytes).sum())?;
+    }
     let (changed, empty) = get_and_modify(ctx, key, first, |entry, field| match &update {
         Some(update) => {
             update.apply(entry, field);

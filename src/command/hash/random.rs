@@ -1,7 +1,7 @@
 //! HRANDFIELD.
 
 use super::HASH;
-use crate::command::args::{ArgCursor, parse_random_count, repeated_count};
+use crate::command::args::{ArgCursor, PICK_STEPS, parse_random_count, repeated_count};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, READS_KEY, Spec};
 use crate::command::{Ctx, DataFn, Outcome, check_type};
@@ -57,7 +57,7 @@ fn hrandfield(ctx: &mut Ctx<'_>) -> CmdResult {
     let has_expired = hash::view(&entry, cutoff_ms).has_expired_fields();
     drop(entry);
     let key_exists = !has_expired || ctx.ks.expire_all_fields(ctx.db, key);
-    let (mut rng, bytes_max) = (ctx.ks.rng.clone(), ctx.max_reply_bytes());
+    let mut rng = ctx.ks.rng.clone();
     let entry = ctx.ks.peek(ctx.db, key).filter(|_| key_exists);
     let Some(hash) = entry.as_ref().map(|entry| hash::view(entry, cutoff_ms)) else {
         reply_empty(ctx.reply);
@@ -77,9 +77,10 @@ fn hrandfield(ctx: &mut Ctx<'_>) -> CmdResult {
             let picks = if hash.live_len() == 0 { 0 } else { repeated_count(*count)? };
             reply_header(ctx.reply, picks, *with_values);
             for _ in 0..picks {
-                if ctx.reply.pending_bytes() > bytes_max {
+                if ctx.reply.is_full() {
                     break;
                 }
+                ctx.budget.charge(PICK_STEPS)?;
                 let item = hash.random(&mut rng).expect("the hash is not empty");
                 reply_item(ctx.reply, item, *with_values);
             }

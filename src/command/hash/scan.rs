@@ -30,7 +30,7 @@ fn hscan(ctx: &mut Ctx<'_>) -> CmdResult {
         reply_empty_scan(ctx.reply);
         return Ok(Outcome::Done);
     };
-    let options = ScanOptions::parse(ctx.args, 3, ScanTarget::HashFields)?;
+    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, ScanTarget::HashFields)?;
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
         let is_match = |field: ListpackValue<'_>| options.is_match(field.bytes(&mut DigitBuffer::default()));

@@ -1,22 +1,23 @@
 //! Helpers shared by the JSON commands: argument parsing, document lookup, modification by path, and the
 //! error texts of RedisJSON.
 
+use crate::budget::{Budget, Estimate, Exceeded};
 use crate::command::args::is_keyword;
 use crate::command::error::CmdError;
 use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::value::json::NodeExt;
 use crate::value::json::{self, DEPTH_MAX, JsonError, JsonPath, Node, NodeLocation};
-use crate::value::module_type::ModuleValue;
 use crate::value::{Entry, Object};
 use aikv_collections::entry::{Payload, PayloadMut};
 use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::HashMap;
 
 const OTHER_TYPE: CmdError = CmdError::new("Existing key has wrong Redis type");
 pub(super) const NO_KEY: CmdError =
     CmdError::new("ERR could not perform this operation on a key that doesn't exist");
 const NO_UTF8: CmdError = CmdError::new("Couldn't parse as UTF-8 string");
 const TOO_DEEP: CmdError = CmdError::new("ERR recursion limit exceeded");
-const TOO_LARGE: CmdError = CmdError::new("ERR the change would add more than proto-max-bulk-len bytes");
 
 /// Returns the keyspace event with this name, in the module event class.
 pub(super) const fn event(name: &'static str) -> KeyspaceEvent {
@@ -133,27 +134,17 @@ pub(super) fn check_format(bytes: Option<&[u8]>, name: &str) -> Result<(), CmdEr
     }
 }
 
-/// Checks that inserting the values at all the locations stays within the nesting limit and, for multiple
-/// locations, the size limit.
-pub(super) fn check_insert_limits(
-    bytes_max: usize,
-    locations: &[&NodeLocation],
+/// Checks that inserting the values at all the locations stays within the nesting limit.
+pub(super) fn check_depth<'l>(
+    mut locations: impl Iterator<Item = &'l NodeLocation>,
     values: &[Node],
 ) -> Result<(), CmdError> {
     let value_depth = values.iter().map(Node::depth).max().unwrap_or(0);
-    if locations.iter().any(|location| location.depth() + 1 + value_depth > DEPTH_MAX) {
-        return Err(TOO_DEEP);
+    if locations.any(|location| location.depth() + 1 + value_depth > DEPTH_MAX) {
+        Err(TOO_DEEP)
+    } else {
+        Ok(())
     }
-    if locations.len() > 1 {
-        let bytes: usize = values.iter().map(|value| size_of::<Node>() + value.memory_bytes()).sum();
-        check_bytes(bytes_max, bytes.saturating_mul(locations.len()))?;
-    }
-    Ok(())
-}
-
-/// Returns an error if a command would produce more than the maximum number of bytes.
-pub(super) fn check_bytes(bytes_max: usize, bytes: usize) -> Result<(), CmdError> {
-    if bytes > bytes_max { Err(TOO_LARGE) } else { Ok(()) }
 }
 
 /// The order in which the matches of a path are modified.
@@ -161,34 +152,64 @@ pub(super) fn check_bytes(bytes_max: usize, bytes: usize) -> Result<(), CmdError
 pub(super) enum VisitOrder {
     /// In match order. A match nested in an already modified value may no longer exist and is then skipped.
     MatchOrder,
-    /// Innermost first, so that every location is still valid when it is modified.
+    /// Deepest first, so that every location is still valid when it is modified.
     InnermostFirst,
+}
+
+/// Adds the cost of modifying a node to the estimate. The last argument is the number of earlier matches of
+/// the same node, which will have modified it by then.
+pub(super) type CostFn<'c> = &'c dyn Fn(&mut Estimate<'_>, &Node, usize) -> Result<(), Exceeded>;
+
+/// Describes which matches of a path a command modifies, and at what cost.
+pub(super) struct Update<'u> {
+    pub event: &'static str,
+    pub order: VisitOrder,
+    /// Returns true for the matches to modify.
+    pub filter: &'u dyn Fn(&Node) -> bool,
+    /// `None` if a modification takes constant time and memory.
+    pub cost: Option<CostFn<'u>>,
 }
 
 /// Applies a closure to each match of the path that passes the filter. Returns one result per match, with
 /// `None` for those that were skipped.
 ///
 /// # Errors
-/// If the closure fails, scalar values that were already modified are restored. Arrays and objects are not
-/// restored, so the closure must not fail for them.
+/// Fails before the first change if the budget is exceeded. If the closure fails, scalar values that were
+/// already modified are restored. Arrays and objects are not restored, so the closure must not fail for them.
 pub(super) fn modify_each<T>(
     document: &mut Node,
     path: &JsonPath,
-    order: VisitOrder,
-    filter: impl Fn(&Node) -> bool,
+    budget: &Budget,
+    update: &Update<'_>,
     mut modify: impl FnMut(&mut Node) -> Result<T, CmdError>,
 ) -> Result<Vec<Option<T>>, CmdError> {
     if let Some(found) = path.resolve_definite_mut(document) {
-        let one = |node: &mut Node| if filter(node) { modify(node).map(Some) } else { Ok(None) };
+        let one = |node: &mut Node| {
+            if !(update.filter)(node) {
+                return Ok(None);
+            }
+            if let Some(cost) = update.cost {
+                budget.free_pass(|| cost(&mut Estimate::new(budget), node, 0))?;
+            }
+            modify(node).map(Some)
+        };
         return found.map(one).into_iter().collect();
     }
-    let locations = path.locate(document, filter)?;
+    let locations = path.locate(document, budget, update.filter)?;
+    let mut indexes: Vec<usize> = (0..locations.len()).filter(|at| locations[*at].1).collect();
+    if let Some(cost) = update.cost {
+        let nodes = indexes.iter().filter_map(|at| locations[*at].0.resolve(document));
+        charge_matches(nodes, budget, cost)?;
+    }
+    if update.order == VisitOrder::InnermostFirst {
+        indexes.reverse();
+        indexes.sort_by_key(|at| Reverse(locations[*at].0.depth()));
+    }
     let mut results: Vec<Option<T>> = Vec::new();
     results.resize_with(locations.len(), || None);
     let mut old = Vec::new();
-    for at in 0..locations.len() {
-        let at = if order == VisitOrder::InnermostFirst { locations.len() - 1 - at } else { at };
-        let (location, true) = &locations[at] else { continue };
+    for at in indexes {
+        let location = &locations[at].0;
         let Some(node) = location.resolve_mut(document) else { continue };
         if !node.is_container() {
             old.push((location, node.clone()));
@@ -204,6 +225,22 @@ pub(super) fn modify_each<T>(
         }
     }
     Ok(results)
+}
+
+/// Charges for modifying each of the nodes. A path can match the same node many times.
+fn charge_matches<'d>(
+    nodes: impl Iterator<Item = &'d Node>,
+    budget: &Budget,
+    cost: CostFn<'_>,
+) -> Result<(), Exceeded> {
+    let mut estimate = Estimate::new(budget);
+    let mut matches: HashMap<*const Node, usize, foldhash::fast::RandomState> = HashMap::default();
+    for node in nodes {
+        let earlier = matches.entry(std::ptr::from_ref(node)).or_default();
+        cost(&mut estimate, node, *earlier)?;
+        *earlier += 1;
+    }
+    Ok(())
 }
 
 /// The FORMAT option for replies: serialized JSON or native RESP3 types.

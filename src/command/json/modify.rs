@@ -1,14 +1,16 @@
 //! JSON commands that modify numbers, Booleans, strings and arrays in place.
 
 use super::common::{
-    self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, VisitOrder, WRONG_FORMAT, check_bytes,
-    check_insert_limits, expected, missing_or, modify_each, text, value, with_code,
+    self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, Update, VisitOrder, WRONG_FORMAT, check_depth,
+    expected, missing_or, modify_each, text, value, with_code,
 };
 use super::read::{expand, parse_index, reply_text};
-use crate::command::error::{CmdError, CmdResult};
+use crate::budget::{Estimate, Exceeded};
+use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::{Ctx, Outcome};
 use crate::resp::{Proto, Reply};
 use crate::value::json::NodeExt;
+use crate::value::json::cost::{CopyCost, NODE_STEPS, text_bytes};
 use crate::value::json::print::print_list;
 use crate::value::json::{JsonView, Node, PrintOptions, parse, print};
 
@@ -21,18 +23,16 @@ const OUT_OF_BOUNDS: CmdError = CmdError::new("ERR index out of bounds");
 fn modify_matches<T>(
     ctx: &mut Ctx<'_>,
     path_arg: &PathArg<'_>,
-    order: VisitOrder,
-    event: &'static str,
-    filter: impl Fn(&Node) -> bool,
+    update: &Update<'_>,
     modify: impl FnMut(&mut Node) -> Result<T, CmdError>,
 ) -> Result<Vec<Option<T>>, CmdError> {
     let key = ctx.key(1);
     let mut entry = ctx.ks.write(ctx.db, key);
     let document = entry.as_deref_mut().map(common::of_mut).transpose()?.ok_or(NO_KEY)?;
-    let results = modify_each(document, &path_arg.compile()?, order, filter, modify)?;
+    let results = modify_each(document, &path_arg.compile()?, ctx.budget, update, modify)?;
     drop(entry);
     if results.iter().any(Option::is_some) {
-        ctx.ks.record_write(ctx.db, key.bytes, common::event(event));
+        ctx.ks.record_write(ctx.db, key.bytes, common::event(update.event));
     }
     Ok(results)
 }
@@ -77,32 +77,26 @@ pub(super) fn number(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
     let raw = text(ctx.args.get(3))?;
     let operand = parse::parse_exact(raw).map_err(with_code);
     let is_applying = ctx.is_applying;
-    let results = modify_matches(
-        ctx,
-        &path_arg,
-        VisitOrder::MatchOrder,
-        operation.event,
-        |node| node.as_f64().is_some(),
-        |node| {
-            let operand = operand.as_ref().map_err(CmdError::clone)?;
-            let result = match (node.view(), operand.view()) {
-                (JsonView::Int(a), JsonView::Int(b)) if is_applying => Node::int((operation.wrapping)(a, b)),
-                (JsonView::Int(a), JsonView::Int(b)) => {
-                    Node::int((operation.integers)(a, b).ok_or(OVERFLOW)?)
+    let is_number = |node: &Node| node.as_f64().is_some();
+    let update =
+        Update { event: operation.event, order: VisitOrder::MatchOrder, filter: &is_number, cost: None };
+    let results = modify_matches(ctx, &path_arg, &update, |node| {
+        let operand = operand.as_ref().map_err(CmdError::clone)?;
+        let result = match (node.view(), operand.view()) {
+            (JsonView::Int(a), JsonView::Int(b)) if is_applying => Node::int((operation.wrapping)(a, b)),
+            (JsonView::Int(a), JsonView::Int(b)) => Node::int((operation.integers)(a, b).ok_or(OVERFLOW)?),
+            _ => {
+                let b = operand.as_f64().ok_or(CmdError::new("bad input number"))?;
+                let result = (operation.doubles)(node.as_f64().unwrap_or_default(), b);
+                if !result.is_finite() {
+                    return Err(NOT_FINITE);
                 }
-                _ => {
-                    let b = operand.as_f64().ok_or(CmdError::new("bad input number"))?;
-                    let result = (operation.doubles)(node.as_f64().unwrap_or_default(), b);
-                    if !result.is_finite() {
-                        return Err(NOT_FINITE);
-                    }
-                    Node::float(result)
-                }
-            };
-            *node = result.clone();
-            Ok(result)
-        },
-    )?;
+                Node::float(result)
+            }
+        };
+        *node = result.clone();
+        Ok(result)
+    })?;
     if ctx.reply.proto == Proto::Resp3 {
         ctx.reply.array(results.len());
         for result in &results {
@@ -153,7 +147,8 @@ fn reply_counts(
 pub(super) fn toggle(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::new(ctx.args.get(2))?;
     let is_bool = |node: &Node| matches!(node.view(), JsonView::Bool(_));
-    let results = modify_matches(ctx, &path_arg, VisitOrder::MatchOrder, "json.toggle", is_bool, |node| {
+    let update = Update { event: "json.toggle", order: VisitOrder::MatchOrder, filter: &is_bool, cost: None };
+    let results = modify_matches(ctx, &path_arg, &update, |node| {
         let new = !matches!(node.view(), JsonView::Bool(true));
         *node = Node::bool(new);
         Ok(usize::from(new))
@@ -173,20 +168,30 @@ pub(super) fn strappend(ctx: &mut Ctx<'_>) -> CmdResult {
     };
     let raw = text(raw)?;
     let tail = parse::parse_exact(raw).map_err(with_code);
-    let (bytes_max, mut bytes) = (ctx.max_value_bytes(), 0);
+    let bytes_max = ctx.max_value_bytes();
     let is_text = |node: &Node| matches!(node.view(), JsonView::Text(_));
-    let results =
-        modify_matches(ctx, &path_arg, VisitOrder::MatchOrder, "json.strappend", is_text, |node| {
-            let JsonView::Text(tail) = tail.as_ref().map_err(CmdError::clone)?.view() else {
-                return Err(expected("string", raw));
-            };
-            let JsonView::Text(old) = node.view() else { return Ok(0) };
-            let new = [old, tail].concat();
-            bytes += new.len();
-            check_bytes(bytes_max, bytes)?;
-            *node = Node::text(&new);
-            Ok(new.len())
-        })?;
+    let cost = |estimate: &mut Estimate<'_>, node: &Node, earlier: usize| {
+        // The string is copied twice.
+        estimate.add(0, 2 * (node.block_bytes() + (earlier + 1) * raw.len()))
+    };
+    let update = Update {
+        event: "json.strappend",
+        order: VisitOrder::MatchOrder,
+        filter: &is_text,
+        cost: Some(&cost),
+    };
+    let results = modify_matches(ctx, &path_arg, &update, |node| {
+        let JsonView::Text(tail) = tail.as_ref().map_err(CmdError::clone)?.view() else {
+            return Err(expected("string", raw));
+        };
+        let JsonView::Text(old) = node.view() else { return Ok(0) };
+        if old.len() + tail.len() > bytes_max {
+            return Err(error::STRING_TOO_LONG);
+        }
+        let new = [old, tail].concat();
+        *node = Node::text(&new);
+        Ok(new.len())
+    })?;
     reply_counts(ctx, path_arg.legacy, results, || path_arg.missing_or("not a string"))
 }
 
@@ -199,7 +204,9 @@ pub(super) fn clear(ctx: &mut Ctx<'_>) -> CmdResult {
             node.as_f64().is_some_and(|n| n != 0.0)
         }
     };
-    let results = modify_matches(ctx, &path_arg, VisitOrder::MatchOrder, "json.clear", not_clear, |node| {
+    let update =
+        Update { event: "json.clear", order: VisitOrder::MatchOrder, filter: &not_clear, cost: None };
+    let results = modify_matches(ctx, &path_arg, &update, |node| {
         *node = node.cleared();
         Ok(())
     })?;
@@ -208,6 +215,37 @@ pub(super) fn clear(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 // ---- arrays ----
+
+/// Elements of an array that are shifted in one step of the request budget.
+const ELEMENTS_PER_STEP: usize = 4;
+
+/// Adds the cost of shifting all elements of an array.
+fn add_shift(estimate: &mut Estimate<'_>, array: &Node, _earlier: usize) -> Result<(), Exceeded> {
+    estimate.add(array.children().len() / ELEMENTS_PER_STEP, 0)
+}
+
+/// Returns the position of the element that JSON.ARRPOP removes from an array of `len` elements.
+fn pop_position(index: i64, len: usize) -> usize {
+    match usize::try_from(index) {
+        Ok(at) => at.min(len.saturating_sub(1)),
+        Err(_) => len.saturating_sub(index.unsigned_abs() as usize),
+    }
+}
+
+/// Adds the cost of popping from an array and of replying with the element. `earlier` pops come first.
+fn add_pop(estimate: &mut Estimate<'_>, array: &Node, index: i64, earlier: usize) -> Result<(), Exceeded> {
+    let elements = array.children();
+    let Some(len @ 1..) = elements.len().checked_sub(earlier) else { return Ok(()) };
+    let at = pop_position(index, len);
+    estimate.add((len - at) / ELEMENTS_PER_STEP, 0)?;
+    // The earlier pops have removed elements either before or after this one.
+    for element in elements[at..=at + earlier].iter().step_by(earlier.max(1)) {
+        let steps = NODE_STEPS * CopyCost::of(std::slice::from_ref(element)).steps;
+        // The text is printed first and then copied into the reply.
+        estimate.add(steps, 2 * text_bytes(element))?;
+    }
+    Ok(())
+}
 
 /// Parses the JSON values from argument `from` on. Depth and size limits are checked later, when the targets
 /// are known.
@@ -228,11 +266,10 @@ fn insert(
         Some(at) if at < 0 => len.checked_sub(at.unsigned_abs() as usize),
         Some(at) => Some(at as usize).filter(|at| *at <= len),
     };
-    let bytes_max = ctx.max_value_bytes();
     let entry = ctx.ks.write(ctx.db, ctx.key(1));
     let document = entry.as_deref().map(common::of).transpose()?.ok_or(NO_KEY)?;
     let outside = std::cell::Cell::new(false);
-    let locations = path_arg.compile()?.locate(document, |node| {
+    let locations = path_arg.compile()?.locate(document, ctx.budget, |node| {
         let JsonView::Array(elements) = node.view() else { return false };
         outside.set(outside.get() || resolve_index(elements.len()).is_none());
         true
@@ -240,12 +277,18 @@ fn insert(
     if outside.get() {
         return Err(OUT_OF_BOUNDS);
     }
-    let locations: Vec<_> =
-        locations.iter().filter(|(_, filter)| *filter).map(|(location, _)| location).collect();
-    check_insert_limits(bytes_max, &locations, values)?;
-    drop(entry);
-    modify_matches(ctx, path_arg, VisitOrder::InnermostFirst, event, Node::is_array, |node| {
+    check_depth(locations.iter().filter(|(_, is_array)| *is_array).map(|(location, _)| location), values)?;
+    drop((entry, locations));
+    let copy = CopyCost::of(values);
+    let cost = |estimate: &mut Estimate<'_>, node: &Node, earlier: usize| {
+        let moved = if at.is_some() { node.children().len() + earlier * values.len() } else { 0 };
+        estimate.add(copy.steps + moved / ELEMENTS_PER_STEP, copy.bytes + size_of_val(values))
+    };
+    let update =
+        Update { event, order: VisitOrder::InnermostFirst, filter: &Node::is_array, cost: Some(&cost) };
+    modify_matches(ctx, path_arg, &update, |node| {
         let Some(mut elements) = node.elements_mut() else { return Ok(0) };
+        // The index was valid for this array, and the array has only grown since.
         let at = resolve_index(elements.len()).ok_or(OUT_OF_BOUNDS)?;
         if at < elements.len() {
             elements.reserve(values.len());
@@ -274,23 +317,24 @@ pub(super) fn arrinsert(ctx: &mut Ctx<'_>) -> CmdResult {
 pub(super) fn arrtrim(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::new(ctx.args.get(2))?;
     let (start, stop) = (parse_index(ctx.args.get(3))?, parse_index(ctx.args.get(4))?);
-    let results =
-        modify_matches(ctx, &path_arg, VisitOrder::InnermostFirst, "json.arrtrim", Node::is_array, |node| {
-            let Some(mut elements) = node.elements_mut() else { return Ok(0) };
-            let len = elements.len();
-            let clamp_index = |at: i64| match usize::try_from(at) {
-                Ok(at) => at.min(len.saturating_sub(1)),
-                Err(_) => len.saturating_sub(at.unsigned_abs() as usize),
-            };
-            let (first, last) = (clamp_index(start), clamp_index(stop));
-            if len == 0 || first > last || start >= len as i64 {
-                elements.truncate(0);
-            } else {
-                elements.rotate_left(first);
-                elements.truncate(last + 1 - first);
-            }
-            Ok(elements.len())
-        })?;
+    let order = VisitOrder::InnermostFirst;
+    let update = Update { event: "json.arrtrim", order, filter: &Node::is_array, cost: Some(&add_shift) };
+    let results = modify_matches(ctx, &path_arg, &update, |node| {
+        let Some(mut elements) = node.elements_mut() else { return Ok(0) };
+        let len = elements.len();
+        let clamp_index = |at: i64| match usize::try_from(at) {
+            Ok(at) => at.min(len.saturating_sub(1)),
+            Err(_) => len.saturating_sub(at.unsigned_abs() as usize),
+        };
+        let (first, last) = (clamp_index(start), clamp_index(stop));
+        if len == 0 || first > last || start >= len as i64 {
+            elements.truncate(0);
+        } else {
+            elements.rotate_left(first);
+            elements.truncate(last + 1 - first);
+        }
+        Ok(elements.len())
+    })?;
     reply_counts(ctx, path_arg.legacy, results, || path_arg.missing_or("not an array"))
 }
 
@@ -314,15 +358,15 @@ pub(super) fn arrpop(ctx: &mut Ctx<'_>) -> CmdResult {
         return Err(CmdError::new("Legacy paths are supported only with FORMAT STRINGS"));
     }
     let poppable = |node: &Node| node.is_array() && (path_arg.legacy || !node.children().is_empty());
-    let results =
-        modify_matches(ctx, &path_arg, VisitOrder::InnermostFirst, "json.arrpop", poppable, |node| {
-            let Some(mut elements) = node.elements_mut() else { return Ok(None) };
-            let at = match usize::try_from(pop_index) {
-                Ok(at) => at.min(elements.len().saturating_sub(1)),
-                Err(_) => elements.len().saturating_sub(pop_index.unsigned_abs() as usize),
-            };
-            Ok(elements.remove(at))
-        })?;
+    let cost =
+        |estimate: &mut Estimate<'_>, node: &Node, earlier| add_pop(estimate, node, pop_index, earlier);
+    let order = VisitOrder::InnermostFirst;
+    let update = Update { event: "json.arrpop", order, filter: &poppable, cost: Some(&cost) };
+    let results = modify_matches(ctx, &path_arg, &update, |node| {
+        let Some(mut elements) = node.elements_mut() else { return Ok(None) };
+        let at = pop_position(pop_index, elements.len());
+        Ok(elements.remove(at))
+    })?;
     let write_reply = |node: Option<Node>, reply: &mut Reply| match node {
         None => reply.null(),
         Some(node) if format == ReplyFormat::Strings => reply_text(&node, reply),

@@ -1,39 +1,62 @@
 //! Read-only JSON commands.
 
 use super::common::{
-    self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, WRONG_FORMAT, check_bytes, expected, missing,
-    missing_or, text, with_code,
+    self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, WRONG_FORMAT, expected, missing, missing_or, text,
+    with_code,
 };
+use crate::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{CmdError, CmdResult, wrong_arity};
 use crate::command::{Ctx, Outcome};
 use crate::keyspace::HashedKey;
 use crate::resp::{Proto, Reply};
+use crate::value::json::cost::{NODE_STEPS, charge_traversal, lookup_steps};
 use crate::value::json::print::{print_key, print_list, to_json_text};
 use crate::value::json::{JsonPath, JsonView, Node, PrintOptions, parse, print};
 use crate::value::json::{NodeExt, ObjectExt};
 use crate::value::module_type::ModuleValue;
 use std::collections::HashSet;
 
-/// Calls the closure with the document at `key` (`None` if the key is missing) and the reply.
+/// Calls the closure with the document at `key` (`None` if the key is missing), the reply and the budget.
 fn with_document<T>(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,
-    f: impl FnOnce(Option<&Node>, &mut Reply) -> Result<T, CmdError>,
+    f: impl FnOnce(Option<&Node>, &mut Reply, &Budget) -> Result<T, CmdError>,
 ) -> Result<T, CmdError> {
     let entry = ctx.ks.read(ctx.db, key);
     let document = entry.as_deref().map(common::of).transpose()?;
-    f(document, ctx.reply)
+    f(document, ctx.reply, ctx.budget)
 }
 
 /// Returns the values that match a path.
-fn select<'d>(path_arg: &PathArg<'_>, document: &'d Node) -> Result<Vec<&'d Node>, CmdError> {
-    Ok(path_arg.compile()?.select(document)?)
+fn select<'d>(
+    path_arg: &PathArg<'_>,
+    document: &'d Node,
+    budget: &Budget,
+) -> Result<Vec<&'d Node>, CmdError> {
+    Ok(path_arg.compile()?.select(document, budget)?)
 }
 
 /// Returns the first match, which is the value that a legacy path refers to.
-fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node) -> Result<&'d Node, CmdError> {
-    select(path_arg, document)?.first().copied().ok_or_else(|| path_arg.missing())
+fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node, budget: &Budget) -> Result<&'d Node, CmdError> {
+    select(path_arg, document, budget)?.first().copied().ok_or_else(|| path_arg.missing())
+}
+
+/// Calls `pass` to process the matches of a path. A single match is read once, whatever its size.
+fn read_matches<T>(found: &[&Node], budget: &Budget, pass: impl FnOnce() -> T) -> T {
+    if found.len() == 1 { budget.free_pass(pass) } else { pass() }
+}
+
+/// Charges for writing one value or key of `bytes`. Returns false once the budget is exceeded.
+fn admit(budget: Option<&Budget>, bytes: usize) -> bool {
+    budget.is_none_or(|budget| {
+        budget.status().and_then(|()| budget.charge(NODE_STEPS + bytes / BYTES_PER_STEP)).is_ok()
+    })
+}
+
+/// Returns the length of a string, and 0 for other values.
+fn text_len(node: &Node) -> usize {
+    if let JsonView::Text(text) = node.view() { text.len() } else { 0 }
 }
 
 // ---- GET, MGET ----
@@ -50,9 +73,8 @@ fn print_found(found: &[&Node], legacy: bool, layout: &PrintOptions<'_>, level: 
 
 pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     let mut paths = Vec::with_capacity(1);
-    let bytes_max = ctx.config.proto_max_bulk_len;
     let (mut layout, mut format) =
-        (PrintOptions { bytes_max, ..PrintOptions::default() }, ReplyFormat::String);
+        (PrintOptions { budget: Some(ctx.budget), ..PrintOptions::default() }, ReplyFormat::String);
     let (mut args, name) = (ArgCursor::new(ctx.args, 2), ctx.name);
     while let Ok(arg) = args.take() {
         let mut next = || args.take().map_err(|_| wrong_arity(name));
@@ -78,36 +100,32 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
         paths.push(PathArg::ROOT);
     }
     let key = ctx.key(1);
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
         let Some(document) = document else {
             reply.null();
             return Ok(());
         };
-        let start_bytes = reply.pending_bytes();
         if reply.proto == Proto::Resp3 && format != ReplyFormat::String {
             reply.array(paths.len());
             for path_arg in &paths {
-                let found =
-                    JsonPath::parse(&path_arg.path).map_or(Ok(vec![]), |path| path.select(document))?;
+                let found = JsonPath::parse(&path_arg.path)
+                    .map_or(Ok(vec![]), |path| path.select(document, budget))?;
                 reply.array(found.len());
-                for node in found {
-                    expand(node, format, &layout, reply);
-                    check_bytes(bytes_max, reply.pending_bytes() - start_bytes)?;
-                }
+                read_matches(&found, budget, || expand_all(&found, format, &layout, reply));
             }
             return Ok(());
         }
         let mut out = Vec::with_capacity(64);
         if let [path_arg] = &paths[..] {
-            let found = select(path_arg, document)?;
+            let found = select(path_arg, document, budget)?;
             if path_arg.legacy && found.is_empty() {
                 return Err(path_arg.missing());
             }
-            print_found(&found, path_arg.legacy, &layout, 0, &mut out);
+            read_matches(&found, budget, || print_found(&found, path_arg.legacy, &layout, 0, &mut out));
         } else {
-            print_paths(&paths, document, &layout, &mut out)?;
+            print_paths(&paths, document, budget, &layout, &mut out)?;
         }
-        check_bytes(bytes_max, out.len())?;
+        budget.status()?;
         reply.bulk(&out);
         Ok(())
     })?;
@@ -118,6 +136,7 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
 fn print_paths(
     paths: &[PathArg<'_>],
     document: &Node,
+    budget: &Budget,
     layout: &PrintOptions<'_>,
     out: &mut Vec<u8>,
 ) -> Result<(), CmdError> {
@@ -125,7 +144,7 @@ fn print_paths(
     let (mut all, mut seen) = (Vec::with_capacity(paths.len()), HashSet::new());
     for path_arg in paths {
         let Ok(path) = JsonPath::parse(&path_arg.path) else { continue };
-        let found = path.select(document)?;
+        let found = path.select(document, budget)?;
         if legacy && found.is_empty() {
             return Err(missing(path_arg.raw));
         }
@@ -140,8 +159,15 @@ fn print_paths(
     Ok(())
 }
 
+fn expand_all(found: &[&Node], format: ReplyFormat, layout: &PrintOptions<'_>, reply: &mut Reply) {
+    found.iter().for_each(|node| expand(node, format, layout, reply));
+}
+
 /// Writes a value as native RESP3 types, to the extent that `format` requests.
 pub(super) fn expand(node: &Node, format: ReplyFormat, layout: &PrintOptions<'_>, reply: &mut Reply) {
+    if !admit(layout.budget, text_len(node)) {
+        return;
+    }
     match node.view() {
         JsonView::Null => reply.null(),
         JsonView::Bool(value) => reply.bool(value),
@@ -151,11 +177,15 @@ pub(super) fn expand(node: &Node, format: ReplyFormat, layout: &PrintOptions<'_>
         JsonView::Text(text) if format == ReplyFormat::Expand => reply.bulk(text),
         JsonView::Array(elements) if format == ReplyFormat::Expand => {
             reply.array(elements.len());
-            elements.iter().for_each(|element| expand(element, format, layout, reply));
+            for element in elements.iter().take_while(|_| admit(layout.budget, 0)) {
+                expand(element, format, layout, reply);
+            }
         }
         JsonView::JsonObjectView(object) if format == ReplyFormat::Expand => {
             reply.map(object.len());
-            for (key, value) in object.members() {
+            for (key, value) in
+                object.members().take_while(|(key, _)| admit(layout.budget, key.bytes().len()))
+            {
                 reply.bulk(key.bytes());
                 expand(value, format, layout, reply);
             }
@@ -171,22 +201,21 @@ pub(super) fn expand(node: &Node, format: ReplyFormat, layout: &PrintOptions<'_>
 pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     let last = ctx.args.len() - 1;
     let path_arg = PathArg::new(ctx.args.get(last))?;
-    let path = path_arg.compile();
+    let (path, budget) = (path_arg.compile(), ctx.budget);
+    let layout = PrintOptions { budget: Some(budget), ..PrintOptions::default() };
     ctx.reply.array(last - 1);
     for at in 1..last {
         let entry = ctx.ks.read(ctx.db, ctx.key(at));
         let document = entry.as_deref().and_then(|entry| common::of(entry).ok());
         let found = match (&path, document) {
-            (Ok(path), Some(document)) => Some(path.select(document)?),
+            (Ok(path), Some(document)) => Some(path.select(document, budget)?),
             _ => None,
         };
         match found {
             Some(found) if !(path_arg.legacy && found.is_empty()) => {
                 let mut out = Vec::with_capacity(64);
-                let bytes_max = ctx.config.proto_max_bulk_len;
-                let layout = PrintOptions { bytes_max, ..PrintOptions::default() };
-                print_found(&found, path_arg.legacy, &layout, 0, &mut out);
-                check_bytes(bytes_max, out.len())?;
+                read_matches(&found, budget, || print_found(&found, path_arg.legacy, &layout, 0, &mut out));
+                budget.status()?;
                 ctx.reply.bulk(&out);
             }
             _ => ctx.reply.null(),
@@ -200,7 +229,7 @@ pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
 pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
         if reply.proto == Proto::Resp3 {
             reply.array(1);
         }
@@ -209,13 +238,13 @@ pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
             return Ok(());
         };
         if path_arg.legacy {
-            match first(&path_arg, document) {
+            match first(&path_arg, document, budget) {
                 Ok(node) => reply.bulk_str(node.type_name()),
                 Err(_) => reply.null(),
             }
             return Ok(());
         }
-        let found = select(&path_arg, document)?;
+        let found = select(&path_arg, document, budget)?;
         reply.array(found.len());
         found.iter().for_each(|node| reply.bulk_str(node.type_name()));
         Ok(())
@@ -237,7 +266,7 @@ fn reply_per_match(found: &[&Node], reply: &mut Reply, write_reply: impl Fn(&Nod
 pub(super) fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
         let write_reply = |node: &Node, reply: &mut Reply| {
             let JsonView::Text(text) = node.view() else { return false };
             reply.len_int(text.len());
@@ -247,12 +276,12 @@ pub(super) fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
             None if path_arg.legacy => reply.null(),
             None => return Err(NO_KEY),
             Some(document) if path_arg.legacy => {
-                let node = first(&path_arg, document)?;
+                let node = first(&path_arg, document, budget)?;
                 if !write_reply(node, reply) {
                     return Err(expected("string", node.type_name()));
                 }
             }
-            Some(document) => reply_per_match(&select(&path_arg, document)?, reply, write_reply),
+            Some(document) => reply_per_match(&select(&path_arg, document, budget)?, reply, write_reply),
         }
         Ok(())
     })?;
@@ -262,7 +291,7 @@ pub(super) fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
 pub(super) fn arrlen(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
         let write_reply = |node: &Node, reply: &mut Reply| {
             let JsonView::Array(elements) = node.view() else { return false };
             reply.len_int(elements.len());
@@ -272,7 +301,7 @@ pub(super) fn arrlen(ctx: &mut Ctx<'_>) -> CmdResult {
             None if path_arg.legacy => reply.null(),
             None => return Err(NO_KEY),
             Some(document) => {
-                let found = select(&path_arg, document)?;
+                let found = select(&path_arg, document, budget)?;
                 if !path_arg.legacy {
                     reply_per_match(&found, reply, write_reply);
                     return Ok(());
@@ -291,7 +320,7 @@ pub(super) fn arrlen(ctx: &mut Ctx<'_>) -> CmdResult {
 pub(super) fn objlen(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
         let write_reply = |node: &Node, reply: &mut Reply| {
             let JsonView::JsonObjectView(object) = node.view() else { return false };
             reply.len_int(object.len());
@@ -300,12 +329,12 @@ pub(super) fn objlen(ctx: &mut Ctx<'_>) -> CmdResult {
         match document {
             None if path_arg.legacy => reply.null(),
             None => return Err(path_arg.missing_or("not an object")),
-            Some(document) if path_arg.legacy => match first(&path_arg, document) {
+            Some(document) if path_arg.legacy => match first(&path_arg, document, budget) {
                 Ok(node) if !write_reply(node, reply) => return Err(expected("object", node.type_name())),
                 Ok(_) => {}
                 Err(_) => reply.null(),
             },
-            Some(document) => reply_per_match(&select(&path_arg, document)?, reply, write_reply),
+            Some(document) => reply_per_match(&select(&path_arg, document, budget)?, reply, write_reply),
         }
         Ok(())
     })?;
@@ -315,22 +344,25 @@ pub(super) fn objlen(ctx: &mut Ctx<'_>) -> CmdResult {
 pub(super) fn objkeys(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
         let write_reply = |node: &Node, reply: &mut Reply| {
             let JsonView::JsonObjectView(object) = node.view() else { return false };
             reply.array(object.len());
-            object.keys().iter().for_each(|key| reply.bulk(key.bytes()));
+            let keys = object.keys().iter().map(|key| key.bytes());
+            budget.free_pass(|| {
+                keys.take_while(|key| admit(Some(budget), key.len())).for_each(|key| reply.bulk(key))
+            });
             true
         };
         match document {
             None if path_arg.legacy => reply.null(),
             None => return Err(NO_KEY),
-            Some(document) if path_arg.legacy => match first(&path_arg, document) {
+            Some(document) if path_arg.legacy => match first(&path_arg, document, budget) {
                 Ok(node) if !write_reply(node, reply) => return Err(path_arg.missing_or("not an object")),
                 Ok(_) => {}
                 Err(_) => reply.null(),
             },
-            Some(document) => reply_per_match(&select(&path_arg, document)?, reply, write_reply),
+            Some(document) => reply_per_match(&select(&path_arg, document, budget)?, reply, write_reply),
         }
         Ok(())
     })?;
@@ -344,7 +376,7 @@ pub(super) fn parse_index(bytes: &[u8]) -> Result<i64, CmdError> {
 
 /// Returns the index of `value` within the range, -1 if it is not found, or `None` if `node` is not an array.
 /// An `end` of 0 means the end of the array.
-fn index_of(node: &Node, value: &Node, start: i64, end: i64) -> Option<i64> {
+fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) -> Option<i64> {
     let JsonView::Array(elements) = node.view() else { return None };
     let len = elements.len() as i64;
     let from = if start < 0 { (len + start).max(0) } else { start.min(len - 1) };
@@ -353,20 +385,29 @@ fn index_of(node: &Node, value: &Node, start: i64, end: i64) -> Option<i64> {
         end if end < 0 => (len + end).max(0),
         end => end.min(len),
     };
-    let mut range = from.max(0)..to;
-    Some(range.find(|at| is_strictly_equal(&elements[*at as usize], value)).unwrap_or(-1))
+    let mut range = (from.max(0)..to).take_while(|_| budget.status().is_ok());
+    let mut find = || range.find(|at| is_strictly_equal(&elements[*at as usize], value, budget));
+    // Comparing containers can cost more than their size, because objects share their keys.
+    Some(if value.is_container() { find() } else { budget.free_pass(find) }.unwrap_or(-1))
 }
 
-/// Compares two values strictly, so that the integer 1 differs from the float 1.0.
-fn is_strictly_equal(a: &Node, b: &Node) -> bool {
+/// Compares two values strictly, so that the integer 1 differs from the float 1.0. Returns false if the
+/// budget is exceeded.
+fn is_strictly_equal(a: &Node, b: &Node, budget: &Budget) -> bool {
+    if budget.charge(2 + text_len(a).min(text_len(b)) / BYTES_PER_STEP).is_err() {
+        return false;
+    }
     match (a.view(), b.view()) {
         (JsonView::Int(_), JsonView::Float(_) | JsonView::UInt(_))
         | (JsonView::Float(_) | JsonView::UInt(_), JsonView::Int(_)) => false,
         (JsonView::Array(a), JsonView::Array(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_strictly_equal(a, b))
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_strictly_equal(a, b, budget))
         }
         (JsonView::JsonObjectView(a), JsonView::JsonObjectView(b)) => {
-            let same = |key: &[u8], a: &Node| b.get(key).is_some_and(|b| is_strictly_equal(a, b));
+            let same = |key: &[u8], a: &Node| {
+                budget.charge(lookup_steps(key)).is_ok()
+                    && b.get(key).is_some_and(|b| is_strictly_equal(a, b, budget))
+            };
             a.len() == b.len() && a.members().all(|(key, value)| same(key.bytes(), value))
         }
         _ => a == b,
@@ -382,18 +423,18 @@ pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
         return Err(wrong_arity(ctx.name));
     }
     let key = ctx.key(1);
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
         let value = parse::parse_exact(value).map_err(with_code)?;
         let document = document.ok_or_else(|| missing(path_arg.raw))?;
         if path_arg.legacy {
-            let node = first(&path_arg, document)?;
-            let position = index_of(node, &value, start, end);
+            let node = first(&path_arg, document, budget)?;
+            let position = index_of(node, &value, start, end, budget);
             reply.int(position.ok_or_else(|| expected("array", node.type_name()))?);
             return Ok(());
         }
-        let found = select(&path_arg, document)?;
+        let found = select(&path_arg, document, budget)?;
         reply_per_match(&found, reply, |node, reply| {
-            let position = index_of(node, &value, start, end);
+            let position = index_of(node, &value, start, end, budget);
             position.into_iter().for_each(|position| reply.int(position));
             position.is_some()
         });
@@ -405,7 +446,8 @@ pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
 // ---- RESP, DEBUG ----
 
 /// Writes a value in the JSON.RESP format, where the first element of an array or object is `[` or `{`.
-fn as_resp(node: &Node, reply: &mut Reply) {
+fn as_resp(node: &Node, reply: &mut Reply, budget: &Budget) -> Result<(), Exceeded> {
+    budget.charge(NODE_STEPS + text_len(node) / BYTES_PER_STEP)?;
     match node.view() {
         JsonView::Null => reply.null(),
         JsonView::Bool(value) => reply.simple(if value { "true" } else { "false" }),
@@ -416,30 +458,37 @@ fn as_resp(node: &Node, reply: &mut Reply) {
         JsonView::Array(elements) => {
             reply.array(elements.len() + 1);
             reply.simple("[");
-            elements.iter().for_each(|element| as_resp(element, reply));
+            elements.iter().try_for_each(|element| as_resp(element, reply, budget))?;
         }
         JsonView::JsonObjectView(object) => {
             reply.array(2 * object.len() + 1);
             reply.simple("{");
             for (key, value) in object.members() {
+                budget.charge(lookup_steps(key.bytes()))?;
                 reply.bulk(key.bytes());
-                as_resp(value, reply);
+                as_resp(value, reply, budget)?;
             }
         }
     }
+    Ok(())
 }
 
 pub(super) fn resp(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
         match document {
             None => reply.null(),
-            Some(document) if path_arg.legacy => as_resp(first(&path_arg, document)?, reply),
+            Some(document) if path_arg.legacy => {
+                let node = first(&path_arg, document, budget)?;
+                budget.free_pass(|| as_resp(node, reply, budget))?;
+            }
             Some(document) => {
-                let found = select(&path_arg, document)?;
+                let found = select(&path_arg, document, budget)?;
                 reply.array(found.len());
-                found.iter().for_each(|node| as_resp(node, reply));
+                read_matches(&found, budget, || {
+                    found.iter().try_for_each(|node| as_resp(node, reply, budget))
+                })?;
             }
         }
         Ok(())
@@ -463,16 +512,22 @@ pub(super) fn debug(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let path_arg = PathArg::or_root(ctx.args.try_get(3))?;
     let key = ctx.key(2);
-    let bytes = |node: &Node| size_of::<Node>() + node.memory_bytes();
-    with_document(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply, budget| {
+        let bytes = |node: &Node| {
+            budget
+                .free_pass(|| charge_traversal(node, budget))
+                .map(|()| size_of::<Node>() + node.memory_bytes())
+        };
         match document {
             None if path_arg.legacy => reply.int(0),
             None => reply.array(0),
-            Some(document) if path_arg.legacy => reply.len_int(bytes(first(&path_arg, document)?)),
+            Some(document) if path_arg.legacy => reply.len_int(bytes(first(&path_arg, document, budget)?)?),
             Some(document) => {
-                let found = select(&path_arg, document)?;
+                let found = select(&path_arg, document, budget)?;
                 reply.array(found.len());
-                found.iter().for_each(|node| reply.len_int(bytes(node)));
+                for node in found {
+                    reply.len_int(bytes(node)?);
+                }
             }
         }
         Ok(())

@@ -1,12 +1,14 @@
 //! JSON commands that add, replace and delete values: SET, MSET, MERGE and DEL.
 
-use super::common::{self, PathArg, check_format, check_insert_limits, event, value};
+use super::common::{self, PathArg, check_depth, check_format, event, value};
+use crate::budget::{Budget, Estimate, Exceeded};
 use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult, wrong_arity};
 use crate::command::{Ctx, Outcome};
 use crate::keyspace::change_log::KeyspaceEvent;
 use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use crate::value::json::NodeExt;
+use crate::value::json::cost::{CopyCost, add_member_change, add_merge};
 use crate::value::json::{JsonPath, JsonString, Node, NodeLocation, PathSegment};
 use crate::value::{Object, ValueType};
 use aikv_collections::entry::NewPayload;
@@ -67,7 +69,7 @@ fn target(
         Some(document) => {
             let path = path_arg.compile()?;
             if condition != SetCondition::IfMissing {
-                let locations = find_locations(&path, document)?;
+                let locations = find_locations(&path, document, ctx.budget)?;
                 if !locations.is_empty() || condition == SetCondition::IfExists {
                     return Ok(Target::Existing(locations));
                 }
@@ -76,25 +78,47 @@ fn target(
                 return Err(NOT_STATIC);
             }
             match path.split_key() {
-                Ok((parents, key)) => Ok(Target::Members(find_locations(&parents, document)?, key)),
-                Err(path) if find_locations(&path, document)?.is_empty() => Err(NO_SUCH_ELEMENT),
+                Ok((parents, key)) => {
+                    Ok(Target::Members(find_locations(&parents, document, ctx.budget)?, key))
+                }
+                Err(path) if find_locations(&path, document, ctx.budget)?.is_empty() => Err(NO_SUCH_ELEMENT),
                 Err(_) => Ok(Target::Existing(vec![])),
             }
         }
     }
 }
 
-fn find_locations(path: &JsonPath, document: &Node) -> Result<Vec<NodeLocation>, CmdError> {
-    Ok(path.locate(document, |_| true)?.into_iter().map(|(location, _)| location).collect())
+fn find_locations(path: &JsonPath, document: &Node, budget: &Budget) -> Result<Vec<NodeLocation>, CmdError> {
+    Ok(path.locate(document, budget, |_| true)?.into_iter().map(|(location, _)| location).collect())
 }
 
-/// Checks the nesting and size limits for writing `value` to `target`.
-fn check(ctx: &Ctx<'_>, target: &Target, value: &Node) -> Result<(), CmdError> {
-    check_insert_limits(
-        ctx.max_value_bytes(),
-        &target.locations().iter().collect::<Vec<_>>(),
-        std::slice::from_ref(value),
-    )
+/// Checks the nesting limit and adds the cost of writing `value` to `target`.
+fn check(
+    ctx: &Ctx<'_>,
+    key: HashedKey<'_>,
+    target: &Target,
+    value: &Node,
+    mode: WriteMode,
+    estimate: &mut Estimate<'_>,
+) -> Result<(), CmdError> {
+    let (locations, values) = (target.locations(), std::slice::from_ref(value));
+    check_depth(locations.iter(), values)?;
+    // The value is moved into a single location.
+    let copy = if locations.len() > 1 { CopyCost::of(values) } else { CopyCost::default() };
+    if mode == WriteMode::Replace && !matches!(target, Target::Members(..)) {
+        return Ok(estimate.add(locations.len() * copy.steps, locations.len() * copy.bytes)?);
+    }
+    let Some(entry) = ctx.ks.peek(ctx.db, key) else { return Ok(()) };
+    let document = common::of(&entry)?;
+    let root = matches!(target, Target::Root).then_some(document);
+    for node in locations.iter().filter_map(|location| location.resolve(document)).chain(root) {
+        estimate.add(copy.steps, 0)?;
+        match target {
+            Target::Members(_, name) => add_member_change(estimate, node, 0, name.bytes())?,
+            Target::Root | Target::Existing(_) => add_merge(estimate, node, value)?,
+        }
+    }
+    Ok(())
 }
 
 /// Writes a value to its target. Returns true if the document changed.
@@ -169,7 +193,7 @@ fn store(
     let value = value(ctx.args.get(3))?;
     let target = target(ctx, key, path_arg, condition)?;
     let has_no_target = matches!(&target, Target::Existing(locations) if locations.is_empty());
-    check(ctx, &target, &value)?;
+    check(ctx, key, &target, &value, mode, &mut Estimate::new(ctx.budget))?;
     if has_no_target || !apply(ctx, key, &target, value, mode)? {
         ctx.reply.null();
         return Ok(Outcome::Done);
@@ -224,12 +248,12 @@ pub(super) fn mset(ctx: &mut Ctx<'_>) -> CmdResult {
     if !(argc - 1).is_multiple_of(3) {
         return Err(wrong_arity(ctx.name));
     }
-    let mut all = Vec::with_capacity(argc / 3);
+    let (mut all, mut estimate) = (Vec::with_capacity(argc / 3), Estimate::new(ctx.budget));
     for at in (1..argc).step_by(3) {
         let path_arg = PathArg::new(ctx.args.get(at + 1))?;
         let target = target(ctx, ctx.key(at), &path_arg, SetCondition::Always)?;
         let value = value(ctx.args.get(at + 2))?;
-        check(ctx, &target, &value)?;
+        check(ctx, ctx.key(at), &target, &value, WriteMode::Replace, &mut estimate)?;
         all.push((at, target, value));
     }
     for (at, target, value) in all {
@@ -262,6 +286,21 @@ fn deletion_order(a: &NodeLocation, b: &NodeLocation) -> Ordering {
     };
     let mut parts = a.0.iter().zip(&b.0).map(|(a, b)| by_number(a, b).then_with(|| by_name(a, b)));
     parts.find(|order| order.is_ne()).unwrap_or_else(|| a.0.len().cmp(&b.0.len()))
+}
+
+/// Charges for [`delete_at`], which sorts the locations and changes their parents.
+fn charge_deletion(document: &Node, locations: &[NodeLocation], budget: &Budget) -> Result<(), Exceeded> {
+    let comparisons = locations.len().max(1).ilog2() as usize;
+    let mut estimate = Estimate::new(budget);
+    for location in locations {
+        estimate.add(comparisons * location.steps(), 0)?;
+        if let Some(PathSegment::Key(key)) = location.0.last()
+            && let Some(parent) = location.resolve_parent(document)
+        {
+            add_member_change(&mut estimate, parent, 0, key.bytes())?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the values at the locations and returns their number, not counting values nested in other deleted
@@ -321,7 +360,8 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
         None => 0,
         Some(_) if path_arg.is_root() => 1,
         Some(document) => {
-            let locations = find_locations(&path_arg.compile()?, document)?;
+            let locations = find_locations(&path_arg.compile()?, document, ctx.budget)?;
+            charge_deletion(document, &locations, ctx.budget)?;
             delete_at(document, locations)
         }
     };

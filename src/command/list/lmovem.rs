@@ -51,6 +51,9 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
+/// Temporary memory for each moved element, which can be many times the size of a short one.
+const BYTES_PER_MOVED_ELEMENT: usize = 48;
+
 /// The parsed arguments of LMOVEM and BLMOVEM.
 struct MoveArgs {
     from: ListEnd,
@@ -108,6 +111,7 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
     }
     check_type(ctx.ks.write(db, target), ValueType::List)?;
     let count = request.count.min(len);
+    ctx.budget.reserve(count * BYTES_PER_MOVED_ELEMENT)?;
     let mut entry = ctx.ks.write(db, source).expect("the source key exists");
     let (start, direction) = match request.from {
         ListEnd::Front => (0, Direction::Forward),

@@ -2,7 +2,7 @@
 
 pub(crate) mod ops;
 
-use super::args::{ArgCursor, int, is_keyword, parse_random_count, repeated_count};
+use super::args::{ArgCursor, PICK_STEPS, int, is_keyword, parse_random_count, repeated_count};
 use super::error::{self, CmdError, CmdResult};
 use super::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
 use super::spec::{Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITES_FAST, access, key};
@@ -323,7 +323,7 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
     }
     let count = int(ctx.args.get(2)).ok().and_then(|count| usize::try_from(count).ok());
     let count = count.ok_or(error::OUT_OF_RANGE_POSITIVE)?;
-    let mut rng = ctx.ks.rng.clone();
+    let (mut rng, bytes_per_batch) = (ctx.ks.rng.clone(), ctx.propagation_bytes(key.bytes.len()));
     let found = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)?;
     let Some(mut entry) = found.filter(|_| count > 0) else {
         ctx.reply.set(0);
@@ -340,6 +340,7 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
         ctx.propagate_as(&[command, key.bytes]);
         return Ok(Outcome::Done);
     }
+    ctx.budget.reserve(count * size_of::<Vec<u8>>() + count / SREM_BATCH * bytes_per_batch)?;
     let mut popped: Vec<Vec<u8>> = Vec::with_capacity(count);
     ctx.reply.set(count);
     set::view(&entry).sample(count, &mut rng, &mut |member| {
@@ -401,7 +402,7 @@ fn parse_count(ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {
 
 fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
     let (count, key) = (parse_count(ctx)?, ctx.key(1));
-    let (mut rng, bytes_max) = (ctx.ks.rng.clone(), ctx.max_reply_bytes());
+    let mut rng = ctx.ks.rng.clone();
     let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)? else {
         match count {
             None => ctx.reply.null(),
@@ -422,9 +423,10 @@ fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
             let picks = repeated_count(count)?;
             ctx.reply.array(picks);
             for _ in 0..picks {
-                if ctx.reply.pending_bytes() > bytes_max {
+                if ctx.reply.is_full() {
                     break;
                 }
+                ctx.budget.charge(PICK_STEPS)?;
                 value::reply(one(&mut rng), ctx.reply);
             }
         }
@@ -440,7 +442,7 @@ fn sscan(ctx: &mut Ctx<'_>) -> CmdResult {
         reply_empty_scan(ctx.reply);
         return Ok(Outcome::Done);
     };
-    let options = ScanOptions::parse(ctx.args, 3, ScanTarget::SetMembers)?;
+    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, ScanTarget::SetMembers)?;
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
         let is_match =

@@ -4,6 +4,7 @@
 use super::group::{CREATE_CONSUMER, no_group, set_id_command};
 use super::id;
 use super::{NONDETERMINISTIC, STREAM, record_metadata_change, reply_entry};
+use crate::budget::{Budget, COPIES_OF_A_WRITE};
 use crate::command::args::{ArgCursor, int, int_in};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Spec, WRITES_FAST, access, key};
@@ -176,9 +177,30 @@ impl ClaimArgs {
     }
 }
 
+/// Returns the memory for the reply and the propagation of an XCLAIM, in which an ID can be repeated.
+fn claim_bytes(ctx: &Ctx<'_>, claim: &ClaimArgs) -> usize {
+    let entry = ctx.ks.peek(ctx.db, ctx.key(1)).expect("the key was checked");
+    let stream = stream::view(&entry);
+    let group = stream.group(ctx.args.get(2)).expect("the group was checked");
+    let name_bytes = ctx.args.get(1).len() + group.name().len();
+    let bytes = |id: &StreamId| match stream.get(*id) {
+        Some(item) => {
+            let reply_bytes = if claim.just_id { 0 } else { super::reply_bytes(&item) };
+            reply_bytes + ctx.propagation_bytes(name_bytes + ctx.args.get(3).len())
+        }
+        // The removal of a deleted entry is propagated with the name of its old consumer.
+        None => {
+            let owned = group.get_pending(*id).filter(|pending| pending.consumer().is_some());
+            ctx.propagation_bytes(name_bytes + owned.map_or(0, |pending| group.owner(pending).len()))
+        }
+    };
+    claim.ids.iter().map(bytes).sum()
+}
+
 fn xclaim(ctx: &mut Ctx<'_>) -> CmdResult {
     require_group(ctx)?;
     let claim = ClaimArgs::parse(ctx)?;
+    ctx.budget.reserve(claim_bytes(ctx, &claim))?;
     let (args, now_ms, propagating) = (ctx.args, ctx.now_ms(), ctx.is_propagating());
     let (key, group_name) = (ctx.key(1), args.get(2));
     let mut entry = ctx.ks.write(ctx.db, key).expect("the key was checked above");
@@ -238,22 +260,34 @@ const DEFAULT_COUNT: i64 = 100;
 const ATTEMPTS_FACTOR: i64 = 10;
 const MAX_COUNT: i64 = i64::MAX / 16;
 
+/// The options of XAUTOCLAIM.
+struct AutoclaimOptions {
+    count: i64,
+    just_id: bool,
+}
+
+impl AutoclaimOptions {
+    fn parse(mut cursor: ArgCursor<'_>) -> Result<AutoclaimOptions, CmdError> {
+        let mut options = AutoclaimOptions { count: DEFAULT_COUNT, just_id: false };
+        while !cursor.is_done() {
+            if cursor.remaining() > 1 && cursor.take_keyword("COUNT") {
+                options.count = int_in(cursor.take()?, 1, MAX_COUNT, COUNT_NOT_POSITIVE)
+                    .map_err(|_| COUNT_NOT_POSITIVE)?;
+            } else if cursor.take_keyword("JUSTID") {
+                options.just_id = true;
+            } else {
+                return Err(error::SYNTAX);
+            }
+        }
+        Ok(options)
+    }
+}
+
 fn xautoclaim(ctx: &mut Ctx<'_>) -> CmdResult {
     let args = ctx.args;
     let min_idle_ms = int(args.get(4)).map_err(|_| INVALID_AUTO_MIN_IDLE)?.max(0);
     let start = id::start(args.get(5))?;
-    let (mut count, mut just_id) = (DEFAULT_COUNT, false);
-    let mut options = ArgCursor::new(args, 6);
-    while !options.is_done() {
-        if options.remaining() > 1 && options.take_keyword("COUNT") {
-            count =
-                int_in(options.take()?, 1, MAX_COUNT, COUNT_NOT_POSITIVE).map_err(|_| COUNT_NOT_POSITIVE)?;
-        } else if options.take_keyword("JUSTID") {
-            just_id = true;
-        } else {
-            return Err(error::SYNTAX);
-        }
-    }
+    let AutoclaimOptions { mut count, just_id } = AutoclaimOptions::parse(ArgCursor::new(args, 6))?;
     require_group(ctx)?;
     let (now_ms, propagating) = (ctx.now_ms(), ctx.is_propagating());
     let (key, group_name) = (ctx.key(1), args.get(2));
@@ -266,7 +300,9 @@ fn xautoclaim(ctx: &mut Ctx<'_>) -> CmdResult {
     let (mut claimed, mut deleted_ids) = (0, Vec::new());
     let (mut attempts, mut from) = (count * ATTEMPTS_FACTOR, Bound::Included(start));
     let mark = ctx.reply.mark();
-    while attempts > 0 && count > 0 {
+    // Stop early instead of exceeding the budget. The cursor lets the client continue.
+    let has_room = |budget: &Budget| budget.bytes_left() / COPIES_OF_A_WRITE > budget.allocated_bytes();
+    while attempts > 0 && count > 0 && (dirty == 0 || has_room(ctx.budget)) {
         attempts -= 1;
         let group = stream.group(group_name).expect("the group was checked above");
         let Some(id) = group.next_pending(from) else { break };

@@ -110,6 +110,11 @@ pub(super) fn reply_entry(reply: &mut Reply, item: &StreamEntry<'_>) {
     reply_item(reply, item);
 }
 
+/// Returns the approximate size of the fields and values of an entry in a reply.
+fn reply_bytes(item: &StreamEntry<'_>) -> usize {
+    item.fields().map(|(field, value)| value::reply_bytes(field) + value::reply_bytes(value)).sum()
+}
+
 /// Writes an entry followed by its idle time and its previous delivery count, for XREADGROUP CLAIM.
 pub(super) fn reply_claimed(reply: &mut Reply, item: &StreamEntry<'_>, idle_ms: i64, deliveries: i64) {
     reply.array(4);

@@ -219,17 +219,18 @@ struct ReplyLimits {
 }
 
 /// Tracks the size of a reply against its limits.
-struct Budget {
+struct ReplySize {
     max: ReplyLimits,
     start: ReplyMark,
     entries: usize,
 }
 
-impl Budget {
+impl ReplySize {
     /// Returns true if a limit has been reached. The first entry is always allowed.
     fn is_full(&self, reply: &Reply) -> bool {
         self.entries > 0
-            && (self.max.entries.is_some_and(|max| self.entries >= max)
+            && (reply.is_full()
+                || self.max.entries.is_some_and(|max| self.entries >= max)
                 || self.max.bytes.is_some_and(|max| reply.bytes_since(self.start) >= max))
     }
 
@@ -316,9 +317,9 @@ fn xread(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
     }
     let mark = ctx.reply.mark();
     let mut served = 0;
-    let mut budget = Budget { max: read.max, start: mark, entries: 0 };
+    let mut size = ReplySize { max: read.max, start: mark, entries: 0 };
     for (at, after) in read.keys().zip(&last_seen_ids) {
-        if budget.is_full(ctx.reply) {
+        if size.is_full(ctx.reply) {
             break;
         }
         let key = ctx.key(at);
@@ -333,13 +334,13 @@ fn xread(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
         let inner = ctx.reply.mark();
         let mut found = 0;
         let mut items = stream.range(start, StreamId::MAX, Direction::Forward);
-        while !budget.is_full(ctx.reply) {
+        while !size.is_full(ctx.reply) {
             let before = found;
-            for item in items.by_ref().take(budget.next_batch_size(read.count, found)) {
+            for item in items.by_ref().take(size.next_batch_size(read.count, found)) {
                 reply_entry(ctx.reply, &item);
                 found += 1;
             }
-            budget.entries += found - before;
+            size.entries += found - before;
             if found == before || found == read.count {
                 break;
             }
@@ -406,18 +407,19 @@ fn xreadgroup(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
             },
         });
     }
+    reserve_deliveries(ctx, read, &read_from)?;
     let mark = ctx.reply.mark();
     let mut served = 0;
     let mut group_read = GroupRead {
         read,
         group,
         consumer,
-        budget: Budget { max: read.max, start: mark, entries: 0 },
+        size: ReplySize { max: read.max, start: mark, entries: 0 },
         commands: ctx.is_propagating().then(Vec::new),
         retry_after_ms: None,
     };
     for (at, read_from) in read.keys().zip(read_from) {
-        if group_read.budget.is_full(ctx.reply) {
+        if group_read.size.is_full(ctx.reply) {
             break;
         }
         let key = ctx.key(at);
@@ -433,6 +435,39 @@ fn xreadgroup(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
     read.block_or_reply_null(ctx, None, None, group_read.retry_after_ms)
 }
 
+/// Checks that the pending entries and the propagated commands of an XREADGROUP fit in the budget.
+fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]) -> Result<(), CmdError> {
+    let (group_name, consumer) = read.group.ok_or(NO_GROUP_OPTION)?;
+    // Each occurrence of a key can deliver its pending entries again.
+    let mut bytes = ctx.charge_repeated_keys(read.keys())? * REPLY_BYTES_PER_STORED_BYTE;
+    let count = if read.count == 0 { usize::MAX } else { read.count };
+    // Each entry takes more than one byte of MAXSIZE.
+    let count = [read.max.entries, read.max.bytes].into_iter().flatten().fold(count, usize::min);
+    let new_keys = read.keys().zip(read_from).filter(|(_, from)| matches!(from, ReadFrom::New));
+    for key in new_keys.map(|(at, _)| ctx.key(at)) {
+        let Some(entry) = ctx.ks.peek(ctx.db, key) else { continue };
+        let stream = stream::view(&entry);
+        let Some(group) = stream.group(group_name) else { continue };
+        let name_bytes = key.bytes.len() + group_name.len() + consumer.len();
+        let bytes_each = PENDING_ENTRY_BYTES + ctx.propagation_bytes(name_bytes);
+        let mut entries = count.min(stream.len() as usize);
+        // Count the entries only if the upper bound is a considerable part of the budget.
+        if entries * bytes_each > ctx.budget.bytes_left() / (2 * read.streams) {
+            let start = group.last_id.next().filter(|_| !read.noack);
+            let new = start.map(|start| stream.range(start, StreamId::MAX, Direction::Forward).take(count));
+            let idle = read.claim_ms.map_or(0, |min_ms| group.count_idle(min_ms, ctx.now_ms()));
+            entries = count.min(new.map_or(0, Iterator::count) + idle);
+        }
+        bytes += entries * bytes_each;
+    }
+    Ok(ctx.budget.reserve(bytes)?)
+}
+
+/// Approximate memory of an entry in the pending entries lists of a group and its consumer.
+const PENDING_ENTRY_BYTES: usize = 64;
+/// A reply spells out the IDs and field names that a stream stores compactly.
+const REPLY_BYTES_PER_STORED_BYTE: usize = 8;
+
 /// Minimum delay before a blocked XREADGROUP with CLAIM checks for idle entries again. It has to poll,
 /// because entries delivered to other consumers become claimable without any write to the key.
 const MIN_CLAIM_RETRY_MS: i64 = 100;
@@ -442,7 +477,7 @@ struct GroupRead<'a> {
     read: &'a ReadArgs<'a>,
     group: &'a [u8],
     consumer: &'a [u8],
-    budget: Budget,
+    size: ReplySize,
     /// The commands to propagate, or `None` if propagation has no consumer.
     commands: Option<Vec<OwnedArgs>>,
     /// Milliseconds until an entry may become claimable. `None` without the CLAIM option.
@@ -516,13 +551,13 @@ impl GroupRead<'_> {
             count => count,
         };
         let batch_size =
-            batch_size.min(self.budget.max.entries.map_or(usize::MAX, |max| max - self.budget.entries));
+            batch_size.min(self.size.max.entries.map_or(usize::MAX, |max| max - self.size.entries));
         let (idle, left_ms) = stream.idle_pending_ids(self.group, min_ms, now_ms, batch_size);
         let left_ms = left_ms.unwrap_or(min_ms).max(MIN_CLAIM_RETRY_MS);
         self.retry_after_ms = Some(self.retry_after_ms.map_or(left_ms, |old| old.min(left_ms)));
         let mut claimed = 0;
         for id in idle {
-            if self.budget.is_full(reply) {
+            if self.size.is_full(reply) {
                 break;
             }
             let group = stream.group_mut(self.group).expect("the group was checked above");
@@ -534,7 +569,7 @@ impl GroupRead<'_> {
             let item = stream.get(id).expect("an idle entry is in the stream");
             let idle_ms = now_ms.saturating_sub(old.delivered_ms());
             reply_claimed(reply, &item, idle_ms, old.deliveries as i64);
-            self.budget.entries += 1;
+            self.size.entries += 1;
             claimed += 1;
         }
         claimed
@@ -554,8 +589,8 @@ impl GroupRead<'_> {
         let owner = (!noack).then_some(consumer);
         let mut delivered = 0;
         let commands = &mut self.commands;
-        while !self.budget.is_full(reply) && (self.read.count == 0 || claimed + delivered < self.read.count) {
-            let batch_size = self.budget.next_batch_size(self.read.count, claimed + delivered);
+        while !self.size.is_full(reply) && (self.read.count == 0 || claimed + delivered < self.read.count) {
+            let batch_size = self.size.next_batch_size(self.read.count, claimed + delivered);
             let (before, count) = (delivered, if batch_size == usize::MAX { 0 } else { batch_size });
             stream.deliver(self.group, owner, count, now_ms, &mut |item, group| {
                 if claims {
@@ -570,7 +605,7 @@ impl GroupRead<'_> {
                     commands.push(claim::claim_command(key, group, &item.id.text(), pending));
                 }
             });
-            self.budget.entries += delivered - before;
+            self.size.entries += delivered - before;
             if delivered == before {
                 break;
             }
@@ -590,8 +625,8 @@ impl GroupRead<'_> {
     ) {
         let mark = reply.mark();
         let (mut found, mut from) = (0, Some(start));
-        while let Some(start) = from.take().filter(|_| !self.budget.is_full(reply)) {
-            let batch_size = self.budget.next_batch_size(self.read.count, found);
+        while let Some(start) = from.take().filter(|_| !self.size.is_full(reply)) {
+            let batch_size = self.size.next_batch_size(self.read.count, found);
             let (before, count) = (found, if batch_size == usize::MAX { 0 } else { batch_size });
             stream.redeliver(self.group, consumer, start, count, now_ms, &mut |id, item| {
                 found += 1;
@@ -605,7 +640,7 @@ impl GroupRead<'_> {
                     }
                 }
             });
-            self.budget.entries += found - before;
+            self.size.entries += found - before;
             if found == self.read.count || count == 0 {
                 break;
             }

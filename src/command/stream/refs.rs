@@ -262,6 +262,7 @@ fn parse_nack(args: Args<'_>) -> Result<(std::ops::Range<usize>, Option<u64>, bo
 
 fn xnack(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key, name, propagating) = (ctx.args, ctx.key(1), ctx.args.get(2), ctx.is_propagating());
+    let bytes_per_id = ctx.propagation_bytes(key.bytes.len() + name.len());
     let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?;
     let stream = entry.as_deref_mut().map(stream::view_mut).filter(|stream| stream.group(name).is_some());
     let stream = stream.ok_or_else(|| no_group(key.bytes, name))?;
@@ -272,6 +273,7 @@ fn xnack(ctx: &mut Ctx<'_>) -> CmdResult {
         _ => return Err(BAD_MODE),
     };
     let (ids, retries, force) = parse_nack(args)?;
+    ctx.budget.reserve(ids.len() * bytes_per_id)?;
     let (mut nacked, mut commands) = (0, Vec::new());
     for id in parse_ids(args, ids)? {
         let exists = force && stream.get(id).is_some();

@@ -35,6 +35,9 @@ const TOO_MUCH_MEMORY: CmdError =
 const NO_MEMORY: CmdError =
     CmdError::new("ERR Insufficient memory, failed allocating transient memory for LCS");
 
+/// Table cells that are computed in one step of the request budget.
+const CELLS_PER_STEP: usize = 5;
+
 /// The reply format, selected by the LEN and IDX options.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReplyFormat {
@@ -57,10 +60,13 @@ fn lcs(ctx: &mut Ctx<'_>) -> CmdResult {
     if table_bytes > ctx.config.proto_max_bulk_len as u64 {
         return Err(TOO_MUCH_MEMORY);
     }
+    ctx.budget.charge(a.len() * b.len() / CELLS_PER_STEP)?;
     if options.format == ReplyFormat::Length {
+        ctx.budget.reserve(2 * size_of::<u32>() * b.len())?;
         ctx.reply.int(i64::from(length(&a, &b)));
         return Ok(Outcome::Done);
     }
+    ctx.budget.reserve(table_bytes as usize)?;
     let table = Table::new(&a, &b)?;
     let path = table.backtrack(&a, &b);
     match options.format {

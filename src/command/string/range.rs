@@ -1,6 +1,7 @@
 //! Commands on parts of a string: APPEND, STRLEN, SETRANGE and GETRANGE.
 
 use super::STRING;
+use crate::budget::Budget;
 use crate::command::args::int;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key};
@@ -122,7 +123,7 @@ fn setrange(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.reply.len_int(found.map_or(0, |entry| string::len(&entry)));
         return Ok(Outcome::Done);
     }
-    let len = modify_padded(ctx.ks, ctx.db, key, offset + part.len(), |bytes, _| {
+    let len = modify_padded(ctx.ks, ctx.budget, ctx.db, key, offset + part.len(), |bytes, _| {
         bytes[offset..offset + part.len()].copy_from_slice(part);
         bytes.len()
     })?;
@@ -143,6 +144,7 @@ pub(crate) enum LengthChange {
 /// bytes. The caller must record the change.
 pub(crate) fn modify_padded<R>(
     ks: &mut Keyspace,
+    budget: &Budget,
     db: usize,
     key: HashedKey<'_>,
     len: usize,
@@ -150,8 +152,12 @@ pub(crate) fn modify_padded<R>(
 ) -> Result<R, CmdError> {
     if let Some(mut entry) = check_type(ks.write(db, key), ValueType::String)? {
         let length = if string::len(&entry) < len { LengthChange::Grown } else { LengthChange::Unchanged };
+        if length == LengthChange::Grown {
+            budget.reserve(len - string::len(&entry))?;
+        }
         return Ok(string::change(&mut entry, len, |bytes| write(bytes, length)));
     }
+    budget.reserve(len)?;
     let mut entry = ks.insert(db, key, ValueType::String, NewPayload::Inline(b""), None);
     Ok(string::change(&mut entry, len, |bytes| write(bytes, LengthChange::Grown)))
 }

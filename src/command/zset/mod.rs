@@ -6,7 +6,7 @@ pub(crate) mod pop;
 pub(crate) mod range;
 pub(crate) mod zmove;
 
-use super::args::{is_keyword, parse_random_count, repeated_count};
+use super::args::{PICK_STEPS, is_keyword, parse_random_count, repeated_count};
 use super::error::{self, CmdError, CmdResult, wrong_arity};
 use super::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_scan};
 use super::spec::{Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITE_DENYOOM, access, key};
@@ -635,7 +635,7 @@ fn zrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
     if scores == Scores::With && count.unsigned_abs() > i64::MAX as u64 / 2 {
         return Err(error::OUT_OF_RANGE);
     }
-    let (mut rng, bytes_max) = (ctx.ks.rng.clone(), ctx.max_reply_bytes());
+    let mut rng = ctx.ks.rng.clone();
     match check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? {
         Some(entry) => {
             let view = zset::view(&entry);
@@ -649,9 +649,10 @@ fn zrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
                 let picks = repeated_count(count)?;
                 scores.write_header(reply, picks);
                 for _ in 0..picks {
-                    if reply.pending_bytes() > bytes_max {
+                    if reply.is_full() {
                         break;
                     }
+                    ctx.budget.charge(PICK_STEPS)?;
                     let (member, score) = view.random(&mut rng).expect("a stored sorted set is never empty");
                     scores.write_member(reply, member, score);
                 }
@@ -672,7 +673,7 @@ fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.reply.array(0);
         return Ok(Outcome::Done);
     };
-    let options = ScanOptions::parse(ctx.args, 3, ScanTarget::ZsetMembers)?;
+    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, ScanTarget::ZsetMembers)?;
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
         let mut digits = value::DigitBuffer::default();

@@ -1,5 +1,6 @@
 //! DUMP and RESTORE, which serialize and deserialize a value in the RDB format.
 
+use crate::budget::{Budget, Exceeded};
 use crate::command::args::{self, ArgCursor};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
@@ -9,6 +10,7 @@ use crate::keyspace::{DeleteReason, HashedKey};
 use crate::rdb::{Compression, dump};
 use crate::resp::OwnedArgs;
 use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::value::module_type::module_value;
 use crate::value::{EncodingLimits, Entry};
 use aikv_sys::log;
 
@@ -81,10 +83,19 @@ fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let compression = Compression::from_enabled(ctx.server.config.rdbcompression);
     let (db, key) = (ctx.client.db, HashedKey::new(ctx.args.get(1)));
     match ctx.server.keyspace.read(db, key) {
-        Some(entry) => ctx.client.reply.bulk(&dump::dump(&entry, compression)),
+        Some(entry) => {
+            reserve_payload(&ctx.server.budget, &entry)?;
+            ctx.client.reply.bulk(&dump::dump(&entry, compression));
+        }
         None => ctx.client.reply.null(),
     }
     Ok(Outcome::Done)
+}
+
+/// Checks that serializing a value fits in the budget. Only a module value can grow in the process.
+pub(super) fn reserve_payload(budget: &Budget, entry: &Entry) -> Result<(), Exceeded> {
+    // The value is serialized first and then copied into the payload.
+    budget.reserve(module_value(entry).map_or(0, |value| 2 * value.saved_bytes()))
 }
 
 /// The options of RESTORE.

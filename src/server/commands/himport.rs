@@ -5,7 +5,7 @@ use crate::client::fieldsets::DuplicateField;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::hash::set_fields;
 use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
-use crate::command::{Ctx, KeyHashHint, Outcome, Propagate};
+use crate::command::{Ctx, Outcome, Propagate};
 use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::OwnedArgs;
 use crate::server::{ServerCtx, ServerHandler};
@@ -110,8 +110,7 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let replaced = server.keyspace.remove(db, key, DeleteReason::Server);
     let (keyspace, reply) = (&mut server.keyspace, &mut client.reply);
-    let hash_hint = KeyHashHint::default();
-    set_fields(&mut Ctx::new(keyspace, db, hset.as_args(), reply, &server.config, "hset", hash_hint))?;
+    set_fields(&mut Ctx::new(keyspace, db, hset.as_args(), reply, &server.config, &server.budget, "hset"))?;
     let removal = replaced.then(|| OwnedArgs::from_slices(&[b"DEL", key.bytes]));
     ctx.propagate = Propagate::As(removal.into_iter().chain([hset]).collect());
     client.reply.ok();

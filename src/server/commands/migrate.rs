@@ -133,6 +133,9 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ctx.client.reply.simple("NOKEY");
         return Ok(Outcome::Done);
     }
+    for entry in keys.iter().filter_map(|key| server.keyspace.peek(local_db, *key)) {
+        super::dump_restore::reserve_payload(&server.budget, &entry)?;
+    }
     let idle = Duration::from_millis(idle_ms);
     let mut removed = Vec::new();
     let mut job = MigrateJob { destination, remote_db, local_db, idle, options, keys, removed: &mut removed };

@@ -306,7 +306,10 @@ fn channels(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     if ctx.args.len() > 3 {
         return Err(error::wrong_subcommand(&ctx.args));
     }
-    let names = ctx.server.pubsub.active(kind, ctx.args.try_get(2));
+    let mut names = ctx.server.pubsub.active(kind);
+    if let Some(pattern) = ctx.args.try_get(2) {
+        names.retain(|name| ctx.server.budget.matches_glob(pattern, name));
+    }
     ctx.client.reply.array(names.len());
     names.iter().for_each(|name| ctx.client.reply.bulk(name));
     Ok(Outcome::Done)

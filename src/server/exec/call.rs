@@ -4,7 +4,7 @@
 use super::blocking;
 use crate::client::{AdmissionFlags, Client, ClientRole};
 use crate::command::redact::redact;
-use crate::command::spec::Flags;
+use crate::command::spec::{Acl, Flags};
 use crate::command::table::{Command, Handler};
 use crate::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate};
 use crate::resp::{Args, ReplyMark, request_len};
@@ -30,7 +30,7 @@ impl Server {
         let dirty = self.keyspace.changes.dirty;
         self.unit.atomic |= !command.has_flag(Flags::TOUCHES_ARBITRARY_KEYS);
         let start_ns = self.time.now.mono_ns;
-        let (result, propagate) = self.run_handler(client, command, args, hash_hint);
+        let (result, propagate) = self.run_within_budget(client, command, args, hash_hint, mark);
         self.time.refresh();
         let outcome = self.finish_call(client, command, args, mark, start_ns, result);
         if client.flags.is_tracking {
@@ -67,7 +67,7 @@ impl Server {
         match result {
             Ok(outcome) => outcome,
             Err(error) => {
-                client.reply.rewind(mark);
+                client.reply.discard_since(mark);
                 self.stats.commands.record_failure(command.id);
                 self.reply_error(client, &error);
                 Outcome::Done
@@ -88,6 +88,25 @@ impl Server {
         }
     }
 
+    /// Runs the handler with a limit on its reply, which starts at `mark`.
+    #[inline]
+    fn run_within_budget(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        hash_hint: KeyHashHint,
+        mark: ReplyMark,
+    ) -> (CmdResult, Propagate) {
+        self.budget.set_exempt(self.is_applying_for(client));
+        // A transaction or script limits each reply that it contains.
+        let has_own_reply = !command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER);
+        let max_bytes = if has_own_reply { self.limit_reply(client, command) } else { usize::MAX };
+        let mut outcome = self.run_handler(client, command, args, hash_hint);
+        self.enforce_budget(client, command, mark, max_bytes, &mut outcome.0);
+        outcome
+    }
+
     #[inline]
     fn run_handler(
         &mut self,
@@ -101,26 +120,27 @@ impl Server {
                 let restricted = client.active_checks().contains(AdmissionFlags::ACL)
                     && command.has_flag(Flags::READS_OTHER_KEYS);
                 let reads_all_keys = !restricted || self.can_read_any_key(client, command, &args);
-                let output_max = client.output_max(&self.clients.limits.output);
+                let is_applying = self.is_applying_for(client);
                 let mut ctx = Ctx::new(
                     &mut self.keyspace,
                     client.db,
                     args,
                     &mut client.reply,
                     &self.config,
+                    &self.budget,
                     command.spec.name,
-                    hash_hint,
                 );
+                ctx.hash_hint = hash_hint;
                 ctx.reads_all_keys = reads_all_keys;
                 ctx.in_script = client.role == ClientRole::Script;
-                ctx.is_applying = self.lifecycle.is_applying()
-                    || self.active_checks.contains(AdmissionFlags::LOADING)
-                    || (self.active_checks.contains(AdmissionFlags::IMPORT) && client.flags.is_import_source);
-                ctx.max_output_bytes = output_max;
+                ctx.is_applying = is_applying;
                 let result = run(&mut ctx);
                 (result, ctx.propagate)
             }
             Handler::Server(function) | Handler::Script(function, _) => {
+                if command.acl.has(Acl::SCRIPTING) {
+                    self.limit_lua_memory();
+                }
                 let run = self.handlers[usize::from(function)];
                 let mut ctx =
                     ServerCtx { server: self, client, args, command, propagate: Propagate::Verbatim };
@@ -160,6 +180,11 @@ impl Server {
         args: Args<'_>,
         hash_hint: KeyHashHint,
     ) -> Outcome {
+        if let Err(limit) = self.begin_nested_command(client) {
+            self.stats.commands.record_rejection(command.id);
+            self.reply_error(client, &limit.into());
+            return Outcome::Done;
+        }
         let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
         let outcome = self.call(client, command, args, hash_hint);
         self.unit.deny_blocking = outer;
@@ -243,6 +268,7 @@ impl Server {
             unix_seconds: self.time.now.wall_ms / 1000,
             value,
             args: truncate_args(redact(command, args).iter().map(Vec::as_slice)),
+            flags: command.spec.flags,
             argc: args.len(),
             client_addr: client.conn.addr.clone(),
             client_name: truncate_arg(&client.info.name),

@@ -13,6 +13,7 @@ pub(crate) mod auth;
 pub(crate) mod blocking;
 pub(crate) mod call;
 pub(crate) mod held_replies;
+mod limits;
 pub(crate) mod prefetch;
 pub(crate) mod reject;
 pub(crate) mod request;

@@ -29,6 +29,8 @@ pub struct ExecutionUnit {
     pub(crate) client_id: ClientId,
     /// Number of change log entries for which invalidations and keyspace events have already been sent.
     pub(crate) notified_changes: usize,
+    /// Whether a reply of this unit was dropped because it exceeded the request budget.
+    pub(crate) has_dropped_reply: bool,
     /// Whether FLUSHALL ran in this unit.
     pub(crate) flushed_all: bool,
     /// True while blocked clients are being served. Keys that become ready in the process are queued instead

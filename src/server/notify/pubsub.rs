@@ -62,7 +62,7 @@ impl Server {
         let Some(cluster) = &self.cluster else { return };
         let has_moved =
             |name: &&ChannelName| cluster.topology().owner_of(key_slot(name)) != cluster.shard_id();
-        let moved = self.pubsub.active(SubscriptionKind::Shard, None).into_iter().filter(has_moved);
+        let moved = self.pubsub.active(SubscriptionKind::Shard).into_iter().filter(has_moved);
         for name in moved.cloned().collect::<Vec<_>>() {
             let subscribers = self.pubsub.get(SubscriptionKind::Shard, &name);
             for index in subscribers.map_or(Vec::new(), |subscribers| subscribers.indexes().collect()) {

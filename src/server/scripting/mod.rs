@@ -11,6 +11,7 @@ pub(crate) mod state;
 
 use super::Server;
 use super::exec::admission::{self, Rejection};
+use crate::budget::{COPIES_OF_A_WRITE, Exceeded};
 use crate::client::multi::MultiQueue;
 use crate::client::{BlockReason, Client, ClientRole, ReplyMode};
 use crate::client_id::ClientIndex;
@@ -34,6 +35,8 @@ const SLICE_NS: u64 = 1_000_000;
 pub(super) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
 /// The error raised in a busy script that would delay shutdown.
 const SHUT_DOWN: &str = "Script killed by server shutdown";
+/// The error for a return value whose reply would exceed `lua-memory-limit`.
+const REPLY_TOO_LONG: &str = "ERR Script reply exceeds lua-memory-limit";
 
 const UNKNOWN: CmdError = CmdError::new("ERR Unknown Redis command called from script");
 const WRONG_ARITY: CmdError = CmdError::new("ERR Wrong number of args calling Redis command from script");
@@ -252,8 +255,10 @@ impl Server {
         self.time.refresh();
         let mut client = self.scripting.client.take().expect("one command of a script runs at a time");
         let mut args = std::mem::take(&mut self.scripting.args);
-        copy_args(&mut args, self.scripting.scripts.vm().args());
-        self.run_for_script(&mut client, args.as_args());
+        match self.copy_call_args(&mut args) {
+            Ok(()) => self.run_for_script(&mut client, args.as_args()),
+            Err(limit) => self.reply_error(&mut client, &limit.into()),
+        }
         self.scripting.args = args;
         // The VM counts only Lua instructions, so force an interrupt after slow commands.
         let should_yield = self.should_yield();
@@ -268,6 +273,24 @@ impl Server {
         client.reply.clear();
         self.scripting.client = Some(client);
         step
+    }
+
+    /// Copies the arguments of a `redis.call` into `args`. A script can pass one large string thousands of
+    /// times, so their size is checked first.
+    fn copy_call_args(&mut self, args: &mut OwnedArgs) -> Result<(), Exceeded> {
+        args.clear();
+        let vm = self.scripting.scripts.vm();
+        let len = |arg| if let CallArg::Bytes(bytes) = arg { bytes.len() } else { 0 };
+        if vm.args().map(len).sum::<usize>().saturating_mul(COPIES_OF_A_WRITE) > self.budget.bytes_left() {
+            return Err(Exceeded::Memory);
+        }
+        for arg in vm.args() {
+            match arg {
+                CallArg::Bytes(bytes) => args.push(bytes),
+                CallArg::Number(number) => args.push_with(|text| push_number(text, number)),
+            }
+        }
+        Ok(())
     }
 
     /// Runs a command entered in the debugger as if the script had called it.
@@ -362,9 +385,10 @@ impl Server {
     fn handle_acl_check(&mut self) -> ScriptStep {
         let client = self.scripting.client.take().expect("no script command is running");
         let mut args = std::mem::take(&mut self.scripting.args);
-        copy_args(&mut args, self.scripting.scripts.vm().args());
+        let fits = self.copy_call_args(&mut args).is_ok();
         let view = args.as_args();
-        let command = self.table.resolve(&view).filter(|command| self.is_runnable(command, &view));
+        let command = if fits { self.table.resolve(&view) } else { None };
+        let command = command.filter(|command| self.is_runnable(command, &view));
         let may_run = command.map(|command| self.is_allowed_by_acl(&client, command, &view));
         self.scripting.args = args;
         self.scripting.client = Some(client);
@@ -379,14 +403,26 @@ impl Server {
         command: &'static Command,
         can_suspend: bool,
     ) -> CmdResult {
+        let too_long =
+            if self.scripting.is_limited_by_budget { Exceeded::Memory.message() } else { REPLY_TOO_LONG };
         let result = loop {
+            let max_bytes = self.limit_script_reply(client);
             let ScriptState { scripts, reply_has_error, .. } = &mut self.scripting;
-            match scripts.finish(&mut ClientReplyWriter {
-                reply: &mut client.reply,
-                stats: &mut self.stats,
-                has_error: reply_has_error,
-            }) {
-                Some(result) => break result,
+            let (reply, stats) = (&mut client.reply, &mut self.stats);
+            let result =
+                scripts.finish(&mut ClientReplyWriter { reply, stats, has_error: reply_has_error }, too_long);
+            // Small chunks always fit, so the limit must also be compared with the total.
+            let is_full =
+                client.reply.is_full() || (result.is_none() && client.reply.buffered_bytes() > max_bytes);
+            client.reply.remove_limit();
+            if is_full && result.is_none() {
+                scripts.clear_run();
+            }
+            match result {
+                _ if is_full => break Err(self.drop_reply(client, max_bytes)),
+                Some(Ok(())) => break Ok(Outcome::Done),
+                Some(Err(failure)) if failure.counted => break Err(CmdError::counted(failure.text)),
+                Some(Err(failure)) => break Err(CmdError::text(failure.text)),
                 None if can_suspend && self.poll_should_yield() => return Ok(Outcome::Suspend),
                 None => {}
             }
@@ -395,11 +431,7 @@ impl Server {
         if std::mem::take(&mut self.scripting.reply_has_error) {
             self.stats.commands.record_failure(command.id);
         }
-        match result {
-            Ok(()) => Ok(Outcome::Done),
-            Err(failure) if failure.counted => Err(CmdError::counted(failure.text)),
-            Err(failure) => Err(CmdError::text(failure.text)),
-        }
+        result
     }
 
     // ---- Busy scripts ----
@@ -446,6 +478,8 @@ impl Server {
         // contain half of its effects.
         let kill = run
             .and_then(|run| run.kill_reason.take().or((is_shutting_down && !run.wrote).then_some(SHUT_DOWN)));
+        // Commands of other clients have run since the last time slice.
+        self.budget.set_exempt(self.is_applying_for(&client));
         let vm = self.scripting.scripts.vm();
         let step = match kill {
             Some(reason) => vm.kill(reason),
@@ -522,17 +556,6 @@ impl Server {
         log::info!("Lua script killed by user with SCRIPT KILL.");
         run.kill_reason = Some(KILLED);
         Ok(())
-    }
-}
-
-/// Copies the arguments of a `redis.call` into `args`.
-fn copy_args<'a>(args: &mut OwnedArgs, call: impl Iterator<Item = CallArg<'a>>) {
-    args.clear();
-    for arg in call {
-        match arg {
-            CallArg::Bytes(bytes) => args.push(bytes),
-            CallArg::Number(number) => args.push_with(|text| push_number(text, number)),
-        }
     }
 }
 

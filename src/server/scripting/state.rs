@@ -42,6 +42,8 @@ pub struct ScriptState {
     /// True if an error has been written to the current script's reply, and the call has not yet been counted
     /// as failed.
     pub(crate) reply_has_error: bool,
+    /// True if the request budget is the limit of the Lua heap, and not `lua-memory-limit`.
+    pub(crate) is_limited_by_budget: bool,
 }
 
 /// A command call that completes when the suspended script ends.
@@ -83,6 +85,7 @@ impl ScriptState {
             session: None,
             forked_sessions: Vec::new(),
             reply_has_error: false,
+            is_limited_by_budget: false,
         }
     }
 

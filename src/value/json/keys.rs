@@ -3,7 +3,9 @@
 //! small direct-mapped cache; an evicted list stays valid, but new objects no longer share it. Long lists are
 //! not interned and are modified in place.
 
+use super::cost::CopyCost;
 use super::text::JsonString;
+use crate::budget::BYTES_PER_STEP;
 use aikv_collections::hash::hash_bytes;
 use aikv_collections::size_class;
 use hashbrown::HashTable;
@@ -18,6 +20,12 @@ const SHARED_BYTES_MAX: usize = 2048;
 const INDEX_THRESHOLD: usize = 24;
 /// Number of slots in the interning cache.
 const CACHE_SLOTS: usize = 2048;
+/// The work of copying one key into a new list and interning it.
+const KEY_COPY_STEPS: usize = 5;
+/// The work of changing a list, apart from copying its keys.
+const CHANGE_STEPS: usize = 15;
+/// Number of times that [`change`] copies or hashes the keys of a short list.
+const PASSES_PER_CHANGE: usize = 3;
 
 thread_local! {
     static SHARED: RefCell<Vec<Option<Arc<ObjectKeys>>>> = const { RefCell::new(Vec::new()) };
@@ -80,6 +88,12 @@ impl ObjectKeys {
                 index.find(hash_bytes(name), same).map(|at| *at as usize)
             }
         }
+    }
+
+    /// Returns the work of [`ObjectKeys::position`], in steps of the request budget.
+    pub(super) fn position_steps(&self, name: &[u8]) -> usize {
+        let comparisons = if self.index.is_some() { 4 } else { self.names.len() };
+        comparisons * (1 + name.len() / (2 * BYTES_PER_STEP)) / 3
     }
 
     /// Appends a key that must not be in the list yet.
@@ -176,4 +190,25 @@ pub(crate) fn change(keys: &mut Arc<ObjectKeys>, change: impl FnOnce(&mut Object
     let mut names = KeyBuffer::default();
     new.names.iter().for_each(|name| names.push(name.bytes()));
     *keys = intern(&names, 0, &mut |_, _| {});
+}
+
+/// Returns the cost of [`change`] for a list to which `added` keys have been appended since. `None` is an
+/// empty list.
+pub(super) fn change_cost(keys: Option<&Arc<ObjectKeys>>, added: usize) -> CopyCost {
+    let names = keys.map_or(&[][..], |keys| keys.names());
+    let is_shared = added == 0 && keys.is_some_and(|keys| Arc::strong_count(keys) > 1);
+    if names.len() + added > SHARED_MAX && !is_shared {
+        return CopyCost { steps: CHANGE_STEPS, bytes: size_of::<JsonString>() };
+    }
+    let bytes: usize = names.iter().map(|name| name.bytes().len()).sum();
+    let steps = CHANGE_STEPS + names.len() * KEY_COPY_STEPS + PASSES_PER_CHANGE * bytes / BYTES_PER_STEP;
+    // A short list is interned, and a list that is not shared replaces its predecessor.
+    let is_duplicated = is_shared && (names.len() >= SHARED_MAX || bytes > SHARED_BYTES_MAX / 2);
+    let copy_bytes = if is_duplicated { bytes + size_of_val(names) } else { 0 };
+    CopyCost { steps, bytes: size_of::<JsonString>() + copy_bytes }
+}
+
+/// Returns the work that `added` recently appended keys of `bytes` in total add to [`change_cost`].
+pub(super) fn recopy_steps(added: usize, bytes: usize) -> usize {
+    if added > SHARED_MAX { 0 } else { added * KEY_COPY_STEPS + PASSES_PER_CHANGE * bytes / BYTES_PER_STEP }
 }

@@ -5,10 +5,12 @@
 //!
 //! - `text`, `keys`: strings and object keys.
 //! - `parse`, `print`: conversion from and to JSON text.
-//! - `path`: JSONPath evaluation. `path_parser`: JSONPath syntax.
+//! - `path`: JSONPath evaluation. `path_parser`: JSONPath syntax. `regex`: regular expressions in filters.
+//! - `cost`: what operations take from the request budget.
 //! - `module_type`: RDB encoding, memory usage, copying and defragmentation. `rdb_formats`: other RDB
 //!   encoding versions.
 
+pub(crate) mod cost;
 pub(crate) mod keys;
 mod module_type;
 pub(crate) mod parse;
@@ -16,6 +18,7 @@ pub(crate) mod path;
 mod path_parser;
 pub(crate) mod print;
 mod rdb_formats;
+mod regex;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod text;
@@ -26,6 +29,7 @@ pub(crate) use path::{JsonPath, NodeLocation, PathSegment};
 pub(crate) use print::{PrintOptions, print};
 pub(crate) use text::JsonString;
 
+use crate::budget::{BYTES_PER_STEP, Exceeded};
 use aikv_collections::json_node;
 use aikv_collections::thin_vec::ThinVec;
 use keys::ObjectKeys;
@@ -44,6 +48,12 @@ pub struct JsonError(pub Cow<'static, str>);
 impl JsonError {
     pub const fn new(text: &'static str) -> JsonError {
         JsonError(Cow::Borrowed(text))
+    }
+}
+
+impl From<Exceeded> for JsonError {
+    fn from(limit: Exceeded) -> JsonError {
+        JsonError::new(limit.message())
     }
 }
 
@@ -225,14 +235,14 @@ impl NodeExt for Node {
     }
 
     fn equals_within_budget(&self, other: &Node, budget: &mut usize) -> bool {
-        *budget = budget.saturating_sub(self.children().len());
+        *budget = budget.saturating_sub(self.children().len() * cost::NODE_STEPS);
         match (self.view(), other.view()) {
             (JsonView::Null, JsonView::Null) => true,
             (JsonView::Bool(a), JsonView::Bool(b)) => a == b,
             (JsonView::Int(a), JsonView::Int(b)) => a == b,
             (JsonView::UInt(a), JsonView::UInt(b)) => a == b,
             (JsonView::Text(a), JsonView::Text(b)) => {
-                *budget = budget.saturating_sub(a.len().min(b.len()) / path::BYTES_PER_VISIT);
+                *budget = budget.saturating_sub(a.len().min(b.len()) / BYTES_PER_STEP);
                 a == b
             }
             (JsonView::Array(a), JsonView::Array(b)) => {
@@ -241,6 +251,7 @@ impl NodeExt for Node {
             }
             (JsonView::JsonObjectView(a), JsonView::JsonObjectView(b)) => {
                 let mut same = |key: &JsonString, value: &Node| {
+                    *budget = budget.saturating_sub(cost::lookup_steps(key.bytes()));
                     *budget > 0
                         && b.get(key.bytes()).is_some_and(|other| value.equals_within_budget(other, budget))
                 };

@@ -61,6 +61,10 @@ impl ModuleValue for Node {
         emit(ModuleField::String(to_json_text(self).into()));
     }
 
+    fn saved_bytes(&self) -> usize {
+        super::cost::text_bytes(self)
+    }
+
     fn rewrite_command(&self, key: &[u8]) -> Vec<Vec<u8>> {
         vec![b"JSON.SET".to_vec(), key.to_vec(), b"$".to_vec(), to_json_text(self)]
     }

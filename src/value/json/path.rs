@@ -1,25 +1,21 @@
-//! JSONPath evaluation. Each evaluation has a budget of node visits, so a path that would traverse the
-//! document many times fails instead of blocking the server.
+//! JSONPath evaluation. All work is charged to the request budget, so a path that would traverse the document
+//! many times fails instead of blocking the server.
 
+use super::cost::lookup_steps;
+use super::regex::FilterRegex;
 use super::text::JsonString;
 use super::{JsonError, JsonView, Node, path_parser};
 use super::{NodeExt, ObjectExt};
-use regex::bytes::{Regex, RegexBuilder};
+use crate::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use std::cell::OnceCell;
 use std::cmp::Ordering;
 
-/// Maximum number of node visits per evaluation, which takes a few tenths of a second.
-const VISITS_MAX: usize = 5_000_000;
-/// Number of string bytes that count as one visit.
-pub(super) const BYTES_PER_VISIT: usize = 16;
-/// Maximum number of nodes that a path can match for an update.
-const LOCATIONS_MAX: usize = 1_000_000;
-/// Size limit of a compiled regular expression.
-const REGEX_BYTES_MAX: usize = 1 << 18;
-/// Cost of compiling a regular expression, in visits.
-const REGEX_COST: usize = 2_000;
-
-const TOO_EXPENSIVE: JsonError = JsonError::new("ERR the path visits too many values of the document");
+/// The work of applying a selector or a condition to a node.
+const VISIT_STEPS: usize = 4;
+/// The work of recording a match for an update, apart from its segments.
+const LOCATION_STEPS: usize = 16;
+/// Each segment of a location is copied, resolved and freed.
+const PASSES_PER_SEGMENT: usize = 3;
 
 /// A parsed JSONPath expression.
 #[derive(Debug)]
@@ -44,6 +40,13 @@ pub(super) enum Selector {
     Descend,
     /// The children that match the filter. For a scalar, the filter tests the scalar itself.
     Filter(Filter),
+}
+
+impl Selector {
+    /// Returns the work of applying a selector of a definite path.
+    fn lookup_steps(&self) -> usize {
+        if let Selector::Key(key) = self { lookup_steps(key.bytes()) } else { 1 }
+    }
 }
 
 /// A filter expression as a disjunction of conjunctions: all conditions in at least one list must hold.
@@ -74,7 +77,7 @@ pub(super) enum Operand {
     Int(i64),
     Float(f64),
     /// A string literal, with its lazily compiled regular expression.
-    Text(JsonString, OnceCell<Option<Regex>>),
+    Text(JsonString, OnceCell<FilterRegex>),
     Bool(bool),
     Null,
     Current(Vec<Selector>),
@@ -134,13 +137,40 @@ impl<'t, 'd> PathStack<'t, 'd> {
 }
 
 impl NodeLocation {
-    /// Returns the node at this location, or `None` if it no longer exists.
+    /// Mutable version of [`NodeLocation::resolve`].
     pub(crate) fn resolve_mut<'d>(&self, root: &'d mut Node) -> Option<&'d mut Node> {
         self.0.iter().try_fold(root, |node, segment| match segment {
             PathSegment::Index(index) if node.is_array() => node.children_mut().get_mut(*index as usize),
             PathSegment::Index(_) => None,
             PathSegment::Key(key) => node.member_mut(key.bytes()),
         })
+    }
+
+    /// Returns the node at this location, or `None` if it no longer exists.
+    pub(crate) fn resolve<'d>(&self, root: &'d Node) -> Option<&'d Node> {
+        NodeLocation::follow(&self.0, root)
+    }
+
+    /// Returns the container of the node at this location.
+    pub(crate) fn resolve_parent<'d>(&self, root: &'d Node) -> Option<&'d Node> {
+        NodeLocation::follow(self.0.split_last()?.1, root)
+    }
+
+    fn follow<'d>(segments: &[PathSegment], root: &'d Node) -> Option<&'d Node> {
+        segments.iter().try_fold(root, |node, segment| match (segment, node.view()) {
+            (PathSegment::Index(index), JsonView::Array(elements)) => elements.get(*index as usize),
+            (PathSegment::Key(key), JsonView::JsonObjectView(object)) => object.get(key.bytes()),
+            _ => None,
+        })
+    }
+
+    /// Returns the work of one pass over the segments.
+    pub(crate) fn steps(&self) -> usize {
+        let steps = |segment: &PathSegment| match segment {
+            PathSegment::Index(_) => 1,
+            PathSegment::Key(key) => 2 + key.bytes().len() / BYTES_PER_STEP,
+        };
+        self.0.iter().map(steps).sum()
     }
 
     /// Returns the number of containers above the node.
@@ -159,8 +189,10 @@ impl JsonPath {
     ///
     /// # Errors
     /// Fails if the evaluation exceeds its budget.
-    pub(crate) fn select<'d>(&self, root: &'d Node) -> Result<Vec<&'d Node>, JsonError> {
+    pub(crate) fn select<'d>(&self, root: &'d Node, budget: &Budget) -> Result<Vec<&'d Node>, Exceeded> {
         if let Some(found) = self.resolve_definite(root) {
+            // JSON.MGET applies one path to many keys.
+            budget.charge(self.steps.iter().map(Selector::lookup_steps).sum())?;
             return Ok(found.into_iter().collect());
         }
         let mut all = Vec::new();
@@ -168,30 +200,28 @@ impl JsonPath {
             all.push(node);
             Ok(())
         };
-        Evaluator { root, budget: VISITS_MAX, on_match: &mut found }.start(&self.steps, root)?;
+        Evaluator { root, budget, on_match: &mut found }.start(&self.steps, root)?;
         Ok(all)
     }
 
-    /// Returns the location of each matching node and the result of `predicate` for it. The size of each
-    /// matching node also counts toward a work limit, which bounds the cost of the update that follows.
+    /// Returns the location of each matching node and the result of `predicate` for it.
     ///
     /// # Errors
-    /// Fails if the evaluation exceeds its budget or matches too many nodes.
+    /// Fails if the evaluation or the locations exceed the budget.
     pub(crate) fn locate(
         &self,
         root: &Node,
+        budget: &Budget,
         predicate: impl Fn(&Node) -> bool,
-    ) -> Result<Vec<(NodeLocation, bool)>, JsonError> {
-        let (mut all, mut work) = (Vec::new(), 0);
+    ) -> Result<Vec<(NodeLocation, bool)>, Exceeded> {
+        let mut all = Vec::new();
         let mut found = |node: &Node, stack: &PathStack<'_, '_>| {
-            work += node.children().len() / 16;
-            if all.len() == LOCATIONS_MAX || work > VISITS_MAX {
-                return Err(TOO_EXPENSIVE);
-            }
-            all.push((stack.location(), predicate(node)));
+            let location = stack.location();
+            budget.charge(LOCATION_STEPS + PASSES_PER_SEGMENT * location.steps())?;
+            all.push((location, predicate(node)));
             Ok(())
         };
-        Evaluator { root, budget: VISITS_MAX, on_match: &mut found }.start(&self.steps, root)?;
+        Evaluator { root, budget, on_match: &mut found }.start(&self.steps, root)?;
         Ok(all)
     }
 
@@ -261,18 +291,13 @@ fn normalize_index(index: i64, len: usize) -> usize {
 
 struct Evaluator<'w, 'd> {
     root: &'d Node,
-    budget: usize,
-    on_match: &'w mut dyn FnMut(&'d Node, &PathStack<'_, 'd>) -> Result<(), JsonError>,
+    budget: &'w Budget,
+    on_match: &'w mut dyn FnMut(&'d Node, &PathStack<'_, 'd>) -> Result<(), Exceeded>,
 }
 
 impl<'d> Evaluator<'_, 'd> {
-    fn start(&mut self, steps: &[Selector], from: &'d Node) -> Result<(), JsonError> {
+    fn start(&mut self, steps: &[Selector], from: &'d Node) -> Result<(), Exceeded> {
         self.eval(steps, from, &PathStack { parent: None, last: BorrowedSegment::Root })
-    }
-
-    fn consume_budget(&mut self, visits: usize) -> Result<(), JsonError> {
-        self.budget = self.budget.checked_sub(visits).ok_or(TOO_EXPENSIVE)?;
-        Ok(())
     }
 
     fn eval(
@@ -280,18 +305,18 @@ impl<'d> Evaluator<'_, 'd> {
         steps: &[Selector],
         node: &'d Node,
         stack: &PathStack<'_, 'd>,
-    ) -> Result<(), JsonError> {
-        self.consume_budget(1)?;
+    ) -> Result<(), Exceeded> {
+        self.budget.charge(VISIT_STEPS)?;
         let Some((step, rest)) = steps.split_first() else { return (self.on_match)(node, stack) };
         match (step, node.view()) {
             (Selector::Key(key), _) => self.member(rest, node, key, stack),
             (Selector::Keys(keys), _) => {
                 // Charge for every key, because missing keys also cost a lookup.
-                self.consume_budget(keys.len() - 1)?;
+                self.budget.charge(keys.len())?;
                 keys.iter().try_for_each(|key| self.member(rest, node, key, stack))
             }
             (Selector::Indexes(all), JsonView::Array(elements)) => {
-                self.consume_budget(all.len() - 1)?;
+                self.budget.charge(all.len())?;
                 let all = all.iter().map(|index| normalize_index(*index, elements.len()));
                 self.elements(rest, elements, all, stack)
             }
@@ -330,9 +355,9 @@ impl<'d> Evaluator<'_, 'd> {
         node: &'d Node,
         key: &JsonString,
         stack: &PathStack<'_, 'd>,
-    ) -> Result<(), JsonError> {
+    ) -> Result<(), Exceeded> {
         let JsonView::JsonObjectView(object) = node.view() else { return Ok(()) };
-        self.consume_budget(key.bytes().len() / BYTES_PER_VISIT / 4)?;
+        self.budget.charge(object.extra.position_steps(key.bytes()))?;
         let Some(at) = object.extra.position(key.bytes()) else { return Ok(()) };
         self.eval(rest, &object.values[at], &stack.child(BorrowedSegment::Key(&object.keys()[at])))
     }
@@ -343,7 +368,7 @@ impl<'d> Evaluator<'_, 'd> {
         elements: &'d [Node],
         mut indexes: impl Iterator<Item = usize>,
         stack: &PathStack<'_, 'd>,
-    ) -> Result<(), JsonError> {
+    ) -> Result<(), Exceeded> {
         indexes.try_for_each(|at| match elements.get(at) {
             Some(element) => self.eval(rest, element, &stack.child(BorrowedSegment::Index(at))),
             None => Ok(()),
@@ -355,7 +380,7 @@ impl<'d> Evaluator<'_, 'd> {
         rest: &[Selector],
         node: &'d Node,
         stack: &PathStack<'_, 'd>,
-    ) -> Result<(), JsonError> {
+    ) -> Result<(), Exceeded> {
         for_each_child(node, stack, &mut |child, stack| {
             self.eval(rest, child, stack)?;
             self.descend(rest, child, stack)
@@ -364,11 +389,14 @@ impl<'d> Evaluator<'_, 'd> {
 
     // ---- filters ----
 
-    fn eval_filter(&mut self, filter: &Filter, node: &'d Node) -> Result<bool, JsonError> {
+    fn eval_filter(&mut self, filter: &Filter, node: &'d Node) -> Result<bool, Exceeded> {
         for all in &filter.0 {
             let mut holds = true;
             for condition in all {
-                holds = holds && self.condition(condition, node)?;
+                holds = self.condition(condition, node)?;
+                if !holds {
+                    break;
+                }
             }
             if holds {
                 return Ok(true);
@@ -377,8 +405,8 @@ impl<'d> Evaluator<'_, 'd> {
         Ok(false)
     }
 
-    fn condition(&mut self, condition: &Condition, node: &'d Node) -> Result<bool, JsonError> {
-        self.consume_budget(1)?;
+    fn condition(&mut self, condition: &Condition, node: &'d Node) -> Result<bool, Exceeded> {
+        self.budget.charge(VISIT_STEPS)?;
         let (left, operator, right) = match condition {
             Condition::Nested(filter) => return self.eval_filter(filter, node),
             Condition::Exists(operand) => {
@@ -394,14 +422,17 @@ impl<'d> Evaluator<'_, 'd> {
             (OperandValue::Node(a), OperandValue::Node(b))
                 if matches!(operator, Operator::Eq | Operator::Ne) =>
             {
-                let same = a.equals_within_budget(b, &mut self.budget);
-                self.consume_budget(1)?;
+                let before = self.budget.steps_left();
+                let mut left = before;
+                let same = a.equals_within_budget(b, &mut left);
+                self.budget.charge(before - left)?;
+                self.budget.charge(VISIT_STEPS)?;
                 same.then_some(Ordering::Equal)
             }
             _ => {
                 let (a, b) = (a.to_scalar(), b.to_scalar());
                 if let (OperandValue::Text(a), OperandValue::Text(b)) = (&a, &b) {
-                    self.consume_budget(a.len().min(b.len()) / BYTES_PER_VISIT)?;
+                    self.budget.charge(a.len().min(b.len()) / BYTES_PER_STEP)?;
                 }
                 a.compare(&b)
             }
@@ -421,7 +452,7 @@ impl<'d> Evaluator<'_, 'd> {
         &mut self,
         operand: &'p Operand,
         node: &'d Node,
-    ) -> Result<OperandValue<'p, 'd>, JsonError> {
+    ) -> Result<OperandValue<'p, 'd>, Exceeded> {
         let (steps, from) = match operand {
             Operand::Int(n) => return Ok(OperandValue::Int(*n)),
             Operand::Float(n) => return Ok(OperandValue::Float(*n)),
@@ -438,9 +469,7 @@ impl<'d> Evaluator<'_, 'd> {
             count += 1;
             Ok(())
         };
-        let mut evaluator = Evaluator { root: self.root, budget: self.budget, on_match: &mut found };
-        evaluator.start(steps, from)?;
-        self.budget = evaluator.budget;
+        Evaluator { root: self.root, budget: self.budget, on_match: &mut found }.start(steps, from)?;
         Ok(one.filter(|_| count == 1).map_or(OperandValue::Missing, OperandValue::Node))
     }
 
@@ -449,19 +478,23 @@ impl<'d> Evaluator<'_, 'd> {
         text: &OperandValue<'_, 'd>,
         regex: &OperandValue<'_, 'd>,
         operand: &Operand,
-    ) -> Result<bool, JsonError> {
+    ) -> Result<bool, Exceeded> {
         let (OperandValue::Node(_), OperandValue::Text(text), OperandValue::Text(pattern)) =
             (text, text.to_scalar(), regex.to_scalar())
         else {
             return Ok(false);
         };
-        self.consume_budget(1 + text.len() / BYTES_PER_VISIT)?;
-        if let Operand::Text(_, known) = operand {
-            let regex = known.get_or_init(|| compile(pattern));
-            return Ok(regex.as_ref().is_some_and(|regex| regex.is_match(text)));
-        }
-        self.consume_budget(REGEX_COST + pattern.len())?;
-        Ok(compile(pattern).is_some_and(|regex| regex.is_match(text)))
+        let Operand::Text(_, known) = operand else {
+            return FilterRegex::compile(pattern, self.budget)?.is_match(text, self.budget);
+        };
+        let regex = match known.get() {
+            Some(regex) => regex,
+            None => {
+                let regex = FilterRegex::compile(pattern, self.budget)?;
+                known.get_or_init(|| regex)
+            }
+        };
+        regex.is_match(text, self.budget)
     }
 }
 
@@ -469,8 +502,8 @@ impl<'d> Evaluator<'_, 'd> {
 fn for_each_child<'d>(
     node: &'d Node,
     stack: &PathStack<'_, 'd>,
-    visit: &mut dyn FnMut(&'d Node, &PathStack<'_, 'd>) -> Result<(), JsonError>,
-) -> Result<(), JsonError> {
+    visit: &mut dyn FnMut(&'d Node, &PathStack<'_, 'd>) -> Result<(), Exceeded>,
+) -> Result<(), Exceeded> {
     match node.view() {
         JsonView::Array(elements) => {
             let mut all = elements.iter().enumerate();
@@ -481,11 +514,6 @@ fn for_each_child<'d>(
             .try_for_each(|(key, value)| visit(value, &stack.child(BorrowedSegment::Key(key)))),
         _ => Ok(()),
     }
-}
-
-fn compile(pattern: &[u8]) -> Option<Regex> {
-    let pattern = std::str::from_utf8(pattern).ok()?;
-    RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build().ok()
 }
 
 /// The value of a filter operand for one node.

@@ -1,12 +1,19 @@
 //! Serializes documents to JSON text in the same format as `serde_json`.
 
 use super::ObjectExt;
+use super::cost::NODE_STEPS;
 use super::{JsonView, Node};
+use crate::budget::Budget;
 use aikv_sys::util::num;
 
-/// The `INDENT`, `NEWLINE` and `SPACE` options of `JSON.GET`, and an output size limit. The default is
+/// Bytes of a string that are scanned and copied in one step of the budget.
+const TEXT_BYTES_PER_STEP: usize = 8;
+/// Maximum size of a number as text, including its separator.
+const NUMBER_BYTES_MAX: usize = 32;
+
+/// The `INDENT`, `NEWLINE` and `SPACE` options of `JSON.GET`, and the budget for the text. The default is
 /// compact and unlimited.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrintOptions<'a> {
     /// Written once per nesting level at the start of each line.
     pub indent: &'a [u8],
@@ -14,27 +21,50 @@ pub(crate) struct PrintOptions<'a> {
     pub newline: &'a [u8],
     /// Written between a key and its value.
     pub space: &'a [u8],
-    /// Output stops once it exceeds this many bytes. The text is then incomplete, and the caller must discard
-    /// it.
-    pub bytes_max: usize,
-}
-
-impl Default for PrintOptions<'_> {
-    fn default() -> Self {
-        PrintOptions { indent: b"", newline: b"", space: b"", bytes_max: usize::MAX }
-    }
+    /// Output stops once this budget is exceeded. The text is then incomplete, so the caller must check
+    /// [`Budget::status`].
+    pub budget: Option<&'a Budget>,
 }
 
 impl PrintOptions<'_> {
     fn start_line(&self, level: usize, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.newline);
+        if self.newline.is_empty() && self.indent.is_empty() {
+            return;
+        }
         let levels = if self.indent.is_empty() { 0 } else { level };
-        for _ in 0..levels {
-            if out.len() > self.bytes_max {
+        if self.admit(levels / 2, self.newline.len() + levels * self.indent.len(), out) {
+            out.extend_from_slice(self.newline);
+            (0..levels).for_each(|_| out.extend_from_slice(self.indent));
+        }
+    }
+
+    /// Charges for `steps` and for appending `bytes`. Returns false if they do not fit in the budget.
+    #[inline]
+    fn admit(&self, steps: usize, bytes: usize, out: &Vec<u8>) -> bool {
+        let Some(budget) = self.budget else { return true };
+        let must_grow = out.capacity() - out.len() < bytes + NUMBER_BYTES_MAX;
+        budget.status().is_ok()
+            && budget.charge(steps + bytes / TEXT_BYTES_PER_STEP).is_ok()
+            && (!must_grow || budget.reserve(out.capacity().max(bytes)).is_ok())
+    }
+
+    /// Appends a quoted and escaped JSON string.
+    fn quote(&self, text: &[u8], out: &mut Vec<u8>) {
+        if !self.admit(0, text.len(), out) {
+            return;
+        }
+        out.push(b'"');
+        let mut rest = text;
+        while let Some(at) = rest.iter().position(|byte| ESCAPES[usize::from(*byte)] != 0) {
+            if !self.admit(1, at, out) {
                 return;
             }
-            out.extend_from_slice(self.indent);
+            out.extend_from_slice(&rest[..at]);
+            push_escape(rest[at], out);
+            rest = &rest[at + 1..];
         }
+        out.extend_from_slice(rest);
+        out.push(b'"');
     }
 }
 
@@ -46,7 +76,7 @@ pub(crate) fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &
         JsonView::Int(n) => num::push_i64(out, n),
         JsonView::UInt(n) => out.extend_from_slice(itoa::Buffer::new().format(n).as_bytes()),
         JsonView::Float(n) => push_double(n, out),
-        JsonView::Text(text) => quote(text, out),
+        JsonView::Text(text) => layout.quote(text, out),
         JsonView::Array(elements) => {
             print_list(elements.iter(), b'[', b']', layout, level, out, |element, out| {
                 print(element, layout, level + 1, out);
@@ -74,7 +104,7 @@ pub(crate) fn print_list<T>(
     out.push(open);
     let any = elements.len() > 0;
     for (at, element) in elements.enumerate() {
-        if out.len() > layout.bytes_max {
+        if !layout.admit(NODE_STEPS, layout.space.len(), out) {
             return;
         }
         if at > 0 {
@@ -91,7 +121,7 @@ pub(crate) fn print_list<T>(
 
 /// Appends an object key and the separator before its value.
 pub(crate) fn print_key(key: &[u8], layout: &PrintOptions<'_>, out: &mut Vec<u8>) {
-    quote(key, out);
+    layout.quote(key, out);
     out.push(b':');
     out.extend_from_slice(layout.space);
 }
@@ -125,22 +155,13 @@ const ESCAPES: [u8; 256] = {
     table
 };
 
-/// Appends a quoted and escaped JSON string.
-pub(crate) fn quote(text: &[u8], out: &mut Vec<u8>) {
-    out.push(b'"');
-    let mut rest = text;
-    while let Some(at) = rest.iter().position(|byte| ESCAPES[usize::from(*byte)] != 0) {
-        out.extend_from_slice(&rest[..at]);
-        let (byte, escape) = (rest[at], ESCAPES[usize::from(rest[at])]);
-        out.extend_from_slice(&[b'\\', escape]);
-        if escape == b'u' {
-            let digit = |n: u8| if n < 10 { b'0' + n } else { b'a' + n - 10 };
-            out.extend_from_slice(&[b'0', b'0', digit(byte >> 4), digit(byte & 15)]);
-        }
-        rest = &rest[at + 1..];
+fn push_escape(byte: u8, out: &mut Vec<u8>) {
+    let escape = ESCAPES[usize::from(byte)];
+    out.extend_from_slice(&[b'\\', escape]);
+    if escape == b'u' {
+        let digit = |n: u8| if n < 10 { b'0' + n } else { b'a' + n - 10 };
+        out.extend_from_slice(&[b'0', b'0', digit(byte >> 4), digit(byte & 15)]);
     }
-    out.extend_from_slice(rest);
-    out.push(b'"');
 }
 
 /// Returns the compact JSON text of a node.

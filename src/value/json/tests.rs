@@ -4,6 +4,7 @@
 use super::NodeExt;
 use super::print::to_json_text;
 use super::*;
+use crate::budget::{Budget, BudgetLimits};
 use crate::value::module_type::ModuleValue;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::rng::{Rng, test_seed};
@@ -168,6 +169,11 @@ fn random_step(rng: &mut Rng) -> (String, Find) {
     }
 }
 
+/// Returns a budget with the default work limit.
+fn budget() -> Budget {
+    Budget::new(BudgetLimits { memory_bytes: usize::MAX, steps: 30_000_000 })
+}
+
 #[test]
 fn path_results_match_model() {
     let mut rng = rng();
@@ -184,14 +190,15 @@ fn path_results_match_model() {
             path += &text;
             expected = expected.iter().flat_map(find).collect();
         }
-        let found =
-            JsonPath::parse(&path).and_then(|read| Ok(read.select(&node)?.into_iter().map(model).collect()));
+        let found = JsonPath::parse(&path)
+            .and_then(|read| Ok(read.select(&node, &budget())?.into_iter().map(model).collect()));
         let found: Vec<Value> = found.unwrap_or_else(|error| panic!("{path}: {error:?}"));
         count += found.len();
         let texts = |all: &[Value]| sorted(all.iter().map(Value::to_string).collect());
         assert_eq!(texts(&found), texts(&expected), "{path} in {}", model(&node));
-        let locations =
-            JsonPath::parse(&path).and_then(|read| read.locate(&node, |_| true)).expect("valid path");
+        let locations = JsonPath::parse(&path)
+            .and_then(|read| Ok(read.locate(&node, &budget(), |_| true)?))
+            .expect("valid path");
         let mut copy = node.clone();
         let there = locations
             .iter()
@@ -241,7 +248,9 @@ fn random_and_hostile_paths_never_panic() {
     for _ in 0..100_000 {
         let path: String = (0..rng.below(12)).map(|_| pick(&mut rng, &parts)).collect();
         if let Ok(path) = JsonPath::parse(&format!("${path}")) {
-            path.select(&node).and_then(|_| path.locate(&node, |_| true)).expect("the document is small");
+            path.select(&node, &budget())
+                .and_then(|_| path.locate(&node, &budget(), |_| true))
+                .expect("the document is small");
         }
     }
     for hostile in ["[?(", "(", "..a", "[?(@.a==", "[?(@", ".a"] {
@@ -277,9 +286,12 @@ fn expensive_paths_exceed_budget() {
     let deep = read(&format!("{}1{}", "[".repeat(120), "]".repeat(120)));
     for path in ["$..*..*..*..*..*..x", "$..[?($..x)]"] {
         let path = JsonPath::parse(path).expect("valid path");
-        assert!(path.select(&wide).is_err() || path.select(&deep).is_err(), "{path:?}");
+        assert!(path.select(&wide, &budget()).is_err() || path.select(&deep, &budget()).is_err(), "{path:?}");
     }
-    assert_eq!(JsonPath::parse("$..*").and_then(|path| path.select(&wide).map(|all| all.len())), Ok(250_000));
+    assert_eq!(
+        JsonPath::parse("$..*").and_then(|path| Ok(path.select(&wide, &budget())?.len())),
+        Ok(250_000)
+    );
 }
 
 #[test]

@@ -251,6 +251,11 @@ impl ConsumerGroup {
         pending.consumer().map_or(b"", |consumer| self.consumer(consumer).name())
     }
 
+    /// Counts the pending entries that have been idle for at least `min_ms`.
+    pub(crate) fn count_idle(&self, min_ms: i64, now_ms: i64) -> usize {
+        self.pending.values().filter(|pending| pending.idle_ms(now_ms) >= min_ms).count()
+    }
+
     /// Iterates over the PEL in order of delivery time, with nacked entries first.
     pub(crate) fn pending_by_time(&mut self) -> impl Iterator<Item = (StreamId, &PendingEntry)> + '_ {
         let pending = &self.pending;

@@ -119,7 +119,9 @@ unsafe fn array_len(l: LuaState, s: &CjsonSettings) -> Option<c_int> {
 }
 
 unsafe fn write_string(l: LuaState, text: &[u8]) {
-    check_buffer(l, text.len().saturating_mul(2));
+    // A control character can take six bytes, and any other byte two.
+    let controls = text.iter().filter(|byte| byte.is_ascii_control()).count();
+    check_buffer(l, 2 * text.len() + 4 * controls);
     charge(l, text.len() / 16);
     let out = buffer(l);
     out.push(b'"');

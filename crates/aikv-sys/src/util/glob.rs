@@ -24,61 +24,75 @@ const STAR_LIMIT: usize = 1001;
 ///   first.
 /// - A pattern with more than 1000 `*` groups, not counting a trailing one, matches nothing.
 pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
+    matches_within(pattern, text, case, usize::MAX).0
+}
+
+/// Like [`matches`], but also returns the number of pattern bytes that were examined. Gives up and returns
+/// false once that number exceeds `max`.
+pub fn matches_within(pattern: &[u8], text: &[u8], case: Case, max: usize) -> (bool, usize) {
     if text.is_empty() {
-        return pattern.is_empty();
+        return (pattern.is_empty(), 0);
     }
     // Only the most recent star needs backtracking. Extending an earlier star could only make the rest of the
     // pattern start later. Extending the most recent star already covers those later positions.
     let (mut p, mut t) = (0, 0);
     let mut retry: Option<(usize, usize)> = None;
-    let mut stars = 0;
+    let (mut stars, mut examined) = (0, 0);
     while t < text.len() {
+        if examined > max {
+            return (false, examined);
+        }
         if pattern.get(p) == Some(&b'*') {
             while pattern.get(p) == Some(&b'*') {
                 p += 1;
+                examined += 1;
             }
             if p == pattern.len() {
-                return true;
+                return (true, examined);
             }
             stars += 1;
             if stars == STAR_LIMIT {
-                return false;
+                return (false, examined);
             }
             retry = Some((p, t));
             continue;
         }
-        match match_one(&pattern[p..], text[t], case) {
-            Some(length) => {
-                p += length;
-                t += 1;
-            }
-            None => match retry {
-                Some((after_star, start)) => {
-                    retry = Some((after_star, start + 1));
-                    p = after_star;
-                    t = start + 1;
-                }
-                None => return false,
-            },
+        let (is_match, length) = match_one(&pattern[p..], text[t], case);
+        examined += length;
+        if is_match {
+            p += length;
+            t += 1;
+        } else if let Some((after_star, start)) = retry {
+            retry = Some((after_star, start + 1));
+            p = after_star;
+            t = start + 1;
+        } else {
+            return (false, examined);
         }
     }
-    pattern[p..].iter().all(|byte| *byte == b'*')
+    let trailing_stars = pattern[p..].iter().take_while(|byte| **byte == b'*').count();
+    (p + trailing_stars == pattern.len(), examined + trailing_stars)
 }
 
-/// Matches one byte against the first element of the pattern, which must not be `*`. Returns the length of
-/// that element.
-fn match_one(pattern: &[u8], byte: u8, case: Case) -> Option<usize> {
+/// Matches one byte against the first element of the pattern, which must not be `*`. Also returns the length
+/// of that element.
+#[inline]
+fn match_one(pattern: &[u8], byte: u8, case: Case) -> (bool, usize) {
     match pattern {
-        [] => None,
-        [b'?', ..] => Some(1),
-        [b'[', class @ ..] => match_class(class, byte, case).map(|length| length + 1),
-        [b'\\', literal, ..] => bytes_equal(*literal, byte, case).then_some(2),
-        [literal, ..] => bytes_equal(*literal, byte, case).then_some(1),
+        [] => (false, 1),
+        [b'?', ..] => (true, 1),
+        [b'[', class @ ..] => {
+            let (is_match, length) = match_class(class, byte, case);
+            (is_match, length + 1)
+        }
+        [b'\\', literal, ..] => (bytes_equal(*literal, byte, case), 2),
+        [literal, ..] => (bytes_equal(*literal, byte, case), 1),
     }
 }
 
-/// Matches a byte against a character class, starting after the `[`. Returns the length including the `]`.
-fn match_class(class: &[u8], byte: u8, case: Case) -> Option<usize> {
+/// Matches a byte against a character class, starting after the `[`. Also returns the length including the
+/// `]`.
+fn match_class(class: &[u8], byte: u8, case: Case) -> (bool, usize) {
     let negated = class.first() == Some(&b'^');
     let (mut at, mut found) = (usize::from(negated), false);
     loop {
@@ -107,7 +121,7 @@ fn match_class(class: &[u8], byte: u8, case: Case) -> Option<usize> {
             }
         }
     }
-    (found != negated).then_some(at)
+    (found != negated, at)
 }
 
 fn bytes_equal(left: u8, right: u8, case: Case) -> bool {

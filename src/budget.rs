@@ -1,0 +1,263 @@
+//! The request budget, which limits the memory and the work of one command, transaction or script.
+//!
+//! A handler whose cost is proportional to its arguments plus the data that it reads needs no code for this.
+//! A handler that can multiply the two uses [`Budget`], and does so before its first change:
+//!
+//! - [`Budget::charge`] counts work, in steps of about 10 ns.
+//! - [`Budget::reserve`] checks that an allocation fits, before it is made.
+//! - [`Estimate`] adds up both for changes that are planned first and applied afterward.
+//!
+//! Memory that is already allocated is read from the allocator, so nothing has to be released. The server
+//! limits the reply (`server::exec::limits`). If a command that does not write exceeds its budget, the server
+//! also replaces its reply with the error, so a callback that cannot return an error may simply stop.
+
+use crate::config::Config;
+use aikv_sys::alloc::used_memory;
+use aikv_sys::process::total_system_memory;
+use aikv_sys::util::glob::{self, Case};
+use std::cell::Cell;
+use std::sync::LazyLock;
+
+/// The automatic memory limit is this multiple of `maxmemory`, because a reply is larger than the compact
+/// encoding of its data.
+const MAXMEMORY_MULTIPLE: u64 = 4;
+/// Lower bound of the automatic memory limit.
+const AUTOMATIC_MIN_BYTES: u64 = 256 << 20;
+/// Steps that each command of a transaction adds, so that any number of cheap commands fits.
+const STEPS_PER_COMMAND: usize = 5_000;
+/// [`Budget::charge`] also checks the memory, once in this many steps.
+const MEMORY_CHECK_STEPS: usize = 4096;
+/// Bytes that can be allocated and filled in one step.
+pub(crate) const BYTES_PER_STEP: usize = 16;
+/// A write can exist this many times at once: as the command, the value, the propagated command and a part
+/// of the replication stream.
+pub(crate) const COPIES_OF_A_WRITE: usize = 4;
+/// Glob comparisons per byte of the text that are free. Ordinary patterns need one or two.
+const FREE_COMPARISONS_PER_BYTE: usize = 32;
+const COMPARISONS_PER_STEP: usize = 4;
+
+/// The limit that a request has reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exceeded {
+    Memory,
+    Work,
+}
+
+impl Exceeded {
+    /// Returns the error reply.
+    pub(crate) const fn message(self) -> &'static str {
+        match self {
+            Exceeded::Memory => "ERR the request needs more memory than request-memory-limit allows",
+            Exceeded::Work => "ERR the request needs more work than request-work-limit allows",
+        }
+    }
+}
+
+/// The limits of one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BudgetLimits {
+    pub memory_bytes: usize,
+    pub steps: usize,
+}
+
+impl BudgetLimits {
+    pub(crate) fn from_config(config: &Config) -> BudgetLimits {
+        static SYSTEM_BYTES: LazyLock<u64> = LazyLock::new(total_system_memory);
+        let automatic = match config.maxmemory {
+            0 => *SYSTEM_BYTES / 2,
+            bytes => bytes.saturating_mul(MAXMEMORY_MULTIPLE).min(*SYSTEM_BYTES / 2),
+        };
+        let memory_bytes = match config.request_memory_limit {
+            0 => automatic.max(AUTOMATIC_MIN_BYTES),
+            bytes => bytes,
+        };
+        let steps = match config.request_work_limit {
+            0 => usize::MAX,
+            steps => steps as usize,
+        };
+        BudgetLimits { memory_bytes: memory_bytes as usize, steps }
+    }
+}
+
+/// The memory and work that the running request may still use. The methods for handlers take `&self`, so that
+/// callbacks can share the budget.
+#[derive(Debug)]
+pub struct Budget {
+    limits: BudgetLimits,
+    /// Set while a command from the AOF or a primary runs. Such a command must not fail.
+    is_exempt: bool,
+    steps_left: Cell<usize>,
+    /// The used memory when the request first checked it. An ordinary command never does.
+    baseline_bytes: Cell<Option<usize>>,
+    /// Whether the request can still use [`Budget::free_pass`].
+    has_free_pass: Cell<bool>,
+    /// The limit that the running command has reached.
+    exceeded: Cell<Option<Exceeded>>,
+}
+
+/// The interface for handlers.
+impl Budget {
+    /// Counts work that is about to be done, or a small amount that was just done.
+    ///
+    /// # Errors
+    /// Fails if the request has too few steps left, or has allocated too much.
+    #[inline]
+    pub(crate) fn charge(&self, steps: usize) -> Result<(), Exceeded> {
+        let before = self.steps_left.get();
+        match before.checked_sub(steps) {
+            Some(left) => {
+                self.steps_left.set(left);
+                if left / MEMORY_CHECK_STEPS == before / MEMORY_CHECK_STEPS {
+                    Ok(())
+                } else {
+                    self.reserve(0)
+                }
+            }
+            None => self.exceed(Exceeded::Work),
+        }
+    }
+
+    /// Checks that the request may allocate `bytes` more.
+    ///
+    /// # Errors
+    /// Fails if these bytes and the request's allocations so far exceed the limit.
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<(), Exceeded> {
+        let fits = self.allocated_bytes().saturating_add(bytes) <= self.limits.memory_bytes;
+        if fits { Ok(()) } else { self.exceed(Exceeded::Memory) }
+    }
+
+    /// Returns how many more bytes the request may allocate.
+    pub(crate) fn bytes_left(&self) -> usize {
+        self.memory_limit().saturating_sub(self.allocated_bytes())
+    }
+
+    pub(crate) fn steps_left(&self) -> usize {
+        if self.is_exempt { usize::MAX } else { self.steps_left.get() }
+    }
+
+    /// Returns an error if the running command has reached a limit.
+    #[inline]
+    pub(crate) fn status(&self) -> Result<(), Exceeded> {
+        self.exceeded.get().map_or(Ok(()), Err)
+    }
+
+    /// Runs one pass over a stored value. The work of the first such pass of a request is not counted, so
+    /// that a value of any size can be read. Its memory is counted.
+    pub(crate) fn free_pass<T>(&self, pass: impl FnOnce() -> T) -> T {
+        if !self.has_free_pass.replace(false) {
+            return pass();
+        }
+        let steps_left = self.steps_left.replace(usize::MAX);
+        let result = pass();
+        self.steps_left.set(steps_left);
+        result
+    }
+
+    /// Matches a glob pattern and charges for excessive backtracking. Returns false once the budget is
+    /// exceeded.
+    pub(crate) fn matches_glob(&self, pattern: &[u8], text: &[u8]) -> bool {
+        if self.status().is_err() {
+            return false;
+        }
+        let free = FREE_COMPARISONS_PER_BYTE * (text.len() + 8);
+        let max = self.steps_left().saturating_mul(COMPARISONS_PER_STEP).saturating_add(free);
+        let (is_match, comparisons) = glob::matches_within(pattern, text, Case::Sensitive, max);
+        let steps = comparisons.saturating_sub(free).div_ceil(COMPARISONS_PER_STEP);
+        self.charge(steps).is_ok() && is_match
+    }
+
+    #[cold]
+    fn exceed(&self, limit: Exceeded) -> Result<(), Exceeded> {
+        if self.is_exempt {
+            return Ok(());
+        }
+        self.exceeded.set(Some(limit));
+        Err(limit)
+    }
+}
+
+/// The interface for the server.
+impl Budget {
+    pub(crate) fn new(limits: BudgetLimits) -> Budget {
+        Budget {
+            limits,
+            is_exempt: false,
+            steps_left: Cell::new(limits.steps),
+            baseline_bytes: Cell::new(None),
+            has_free_pass: Cell::new(true),
+            exceeded: Cell::new(None),
+        }
+    }
+
+    pub(crate) fn set_limits(&mut self, limits: BudgetLimits) {
+        self.limits = limits;
+    }
+
+    #[inline]
+    pub(crate) fn begin_request(&mut self) {
+        self.renew_work();
+        self.baseline_bytes.set(None);
+    }
+
+    /// Restores the full amount of work. Each command of a script starts with it, because
+    /// `busy-reply-threshold` governs the running time of a script.
+    #[inline]
+    pub(crate) fn renew_work(&mut self) {
+        self.steps_left.set(self.limits.steps);
+        self.has_free_pass.set(true);
+    }
+
+    /// Adds the steps that each command of a transaction brings along.
+    #[inline]
+    pub(crate) fn add_command_steps(&mut self) {
+        let steps = self.steps_left.get().saturating_add(STEPS_PER_COMMAND);
+        self.steps_left.set(steps.min(self.limits.steps));
+    }
+
+    #[inline]
+    pub(crate) fn set_exempt(&mut self, is_exempt: bool) {
+        self.is_exempt = is_exempt;
+    }
+
+    /// Returns the memory limit in bytes, or `usize::MAX` for an exempt command.
+    #[inline]
+    pub(crate) fn memory_limit(&self) -> usize {
+        if self.is_exempt { usize::MAX } else { self.limits.memory_bytes }
+    }
+
+    /// Returns by how much the request has increased the used memory.
+    #[inline]
+    pub(crate) fn allocated_bytes(&self) -> usize {
+        let used = used_memory();
+        let baseline = self.baseline_bytes.get().unwrap_or(used);
+        self.baseline_bytes.set(Some(baseline));
+        used.saturating_sub(baseline)
+    }
+
+    /// Returns the limit that the last command reached, and clears it for the next command.
+    pub(crate) fn take_exceeded(&mut self) -> Option<Exceeded> {
+        self.exceeded.take()
+    }
+}
+
+/// The cost of changes that are planned but not yet applied.
+pub(crate) struct Estimate<'b> {
+    budget: &'b Budget,
+    bytes: usize,
+}
+
+impl<'b> Estimate<'b> {
+    pub(crate) fn new(budget: &'b Budget) -> Estimate<'b> {
+        Estimate { budget, bytes: 0 }
+    }
+
+    /// Adds a change that takes `steps` and allocates `bytes`. Filling those bytes is charged as well.
+    ///
+    /// # Errors
+    /// Fails if the changes so far do not fit in the budget.
+    pub(crate) fn add(&mut self, steps: usize, bytes: usize) -> Result<(), Exceeded> {
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.budget.reserve(self.bytes)?;
+        self.budget.charge(steps.saturating_add(bytes / BYTES_PER_STEP))
+    }
+}

@@ -1,0 +1,161 @@
+//! Applies the request budget (`crate::budget`) to every command: limits its reply, stops a transaction or
+//! script that holds too much memory, and turns an exceeded limit into an error.
+
+use crate::budget::Exceeded;
+use crate::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::command::{CmdError, CmdResult};
+use crate::resp::ReplyMark;
+use crate::server::Server;
+
+/// A script cannot be disconnected, so it gets this error if a write has an oversized reply.
+const REPLY_DROPPED: CmdError =
+    CmdError::new("ERR the command was executed, but its reply is larger than request-memory-limit allows");
+
+impl Server {
+    /// Returns true if the client's commands come from the AOF, a primary or an import source. They were
+    /// accepted when they first ran, so limits do not apply to them.
+    #[inline]
+    pub(crate) fn is_applying_for(&self, client: &Client) -> bool {
+        self.active_checks.contains(AdmissionFlags::LOADING)
+            || self.lifecycle.is_applying()
+            || matches!(client.role, ClientRole::Internal | ClientRole::Primary)
+            || (client.flags.is_import_source && self.active_checks.contains(AdmissionFlags::IMPORT))
+    }
+
+    /// Prepares the budget for a command of a transaction or script.
+    ///
+    /// # Errors
+    /// Fails if the earlier commands have used up the memory of the request.
+    #[inline]
+    pub(super) fn begin_nested_command(&mut self, client: &Client) -> Result<(), Exceeded> {
+        match client.role {
+            ClientRole::Script => self.budget.renew_work(),
+            _ => self.budget.add_command_steps(),
+        }
+        self.budget.set_exempt(self.is_applying_for(client));
+        if self.memory_left_for(client) == 0 { Err(Exceeded::Memory) } else { Ok(()) }
+    }
+
+    /// Returns the bytes that the request may still use. Spare capacity of the output buffer is not in use.
+    #[inline]
+    fn memory_left_for(&self, client: &Client) -> usize {
+        let in_use = self.budget.allocated_bytes().saturating_sub(client.reply.spare_bytes());
+        self.budget.memory_limit().saturating_sub(in_use)
+    }
+
+    /// Limits the reply of a command that is about to run. Returns the size in bytes that the budget allows
+    /// for the client's unsent output. Earlier replies count, so that a pipeline cannot multiply the limit.
+    #[inline]
+    pub(super) fn limit_reply(&self, client: &mut Client, command: &Command) -> usize {
+        let limit = self.budget.memory_limit();
+        let mut max_bytes = if self.unit.deny_blocking { self.nested_reply_bytes(client) } else { limit };
+        if command.has_flag(Flags::WRITE) {
+            // A write cannot be undone, so reads must not use up the room for its reply.
+            max_bytes = max_bytes.saturating_add(limit / 2);
+        }
+        client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
+        max_bytes
+    }
+
+    /// Like [`Server::limit_reply`], for the return value of a script.
+    pub(crate) fn limit_script_reply(&mut self, client: &mut Client) -> usize {
+        self.budget.set_exempt(self.is_applying_for(client));
+        let max_bytes = self.nested_reply_bytes(client);
+        client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
+        max_bytes
+    }
+
+    /// Returns the limit of the unsent output for a reply that shares the budget with earlier commands.
+    fn nested_reply_bytes(&self, client: &Client) -> usize {
+        let left = self.memory_left_for(client);
+        match client.role {
+            _ if self.is_applying_for(client) => usize::MAX,
+            // The reply must fit into the Lua heap.
+            ClientRole::Script if self.config.lua_memory_limit > 0 => {
+                left.min(self.config.lua_memory_limit as usize)
+            }
+            ClientRole::Script => left,
+            // Otherwise each further command could build and discard another huge reply.
+            _ if self.unit.has_dropped_reply => 0,
+            _ => left.saturating_add(client.reply.buffered_bytes()).min(self.budget.memory_limit()),
+        }
+    }
+
+    /// Removes the limit of [`Server::limit_reply`], and replaces the result if the command exceeded the
+    /// budget. `max_bytes` is the result of that function.
+    #[inline]
+    pub(super) fn enforce_budget(
+        &mut self,
+        client: &mut Client,
+        command: &Command,
+        mark: ReplyMark,
+        max_bytes: usize,
+        result: &mut CmdResult,
+    ) {
+        if client.reply.is_full() || client.reply.shared_bytes() > max_bytes || self.budget.status().is_err()
+        {
+            self.handle_excess(client, command, mark, max_bytes, result);
+        }
+        client.reply.remove_limit();
+    }
+
+    #[cold]
+    fn handle_excess(
+        &mut self,
+        client: &mut Client,
+        command: &Command,
+        mark: ReplyMark,
+        max_bytes: usize,
+        result: &mut CmdResult,
+    ) {
+        let exceeded = self.budget.take_exceeded();
+        if result.is_err() {
+            return;
+        }
+        let has_effects = command.spec.flags.any(Flags::WRITE | Flags::PUSH_REPLY);
+        if let Some(limit) = exceeded.filter(|_| !has_effects) {
+            *result = Err(limit.into());
+        } else if client.reply.is_full() || client.reply.repeated_shared_bytes(mark) > max_bytes {
+            let error = self.drop_reply(client, max_bytes);
+            *result = Err(if has_effects { REPLY_DROPPED } else { error });
+            if has_effects {
+                // An error would claim that nothing has changed.
+                self.close_for_output(client);
+            }
+        }
+    }
+
+    /// Returns the error for a reply that has reached its limit. As in Redis, the client is disconnected if
+    /// that limit was `client-output-buffer-limit`.
+    #[cold]
+    pub(crate) fn drop_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
+        self.unit.has_dropped_reply |= client.role != ClientRole::Script;
+        if client.output_max(&self.clients.limits.output) < max_bytes {
+            self.close_for_output(client);
+        }
+        Exceeded::Memory.into()
+    }
+
+    fn close_for_output(&mut self, client: &mut Client) {
+        if client.role != ClientRole::Script && client.reply_mode == ReplyMode::On {
+            self.clients.close_for_output(client);
+        }
+    }
+
+    /// Limits the Lua heap to `lua-memory-limit` and to the budget, before a scripting command runs.
+    pub(super) fn limit_lua_memory(&mut self) {
+        let scripts = &mut self.scripting.scripts;
+        if scripts.is_running() {
+            return;
+        }
+        let (left, used) = (self.budget.bytes_left(), scripts.used_bytes());
+        // The heap holds cached scripts and garbage. Granting only half on top of it keeps the garbage of
+        // successive requests from adding up, because the VM collects when it is half full.
+        let budget = left.max(used + left / 2);
+        let configured = self.config.lua_memory_limit as usize;
+        self.scripting.is_limited_by_budget = configured == 0 || budget < configured;
+        scripts.set_limit(if self.scripting.is_limited_by_budget { budget } else { configured });
+    }
+}

@@ -1,0 +1,126 @@
+//! The regular expressions of JSONPath filters. The `regex` crate cannot be interrupted, so compiling and
+//! matching are charged in advance with an upper bound that is derived from the pattern.
+
+use crate::budget::{Budget, Exceeded};
+use ::regex::bytes::{Regex, RegexBuilder};
+
+/// Size limit of a compiled regular expression.
+const COMPILED_BYTES_MAX: usize = 1 << 18;
+/// No expression within the size limit has more positions than this.
+const POSITIONS_MAX: usize = COMPILED_BYTES_MAX / 16;
+/// The work of compiling any expression, and the further work per byte of the pattern.
+const COMPILE_STEPS: usize = 4_000;
+const COMPILE_STEPS_PER_BYTE: usize = 150;
+/// The work of building an automaton up to the size limit.
+const AUTOMATON_STEPS_MAX: usize = 170_000;
+/// The work of case folding a class that contains nearly all code points.
+const FOLDING_STEPS: usize = 600_000;
+/// A pattern within these limits has so few DFA states that matching takes constant time per byte.
+const SIMPLE_BYTES_MAX: usize = 64;
+const SIMPLE_OPERATORS_MAX: usize = 4;
+
+/// A regular expression. An invalid one matches nothing.
+#[derive(Debug)]
+pub(super) struct FilterRegex {
+    regex: Option<Regex>,
+    /// Upper bound of the states that matching advances for each byte of the text.
+    active_states: usize,
+}
+
+impl FilterRegex {
+    pub(super) fn compile(pattern: &[u8], budget: &Budget) -> Result<FilterRegex, Exceeded> {
+        budget.charge(COMPILE_STEPS + pattern.len() * COMPILE_STEPS_PER_BYTE)?;
+        let positions = positions(pattern);
+        let automaton_steps = (positions * steps_per_position(pattern)).min(AUTOMATON_STEPS_MAX);
+        budget.charge(automaton_steps + folded_classes(pattern) * FOLDING_STEPS)?;
+        let regex = std::str::from_utf8(pattern).ok().and_then(|pattern| {
+            let mut builder = RegexBuilder::new(pattern);
+            builder.size_limit(COMPILED_BYTES_MAX).dfa_size_limit(COMPILED_BYTES_MAX).build().ok()
+        });
+        Ok(FilterRegex { regex, active_states: if is_simple(pattern) { 1 } else { 2 * positions } })
+    }
+
+    pub(super) fn is_match(&self, text: &[u8], budget: &Budget) -> Result<bool, Exceeded> {
+        let Some(regex) = &self.regex else { return Ok(false) };
+        budget.charge((text.len() + 1).saturating_mul(self.active_states) / 2)?;
+        Ok(regex.is_match(text))
+    }
+}
+
+/// Returns true if the pattern has a backslash followed by one of `letters`.
+fn has_escape(pattern: &[u8], letters: &[u8]) -> bool {
+    pattern.windows(2).any(|pair| pair[0] == b'\\' && letters.contains(&pair[1]))
+}
+
+/// Returns the work of compiling one position. Unicode classes become large automata.
+fn steps_per_position(pattern: &[u8]) -> usize {
+    match pattern {
+        _ if has_escape(pattern, b"wWpP") => 25_000,
+        _ if has_escape(pattern, b"dDsS") || !pattern.is_ascii() => 3_000,
+        _ => 400,
+    }
+}
+
+/// Returns an upper bound of the number of large classes that must be case folded.
+fn folded_classes(pattern: &[u8]) -> usize {
+    let has_flags = pattern.windows(3).any(|three| three.starts_with(b"(?") && three[2] != b':');
+    let has_large_class = !pattern.is_ascii()
+        || has_escape(pattern, b"wWdDsSpPxuU")
+        || pattern.windows(2).any(|pair| matches!(pair, [b'[' | b':' | b'\t'..=b' ', b'^']));
+    if !has_flags || !has_large_class {
+        return 0;
+    }
+    // A set operation folds both of its operands.
+    let folds = |pair: &[u8]| match pair {
+        [b'[', _] | [b'\\', b'p' | b'P'] => 1,
+        b"&&" | b"--" | b"~~" => 2,
+        _ => 0,
+    };
+    pattern.windows(2).map(folds).sum()
+}
+
+fn is_simple(pattern: &[u8]) -> bool {
+    let pattern = pattern.strip_prefix(b"(?i)").unwrap_or(pattern);
+    let has_class = pattern.windows(2).any(|pair| pair[0] == b'\\' && pair[1].is_ascii_alphabetic());
+    pattern.len() <= SIMPLE_BYTES_MAX
+        && pattern.is_ascii()
+        && !has_class
+        && !pattern.contains(&b'{')
+        && pattern.iter().filter(|byte| b".[|?)".contains(byte)).count() <= SIMPLE_OPERATORS_MAX
+}
+
+/// Returns an upper bound of the length of the pattern with its counted repetitions written out.
+fn positions(pattern: &[u8]) -> usize {
+    let mut total: usize = 0;
+    for (at, byte) in pattern.iter().enumerate() {
+        total = match (byte, &pattern[..at]) {
+            // The braces hold the name of a class or a code point.
+            (b'{', [.., before, b'\\', b'p' | b'P' | b'x' | b'u' | b'U']) if *before != b'\\' => total + 1,
+            (b'{', [b'\\', b'p' | b'P' | b'x' | b'u' | b'U']) => total + 1,
+            // One character or class is repeated.
+            (b'{', [.., last]) if last.is_ascii_alphanumeric() || b"].".contains(last) => {
+                total + repetitions(&pattern[at + 1..])
+            }
+            (b'{', _) => total * repetitions(&pattern[at + 1..]),
+            _ => total + 1,
+        }
+        .min(POSITIONS_MAX);
+    }
+    total
+}
+
+/// Returns the largest count of the repetition that starts with `text`, after its opening brace.
+fn repetitions(text: &[u8]) -> usize {
+    let (mut largest, mut count) = (1, 0);
+    for byte in text {
+        match byte {
+            b'0'..=b'9' => count = (10 * count + usize::from(byte - b'0')).min(POSITIONS_MAX),
+            b',' => count = 0,
+            // With the flag `x`, a comment or whitespace can hide the count.
+            b'#' | b'\t'..=b' ' | 0x80.. => return POSITIONS_MAX,
+            _ => break,
+        }
+        largest = largest.max(count);
+    }
+    largest
+}

@@ -1,0 +1,369 @@
+//! Tests of the request budget: small requests that multiply stored data must fail without changing it.
+
+use crate::common::port::free_port;
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
+use std::process::Command;
+use tempfile::TempDir;
+
+const MEMORY: &str = "request-memory-limit";
+const WORK: &str = "request-work-limit";
+/// For a request that reaches both limits at about the same time.
+const EITHER: &str = "the request needs more";
+const LUA_MEMORY: &str = "not enough memory";
+const LIMIT_BYTES: usize = 4 << 20;
+/// Limits that a debug build reaches quickly. The AOF makes the server build propagated commands.
+const SMALL_LIMITS: &str = "--request-memory-limit 4mb --request-work-limit 600000 --appendonly yes \
+                            --appendfsync no --auto-aof-rewrite-percentage 0";
+
+fn start(options: &str) -> ServerProcess {
+    let args: Vec<&str> = ["--save", ""].into_iter().chain(options.split_whitespace()).collect();
+    ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving)
+}
+
+/// Expands each `«text»N` to N copies of the text.
+fn expand(template: &str) -> String {
+    let Some((before, rest)) = template.split_once('«') else { return template.to_owned() };
+    let (text, rest) = rest.split_once('»').unwrap();
+    let (count, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
+    format!("{before}{}{}", text.repeat(count.parse().unwrap()), expand(after))
+}
+
+/// Runs the requests in a template, which are separated by ` ; `, and returns the last reply. `TEN` selects
+/// the first element of an array ten times. A `~` is a space within an argument.
+fn run(client: &mut Client, template: &str) -> Reply {
+    let text = expand(template).replace("TEN", "[0,0,0,0,0,0,0,0,0,0]");
+    let mut last = Reply::Nil;
+    for request in text.split(" ; ") {
+        assert!(!matches!(last, Reply::Error(_)), "{template}: {last:?}");
+        let args: Vec<String> =
+            request.split_whitespace().map(|arg| arg.replace('~', " ").replace("= \"", "=~\"")).collect();
+        client.send_raw(&encode_request(&args));
+        last = client.read().unwrap_or_else(|| panic!("no reply to {template}"));
+    }
+    last
+}
+
+#[track_caller]
+fn assert_error(reply: &Reply, text: &str, request: &str) {
+    let shown: String = format!("{reply:?}").chars().take(200).collect();
+    assert!(matches!(reply, Reply::Error(error) if error.contains(text)), "{request}: {shown}");
+}
+
+fn peak_rss_mb(server: &ServerProcess) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", server.child.id())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() / 1024
+}
+
+/// A request that exceeds a limit on the data of `setup`.
+struct Case {
+    setup: &'static str,
+    request: &'static str,
+    error: &'static str,
+}
+
+const fn case(setup: &'static str, request: &'static str, error: &'static str) -> Case {
+    Case { setup, request, error }
+}
+
+fn assert_all_fail_cleanly(cases: &[Case]) {
+    let server = start(SMALL_LIMITS);
+    let mut client = server.connect();
+    let peak_before_mb = peak_rss_mb(&server);
+    for Case { setup, request, error } in cases {
+        let reply = run(&mut client, &format!("FLUSHALL ; {setup}"));
+        assert!(!matches!(reply, Reply::Error(_)), "{setup}: {reply:?}");
+        let state =
+            |client: &mut Client| (client.line("DEBUG DIGEST"), client.info("rdb_changes_since_last_save"));
+        let before = state(&mut client);
+        assert_error(&run(&mut client, request), error, request);
+        assert_eq!(state(&mut client), before, "{request} changed the dataset");
+        assert!(peak_rss_mb(&server) < peak_before_mb + 100, "{request} used {} MB", peak_rss_mb(&server));
+    }
+}
+
+const STRING: &str = "SET k «x»60000";
+const LONG_STREAM: &str = "EVAL for~i=1,500~do~redis.call('xadd',KEYS[1],i,'f','v')~end 1 «k»20000 ; \
+                           XGROUP CREATE «k»20000 g 0";
+const PENDING_ENTRY: &str = "XADD k 1 f «x»60000 ; XGROUP CREATE k g 0 ; XREADGROUP GROUP g c STREAMS k >";
+const MEMBERS: &str = "EVAL for~i=1,2000~do~redis.call('sadd','k','m'..i)~end 0";
+const POINTS: &str = "EVAL for~i=1,2000~do~redis.call('geoadd','k',1,1,i)~end 0";
+
+#[test]
+fn amplifying_commands_fail_and_change_nothing() {
+    assert_all_fail_cleanly(&[
+        case(STRING, "MGET« k»20000", MEMORY),
+        case("SET k «x»10000", "MGET« k»20000", MEMORY),
+        case("HSET k f «x»60000", "HMGET k« f»20000", MEMORY),
+        case("HSET k f «x»60000", "HGETEX k EX 100 FIELDS 20000« f»20000", MEMORY),
+        case("HSET k f «x»60000", "HRANDFIELD k -100000000 WITHVALUES", MEMORY),
+        case("SADD k «x»1000", "SRANDMEMBER k -100000000", MEMORY),
+        case("ZADD k 1 «x»1000", "ZRANDMEMBER k -100000000", MEMORY),
+        case("SETBIT k 8000000 1", "BITRANGEINTARRAY k 0 -1 ZEROS", MEMORY),
+        case(STRING, "SETRANGE k 500000000 x", MEMORY),
+        case(STRING, "SETBIT new 4000000000 1", MEMORY),
+        case(STRING, "BITFIELD k SET u8 0 1 SET u8 4000000000 1", MEMORY),
+        case(STRING, "BITOP XOR k« k»20000", WORK),
+        case("SET k «x»10000", "LCS k k LEN", WORK),
+        case("SET k «x»1500", "LCS k k", MEMORY),
+        case("SET v1 «x»60000 ; RPUSH k« 1»5000", "SORT k GET v*", MEMORY),
+        case("SET v1 «x»60000 ; RPUSH k« 1»5000", "SORT k GET v* STORE k", MEMORY),
+        case("SET v1 «x»60000 ; RPUSH k« 1»5000", "SORT_RO k BY v* ALPHA", MEMORY),
+        case("RPUSH k« 1»5000", "SORT k« GET #»5000 STORE k", WORK),
+        case("RPUSH k« 1»100000", "SORT k", MEMORY),
+        case("RPUSH k« 1»100000", "LMOVEM k to LEFT LEFT COUNT 100000 BULK", MEMORY),
+        case(MEMBERS, "SUNIONSTORE to« k»20000", WORK),
+        case(MEMBERS, "SINTER« k»20000", WORK),
+        case(MEMBERS, "ZUNIONSTORE to 20000« k»20000", WORK),
+        case(POINTS, "GEOSEARCHSTORE k k BYPOLYGON 3000« 0 0 0 3 3 0»1000", WORK),
+        case("SET «a»30000 1", "KEYS *«a»10000b", WORK),
+        case("SET «a»30000 1", "SCAN 0 MATCH *[«b»30000]", WORK),
+        case("SADD k «a»30000", "SSCAN k 0 MATCH *«a»10000b", WORK),
+        case("HSET k «a»30000 1", "HSCAN k 0 MATCH *«a»10000b", WORK),
+        case("ZADD k 1 «a»30000", "ZSCAN k 0 MATCH *«a»10000b", WORK),
+        case(PENDING_ENTRY, "XREAD STREAMS« k»8000« 0»8000", MEMORY),
+        case(PENDING_ENTRY, "XREADGROUP GROUP g c STREAMS« k»12« 0»12", MEMORY),
+        case(PENDING_ENTRY, "XCLAIM k g other 0« 1»20000", MEMORY),
+        case(LONG_STREAM, "XREADGROUP GROUP g c STREAMS «k»20000 >", MEMORY),
+        case(LONG_STREAM, "XNACK «k»20000 g FAIL IDS 5000« 1»5000 FORCE", MEMORY),
+        case(STRING, "COMMAND DOCS« client»2000", MEMORY),
+    ]);
+}
+
+const NESTED_TEXT: &str = "JSON.SET k $ «[»6\"«x»10000\"«]»6";
+const NESTED_KEY: &str = "JSON.SET k $ «[»6{\"«x»10000\":true}«]»6";
+const NESTED_ARRAY: &str = "JSON.SET k $ «[»7«0,»5000null«]»7";
+const GRID: &str = "JSON.SET k $ [«0,»49null] ; JSON.SET k $[*] [«0,»49null]";
+/// A small document with a huge text, because its objects share one long key.
+const SHARED_KEYS: &str = "JSON.SET k $ [[«0,»999null]] ; JSON.SET k $[0][*] {\"«x»20000\":0}";
+
+#[test]
+fn amplifying_json_commands_fail_and_change_nothing() {
+    assert_all_fail_cleanly(&[
+        case(NESTED_TEXT, "JSON.GET k $«TEN»4[0][0]", MEMORY),
+        case(NESTED_TEXT, "JSON.GET k $«TEN»6", WORK),
+        case(NESTED_TEXT, "JSON.GET k« $TENTENTENTEN.x»300", WORK),
+        case(NESTED_TEXT, "JSON.MGET« k»1000 $«TEN»4.x", WORK),
+        case(NESTED_TEXT, "JSON.MGET« k»1000 $", EITHER),
+        case(NESTED_TEXT, "JSON.RESP k $«TEN»4[0][0]", EITHER),
+        case(NESTED_TEXT, "JSON.TYPE k .«TEN»6", WORK),
+        case(NESTED_TEXT, "JSON.STRAPPEND k $«TEN»3[0][0][0] \"y\"", MEMORY),
+        case(NESTED_TEXT, "JSON.GET k $..[?(@=~\"a[ab]{2000}[^ab]\")]", WORK),
+        case(NESTED_TEXT, "JSON.GET k $..[?(@=~\"(?i)«\\\\p{Any}»50\")]", WORK),
+        case(NESTED_TEXT, "JSON.GET k $..[?(«@=~\"y\"||»4000@==1)]", WORK),
+        case(NESTED_TEXT, "JSON.DEL k $«TEN»6", WORK),
+        case(NESTED_TEXT, "JSON.CLEAR k $«TEN»5", WORK),
+        case(NESTED_TEXT, "JSON.MSET« k $TENTENTEN 1»100", EITHER),
+        case(NESTED_KEY, "JSON.OBJKEYS k $«TEN»4[0][0]", EITHER),
+        case(NESTED_KEY, "JSON.TOGGLE k $«TEN»6.*", WORK),
+        case(NESTED_ARRAY, "JSON.ARRINDEX k $«TEN»3[0][0][0] 1", WORK),
+        case(NESTED_ARRAY, "JSON.DEBUG MEMORY k $«TEN»3", WORK),
+        case(NESTED_ARRAY, "JSON.ARRINSERT k $«TEN»3[0][0][0] 0 1", WORK),
+        case(NESTED_ARRAY, "JSON.ARRPOP k $«TEN»3[0][0][0] 0", WORK),
+        case(NESTED_ARRAY, "JSON.ARRTRIM k $«TEN»3[0][0][0] 1 -1", WORK),
+        case(NESTED_ARRAY, "JSON.ARRAPPEND k $«TEN»3 \"«x»10000\"", MEMORY),
+        case(NESTED_ARRAY, "JSON.NUMINCRBY k $«TEN»2[0][0][0][0][*] 1", WORK),
+        case(GRID, "JSON.SET k $[*][*] \"«x»10000\"", MEMORY),
+        case(GRID, "JSON.MERGE k $[*][*] {\"a\":1,\"b\":1,\"c\":1,\"d\":1,\"e\":1,\"f\":1,\"g\":1}", WORK),
+        case(SHARED_KEYS, "JSON.MERGE k $[0][*] {\"new\":1}", EITHER),
+        case(SHARED_KEYS, "JSON.GET k", MEMORY),
+        case(SHARED_KEYS, "JSON.ARRPOP k", MEMORY),
+        case(SHARED_KEYS, "DUMP k", MEMORY),
+    ]);
+}
+
+#[test]
+fn amplifying_scripts_fail() {
+    assert_all_fail_cleanly(&[
+        case("SADD k «x»1000", "EVAL return~#redis.call('srandmember','k',-1e8) 0", MEMORY),
+        case(STRING, "EVAL return~#redis.call('mget'«,'k'»200) 0", MEMORY),
+        case(STRING, "EVAL local~s=redis.call('get','k')~redis.call('rpush','l'«,s»200) 0", MEMORY),
+        case(STRING, "EVAL local~a={}~a[1]=a~a[2]=a~return~a 0", MEMORY),
+        case(STRING, "EVAL local~s=redis.call('get','k')~return~{«s,»5000} 0", MEMORY),
+        case(STRING, "EVAL return~#string.rep('x',5e8) 0", LUA_MEMORY),
+        case(STRING, "EVAL local~s='x'~for~i=1,29~do~s=s..s~end 0", LUA_MEMORY),
+        case(STRING, "EVAL return~#cjson.encode(string.rep('\\1',7e5)) 0", LUA_MEMORY),
+        case(STRING, "EVAL local~s=redis.call('get','k')~return~#cjson.encode({«s,»5000}) 0", LUA_MEMORY),
+        case(STRING, "EVAL local~s=redis.call('get','k')~return~#cmsgpack.pack({«s,»5000}) 0", LUA_MEMORY),
+        case(STRING, "EVAL local~s=redis.call('get','k')~return~#struct.pack('«s»200'«,s»200) 0", LUA_MEMORY),
+        case(NESTED_TEXT, "EVAL return~redis.call('json.del','k','$«TEN»6') 0", WORK),
+    ]);
+}
+
+#[test]
+fn library_code_is_limited_by_budget() {
+    let server = start(SMALL_LIMITS);
+    let code = b"#!lua name=big\nlocal s = 'x' for i = 1, 28 do s = s .. s end";
+    assert_error(&server.connect().call(&[b"FUNCTION", b"LOAD", code]), LUA_MEMORY, "FUNCTION LOAD");
+}
+
+/// Sends every data command with repeated arguments and huge counts, against a key of its own type.
+#[test]
+fn no_data_command_exceeds_reply_limit() {
+    let setups = [
+        ("string", STRING),
+        ("bitmap", "SETBIT k 100000 1"),
+        ("keyspace", STRING),
+        ("list", "RPUSH k «x»60000 1"),
+        ("set", "SADD k «x»60000 1"),
+        ("sortedset", "ZADD k 1 «x»60000 2 1"),
+        ("geo", "GEOADD k 1 1 «x»60000 1 1 1"),
+        ("hash", "HSET k 1 «x»60000"),
+        ("stream", PENDING_ENTRY),
+        ("hyperloglog", "PFADD k 1"),
+        ("json", "JSON.SET k $ [\"«x»60000\"]"),
+    ];
+    let shapes = [
+        "k« k»300",
+        "300« k»300",
+        "k« 1»300",
+        "k« $»300",
+        "k -900000000",
+        "k 900000000 1",
+        "k FIELDS 300« 1»300",
+    ];
+    let server = start("--request-memory-limit 4mb");
+    let mut client = server.connect();
+    let mut names = |category: &str| match client.line(&format!("ACL CAT {category}")) {
+        Reply::Array(names) => names,
+        other => panic!("{other:?}"),
+    };
+    let blocking = names("blocking");
+    let groups = setups.map(|(category, setup)| (names(category), setup));
+    for (commands, setup) in groups {
+        for name in commands.iter().filter(|name| !blocking.contains(name)) {
+            let Reply::Text(name) = name else { panic!("{name:?}") };
+            for shape in shapes {
+                run(&mut client, &format!("FLUSHALL ; {setup}"));
+                let request = expand(&format!("{} {shape}", name.replace('|', " ")));
+                let reply = client.try_call_raw(&request.split(' ').collect::<Vec<_>>());
+                let len = reply.unwrap_or_else(|error| panic!("{name} {shape}: {error}")).len();
+                assert!(len <= LIMIT_BYTES + 100_000, "{name} {shape}: {len} bytes");
+            }
+        }
+    }
+    assert!(peak_rss_mb(&server) < 200, "{} MB", peak_rss_mb(&server));
+}
+
+/// Runs the commands in a transaction and returns how many of them succeeded before the first error.
+fn successes_in_transaction(client: &mut Client, commands: &[String], error: &str) -> usize {
+    let reply = run(client, &format!("MULTI ; {} ; EXEC", commands.join(" ; ")));
+    let Reply::Array(replies) = reply else { panic!("{reply:?}") };
+    assert_eq!(replies.len(), commands.len());
+    assert_error(replies.last().unwrap(), error, &commands[0]);
+    replies.iter().take_while(|reply| !matches!(reply, Reply::Error(_))).count()
+}
+
+#[test]
+fn commands_of_a_transaction_or_script_share_one_budget() {
+    let server = start(SMALL_LIMITS);
+    let mut client = server.connect();
+    let repeat = |command: &str| (0..200).map(|i| command.replace('#', &i.to_string())).collect::<Vec<_>>();
+    for (setup, command, error) in [
+        ("SADD k «x»60000 «y»60000", "COPY k to#", MEMORY),
+        ("SADD k «x»60000 «y»60000", "SUNIONSTORE to# k", MEMORY),
+        (STRING, "SETRANGE to# 100000 x", MEMORY),
+    ] {
+        run(&mut client, &format!("FLUSHALL ; {setup}"));
+        let created = successes_in_transaction(&mut client, &repeat(command), error);
+        assert!((10..50).contains(&created), "{command}: {created}");
+        assert_eq!(client.line("DBSIZE"), Reply::Int(created as i64 + 1), "{command}");
+    }
+    run(&mut client, "FLUSHALL ; RPUSH k «x»60000");
+    let served = successes_in_transaction(&mut client, &repeat("LRANGE k 0 -1"), MEMORY);
+    assert!((50..=70).contains(&served), "{served}");
+    run(&mut client, &format!("FLUSHALL ; {NESTED_TEXT}"));
+    let served = successes_in_transaction(&mut client, &repeat("JSON.GET k $«TEN»4.x"), WORK);
+    assert!((5..30).contains(&served), "{served}");
+    let fill = "EVAL for~i=1,1e6~do~redis.call('set',i,ARGV[1])~end 0 «x»60000";
+    assert_error(&run(&mut client, fill), MEMORY, fill);
+}
+
+#[test]
+fn unread_replies_count_toward_budget() {
+    let server = start("--request-memory-limit 4mb");
+    let mut client = server.connect();
+    run(&mut client, "SADD k «x»1000");
+    client.send_raw("SRANDMEMBER k -3000\r\n".repeat(20).as_bytes());
+    assert!(matches!(client.read(), Some(Reply::Array(members)) if members.len() == 3000));
+    assert_error(&client.read().unwrap(), MEMORY, "the second request of a pipeline");
+}
+
+#[test]
+fn restore_rejects_overstated_lzf_length() {
+    let server = start("--request-memory-limit 4mb");
+    let mut client = server.connect();
+    client.line("DEBUG SET-SKIP-CHECKSUM-VALIDATION 1");
+    // A string of two compressed bytes that claims to expand to 2 GiB.
+    let payload = b"\x00\xc3\x02\x80\x7f\xff\xff\xff\x00x\x0c\x00\0\0\0\0\0\0\0\0";
+    assert_error(&client.call(&[b"RESTORE", b"k", b"0", payload]), "Bad data format", "RESTORE");
+    assert!(peak_rss_mb(&server) < 200);
+}
+
+#[test]
+fn expired_fields_of_a_long_key_are_propagated_without_repeating_it() {
+    let server = start(SMALL_LIMITS);
+    let mut client = server.connect();
+    let fields: String = (0..1000).map(|i| format!(" f{i}")).collect();
+    let pairs = fields.replace(" f", " v f");
+    run(&mut client, &format!("HSET «k»20000 kept{pairs} v ; HPEXPIRE «k»20000 1 FIELDS 1000{fields}"));
+    wait_until("the fields to expire", || client.info("expired_subkeys") == "1000");
+    assert_eq!(run(&mut client, "DEBUG LOADAOF ; HLEN «k»20000"), Reply::Int(1));
+    assert!(client.info("aof_current_size").parse::<usize>().unwrap() < 5 << 20);
+}
+
+#[test]
+fn ordinary_use_of_large_values_fits() {
+    let server = start("--request-memory-limit 4mb --request-work-limit 20000");
+    let mut client = server.connect();
+    // One pass over a value is free, and so is a single shared string.
+    let reply = run(&mut client, "JSON.SET k $ [«0,»50000null] ; JSON.GET k");
+    assert!(matches!(reply, Reply::Text(text) if text.len() == 100_006));
+    assert_eq!(run(&mut client, "JSON.ARRINDEX k . null"), Reply::Int(50_000));
+    assert_eq!(run(&mut client, "JSON.ARRAPPEND k . 1"), Reply::Int(50_002));
+    assert!(
+        matches!(run(&mut client, "SET s «x»6000000 ; GET s"), Reply::Text(text) if text.len() == 6_000_000)
+    );
+    // Cheap commands never add up to the work limit.
+    let reply = run(&mut client, "JSON.SET k $ {\"a\":[1,2,3]} ; MULTI« ; JSON.GET k $..*»1000 ; EXEC");
+    let Reply::Array(replies) = reply else { panic!("{reply:?}") };
+    assert!(replies.iter().all(|reply| matches!(reply, Reply::Text(_))));
+    assert_eq!(run(&mut client, "EVAL for~i=1,1000~do~redis.call('json.get','k','$..*')~end 0"), Reply::Nil);
+}
+
+#[test]
+fn replica_and_aof_have_no_budget() {
+    let primary = start("--repl-diskless-sync-delay 0");
+    let replica = start(&format!("{SMALL_LIMITS} --replicaof 127.0.0.1 {}", primary.port));
+    let (mut client, mut reader) = (primary.connect(), replica.connect());
+    wait_until("the full resync", || reader.info("master_link_status") == "up");
+    wait_until("the AOF", || {
+        reader.info("aof_rewrite_in_progress") == "0" && reader.info("aof_rewrite_scheduled") == "0"
+    });
+    let writes = "MULTI ; SETRANGE a 5000000 x ; SETRANGE b 5000000 x ; JSON.NUMINCRBY k $..* 1 ; EXEC";
+    run(&mut client, &format!("JSON.SET k $ [«0,»30000null] ; {writes} ; WAIT 1 0"));
+    let state = |client: &mut Client| [client.line("STRLEN b"), client.line("JSON.GET k $[-2]")];
+    let expected = [Reply::Int(5_000_001), Reply::Text("[1]".into())];
+    assert_eq!(state(&mut reader), expected);
+    assert_eq!(run(&mut reader, "REPLICAOF NO ONE ; DEBUG LOADAOF"), Reply::Text("OK".into()));
+    assert_eq!(state(&mut reader), expected);
+}
+
+/// The documented guarantee, with the default budget.
+#[test]
+fn server_with_maxmemory_100mb_stays_within_2_gib() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let mut command = Command::new("sh");
+    command.args(["-c", "ulimit -v 2097152 && exec \"$@\"", "sh", AIKV, "--port", &port.to_string()]);
+    let server = ServerProcess::spawn(command.args(["--maxmemory", "100mb", "--save", ""]), dir.path(), port);
+    wait_until("the server to start", || server.log().contains("Ready to accept connections"));
+    let mut client = server.connect();
+    run(
+        &mut client,
+        "EVAL for~i=1,1200~do~redis.call('rpush','list',ARGV[1])~end 0 «x»57000 ; SADD k «x»57000",
+    );
+    assert!(matches!(client.line("LRANGE list 0 -1"), Reply::Array(all) if all.len() == 1200));
+    assert_error(&run(&mut client, "SRANDMEMBER k -100000000"), MEMORY, "SRANDMEMBER");
+    assert_error(&run(&mut client, "EVAL redis.call('srandmember','k',-1e8) 0"), MEMORY, "EVAL");
+    assert_eq!(client.line("DBSIZE"), Reply::Int(2));
+}
