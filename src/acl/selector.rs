@@ -273,6 +273,11 @@ impl Selector {
         self.all_channels || self.channels.iter().any(matches)
     }
 
+    /// Returns true if the value of this key may be read.
+    pub(crate) fn can_read_key(&self, key: &[u8]) -> bool {
+        self.allows_key(key, access::ACCESS)
+    }
+
     /// Returns true if every key may be read.
     pub(crate) fn can_read_all_keys(&self) -> bool {
         let reads_all = |p: &KeyPattern| p.permissions & READ != 0 && p.pattern == b"*";

@@ -92,6 +92,22 @@ impl User {
         Err(closest.expect("a user has a selector"))
     }
 
+    /// Returns true if a selector allows reading the key, with whichever command.
+    pub(crate) fn can_read_key(&self, key: &[u8]) -> bool {
+        self.selectors.iter().any(|selector| selector.can_read_key(key))
+    }
+
+    /// Returns true if a selector allows reading every key. Diagnostics show the key names and arguments of
+    /// other clients only to such a user.
+    pub(crate) fn can_read_all_keys(&self) -> bool {
+        self.selectors.iter().any(Selector::can_read_all_keys)
+    }
+
+    /// Returns true if a selector allows every channel.
+    pub(crate) fn has_all_channels(&self) -> bool {
+        self.selectors.iter().any(Selector::has_all_channels)
+    }
+
     /// Returns true if one selector allows both the command and reading every key, as SORT with BY or GET
     /// requires.
     pub(crate) fn can_read_all_keys_in(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
@@ -101,7 +117,7 @@ impl User {
     /// Returns true if replacing this user with `new` revokes one of `subscriptions`. Such a client must be
     /// disconnected.
     pub(crate) fn loses_channels(&self, new: &User, subscriptions: &Subscriptions) -> bool {
-        if new.selectors.iter().any(Selector::has_all_channels) {
+        if new.has_all_channels() {
             return false;
         }
         let is_still_allowed =

@@ -24,6 +24,7 @@ use self::multi::MultiQueue;
 use crate::acl::User;
 use crate::client_id::{ClientId, ClientIndex};
 use crate::command::BlockOn;
+use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::config::{BufferLimit, BufferLimits};
 use crate::propagation::{Durability, ReplOffset};
@@ -413,8 +414,20 @@ impl Client {
         self.active_checks.set(check, on);
     }
 
+    /// Returns true if the client's user may read every key.
+    pub(crate) fn can_read_all_keys(&self) -> bool {
+        self.user.as_ref().is_none_or(|user| user.can_read_all_keys())
+    }
+
+    /// Returns true if the client may see the arguments with which others run a command with these flags. Any
+    /// argument can hold a key name or a value, and those of pub/sub commands hold channels and messages.
+    pub(crate) fn may_see_args(&self, flags: Flags) -> bool {
+        let has_all_channels = || self.user.as_ref().is_none_or(|user| user.has_all_channels());
+        self.can_read_all_keys() && (!flags.any(Flags::PUBSUB) || has_all_channels())
+    }
+
     /// Sets the ACL user. The ACL check is enabled only if the user has restrictions.
-    pub(crate) fn set_user(&mut self, user: Arc<User>) {
+    fn set_user(&mut self, user: Arc<User>) {
         self.set_check(AdmissionFlags::ACL, !user.is_unrestricted());
         self.user = Some(user);
     }

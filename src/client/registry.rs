@@ -6,12 +6,14 @@
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
 use super::push::{EncodedPush, PendingPush};
 use super::{Client, ClientRole, CloseMode, ConnInfo, HeldReply};
+use crate::acl::User;
 use crate::client_id::{ClientId, ClientIndex};
 use crate::propagation::ReplOffset;
 use aikv_collections::prefetch;
 use aikv_sys::clock::MonoMs;
 use slab::Slab;
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 /// One entry of the client slab.
 struct SlabEntry {
@@ -49,6 +51,9 @@ pub struct Clients {
     /// Clients with held output.
     held: BTreeSet<ClientIndex>,
     monitors: BTreeSet<ClientIndex>,
+    /// The users of the clients that may not read every key. Invalidations are checked against them, also
+    /// while the client is checked out.
+    key_restrictions: HashMap<ClientId, Arc<User>>,
     pub limits: ClientLimits,
     pub limit_stats: ClientLimitStats,
     pub peaks: BufferPeaks,
@@ -205,11 +210,30 @@ impl Clients {
         let entry = self.slab.remove(client.index.get());
         assert!(entry.client.is_none(), "the client is checked out");
         self.by_id.remove(&client.id);
+        self.key_restrictions.remove(&client.id);
         self.monitors.remove(&client.index);
         if !client.held.is_empty() {
             self.held.remove(&client.index);
         }
         self.memory.bytes -= client.buffer_stats.accounted_bytes();
+    }
+
+    // ---- Users ----
+
+    /// Sets the ACL user of a client that is checked out.
+    pub(crate) fn set_user(&mut self, client: &mut Client, user: Arc<User>) {
+        if user.can_read_all_keys() || client.index == ClientIndex::INTERNAL {
+            self.key_restrictions.remove(&client.id);
+        } else {
+            self.key_restrictions.insert(client.id, Arc::clone(&user));
+        }
+        client.set_user(user);
+    }
+
+    /// Returns the user of a client if that user may not read every key.
+    #[inline]
+    pub(crate) fn key_restriction(&self, id: ClientId) -> Option<&Arc<User>> {
+        self.key_restrictions.get(&id)
     }
 
     // ---- Interface for the network layer ----

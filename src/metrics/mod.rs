@@ -56,8 +56,8 @@ pub(crate) struct HttpAccess {
     pub password: Secret,
     /// The value of `protected-mode`: without a password, only loopback connections are served.
     pub protected: bool,
-    /// True if the snapshot includes key names and command arguments. If Redis clients need a password, this
-    /// data is included only when the HTTP port also requires a password.
+    /// True if the snapshot includes key names and command arguments. Unless Redis clients can read every
+    /// key without a password, this data is included only when the HTTP port requires a password.
     pub show_keys: bool,
 }
 

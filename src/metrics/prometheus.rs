@@ -5,7 +5,7 @@ use super::history::MetricsHistory;
 use super::info_metrics::{INFO_METRICS, InfoMetric};
 use super::{CommandMetrics, InfoField, MetricsSnapshot, info_fields, info_subfield};
 use crate::stats::histogram::Durations;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt::{Display, Write};
 
 /// A Prometheus metric type, as written in the `# TYPE` line.
@@ -32,6 +32,9 @@ impl MetricType {
 #[derive(Default)]
 struct MetricsWriter {
     families: BTreeMap<String, (MetricType, &'static str, String)>,
+    /// The names and labels of the samples so far. Prometheus rejects a repeated series, and clients choose
+    /// some labels, such as the address of a replica.
+    series: HashSet<String>,
 }
 
 type Labels<'a> = &'a [(&'a str, &'a str)];
@@ -66,6 +69,7 @@ impl MetricsWriter {
             self.families.insert(name.to_owned(), (kind, help, String::new()));
         }
         let (_, _, text) = self.families.get_mut(name).expect("the family was just inserted");
+        let start = text.len();
         text.push_str(name);
         text.push_str(suffix);
         for (i, (label, value)) in labels.iter().enumerate() {
@@ -78,6 +82,9 @@ impl MetricsWriter {
                 c => text.push(c),
             });
             text.push('"');
+        }
+        if !self.series.insert(text[start..].to_owned()) {
+            return text.truncate(start);
         }
         let end = if labels.is_empty() { "" } else { "}" };
         writeln!(text, "{end} {value}").expect("writing to a String cannot fail");

@@ -69,7 +69,7 @@ impl Server {
             self.stats.counters.connections += 1;
         }
         if let Some(user) = name.and_then(|name| self.acl.user(&name)).filter(|user| user.enabled) {
-            client.set_user(user.clone());
+            self.clients.set_user(&mut client, user.clone());
             client.set_authenticated(true);
         }
         self.clients.check_in(client);

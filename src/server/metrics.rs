@@ -48,7 +48,7 @@ impl Server {
         let access = HttpAccess {
             password: self.config.metrics_password.clone(),
             protected: self.config.protected_mode,
-            show_keys: self.acl.default_user().nopass || !self.config.metrics_password.is_empty(),
+            show_keys: self.is_dataset_public() || !self.config.metrics_password.is_empty(),
         };
         let redact = |entry: &SlowLogEntry| {
             let args = entry.args.iter().take(if access.show_keys { usize::MAX } else { 1 });
@@ -72,6 +72,12 @@ impl Server {
             collection_ns: self.time.clock.mono_ns() - start_ns,
             access,
         }
+    }
+
+    /// Returns true if a client needs no password to read every key.
+    fn is_dataset_public(&self) -> bool {
+        let user = self.acl.default_user();
+        !self.must_authenticate() && user.can_read_all_keys() && self.may_run(user, &[b"get", b"key"])
     }
 
     /// Returns the CLUSTER INFO fields as an INFO section, or an empty string outside cluster mode.

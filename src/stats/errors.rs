@@ -6,6 +6,11 @@ use std::collections::BTreeMap;
 /// Maximum number of distinct codes. As in Redis, exceeding it disables counting until CONFIG RESETSTAT.
 const CODES_MAX: usize = 128;
 
+/// Returns true if the byte can be part of an INFO field name.
+fn is_safe(byte: &u8) -> bool {
+    byte.is_ascii_graphic() && !b":#,=".contains(byte)
+}
+
 /// Error reply counts by error code.
 #[derive(Default)]
 pub struct ErrorStats {
@@ -19,6 +24,10 @@ impl ErrorStats {
     pub fn count(&mut self, code: &[u8]) -> Option<BTreeMap<Vec<u8>, u64>> {
         if let Some(n) = self.codes.get_mut(code) {
             *n += 1;
+        } else if !code.iter().all(is_safe) {
+            // Replace before counting, so that two codes never become two lines with the same name.
+            let safe: Vec<u8> = code.iter().map(|byte| if is_safe(byte) { *byte } else { b'_' }).collect();
+            return self.count(&safe);
         } else if !self.disabled {
             if self.codes.len() >= CODES_MAX {
                 let off = BTreeMap::from([(b"ERRORSTATS_DISABLED".to_vec(), 1)]);

@@ -271,7 +271,7 @@ fn every_command_requires_matching_read_write_permissions() {
         if let Some(name) = name.strip_prefix("JSON.") {
             // RedisJSON declares no access flags, so derive the expected permissions here.
             const WRITES_ONLY: &[&str] = &["SET", "MSET", "MERGE", "DEL", "FORGET", "CLEAR"];
-            reads = !WRITES_ONLY.contains(&name) && name != "DEBUG";
+            reads = !WRITES_ONLY.contains(&name);
             writes = keys.iter().any(|spec| spec.has("RW"));
         }
         for request in Request::all(&name, arity, &key_specs) {

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)] // Test helpers fail by panicking.
 
 mod acl;
+mod acl_paths;
 mod conformance;
 mod docs;
 #[path = "../common/plot.rs"]

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// A server with a metrics port.
-struct MetricsServer {
-    server: ServerProcess,
+pub struct MetricsServer {
+    pub server: ServerProcess,
     port: u16,
     dir: TempDir,
 }
 
 impl MetricsServer {
-    fn start(args: &[&str]) -> MetricsServer {
+    pub fn start(args: &[&str]) -> MetricsServer {
         let (dir, port) = (TempDir::new().expect("a directory"), free_port());
         let server = MetricsServer::serve(&dir, port, args);
         let fixture = MetricsServer { server, port, dir };
@@ -49,7 +49,7 @@ impl MetricsServer {
     }
 
     /// Polls `path` until the response contains `text`. The metrics snapshot can be up to a second old.
-    fn wait_for(&self, path: &str, text: &str) -> String {
+    pub fn wait_for(&self, path: &str, text: &str) -> String {
         let start = Instant::now();
         loop {
             let page = self.get(path);

@@ -8,6 +8,7 @@ mod write;
 
 use super::DataFn;
 use super::spec::{Acl, Flags, KeySpec, READS_KEY, SPEC, Spec, access, key, keyword, range};
+use crate::resp::Args;
 
 const JSON: Spec = Spec {
     flags: Flags::MODULE,
@@ -18,8 +19,10 @@ const JSON: Spec = Spec {
 };
 /// Includes ACCESS, because some of these commands return data from the document.
 const CHANGES: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
-const DELETES: &[KeySpec] = &[key(1, access::RW | access::DELETE)];
-const SETS: &[KeySpec] = &[key(1, access::RW | access::UPDATE)];
+const DELETE_ACCESS: u32 = access::RW | access::DELETE;
+const SET_ACCESS: u32 = access::RW | access::UPDATE;
+const DELETES: &[KeySpec] = &[key(1, DELETE_ACCESS)];
+const SETS: &[KeySpec] = &[key(1, SET_ACCESS)];
 /// Spec defaults for read-only commands.
 const READ: Spec = Spec { flags: JSON.flags.with(Flags::READONLY), keys: READS_KEY, ..JSON };
 /// Spec defaults for write commands.
@@ -33,6 +36,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.set",
             arity: -4,
             keys: SETS,
+            get_keys: Some(set_keys),
             summary: "Sets the value at a path, or creates a document.",
             usage: "key path value [NX | XX] [FORMAT format] [FPHA <BF16 | FP16 | FP32 | FP64>]",
             ..WRITES_DENYOOM
@@ -64,7 +68,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.mset",
             arity: -4,
-            keys: &[range(1, -1, 3, access::RW | access::UPDATE)],
+            keys: &[range(1, -1, 3, SET_ACCESS)],
+            get_keys: Some(mset_keys),
             since: "2.6.0",
             summary: "Sets values in multiple documents.",
             usage: "key path value [key path value ...]",
@@ -77,6 +82,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.merge",
             arity: -4,
             keys: SETS,
+            get_keys: Some(set_keys),
             since: "2.6.0",
             summary: "Merges a JSON value into the values at a path.",
             usage: "key path value [FORMAT format]",
@@ -89,6 +95,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.del",
             arity: -2,
             keys: DELETES,
+            get_keys: Some(delete_keys),
             summary: "Deletes the values at a path, or the entire document.",
             usage: "key [path]",
             ..WRITES
@@ -100,6 +107,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.forget",
             arity: -2,
             keys: DELETES,
+            get_keys: Some(delete_keys),
             summary: "Deletes the values at a path, or the entire document. Alias of JSON.DEL.",
             usage: "key [path]",
             ..WRITES
@@ -111,6 +119,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.clear",
             arity: -2,
             keys: SETS,
+            get_keys: Some(set_keys),
             since: "2.0.0",
             summary: "Empties arrays and objects and sets numbers to zero.",
             usage: "key [path]",
@@ -283,7 +292,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.debug",
             arity: -2,
-            keys: &[keyword("MEMORY", 1, access::RO)],
+            keys: &[keyword("MEMORY", 1, access::RO | access::ACCESS)],
             summary: "Reports the memory usage of the values at a path.",
             usage: "<MEMORY key [path] | HELP>",
             ..READ
@@ -291,3 +300,25 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         read::debug,
     ),
 ];
+
+/// Returns the key at index `at` with its access flags. If the path that follows may contain a filter, the
+/// key must also be readable, because the reply reveals the values that the filter tests.
+fn key_before_path(args: &Args<'_>, at: usize, flags: u32) -> (usize, u32) {
+    let has_filter = args.try_get(at + 1).is_some_and(|path| path.contains(&b'?'));
+    (at, if has_filter { flags | access::ACCESS } else { flags })
+}
+
+fn set_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
+    out.push(key_before_path(args, 1, SET_ACCESS));
+    true
+}
+
+fn delete_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
+    out.push(key_before_path(args, 1, DELETE_ACCESS));
+    true
+}
+
+fn mset_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
+    out.extend((1..args.len()).step_by(3).map(|at| key_before_path(args, at, SET_ACCESS)));
+    true
+}

@@ -4,11 +4,11 @@
 use super::admission::Rejection;
 use crate::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
 use crate::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
-use crate::client::{Client, CloseMode};
+use crate::client::{Client, ClientRole, CloseMode};
 use crate::command::error::{self, CmdError};
 use crate::command::table::Command;
 use crate::config::AclPubsubDefault;
-use crate::resp::Args;
+use crate::resp::{Args, OwnedArgs};
 use crate::server::Server;
 use aikv_sys::util::quote::join_args;
 use std::sync::Arc;
@@ -193,8 +193,8 @@ impl Server {
     }
 
     /// Switches a client to the default user. It counts as authenticated if that user needs no password.
-    pub(crate) fn set_default_user(&self, client: &mut Client) {
-        client.set_user(self.acl.default_user().clone());
+    pub(crate) fn set_default_user(&mut self, client: &mut Client) {
+        self.clients.set_user(client, self.acl.default_user().clone());
         client.set_authenticated(!self.must_authenticate());
     }
 
@@ -206,8 +206,10 @@ impl Server {
         name: &[u8],
         password: &[u8],
     ) -> Result<(), CmdError> {
-        if let Some(user) = self.acl.authenticate(name, password) {
-            client.set_user(user.clone());
+        if let Some(user) = self.acl.authenticate(name, password).cloned() {
+            if self.switch_user(client, user) == KeepClient::No {
+                client.close = Some(CloseMode::AfterReply);
+            }
             client.set_authenticated(true);
             return Ok(());
         }
@@ -223,13 +225,13 @@ impl Server {
         self.config.acl_pubsub_default == AclPubsubDefault::Allchannels
     }
 
-    /// Stores a modified user and applies it to its clients. Clients subscribed to a channel that is no
-    /// longer allowed are disconnected. `running` is the checked-out client, if any.
+    /// Stores a modified user and applies it to its clients. Clients that would keep receiving
+    /// what the user no longer allows are disconnected. `running` is the checked-out client, if any.
     pub(crate) fn change_user(&mut self, user: User, running: Option<&mut Client>) {
         let old = self.acl.user(&user.name).cloned();
         let new = self.acl.replace(user);
         let Some(old) = old else { return };
-        let change_of = |name: &[u8]| (name == old.name.as_slice()).then(|| Some((old.clone(), new.clone())));
+        let change_of = |name: &[u8]| (name == old.name.as_slice()).then(|| Some(new.clone()));
         self.refresh_users(running, &change_of);
     }
 
@@ -238,10 +240,7 @@ impl Server {
         let old = self.acl.users().clone();
         self.acl.replace_all(users, self.config.requirepass.reveal().as_bytes());
         let new = self.acl.users().clone();
-        let change_of = |name: &[u8]| {
-            let old = old.get(name)?.clone();
-            Some(new.get(name).map(|new| (old, new.clone())))
-        };
+        let change_of = |name: &[u8]| old.contains_key(name).then(|| new.get(name).cloned());
         self.refresh_users(Some(running), &change_of);
     }
 
@@ -277,19 +276,36 @@ impl Server {
         let Some(user) = client.user() else { return KeepClient::Yes };
         match change_of(&user.name) {
             None => KeepClient::Yes,
-            Some(Some((old, new))) => {
-                let loses_channels =
-                    client.subscriptions.as_ref().is_some_and(|s| old.loses_channels(&new, s));
-                client.set_user(new);
-                if loses_channels { KeepClient::No } else { KeepClient::Yes }
-            }
+            Some(Some(new)) => self.switch_user(client, new),
             Some(None) => {
                 // Log the client out, in case it runs another command before it is closed.
-                client.set_user(self.acl.default_user().clone());
+                self.clients.set_user(client, self.acl.default_user().clone());
                 client.set_authenticated(false);
                 KeepClient::No
             }
         }
+    }
+
+    /// Gives a client another user, or a new version of its user. The client must be closed if it has a
+    /// subscription, a MONITOR feed or a replication stream that this user does not allow.
+    fn switch_user(&mut self, client: &mut Client, user: Arc<User>) -> KeepClient {
+        let subscribed = client.user().zip(client.subscriptions.as_ref());
+        let loses_channels = subscribed.is_some_and(|(old, names)| old.loses_channels(&user, names));
+        let loses_feed = match client.role {
+            ClientRole::Monitor => !self.may_run(&user, &[b"monitor"]),
+            ClientRole::Replica => !self.may_run(&user, &[b"psync"]) && !self.may_run(&user, &[b"sync"]),
+            _ => false,
+        };
+        self.clients.set_user(client, user);
+        if loses_channels || loses_feed { KeepClient::No } else { KeepClient::Yes }
+    }
+
+    /// Returns true if the user may run this request. Its command is found by its original name, even if
+    /// `rename-command` has changed that.
+    pub(crate) fn may_run(&self, user: &User, argv: &[&[u8]]) -> bool {
+        let args = OwnedArgs::from_slices(argv);
+        let command = self.table.commands().iter().find(|command| command.spec.name.as_bytes() == argv[0]);
+        command.is_some_and(|command| user.check(command.id, command.spec, &args.as_args()).is_ok())
     }
 
     /// Applies `requirepass`, which is the password of the default user.
@@ -346,8 +362,8 @@ impl Server {
     }
 }
 
-/// Maps a user name to its change: `None` if unchanged, `Some(None)` if deleted, or `Some(Some((old, new)))`.
-type UserChanges<'a> = dyn Fn(&[u8]) -> Option<Option<(Arc<User>, Arc<User>)>> + 'a;
+/// Maps a user name to its change: `None` if unchanged, `Some(None)` if deleted, or `Some(Some(new))`.
+type UserChanges<'a> = dyn Fn(&[u8]) -> Option<Option<Arc<User>>> + 'a;
 
 /// Whether a client stays connected after its user has changed.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -36,14 +36,21 @@ impl Server {
         let mut line = format!("+{}.{:06} [{} ", us / 1_000_000, us % 1_000_000, client.db).into_bytes();
         line.extend_from_slice(monitor_source(client).as_bytes());
         line.push(b']');
-        for arg in redact(command, args) {
+        let mut name_end = line.len();
+        for (i, arg) in redact(command, args).iter().enumerate() {
             line.push(b' ');
-            push_quoted(&mut line, &arg);
+            push_quoted(&mut line, arg);
+            if i == 0 {
+                name_end = line.len();
+            }
         }
         line.extend_from_slice(b"\r\n");
+        let name_only = [&line[..name_end], b"\r\n"].concat();
         for index in self.clients.monitors() {
             if index != client.index {
-                self.clients.send(index, &line);
+                let sees_args =
+                    self.clients.get(index).is_some_and(|monitor| monitor.may_see_args(command.spec.flags));
+                self.clients.send(index, if sees_args { &line } else { &name_only });
             } else if client.close.is_none() {
                 client.reply.raw(&line);
             }

@@ -97,9 +97,21 @@ impl Server {
                 // A NOLOOP client is not notified of its own write. Keep tracking the key, so that the client
                 // is notified of the next write.
                 Some(tracker) if tracker.noloop && Some(id) == writer => self.tracking.remember(id, key),
-                Some(_) => self.send_invalidation(id, &mut message),
+                Some(_) if self.may_see_key(id, key) => self.send_invalidation(id, &mut message),
+                // The client has cached a key that its user may not read now. Flush its cache instead.
+                Some(_) => self.send_invalidation(id, &mut Invalidation::new(None)),
             }
         }
+    }
+
+    /// Returns true if the tracking client and its REDIRECT target may both read the key.
+    fn may_see_key(&self, id: ClientId, key: &[u8]) -> bool {
+        let redirect = self.tracking.get(id).and_then(|tracker| tracker.redirect);
+        self.can_read_key(id, key) && redirect.is_none_or(|target| self.can_read_key(target, key))
+    }
+
+    fn can_read_key(&self, id: ClientId, key: &[u8]) -> bool {
+        self.clients.key_restriction(id).is_none_or(|user| user.can_read_key(key))
     }
 
     fn send_invalidation(&mut self, id: ClientId, message: &mut Invalidation<'_>) {
@@ -120,7 +132,8 @@ impl Server {
         }
     }
 
-    /// Sends the keys changed in this iteration to clients in BCAST mode, in one message per prefix.
+    /// Sends the keys changed in this iteration to clients in BCAST mode, in one message per prefix. A client
+    /// receives only the keys that its user may read.
     pub(crate) fn broadcast_invalidations(&mut self) {
         if self.tracking.prefix_count() == 0 {
             return;
@@ -129,14 +142,19 @@ impl Server {
             let all: Vec<&[u8]> = broadcast.keys.iter().map(|(key, _)| &**key).collect();
             let mut to_all = Invalidation::new(Some(&all));
             for id in broadcast.clients {
-                if !self.tracking.get(id).is_some_and(|tracker| tracker.noloop) {
+                let Some(tracker) = self.tracking.get(id) else { continue };
+                let is_restricted = |id| self.clients.key_restriction(id).is_some();
+                if !tracker.noloop && !is_restricted(id) && !tracker.redirect.is_some_and(is_restricted) {
                     self.send_invalidation(id, &mut to_all);
                     continue;
                 }
-                let others = broadcast.keys.iter().filter(|(_, changed_by)| *changed_by != Some(id));
-                let others: Vec<&[u8]> = others.map(|(key, _)| &**key).collect();
-                if !others.is_empty() {
-                    self.send_invalidation(id, &mut Invalidation::new(Some(&others)));
+                let changed = broadcast.keys.iter().filter(|(_, by)| !tracker.noloop || *by != Some(id));
+                let keys: Vec<&[u8]> =
+                    changed.map(|(key, _)| &**key).filter(|key| self.can_read_key(id, key)).collect();
+                if !keys.is_empty() {
+                    // A REDIRECT target with fewer permissions is told to flush its cache.
+                    let is_visible = keys.iter().all(|key| self.may_see_key(id, key));
+                    self.send_invalidation(id, &mut Invalidation::new(is_visible.then_some(&keys[..])));
                 }
             }
         }

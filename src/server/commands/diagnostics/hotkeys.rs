@@ -179,6 +179,8 @@ fn cpu_time() -> CpuTime {
 fn get(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (now, cpu_time) = (ctx.server.time.now.mono(), cpu_time());
     let active = ctx.server.stats.hot_keys.has_active_session(now, cpu_time);
+    // Long names are truncated, so they cannot be matched against key patterns.
+    let shows_keys = ctx.client.can_read_all_keys();
     let reply = &mut ctx.client.reply;
     let Some(session) = ctx.server.stats.hot_keys.session() else {
         reply.null();
@@ -226,6 +228,7 @@ fn get(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply_slots(reply, (0..SLOTS).filter(is_local));
     }
     let mut list = |name: &str, keys: Vec<WeightedKey>, unit: u64| {
+        let keys = if shows_keys { keys } else { Vec::new() };
         reply.bulk_str(name);
         reply.array(2 * keys.len());
         for hot in keys {

@@ -70,12 +70,23 @@ const SECTIONS: &[Section] = &[
     ("Keyspace", Inclusion::ByDefault, keyspace),
 ];
 
+/// The sections that contain key names. They are shown only to those who may read every key.
+const KEY_SECTIONS: [&str; 2] = ["hotkeys", "bigkeys"];
+
 /// Builds the `name:value` lines of an INFO reply.
 struct Fields(String);
 
 impl Fields {
+    /// Adds a line. Clients choose some of the texts, so characters that could end the line are replaced.
     fn add(&mut self, name: impl Display, value: impl Display) {
-        write!(self.0, "{name}:{value}\r\n").expect("writing to a String cannot fail");
+        let start = self.0.len();
+        write!(self.0, "{name}:{value}").expect("writing to a String cannot fail");
+        let ends_line = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
+        if self.0[start..].contains(ends_line) {
+            let line = self.0.split_off(start);
+            self.0.push_str(&line.replace(ends_line, "_"));
+        }
+        self.0.push_str("\r\n");
     }
 
     /// Adds a size in bytes and its `_human` form.
@@ -86,7 +97,11 @@ impl Fields {
 }
 
 fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let requested: Vec<String> = ctx.args.iter().skip(1).map(aikv_sys::util::text::lowercase).collect();
+    let mut requested: Vec<String> = ctx.args.iter().skip(1).map(aikv_sys::util::text::lowercase).collect();
+    if !ctx.client.can_read_all_keys() {
+        // Like an unknown name, an empty one selects no section.
+        requested.iter_mut().filter(|name| KEY_SECTIONS.contains(&name.as_str())).for_each(String::clear);
+    }
     ctx.server.stats.memory.sample();
     let text = render(ctx.server, &requested);
     ctx.client.reply.verbatim("txt", text.as_bytes());
@@ -96,8 +111,10 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// Returns all INFO sections, for metrics. The sections that contain key names are included only if
 /// `with_keys` is set. Memory statistics are those of the last cron sample.
 pub(crate) fn all_sections(server: &Server, with_keys: bool) -> String {
-    let sections = ["everything", "debug", "hotkeys", "bigkeys"].map(str::to_owned);
-    render(server, if with_keys { &sections } else { &sections[..2] })
+    let key_sections = KEY_SECTIONS.into_iter().filter(|_| with_keys);
+    let sections: Vec<String> =
+        ["everything", "debug"].into_iter().chain(key_sections).map(str::to_owned).collect();
+    render(server, &sections)
 }
 
 fn render(server: &Server, requested: &[String]) -> String {
@@ -458,11 +475,16 @@ fn big_keys(s: &Server, f: &mut Fields) {
     }
 }
 
-/// Quotes and escapes a key so that it fits on one line.
+/// Quotes and escapes a key so that it fits in one subfield.
 fn quote_key(key: &[u8]) -> String {
     let mut out = Vec::new();
     aikv_sys::util::quote::push_quoted(&mut out, key);
-    String::from_utf8_lossy(&out).into_owned()
+    String::from_utf8_lossy(&out).replace(',', "\\x2c").replace('=', "\\x3d")
+}
+
+/// Replaces the separators of subfields in a host name that a client has chosen.
+fn subfield(host: &str) -> String {
+    host.replace([',', '='], "_")
 }
 
 /// Adds event-loop statistics for developers.
@@ -513,7 +535,7 @@ fn primary_link(s: &Server, f: &mut Fields) {
     }
     let (Some(primary), Some(link)) = (&s.config.replicaof, &s.replication.link) else { return };
     let now = s.time.now;
-    f.add("master_host", &primary.host);
+    f.add("master_host", subfield(&primary.host));
     f.add("master_port", primary.port);
     f.add("master_link_status", if link.is_up() { "up" } else { "down" });
     let idle_s = now.mono().ms_since(link.last_io_at) / 1000;
@@ -563,7 +585,7 @@ fn replicas(s: &Server, f: &mut Fields) {
             format_args!("slave{i}"),
             format_args!(
                 "ip={},port={},state={},offset={},lag={lag_secs},lag_bytes={lag_bytes},lag_ms={lag_ms}",
-                replica.host(),
+                subfield(replica.host()),
                 replica.port,
                 replica.state_name(),
                 acked.0
@@ -574,7 +596,7 @@ fn replicas(s: &Server, f: &mut Fields) {
     for (i, replica) in s.shard_replicas().into_iter().enumerate() {
         let ShardReplica { host, port, offset, idle_ms, is_online } = replica;
         let (state, lag_s) = (if is_online { "online" } else { "send_bulk" }, idle_ms / 1000);
-        let offset = offset.0;
+        let (host, offset) = (subfield(&host), offset.0);
         let lag_bytes = s.repl_stream.end_offset().0.saturating_sub(offset);
         let lag = format_args!("lag={lag_s},lag_bytes={lag_bytes},lag_ms={idle_ms}");
         f.add(
@@ -623,11 +645,7 @@ fn commandstats(s: &Server, f: &mut Fields) {
 
 fn errorstats(s: &Server, f: &mut Fields) {
     for (code, count) in s.stats.errors.iter() {
-        // Scripts choose error codes, so replace the characters that would break the INFO format.
-        let code: String = String::from_utf8_lossy(code)
-            .chars()
-            .map(|c| if c == ':' || c.is_control() { '_' } else { c })
-            .collect();
+        let code = String::from_utf8_lossy(code);
         f.add(format_args!("errorstat_{code}"), format_args!("count={count}"));
     }
 }

@@ -200,15 +200,16 @@ fn get(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
         Some(n) => n.and_then(|n| usize::try_from(n).ok()).ok_or(COUNT_RANGE)?,
     };
     let slowlog = log(&mut ctx.server.stats);
-    let reply = &mut ctx.client.reply;
-    reply.array(count.min(slowlog.len()));
+    ctx.client.reply.array(count.min(slowlog.len()));
     for entry in slowlog.iter().take(count) {
+        let args = if ctx.client.may_see_args(entry.flags) { &entry.args[..] } else { &entry.args[..1] };
+        let reply = &mut ctx.client.reply;
         reply.array(6 + usize::from(includes_argc));
         reply.int(entry.id as i64);
         reply.int(entry.unix_seconds);
         reply.int(entry.value as i64);
-        reply.array(entry.args.len());
-        entry.args.iter().for_each(|arg| reply.bulk(arg));
+        reply.array(args.len());
+        args.iter().for_each(|arg| reply.bulk(arg));
         reply.bulk_str(&entry.client_addr);
         reply.bulk(&entry.client_name);
         if includes_argc {

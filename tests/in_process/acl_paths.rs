@@ -1,0 +1,301 @@
+//! Tests each path by which key names, values or messages reach a client against a restricted user. The
+//! paths are listed in `docs/design/request-handling.md`. Everything that the user must not see contains
+//! `SECRET`.
+
+use aikv::testing::client::ConnInfo;
+use aikv::testing::client_id::ClientIndex;
+use aikv::testing::config::Config;
+use aikv::testing::server::Server;
+
+const START_MS: i64 = 1_767_225_600_000;
+const FLUSH_CACHE: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
+/// The ways in which a connection of the user `wide` becomes restricted: by a command of the administrator,
+/// or by one of its own.
+const RESTRICTIONS: [(Sender, &str); 3] = [
+    (Sender::Admin, "ACL SETUSER wide resetkeys resetchannels ~mine:* &mine:*"),
+    (Sender::Client, "AUTH narrow x"),
+    (Sender::Client, "HELLO 3 AUTH narrow x"),
+];
+
+#[derive(Clone, Copy)]
+enum Sender {
+    Admin,
+    Client,
+}
+
+/// A server with the users `wide`, who may do everything, and `narrow`, who may run every command on the
+/// keys and channels `mine:*`.
+struct Fixture {
+    server: Server,
+    admin: ClientIndex,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let mut server = crate::new_server(Config::default(), START_MS).unwrap();
+        let admin = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+        let mut fixture = Fixture { server, admin };
+        fixture.admin("ACL SETUSER wide on nopass +@all ~* &*");
+        fixture.admin("ACL SETUSER narrow on nopass +@all ~mine:* &mine:*");
+        fixture
+    }
+
+    /// Connects a RESP3 client.
+    fn login(&mut self, user: &str) -> ClientIndex {
+        let index = self.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+        assert!(self.send(index, &format!("HELLO 3 AUTH {user} x")).starts_with('%'));
+        index
+    }
+
+    /// Sends inline requests, completes the iteration and returns the client's output.
+    fn send(&mut self, index: ClientIndex, requests: &str) -> String {
+        self.server.begin_iteration();
+        self.server.clients.get_mut(index).unwrap().query_buf.feed(format!("{requests}\r\n").as_bytes());
+        self.server.process_input(index);
+        while self.server.before_sleep() {}
+        self.output(index)
+    }
+
+    fn admin(&mut self, requests: &str) -> String {
+        let reply = self.send(self.admin, requests);
+        assert!(!reply.starts_with('-'), "{requests}: {reply}");
+        reply
+    }
+
+    fn output(&mut self, index: ClientIndex) -> String {
+        String::from_utf8_lossy(&self.server.clients.get_mut(index).unwrap().reply.take()).into_owned()
+    }
+
+    fn restrict(&mut self, client: ClientIndex, (sender, request): (Sender, &str)) {
+        self.send(if let Sender::Admin = sender { self.admin } else { client }, request);
+    }
+
+    fn is_closed(&self, index: ClientIndex) -> bool {
+        self.server.clients.get(index).unwrap().close.is_some()
+    }
+}
+
+#[test]
+fn replies_of_commands_transactions_and_scripts_need_key_permissions() {
+    let mut fixture = Fixture::new();
+    fixture.admin("SET other SECRET\r\nRPUSH mine:list other");
+    let (wide, narrow) = (fixture.login("wide"), fixture.login("narrow"));
+    for request in [
+        "GET other",
+        "MULTI\r\nGET other\r\nEXEC",
+        "EVAL \"return redis.call('get', 'other')\" 0",
+        "SORT mine:list BY nosort GET *",
+        "COPY other mine:copy\r\nGET mine:copy",
+    ] {
+        assert!(!fixture.send(narrow, request).contains("SECRET"), "{request}");
+        assert!(fixture.send(wide, request).contains("SECRET"), "{request}");
+    }
+    fixture.send(wide, "MULTI\r\nGET other");
+    fixture.admin(RESTRICTIONS[0].1);
+    assert!(fixture.send(wide, "EXEC").starts_with("*1\r\n-NOPERM"));
+}
+
+#[test]
+fn write_only_user_cannot_probe_json_with_filters() {
+    let mut fixture = Fixture::new();
+    fixture.admin("JSON.SET k $ '{\"pin\":4711}'\r\nACL SETUSER narrow %W~k");
+    let narrow = fixture.login("narrow");
+    for request in [
+        "JSON.DEBUG MEMORY k PATH",
+        "JSON.DEL k PATH",
+        "JSON.FORGET k PATH",
+        "JSON.CLEAR k PATH",
+        "JSON.SET k PATH 1 XX",
+        "JSON.MERGE k PATH 1",
+        "JSON.MSET k PATH 1",
+    ] {
+        assert!(
+            fixture.send(narrow, &request.replace("PATH", "$[?(@>4000)]")).starts_with("-NOPERM"),
+            "{request}"
+        );
+    }
+}
+
+/// As in Redis, the permission to run these commands is the permission to list names.
+#[test]
+fn listing_names_needs_the_command_permission() {
+    let mut fixture = Fixture::new();
+    let (subscriber, narrow) = (fixture.login("wide"), fixture.login("narrow"));
+    fixture.admin("SET SECRET 1");
+    fixture.send(subscriber, "SUBSCRIBE SECRET");
+    fixture.send(narrow, "GET SECRET");
+    for request in ["KEYS *", "SCAN 0", "RANDOMKEY", "PUBSUB CHANNELS", "ACL LOG"] {
+        assert!(fixture.send(narrow, request).contains("SECRET"), "{request}");
+        fixture.admin(&format!("ACL SETUSER narrow -{}", request.split(' ').next().unwrap()));
+        assert!(fixture.send(narrow, request).starts_with("-NOPERM"), "{request}");
+    }
+}
+
+#[test]
+fn blocked_client_is_checked_again() {
+    let mut fixture = Fixture::new();
+    let client = fixture.login("wide");
+    fixture.send(client, "BLPOP list 0");
+    fixture.admin(RESTRICTIONS[0].1);
+    fixture.admin("RPUSH list SECRET");
+    assert!(fixture.output(client).starts_with("-NOPERM"));
+    assert_eq!(fixture.admin("LLEN list"), ":1\r\n");
+}
+
+#[test]
+fn broadcast_tracking_sends_only_readable_keys() {
+    for restriction in RESTRICTIONS {
+        for options in ["", "NOLOOP", "PREFIX S PREFIX m"] {
+            let mut fixture = Fixture::new();
+            let client = fixture.login("wide");
+            fixture.send(client, &format!("CLIENT TRACKING ON BCAST {options}"));
+            fixture.admin("SET SECRET 1");
+            assert!(fixture.output(client).contains("SECRET"));
+            fixture.restrict(client, restriction);
+            fixture.admin("MSET SECRET 2 mine:a 2");
+            assert_eq!(fixture.output(client), ">2\r\n$10\r\ninvalidate\r\n*1\r\n$6\r\nmine:a\r\n");
+            fixture.admin("ACL SETUSER wide resetkeys %W~*\r\nACL SETUSER narrow %W~*\r\nDEL SECRET");
+            assert_eq!(fixture.output(client), "");
+        }
+    }
+}
+
+#[test]
+fn tracked_key_that_became_unreadable_flushes_the_cache() {
+    for restriction in RESTRICTIONS {
+        let mut fixture = Fixture::new();
+        let client = fixture.login("wide");
+        fixture.send(client, "CLIENT TRACKING ON\r\nGET SECRET");
+        fixture.restrict(client, restriction);
+        fixture.admin("SET SECRET 1");
+        assert_eq!(fixture.output(client), FLUSH_CACHE);
+    }
+}
+
+#[test]
+fn redirect_target_receives_only_readable_keys() {
+    for mode in ["", "BCAST"] {
+        let mut fixture = Fixture::new();
+        let (tracker, target) = (fixture.login("wide"), fixture.login("narrow"));
+        let id = fixture.send(target, "CLIENT ID");
+        fixture
+            .send(tracker, &format!("CLIENT TRACKING ON REDIRECT {} {mode}\r\nGET SECRET", id[1..].trim()));
+        fixture.admin("SET SECRET 1");
+        assert_eq!(fixture.output(target), FLUSH_CACHE);
+    }
+}
+
+#[test]
+fn subscriber_is_disconnected_when_it_loses_its_channel() {
+    for restriction in RESTRICTIONS {
+        for subscribe in
+            ["SUBSCRIBE news", "PSUBSCRIBE n*", "SSUBSCRIBE news", "SUBSCRIBE __keyevent@0__:set"]
+        {
+            let mut fixture = Fixture::new();
+            let (client, narrow) = (fixture.login("wide"), fixture.login("narrow"));
+            let publish = "SET SECRET 1\r\nPUBLISH news SECRET\r\nSPUBLISH news SECRET";
+            assert!(fixture.send(narrow, subscribe).starts_with("-NOPERM"));
+            fixture.send(client, subscribe);
+            fixture.admin(&format!("CONFIG SET notify-keyspace-events EA\r\n{publish}"));
+            assert!(fixture.output(client).contains("SECRET"), "{subscribe}");
+            fixture.restrict(client, restriction);
+            fixture.admin(publish);
+            assert!(fixture.is_closed(client) && !fixture.output(client).contains("SECRET"), "{subscribe}");
+        }
+    }
+}
+
+#[test]
+fn subscriber_stays_connected_if_its_new_user_has_the_channel() {
+    let mut fixture = Fixture::new();
+    let client = fixture.login("wide");
+    fixture.send(client, "SUBSCRIBE mine:news\r\nAUTH narrow x");
+    assert_eq!(fixture.admin("PUBLISH mine:news hello"), ":1\r\n");
+    assert!(fixture.output(client).contains("hello"));
+}
+
+#[test]
+fn monitor_sees_arguments_only_with_all_keys_and_ends_with_its_permission() {
+    for restriction in RESTRICTIONS {
+        let mut fixture = Fixture::new();
+        let client = fixture.login("wide");
+        fixture.send(client, "MONITOR");
+        fixture.admin("SET SECRET 1");
+        assert!(fixture.output(client).contains("SECRET"));
+        fixture.restrict(client, restriction);
+        fixture.admin("SET SECRET 1");
+        assert!(fixture.output(client).ends_with("] \"SET\"\r\n"));
+        fixture.admin("ACL SETUSER wide resetkeys ~*\r\nACL SETUSER narrow ~*\r\nPUBLISH news SECRET");
+        assert!(fixture.output(client).ends_with("] \"PUBLISH\"\r\n"));
+        fixture.admin("ACL SETUSER wide -monitor\r\nACL SETUSER narrow -monitor");
+        assert!(fixture.is_closed(client));
+    }
+}
+
+#[test]
+fn replica_is_disconnected_when_it_loses_its_permission() {
+    let mut fixture = Fixture::new();
+    fixture.admin("CONFIG SET repl-diskless-sync-delay 1000");
+    let replica = fixture.login("wide");
+    fixture.send(replica, "REPLCONF capa eof");
+    fixture.send(replica, "PSYNC ? -1");
+    fixture.admin("ACL SETUSER wide reset on nopass +psync +replconf +ping");
+    assert!(!fixture.is_closed(replica));
+    fixture.admin("ACL SETUSER wide -psync");
+    assert!(fixture.is_closed(replica));
+}
+
+#[test]
+fn diagnostics_show_names_and_arguments_only_with_all_keys() {
+    for restriction in RESTRICTIONS {
+        let mut fixture = Fixture::new();
+        let client = fixture.login("wide");
+        fixture.admin("CONFIG SET slowlog-log-slower-than 0 commandlog-request-larger-than 0");
+        fixture.admin(&format!("HOTKEYS START METRICS 1 NET\r\nSET SECRET {}", "x".repeat(5000)));
+        let requests =
+            ["SLOWLOG GET -1", "COMMANDLOG GET -1 large-request", "HOTKEYS GET", "INFO hotkeys bigkeys"];
+        for request in requests {
+            assert!(fixture.send(client, request).contains("SECRET"), "{request}");
+        }
+        fixture.restrict(client, restriction);
+        for request in requests.into_iter().chain(["INFO everything", "CLIENT LIST", "MEMORY DOCTOR"]) {
+            let reply = fixture.send(client, request);
+            assert!(!reply.starts_with('-') && !reply.contains("SECRET"), "{request}: {reply}");
+        }
+        assert_eq!(fixture.send(client, "INFO bigkeys"), "=4\r\ntxt:\r\n");
+    }
+}
+
+#[test]
+fn client_text_cannot_forge_info_fields() {
+    const TEXT: &str = r#""a,forged=1\r\nforged:1\n# Forged\xc2\x85forged:1\xe2\x80\xa8forged:1""#;
+    let mut fixture = Fixture::new();
+    let (client, replica) = (fixture.login("wide"), fixture.login("wide"));
+    fixture.admin("CONFIG SET repl-diskless-sync-delay 1000\r\nHOTKEYS START METRICS 1 NET");
+    fixture.send(replica, &format!("REPLCONF capa eof ip-address {TEXT}"));
+    fixture.send(replica, "PSYNC ? -1");
+    assert!(fixture.admin("INFO replication").contains("slave0:ip=a"));
+    for request in [
+        "CLIENT SETNAME TEXT",
+        "CLIENT SETINFO lib-name TEXT",
+        "ACL SETUSER TEXT",
+        "AUTH TEXT x",
+        "SET TEXT 1",
+        "EVAL \"return {err = ARGV[1]}\" 0 TEXT",
+        "CONFIG SET availability-zone \"a\\r\\nforged:1\"",
+        "REPLICAOF TEXT 1",
+    ] {
+        fixture.send(client, &request.replace("TEXT", TEXT));
+        let info = fixture.admin("INFO everything hotkeys bigkeys");
+        let is_forged = |line: &str| {
+            line.starts_with("forged") || line.starts_with("# Forged") || line.contains(",forged=")
+        };
+        assert!(!info.split(['\r', '\n', '\u{85}', '\u{2028}']).any(is_forged), "{request}: {info}");
+    }
+}
+
+#[test]
+fn configured_default_user_limits_unauthenticated_clients_from_the_start() {
+    let config = Config { users: vec!["default on >password +@all".into()], ..Config::default() };
+    assert!(crate::new_server(config, START_MS).unwrap().clients.limits.must_authenticate);
+}
