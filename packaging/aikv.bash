@@ -2,7 +2,7 @@
 _aikv() {
     local cur=${COMP_WORDS[COMP_CWORD]} prev=${COMP_WORDS[COMP_CWORD-1]} words=
     case $prev in
-        --config | --check-config | --check-rdb | --check-aof) ;;
+        --config | --check-config | --check-rdb | --check-aof | --restore) ;;
         --protected-mode) words='yes no' ;;
         --daemonize) words='yes no' ;;
         --supervised) words='upstart systemd auto no' ;;
@@ -87,6 +87,7 @@ _aikv() {
             --check-config
             --check-rdb
             --check-aof
+            --restore
             --host
             --bind
             --port

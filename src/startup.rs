@@ -1,13 +1,16 @@
 //! Process startup: parses the command line, loads the configuration, prepares the process and runs the event
-//! loop. Also runs the `--check-*` tools and reports startup errors.
+//! loop. Also runs `--restore` and the `--check-*` tools, and reports startup errors.
+
+mod backup_source;
+mod data_dir;
+mod restore;
 
 use crate::aof::check::{AofChecker, CheckMode, CheckResult};
 use crate::config::{
-    CliAction, CommandLine, Config, ConfigError, ConfigWarning, Engine, LOCK_FILE, Supervised, YesNoAuto,
+    CliAction, CommandLine, Config, ConfigError, ConfigWarning, LogLevel, Supervised, YesNoAuto,
 };
 use crate::import;
 use crate::net::Reactor;
-use crate::persistence::aof_dir_in;
 use crate::progress_bar::{ProgressReader, ProgressStdout};
 use crate::rdb;
 use crate::server::Server;
@@ -21,13 +24,11 @@ use aikv_sys::log;
 use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text as plain;
 use aikv_sys::version::{AIKV_VERSION, REDIS_VERSION};
-use aikv_sys::{file, logging as logger, process};
+use aikv_sys::{logging as logger, process};
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
 /// An error message for the operator that explains why startup failed.
 type StartupError = String;
@@ -99,6 +100,12 @@ fn run() -> Result<u8, StartupError> {
             check_aof(path, mode)
         }
         CliAction::CheckRdb(path) => check_rdb(path),
+        CliAction::Restore(backup) => {
+            let (config, _) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
+            let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
+            logger::init(quiet.log_options()).map_err(|e| format!("log: {}", plain(&e)))?;
+            restore::restore(config, &cwd.join(backup)).map(|()| 0)
+        }
     }
 }
 
@@ -172,7 +179,7 @@ fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
     let (config, warnings) = Config::load(line, cwd).map_err(|e| config_failure(&e))?;
     // The process title overwrites the memory of `argv`, so this must follow argument parsing.
     process::prepare_title();
-    enter_data_dir(&config)?;
+    data_dir::enter(&config)?;
     // Open the log file before daemonizing, so that an error still reaches the terminal.
     logger::init(config.log_options())
         .map_err(|e| format!("log file {}: {}", config.logfile, error_with_hint(&e)))?;
@@ -202,12 +209,13 @@ fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, St
     }
     adjust_open_files_limit(&mut config);
     tune_process(&config);
-    let _lock = lock_persistence(&mut config)?;
+    let locks = data_dir::lock_for_server(&mut config)?;
     let signals = Signals::install().map_err(|e| format!("signals: {e}"))?;
     let background = Background::start().map_err(|e| format!("background threads: {e}"))?;
     let pidfile = config.pidfile.clone();
     let supervised = config.supervised;
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
+    server.persistence.locks = locks;
     server.tune_process();
     server.env.process.executable = process::executable();
     server.env.process.argv0 = process::argv0();
@@ -239,72 +247,12 @@ fn default_config_file(line: &CommandLine, cwd: &Path) -> Option<PathBuf> {
     (!line.stdin && path.is_file()).then_some(path)
 }
 
-/// Changes to the data directory, creating it and its parents if needed.
-fn enter_data_dir(config: &Config) -> Result<(), StartupError> {
-    let dir = &config.dir;
-    let failed = |e: io::Error| format!("data_dir {}: {}", dir.display(), error_with_hint(&e));
-    std::fs::create_dir_all(dir).map_err(failed)?;
-    process::chdir(dir).map_err(failed)
-}
-
-/// Enables the AOF for engine `aidb` and takes the locks that protect it. The caller must keep the returned
-/// lock file open.
-///
-/// Engine `aidb` locks the whole data directory. Engine `memory` with `appendonly` takes that lock only if
-/// the lock file exists, so that it stays out of a directory that an `aidb` server is using. Both engines
-/// also check that no running server has the same AOF open. The lock alone would miss a server that started
-/// before the lock file was created.
-fn lock_persistence(config: &mut Config) -> Result<Option<File>, StartupError> {
-    let is_exclusive = config.storage_engine == Engine::Aidb;
-    config.appendonly |= is_exclusive;
-    if !config.appendonly {
-        return Ok(None);
-    }
-    let needs_lock = is_exclusive || Path::new(LOCK_FILE).exists();
-    let lock = needs_lock.then(|| lock_data_dir(&config.dir)).transpose()?;
-    check_aof_unused(config)?;
-    Ok(lock)
-}
-
-fn lock_data_dir(dir: &Path) -> Result<File, StartupError> {
-    let failed = |e: io::Error| format!("data_dir {}: {LOCK_FILE}: {}", dir.display(), error_with_hint(&e));
-    let lock = retry_lock(|| file::try_lock(Path::new(LOCK_FILE)), Option::is_some).map_err(failed)?;
-    let in_use =
-        || format!("data_dir {} is in use by another server (its file {LOCK_FILE} is locked)", dir.display());
-    lock.ok_or_else(in_use)
-}
-
-/// Fails if another server is using this AOF. With engine `memory`, servers may share a directory but not an
-/// AOF.
-fn check_aof_unused(config: &Config) -> Result<(), StartupError> {
-    let aof_dir = aof_dir_in(PathBuf::new(), config);
-    let busy = retry_lock(|| Ok(aof_dir.check_unused().err()), Option::is_none).unwrap_or_default();
-    busy.map_or(Ok(()), |error| Err(format!("{error}, or choose another appendfilename")))
-}
-
-/// Retries a lock for up to a second. The fork child of a killed server may hold its locks a little longer.
-fn retry_lock<T>(mut lock: impl FnMut() -> io::Result<T>, is_acquired: impl Fn(&T) -> bool) -> io::Result<T> {
-    for _ in 0..LOCK_ATTEMPTS {
-        let lock = lock()?;
-        if is_acquired(&lock) {
-            return Ok(lock);
-        }
-        std::thread::sleep(LOCK_RETRY_INTERVAL);
-    }
-    lock()
-}
-
-const LOCK_ATTEMPTS: u32 = 20;
-const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-
 fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
     log::info!(
         "AiKv is starting: version={AIKV_VERSION}, compatible with Redis {}, bits=64, PID: {}",
         config.announced_version(),
         process::pid()
     );
-    let mode = if config.cluster_enabled { "cluster" } else { "standalone" };
-    log::info!("Running mode={mode}, port={}.", config.port);
     for warning in warnings {
         log::warn!("{warning}");
     }

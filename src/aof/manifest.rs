@@ -237,13 +237,24 @@ impl Manifest {
 
     /// Adds a new base file, moves the old one to the history and returns the new file name.
     pub(crate) fn new_base(&mut self, aof_name: &str, format: BaseFormat) -> String {
-        if let Some(old) = self.base.take() {
-            self.history.insert(0, AofFile { kind: AofFileKind::History, ..old });
-        }
+        self.retire_base();
         self.base_seq += 1;
         let name = base_name(aof_name, self.base_seq, format);
         self.base = Some(AofFile { name: name.clone(), seq: self.base_seq, kind: AofFileKind::Base });
         name
+    }
+
+    /// Returns a copy of this manifest in which the base file awaits deletion.
+    pub(crate) fn without_base(&self) -> Manifest {
+        let mut manifest = self.clone();
+        manifest.retire_base();
+        manifest
+    }
+
+    fn retire_base(&mut self) {
+        if let Some(old) = self.base.take() {
+            self.history.insert(0, AofFile { kind: AofFileKind::History, ..old });
+        }
     }
 
     /// Adds a new incr file and returns its name.
@@ -326,6 +337,16 @@ impl AofDir {
         self.file(&Manifest::file_name(&self.aof_name))
     }
 
+    /// Returns the path of the list of RDB files that this AOF supersedes. Only AiKv writes this file.
+    pub(crate) fn rdb_list_path(&self) -> PathBuf {
+        self.file(&format!("{}.rdb-files", self.aof_name))
+    }
+
+    /// Returns the path of the empty file that exists from a failed fsync until the next successful rewrite.
+    pub(crate) fn broken_marker(&self) -> PathBuf {
+        self.file(&format!("{}.needs-rewrite", self.aof_name))
+    }
+
     /// Returns an error if a running server holds the lock on the last incr file.
     pub(crate) fn check_unused(&self) -> io::Result<()> {
         // An invalid manifest is reported later, when the AOF is loaded.
@@ -359,14 +380,12 @@ impl AofDir {
         names.filter(|name| is_aof_file_name(&self.aof_name, name) && !manifest.contains(name)).collect()
     }
 
-    /// Deletes the orphans and temporary files that crashed servers left in the AOF directory.
-    pub(crate) fn remove_orphans(&self, manifest: &Manifest) {
-        file::remove_stale_temp_files(&self.path(), |pid| {
-            file::temp_path_for_pid(&self.manifest_path(), pid)
-        });
-        let temp_files =
-            [self.temporary_incr(), self.temporary_base()].into_iter().filter(|path| path.exists());
-        for path in self.orphans(manifest).iter().map(|name| self.file(name)).chain(temp_files) {
+    /// Deletes the temporary files that crashed servers left in the AOF directory.
+    pub(crate) fn remove_temp_files(&self) {
+        for path in [self.manifest_path(), self.rdb_list_path()] {
+            file::remove_stale_temp_files(&self.path(), |pid| file::temp_path_for_pid(&path, pid));
+        }
+        for path in [self.temporary_incr(), self.temporary_base()].into_iter().filter(|path| path.exists()) {
             log::info!("Removing {}, which is not listed in the AOF manifest", path.display());
             file::remove_if_exists(&path);
         }

@@ -21,6 +21,10 @@ use std::time::Duration;
 /// Number of bytes after which the next checksum annotation is due.
 pub(crate) const CHECKSUM_INTERVAL_BYTES: u64 = 4096;
 
+/// Bounds for the disk space that is reserved ahead of the end of the file.
+const MIN_RESERVED_BYTES: u64 = 256 << 10;
+const MAX_RESERVED_BYTES: u64 = 64 << 20;
+
 /// An AOF file open for appending. The main thread and the fsync thread share it, but only one of them writes
 /// at a time.
 #[derive(Debug)]
@@ -30,6 +34,12 @@ pub(crate) struct AofWriter {
     path: Mutex<PathBuf>,
     /// Length in bytes after the last successful write.
     size: AtomicU64,
+    /// Incremented before and after each write, so the number is odd while `size` may be out of date.
+    write_sequence: AtomicU64,
+    /// The file offset up to which disk space is allocated.
+    reserved_until: AtomicU64,
+    /// `size` at the last call of [`AofWriter::reserve_ahead`].
+    size_at_reservation: AtomicU64,
     broken: AtomicBool,
     /// Set by a failed write. Blocks later writes until `resume`, so that they cannot overtake the failed
     /// one.
@@ -47,13 +57,46 @@ impl AofWriter {
     pub(crate) fn open(path: &Path, size: u64) -> io::Result<AofWriter> {
         let file = file::open_append(path)?;
         file::mark_in_use(&file);
-        Ok(AofWriter {
+        let writer = AofWriter {
             file,
             path: Mutex::new(path.to_owned()),
             size: AtomicU64::new(size),
+            write_sequence: AtomicU64::new(0),
+            reserved_until: AtomicU64::new(0),
+            size_at_reservation: AtomicU64::new(size),
             broken: AtomicBool::new(false),
             halted: AtomicBool::new(false),
-        })
+        };
+        writer.reserve_ahead();
+        Ok(writer)
+    }
+
+    /// Reserves disk space for twice as many bytes as were written since the last call. Reserves nothing if
+    /// the disk is full or the file system does not support it.
+    pub(crate) fn reserve_ahead(&self) {
+        let size = self.size();
+        let written = size - self.size_at_reservation.swap(size, Ordering::AcqRel);
+        let wanted = (2 * written).clamp(MIN_RESERVED_BYTES, MAX_RESERVED_BYTES);
+        if !self.has_space_for(wanted / 2) && file::reserve(&self.file, size, wanted).is_ok() {
+            self.reserved_until.store(size + wanted, Ordering::Release);
+        }
+    }
+
+    /// Returns true if appending `bytes` cannot fail for lack of disk space.
+    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
+        self.size() + bytes <= self.reserved_until.load(Ordering::Acquire)
+    }
+
+    /// Returns true if another process has put a different file at this file's path, or has changed the
+    /// length of this file, as `cp` does.
+    pub(crate) fn is_replaced(&self) -> bool {
+        let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
+        let sequence = self.write_sequence.load(Ordering::SeqCst);
+        let Ok(found) = std::fs::metadata(&*path) else { return false };
+        let is_resized = found.len() != self.size()
+            && sequence.is_multiple_of(2)
+            && sequence == self.write_sequence.load(Ordering::SeqCst);
+        is_resized || !file::is_at_path(&self.file, &path)
     }
 
     /// Releases the file lock, so that another server can use this AOF even while replicas still read the
@@ -108,15 +151,20 @@ impl AofWriter {
             return Err(broken_error());
         }
         let size = self.size();
+        self.write_sequence.fetch_add(1, Ordering::SeqCst);
         let (written, result) = file::append_vectored(&self.file, size, &mut buffer.slices());
         self.halted.store(result.is_err(), Ordering::Release);
-        match result {
-            Ok(()) => self.size.store(size + written as u64, Ordering::Release),
-            Err(_) if written > 0 && file::truncate(&self.file, size).is_err() => {
+        if result.is_ok() {
+            self.size.store(size + written as u64, Ordering::Release);
+        } else if written > 0 {
+            // Truncation also frees the reserved space.
+            self.reserved_until.store(0, Ordering::Release);
+            if file::truncate(&self.file, size).is_err() {
+                self.size.store(size + written as u64, Ordering::Release);
                 self.broken.store(true, Ordering::Release);
             }
-            Err(_) => {}
         }
+        self.write_sequence.fetch_add(1, Ordering::SeqCst);
         result
     }
 
@@ -184,6 +232,19 @@ impl AofBuffer {
     pub(crate) fn append(&mut self, other: &mut AofBuffer) {
         self.bytes += std::mem::take(&mut other.bytes);
         self.chunks.append(&mut other.chunks);
+    }
+
+    /// Returns the number of pieces that were pushed, as a position for [`AofBuffer::split_front`].
+    pub(crate) fn chunk_count(&self) -> usize {
+        self.chunks.len()
+    }
+
+    /// Removes and returns the first `count` pieces.
+    pub(crate) fn split_front(&mut self, count: usize) -> AofBuffer {
+        let chunks: Vec<Chunk> = self.chunks.drain(..count).collect();
+        let bytes = chunks.iter().map(|chunk| chunk.bytes().len()).sum();
+        self.bytes -= bytes;
+        AofBuffer { chunks, bytes }
     }
 
     pub(crate) fn clear(&mut self) {

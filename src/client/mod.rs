@@ -156,6 +156,8 @@ pub enum BlockReason {
     Loading,
     /// BGREWRITEAOF is waiting for the rewrite to start.
     AofRewrite,
+    /// REPLICAOF NO ONE is waiting for the rewrite that completes the AOF.
+    Promotion,
     /// A topology change is pending.
     Cluster,
     /// SHUTDOWN is waiting for the process to exit or for the shutdown to be aborted.

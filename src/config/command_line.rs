@@ -26,6 +26,8 @@ pub enum CliAction {
     CheckConfig(PathBuf),
     /// Validate an RDB file.
     CheckRdb(PathBuf),
+    /// Replace the data with this backup.
+    Restore(PathBuf),
     /// Validate an AOF.
     CheckAof {
         /// A single file, a manifest, or the directory of a multi-part AOF.
@@ -50,10 +52,11 @@ pub struct CommandLine {
 }
 
 /// The switches that clap parses, and whether each takes the next argument as its value.
-const SWITCHES: [(&str, bool); 10] = [
+const SWITCHES: [(&str, bool); 11] = [
     ("--config", true),
     ("--check-config", true),
     ("--check-rdb", true),
+    ("--restore", true),
     ("--check-aof", false),
     ("--fix", false),
     ("--truncate-to-timestamp", true),
@@ -88,6 +91,8 @@ impl CommandLine {
             CliAction::CheckConfig(path)
         } else if let Some(path) = path("check-rdb") {
             CliAction::CheckRdb(path)
+        } else if let Some(path) = path("restore") {
+            CliAction::Restore(path)
         } else if matches.get_flag("check-aof") {
             let path = path("file").expect("clap requires the file");
             let truncate_to = matches.get_one::<i64>("truncate-to-timestamp").copied();
@@ -203,6 +208,7 @@ fn command() -> Command {
             "aikv [FILE | --config FILE | -] [--OPTION VALUE ...]\n       \
              aikv --import SOURCE... --to HOST:PORT [--follow] (see aikv --import --help)\n       \
              aikv --check-config FILE | --check-rdb FILE\n       \
+             aikv [FILE] [--OPTION VALUE ...] --restore BACKUP\n       \
              aikv --check-aof [--fix | --truncate-to-timestamp SECONDS] FILE",
         )
         .disable_help_flag(true)
@@ -215,6 +221,12 @@ fn command() -> Command {
                 .requires("file")
                 .conflicts_with_all(exclusive)
                 .help("Validate an AOF (a single file, a manifest or a directory) and exit"),
+        )
+        .arg(
+            path("restore")
+                .value_name("BACKUP")
+                .conflicts_with_all(["check-config", "check-rdb", "check-aof"])
+                .help("Verify an RDB file, tar archive or directory, make it the server's data, and exit"),
         )
         .arg(flag("fix").requires("check-aof").help("With --check-aof: truncate at the last valid command"))
         .arg(

@@ -5,11 +5,12 @@ use super::docs::options;
 use super::spec::OptionSpec;
 
 /// Switches that are not configuration options, with their descriptions. Each takes a file.
-const SWITCHES: [(&str, &str); 4] = [
+const SWITCHES: [(&str, &str); 5] = [
     ("config", "configuration file"),
     ("check-config", "validate a configuration file"),
     ("check-rdb", "validate an RDB file"),
     ("check-aof", "validate an AOF"),
+    ("restore", "restore a backup"),
 ];
 
 /// Returns the possible values of an enum or boolean option, or an empty list for any other option.

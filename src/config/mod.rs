@@ -27,7 +27,7 @@ mod toml_file;
 pub(crate) use command_line::CliAction;
 pub use command_line::CommandLine;
 pub(crate) use compound::{BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags};
-pub(crate) use data_files::LOCK_FILE;
+pub(crate) use data_files::{KEPT_DIR_PREFIX, LOCK_FILE};
 pub(crate) use debug::{DebugSettings, REPLY_PEAK_RESET_MS};
 pub use enums::*;
 pub(crate) use error::{ConfigError, ConfigWarning};

@@ -138,6 +138,7 @@ options_with_ignored! {
         "storage-engine" storage_engine: Engine = Engine::Memory, OneOf, IMMUTABLE | ALLOW_SAME_VALUE,
             toml: Some("engine"), flag: Some("engine");
         /// Directory for data files. The server uses it as its working directory.
+        /// `{port}` stands for the server's port. Missing directories are created at startup.
         "dir" dir: PathBuf = PathBuf::from("."), Directory, MODIFIABLE | PROTECTED | DENY_LOADING | VOLATILE,
             toml: Some("data_dir"), flag: Some("data-dir"), apply: ApplyHook::Dir;
     }
@@ -149,7 +150,7 @@ options_with_ignored! {
             apply: ApplyHook::Save;
         /// Name of the RDB file in the data directory.
         "dbfilename" dbfilename: String = "dump.rdb".to_owned(), checked("a file name", db_file_name),
-            MODIFIABLE | PROTECTED;
+            MODIFIABLE | PROTECTED, apply: ApplyHook::Dir;
         /// Compress long strings in RDB files.
         "rdbcompression" rdbcompression: bool = true, YesNo, MODIFIABLE;
         /// Write a checksum at the end of RDB files and verify it when loading.

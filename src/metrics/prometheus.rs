@@ -493,7 +493,7 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
     add_seconds_histogram(
         text,
         "aikv_fsync_seconds",
-        "Duration of AOF jobs on the fsync thread, in seconds.",
+        "Duration of AOF fsyncs, in seconds.",
         &snapshot.fsync_durations,
     );
 }

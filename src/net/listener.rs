@@ -198,7 +198,7 @@ impl Listeners {
 
 /// Checks that the configured TCP addresses can be bound, without keeping the sockets. A conflict with one of
 /// the server's own `bound` addresses is not an error.
-pub(super) fn probe(config: &Config, bound: &[SocketAddr]) -> io::Result<()> {
+pub(crate) fn probe(config: &Config, bound: &[SocketAddr]) -> io::Result<()> {
     for BindAddress { address, optional, .. } in bind_addresses(config)? {
         let overlaps = |other: &SocketAddr| {
             let is_wildcard = other.ip().is_unspecified() || address.ip().is_unspecified();

@@ -35,6 +35,7 @@ use cluster::{ClusterTls, RaftThreadHandle};
 use connection::{Connection, Connections, Stream};
 use http::MetricsHandle;
 use listener::Listeners;
+pub(crate) use listener::probe as probe_listeners;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use resolver::{Resolved, Resolver};

@@ -10,6 +10,7 @@
 //! disabled, the backup fails and also needs `CLEANUP`. With `appendonly no`, the server keeps a temporary
 //! AOF for the duration of the backup.
 
+use super::aof::foreign::keep_aof;
 use super::{AofState, PersistCtx, Persistence};
 use crate::aof::manifest::{AofDir, Manifest};
 use aikv_sys::file;
@@ -115,8 +116,17 @@ fn mark_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
     std::fs::File::create(aof_dir.path().join(TEMP_AOF_MARKER)).map(drop)
 }
 
-/// Deletes the AOF directory if it is marked as temporary, including one left by a crashed server.
-pub(super) fn remove_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
+/// Removes a temporary AOF that a crashed server left. Its files are kept, because an operator may have
+/// replaced them with a backup since.
+pub(super) fn remove_stale_temp_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>) -> io::Result<()> {
+    if aof_dir.path().join(TEMP_AOF_MARKER).exists() {
+        keep_aof(aof_dir, ctx, "An interrupted BACKUP left a temporary AOF")?;
+    }
+    remove_temp_aof(aof_dir)
+}
+
+/// Deletes the AOF directory if it is marked as temporary.
+fn remove_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
     if !aof_dir.path().join(TEMP_AOF_MARKER).exists() {
         return Ok(());
     }
@@ -149,7 +159,7 @@ impl Persistence {
             return Err(format!("The backup directory {} is not empty", dir.display()));
         }
         let aof_dir = self.configured_aof_dir(ctx)?;
-        remove_temp_aof(&aof_dir).map_err(dir_error)?;
+        remove_stale_temp_aof(&aof_dir, ctx).map_err(dir_error)?;
         let is_new = std::fs::read_dir(aof_dir.path()).map_or(true, |mut all| all.next().is_none());
         let started_s = ctx.now.wall_ms / 1000;
         self.backup = Backup { phase: BackupState::Snapshotting, dir, started_s, ..Backup::default() };
@@ -175,11 +185,15 @@ impl Persistence {
         if ctx.config.writes_aof() {
             return;
         }
+        // While a rewrite installs its files, the manifest in memory lags behind the one on disk.
+        self.kill_rewrite(ctx);
+        let kept = self.keep_foreign_aof_files(ctx);
         if self.aof.state() != AofState::Off {
             self.stop_aof(ctx);
         }
-        if let Err(error) = remove_temp_aof(self.aof.files().dir()) {
-            log::warn!("Failed to remove the temporary AOF of the backup: {}", io_error_text(&error));
+        let remove = |()| remove_temp_aof(self.aof.files().dir()).map_err(|error| io_error_text(&error));
+        if let Err(error) = kept.and_then(remove) {
+            log::warn!("Failed to remove the temporary AOF of the backup: {error}");
         }
     }
 

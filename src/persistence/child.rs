@@ -2,6 +2,7 @@
 //! one child runs at a time. The child reports its progress and copy-on-write size through a pipe, and the
 //! cron reaps it.
 
+use super::rdb::ownership::Fingerprint;
 use super::{AofState, PersistCtx, PersistEvent, Persistence};
 use crate::config::{Config, OomClass};
 use crate::rdb::SaveObserver;
@@ -11,6 +12,7 @@ use aikv_sys::fork::{self, ChildExit, Pid};
 use aikv_sys::log;
 use aikv_sys::{logging as logger, process};
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::num::NonZeroU64;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::PathBuf;
@@ -50,6 +52,19 @@ pub struct Child {
     pipe: PipeReader,
 }
 
+impl Child {
+    /// Drains the pipe. Returns true if there was a report.
+    fn read_reports(&mut self) -> bool {
+        let (mut bytes, mut has_report) = ([0; REPORT_BYTES], false);
+        while let Ok(REPORT_BYTES) = self.pipe.read(&mut bytes) {
+            self.info = ChildInfo::decode(&bytes);
+            self.cow_peak = self.cow_peak.max(self.info.cow_bytes);
+            has_report = true;
+        }
+        has_report
+    }
+}
+
 /// A progress report from the fork child (`child_info_data` in Redis).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChildInfo {
@@ -57,10 +72,12 @@ pub struct ChildInfo {
     pub keys: u64,
     /// Copy-on-write size in bytes.
     pub cow_bytes: u64,
+    /// The RDB file that a `BGSAVE` child has completed and is about to rename.
+    pub rdb: Option<Fingerprint>,
 }
 
 /// Encoded size of a report. Well below `PIPE_BUF`, so pipe writes are atomic.
-const REPORT_BYTES: usize = 16;
+const REPORT_BYTES: usize = 24;
 /// The child reads the clock once per this many keys.
 const KEYS_PER_CLOCK_CHECK: u64 = 256;
 /// Target interval between reports.
@@ -72,15 +89,16 @@ impl ChildInfo {
     fn encode(self) -> [u8; REPORT_BYTES] {
         let mut bytes = [0; REPORT_BYTES];
         bytes[..8].copy_from_slice(&self.keys.to_le_bytes());
-        bytes[8..].copy_from_slice(&self.cow_bytes.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.cow_bytes.to_le_bytes());
+        bytes[16..].copy_from_slice(&self.rdb.map_or(0, |rdb| rdb.0.get()).to_le_bytes());
         bytes
     }
 
     fn decode(bytes: &[u8; REPORT_BYTES]) -> ChildInfo {
         let number = |at: usize| {
-            u64::from_le_bytes(*bytes[at..].first_chunk().expect("a report has two 8-byte fields"))
+            u64::from_le_bytes(*bytes[at..].first_chunk().expect("a report has three 8-byte fields"))
         };
-        ChildInfo { keys: number(0), cow_bytes: number(8) }
+        ChildInfo { keys: number(0), cow_bytes: number(8), rdb: NonZeroU64::new(number(16)).map(Fingerprint) }
     }
 }
 
@@ -122,6 +140,12 @@ impl Reporter {
         self.next_report_ns = now_ns + REPORT_INTERVAL_NS;
         // Ignore errors: this process is killed if the parent exits, and a lost report is harmless.
         let _ = self.pipe.write_all(&self.info.encode());
+    }
+
+    /// Reports the RDB file that this child wrote.
+    pub(super) fn report_rdb(&mut self, fingerprint: Fingerprint) {
+        self.info.rdb = Some(fingerprint);
+        self.send_report();
     }
 
     /// Sends a final report with a fresh copy-on-write measurement.
@@ -211,13 +235,10 @@ impl Persistence {
 
     /// Drains the child's progress reports from the pipe.
     fn read_reports(&mut self, ctx: &PersistCtx<'_>) {
-        let now = ctx.now.mono();
-        let Some(child) = &mut self.child else { return };
-        let mut bytes = [0; REPORT_BYTES];
-        while let Ok(REPORT_BYTES) = child.pipe.read(&mut bytes) {
-            child.info = ChildInfo::decode(&bytes);
-            child.reported_at = now;
-            child.cow_peak = child.cow_peak.max(child.info.cow_bytes);
+        if let Some(child) = &mut self.child
+            && child.read_reports()
+        {
+            child.reported_at = ctx.now.mono();
         }
     }
 
@@ -267,13 +288,15 @@ impl Persistence {
     pub(crate) fn kill_child_now(&mut self) {
         let Some(kind) = self.child.as_ref().map(|child| child.kind) else { return };
         self.kill_child(kind);
-        let Some(child) = self.child.take() else { return };
+        let Some(mut child) = self.child.take() else { return };
         if child.inline_exit.is_none()
             && let Err(error) = fork::wait(child.pid)
         {
             log::warn!("Failed to wait for child {}: {error}", child.pid);
         }
         file::remove_if_exists(&child.temp_file);
+        child.read_reports();
+        self.adopt_rdb_of_child(&child);
         match kind {
             ChildKind::Rdb => self.events.push(PersistEvent::RdbSaved { success: false }),
             ChildKind::RaftSnapshot => self.events.push(PersistEvent::RaftSnapshotSaved { success: false }),

@@ -7,10 +7,14 @@
 //! - `rdb`: `SAVE`, `BGSAVE`, save points and loading.
 //! - `child`: the forked process that writes an RDB file or an AOF base.
 //! - `backup`: the `BACKUP` command.
+//! - `data_dir`: locks, and changes of the data directory.
+//! - `kept`: moving files aside instead of overwriting them.
 
 pub(crate) mod aof;
 pub(crate) mod backup;
 pub(crate) mod child;
+pub(crate) mod data_dir;
+pub(crate) mod kept;
 pub(crate) mod rdb;
 
 use self::rdb::save::RdbState;
@@ -28,7 +32,7 @@ pub(crate) use aof::rewrite::RewriteStatus;
 pub(crate) use aof::{Aof, AofState};
 use backup::Backup;
 use child::Child;
-use std::fs::File;
+use data_dir::DataLocks;
 
 /// The server state that persistence operations borrow for one call.
 pub struct PersistCtx<'a> {
@@ -97,8 +101,9 @@ pub struct Persistence {
     /// Runs the child's work synchronously instead of forking. Used by simulations, which run many servers in
     /// one process.
     pub inline_child: bool,
-    /// Lock on a data directory that was deleted and recreated while the server was running.
-    lock: Option<File>,
+    pub(crate) locks: DataLocks,
+    /// True if the data directory was recreated and `locks` still refers to the old one.
+    must_relock: bool,
     events: Vec<PersistEvent>,
 }
 

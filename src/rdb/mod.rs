@@ -30,7 +30,7 @@ pub use output::Compression;
 pub use read::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
 pub(crate) use streaming_loader::StreamingLoader;
 pub use write::{AccessInfoKind, RdbContent, RdbPurpose, RdbWriteOptions, VersionPolicy};
-pub(crate) use write::{RdbWriteStats, SaveObserver, Unseekable, write};
+pub(crate) use write::{SaveObserver, Unseekable, write};
 
 use std::borrow::Cow;
 use std::fmt;

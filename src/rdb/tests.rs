@@ -145,7 +145,7 @@ pub(super) fn options() -> RdbWriteOptions {
     }
 }
 
-pub(super) fn save(ks: &Keyspace, options: &RdbWriteOptions) -> (Vec<u8>, RdbWriteStats) {
+pub(super) fn save(ks: &Keyspace, options: &RdbWriteOptions) -> (Vec<u8>, write::RdbWriteStats) {
     let libraries: [&[u8]; 1] = [b"#!lua name=lib\n"];
     let (sink, written) = write(Cursor::new(Vec::new()), ks, &libraries, options, &mut ()).unwrap();
     (sink.into_inner(), written)

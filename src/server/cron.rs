@@ -20,6 +20,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::reap_debug_sessions),
     (100, |server| server.with_persistence(Persistence::maybe_start_bgsave)),
     (100, |server| server.with_persistence(Persistence::aof_cron)),
+    (100, Server::promotion_cron),
     (100, Server::limit_tracking_table),
     (100, Server::primary_link_cron),
     (100, Server::replicas_cron),

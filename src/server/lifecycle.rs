@@ -28,6 +28,8 @@ pub enum PauseReason {
     Failover,
     /// Cluster write stall: too many writes are waiting for a slow disk or a quorum.
     Backpressure,
+    /// A promoted replica is waiting for the rewrite that completes its AOF.
+    Promotion,
 }
 
 /// The scope and duration of a client pause.
@@ -54,7 +56,7 @@ pub struct Lifecycle {
     /// `None` while the server is serving normally.
     loading: Option<LoadSource>,
     /// Indexed by `PauseReason`.
-    pauses: [Option<Pause>; 4],
+    pauses: [Option<Pause>; 5],
     /// Whether a new dataset is loading while the old one is still served (`repl-diskless-load swapdb`).
     async_loading: bool,
     /// Whether this server is a replica.

@@ -178,7 +178,7 @@ impl Server {
             || (!self.replication.replicas.is_empty() && self.has_pending_replica_output())
     }
 
-    fn is_loading(&self) -> bool {
+    pub(crate) fn is_loading(&self) -> bool {
         self.lifecycle.is_loading()
     }
 

@@ -16,17 +16,23 @@ fn script(name: &str) -> String {
     rest.split("\n```").next().expect("the code block must be closed").to_owned()
 }
 
-fn output(name: &str, port: u16, data: &Path, backup: &Path) -> std::process::Output {
+fn output(name: &str, port: u16, backup: &Path, timeout_s: u32) -> std::process::Output {
     let mut command = Command::new("sh");
     command.arg("-c").arg(script(name));
-    command.env("PORT", port.to_string()).env("DATA", data).env("BACKUP", backup);
+    command.env("PORT", port.to_string()).env("BACKUP", backup).env("TIMEOUT", timeout_s.to_string());
     command.output().expect("sh runs")
 }
 
-fn run(name: &str, port: u16, data: &Path, backup: &Path) {
-    let output = output(name, port, data, backup);
+fn run(name: &str, port: u16, backup: &Path) {
+    let output = output(name, port, backup, 60);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{name}: {text}");
+}
+
+fn restore(data: &Path, backup: &Path) {
+    let mut command = Command::new(common::AIKV);
+    let output = command.current_dir(data).args(OPTIONS).arg("--restore").arg(backup).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 const OPTIONS: &[&str] = &["--engine", "aidb", "--save", "", "--appendfsync", "everysec"];
@@ -65,46 +71,34 @@ fn documented_backup_scripts_restore_consistent_data() {
         return;
     }
     let (data, other) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
-    let (rdb, archive) = (other.path().join("backup.rdb"), other.path().join("backup.tar.gz"));
-    let mut server = ServerProcess::aikv(data.path(), OPTIONS);
+    let (rdb, sealed) = (other.path().join("backup.rdb"), other.path().join("backup.tar.gz"));
+    // The scripts must not depend on the default names.
+    let names = ["--dbfilename", "my data", "--appenddirname", "my aof", "--backupdirname", "my backup"];
+    let mut server = ServerProcess::aikv(data.path(), &[OPTIONS, &names].concat());
     let stop = Arc::new(AtomicBool::new(false));
     let writer = write_pairs(&server, &stop);
-    run("backup-snapshot", server.port, data.path(), &rdb);
     let mut admin = server.connect();
+    common::wait_until("the first pair", || admin.line("DBSIZE") != Reply::Int(0));
     admin.line("BGREWRITEAOF");
-    run("backup-directory", server.port, data.path(), &archive);
-    assert_eq!(
-        admin.line("CONFIG GET aof-disable-auto-gc"),
-        Reply::Array(vec![Reply::Text("aof-disable-auto-gc".into()), Reply::Text("no".into())])
-    );
-    let sealed = other.path().join("sealed.tar.gz");
-    run("backup-log", server.port, data.path(), &sealed);
+    run("backup-snapshot", server.port, &rdb);
+    run("backup-log", server.port, &sealed);
     let Reply::Array(left) = admin.line("BACKUP LIST") else { panic!("BACKUP LIST must return an array") };
     assert!(left.is_empty(), "the script cleans up");
     stop.store(true, Ordering::Relaxed);
     let written = writer.join().expect("writing works");
     server.kill();
 
-    // The sealed backup was taken last, so it contains the most pairs.
-    run("restore", server.port, data.path(), &sealed);
-    let in_sealed = verify_pairs(&ServerProcess::aikv(data.path(), OPTIONS));
-
-    // Restore the directory archive as the guide describes: stop, empty, unpack, start.
-    run("restore", server.port, data.path(), &archive);
-    let restored = ServerProcess::aikv(data.path(), OPTIONS);
-    let rejected = output("restore", server.port, data.path(), &archive);
-    let text = String::from_utf8_lossy(&rejected.stderr);
-    assert!(!rejected.status.success() && text.contains("stop it first"), "{text}");
-    let in_archive = verify_pairs(&restored);
-    assert!(in_archive <= in_sealed && in_sealed <= written);
-    drop(restored);
+    let [in_restored_rdb, in_archive] = [&rdb, &sealed].map(|backup| {
+        restore(data.path(), backup);
+        verify_pairs(&ServerProcess::aikv(data.path(), OPTIONS))
+    });
 
     // Restore only the RDB file, into an empty directory.
     let empty = tempfile::TempDir::new().unwrap();
     std::fs::copy(&rdb, empty.path().join("dump.rdb")).expect("copying");
     let mut restored = ServerProcess::aikv(empty.path(), OPTIONS);
     let in_rdb = verify_pairs(&restored);
-    assert!(in_rdb > 0 && in_rdb <= in_archive && in_archive <= written);
+    assert!(in_rdb > 0 && in_rdb == in_restored_rdb && in_rdb <= in_archive && in_archive <= written);
     restored.shut_down(b"NOSAVE");
     // The data is now in the AOF, so the RDB file is no longer needed.
     std::fs::remove_file(empty.path().join("dump.rdb")).expect("remove dump.rdb");
@@ -112,15 +106,21 @@ fn documented_backup_scripts_restore_consistent_data() {
 }
 
 #[test]
-fn restore_script_keeps_data_if_archive_is_missing_or_corrupt() {
-    let data = tempfile::TempDir::new().unwrap();
-    let kept = data.path().join("kept");
-    std::fs::write(&kept, "data").unwrap();
-    let missing = data.path().join("missing.tar.gz");
-    assert!(!output("restore", 0, data.path(), &missing).status.success());
-    std::fs::write(data.path().join("damaged.tar.gz"), "no archive").unwrap();
-    assert!(!output("restore", 0, data.path(), &data.path().join("damaged.tar.gz")).status.success());
-    assert_eq!(std::fs::read_to_string(&kept).unwrap(), "data");
+fn documented_backup_scripts_time_out_and_never_replace_a_backup() {
+    if !must_have("redis-cli") {
+        return;
+    }
+    for name in ["backup-snapshot", "backup-log"] {
+        let data = tempfile::TempDir::new().unwrap();
+        let server =
+            ServerProcess::aikv(data.path(), &[OPTIONS, &["--rdb-key-save-delay", "100000000"]].concat());
+        server.connect().line("SET k v");
+        let backup = data.path().join("backup");
+        let error = || String::from_utf8(output(name, server.port, &backup, 1).stderr).unwrap();
+        assert!(error().contains("timed out") && !backup.exists(), "{name}");
+        std::fs::write(&backup, "data").unwrap();
+        assert!(error().contains("already exists"), "{name}");
+    }
 }
 
 #[test]

@@ -171,7 +171,9 @@ fn check_files(dir: &Path) {
         let entries = std::fs::read_dir(dir).expect("a directory");
         entries.map(|entry| entry.expect("a file").file_name().to_string_lossy().into_owned()).collect()
     };
-    let is_known = |name: &String| name.ends_with(".manifest") || manifest.contains(name.as_str());
+    let is_known = |name: &String| {
+        name.ends_with(".manifest") || name.ends_with(".rdb-files") || manifest.contains(name.as_str())
+    };
     let unknown: Vec<String> =
         names(&dir.join("appendonlydir")).into_iter().filter(|name| !is_known(name)).collect();
     let unfinished: Vec<String> = names(dir).into_iter().filter(|name| name.starts_with("temp-")).collect();
@@ -296,7 +298,7 @@ fn second_server_cannot_use_locked_aof() {
     let mut first = spawn_server("memory", "one");
     let aof_dir = dir.path().join("appendonlydir");
     wait_for_file(&aof_dir.join("one.1.incr.aof"));
-    // The `aidb` attempt leaves a lock file, which the first server does not use.
+    // The `aidb` attempt leaves a lock file, which no server holds afterward.
     for engine in ["memory", "aidb", "memory"] {
         let mut second = spawn_server(engine, "one");
         let rejected = exits_by_itself(&mut second);

@@ -13,6 +13,7 @@ mod batched_io;
 mod budget;
 mod cluster;
 mod crash;
+mod data_files;
 mod debugger;
 mod defrag;
 mod differential;

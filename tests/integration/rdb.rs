@@ -75,7 +75,7 @@ fn failed_bgsave_rejects_writes_until_next_successful_save() {
     let (_server, mut client) = start(dir.path(), &["--save", "900 100000"]);
     client.inline("DEBUG POPULATE 1000");
     bgsave(&mut client);
-    let old = fs::read(dir.path().join("dump.rdb")).expect("read the RDB");
+    let mut old = fs::read(dir.path().join("dump.rdb")).expect("read the RDB");
     for fault in ["WRITE ENOSPC 0", "WRITE ENOSPC 5000", "WRITE EIO 100", "SYNC EIO", "RENAME EACCES"] {
         assert_eq!(client.inline(&format!("DEBUG DISK-FAULT {fault}")), "+OK");
         assert!(client.inline("SAVE").starts_with("-ERR Failed to persist data: "), "{fault}");
@@ -102,7 +102,7 @@ fn failed_bgsave_rejects_writes_until_next_successful_save() {
         client.inline("DEL k");
         bgsave(&mut client);
         assert_eq!(fs::read(dir.path().join("dump.rdb")).expect("read the RDB").len(), old.len());
-        fs::write(dir.path().join("dump.rdb"), &old).expect("restore the old RDB");
+        old = fs::read(dir.path().join("dump.rdb")).expect("read the RDB");
     }
     assert!(log(&dir).contains("ERROR aikv: Failed to persist data: disk full"));
     // Short writes are not an error.
@@ -154,7 +154,8 @@ fn corrupt_rdb_is_reported_and_aborts_startup() {
     let file = dir.path().join("dump.rdb");
     let valid = fs::read(&file).expect("read the RDB");
     let mut flipped = valid.clone();
-    flipped[valid.len() / 2] ^= 4;
+    // Flip a bit in a value. In a key, the result could be a duplicate key, which is a different error.
+    flipped[valid.windows(6).rposition(|bytes| bytes == b"value:").expect("a value")] ^= 4;
     for corrupt in [&flipped[..], &valid[..valid.len() / 2]] {
         fs::write(&file, corrupt).expect("write the corrupt RDB");
         let mut command = Command::new(AIKV);

@@ -261,6 +261,58 @@ pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
     }
 }
 
+/// An exclusive lock on a name in a directory, whether or not a file of that name exists. The lock creates no
+/// file and survives the replacement or deletion of the file. It is released when it is dropped.
+///
+/// A directory can be opened only for reading, which permits only shared locks. The owner therefore takes a
+/// shared lock on the byte whose offset is a hash of the name, and then checks that it is the only one.
+#[derive(Debug)]
+pub struct NameLock {
+    dir: File,
+    name: String,
+}
+
+impl NameLock {
+    /// Returns `None` if the name is locked already, even by this process.
+    pub fn try_new(dir: &Path, name: &str) -> io::Result<Option<NameLock>> {
+        let dir = File::open(dir)?;
+        let l_start = (crate::util::checksum::crc64(name.as_bytes()) >> 2) as libc::off_t;
+        let fcntl = |command, l_type: libc::c_int| {
+            let (l_type, l_whence) = (l_type as libc::c_short, libc::SEEK_SET as libc::c_short);
+            let mut lock = libc::flock { l_type, l_whence, l_start, l_len: 1, l_pid: 0 };
+            // SAFETY: the descriptor is open, and `lock` outlives the call.
+            check(unsafe { libc::fcntl(dir.as_raw_fd(), command, &raw mut lock) })?;
+            io::Result::Ok(libc::c_int::from(lock.l_type))
+        };
+        fcntl(libc::F_OFD_SETLK, libc::F_RDLCK)?;
+        let is_only_owner = fcntl(libc::F_OFD_GETLK, libc::F_WRLCK)? == libc::F_UNLCK;
+        Ok(is_only_owner.then(|| NameLock { dir, name: name.to_owned() }))
+    }
+
+    /// Returns true if this is the lock on `name` in `dir`.
+    pub fn is_for(&self, dir: &Path, name: &str) -> bool {
+        self.name == name && is_at_path(&self.dir, dir)
+    }
+}
+
+/// Creates a directory and its missing parents, and fsyncs the entry of each new one.
+pub fn create_dirs_durably(path: &Path) -> io::Result<()> {
+    let missing: Vec<&Path> = path.ancestors().take_while(|dir| !dir.exists()).collect();
+    fs::create_dir_all(path)?;
+    missing.into_iter().try_for_each(|dir| fsync_dir(directory_of(dir)))
+}
+
+/// Allocates disk space for a byte range without changing the file's length, so that appending to that range
+/// cannot fail on a full disk.
+pub fn reserve(file: &File, offset: u64, length: u64) -> io::Result<()> {
+    if DiskFault::is_injected(FileOperation::Write) {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    let (offset, length) = (offset as libc::off_t, length as libc::off_t);
+    // SAFETY: the descriptor is open, and the call takes no pointers.
+    check(unsafe { libc::fallocate(file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE, offset, length) })
+}
+
 /// Starts writeback of a byte range without flushing metadata, so that the final fsync of a large file has
 /// little left to do.
 pub fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {

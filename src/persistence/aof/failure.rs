@@ -58,6 +58,10 @@ impl Persistence {
                 self.aof.queue.clear();
             }
             self.aof.rewrite.schedule();
+            // After a restart, the page cache would still show the data that the disk may have lost. The
+            // marker needs no fsync, because a reboot empties that cache. If the directory is gone, there is
+            // nothing to mark.
+            let _ = std::fs::File::create(self.aof.files.dir().broken_marker());
         }
         self.fail_backup_if_temp_aof(ctx, &text);
         let should_replace =
@@ -107,8 +111,8 @@ impl Persistence {
         self.update_durability(ctx);
     }
 
-    /// Returns true if the AOF could not be created, so that a restart would lose new writes. Replicas are
-    /// exempt, because they can resync from their primary.
+    /// Returns true if the AOF could not be created or completed, so that a restart would lose new writes.
+    /// Replicas are exempt, because they can resync from their primary.
     pub(crate) fn is_aof_missing(&self, config: &Config) -> bool {
         self.aof.start_failed && config.writes_aof() && config.replicaof.is_none()
     }

@@ -2,12 +2,14 @@
 //! `everysec`, and the check that the incr file is still at its path.
 
 use super::Aof;
-use super::fsync_state::{FsyncJob, SharedBatch, SubmittedBatch};
+use super::foreign::StoredManifest;
+use super::fsync_state::{FsyncJob, JobKind, SharedBatch, SubmittedBatch};
 use crate::aof::writer::{AofWriter, WriteBatch, WriteResult};
 use crate::config::Appendfsync;
-use crate::persistence::{AofFailure, PersistCtx, Persistence};
+use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
 use crate::propagation::{ReplOffset, ReplStream, SinkAck};
 use aikv_sys::background::Completion;
+use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,12 +17,13 @@ impl Aof {
     /// Registers a job for the open file, and returns its token and the file. The caller submits the work.
     fn register_job(
         &mut self,
+        kind: JobKind,
         end_offset: ReplOffset,
         started_ns: u64,
         batch: Option<SubmittedBatch>,
     ) -> (u64, Arc<AofWriter>) {
         let file = Arc::clone(self.files.writer().expect("an incr file is open"));
-        (self.fsync.register(FsyncJob { end_offset, file: Arc::clone(&file), batch, started_ns }), file)
+        (self.fsync.register(FsyncJob { kind, end_offset, file: Arc::clone(&file), batch, started_ns }), file)
     }
 }
 
@@ -57,7 +60,7 @@ impl Persistence {
         let started_ns = ctx.clock.mono_ns();
         let end_offset = aof.buffered_offset(ctx.repl_stream);
         let batch = SubmittedBatch { shared: Arc::clone(&shared), bytes, writers: aof.queue.take_writers() };
-        let (token, _) = aof.register_job(end_offset, started_ns, Some(batch));
+        let (token, _) = aof.register_job(JobKind::Fsync, end_offset, started_ns, Some(batch));
         ctx.repl_stream.set_aof_write_deferred(aof.fsync.has_write_in_flight());
         let work = move || {
             let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
@@ -92,8 +95,12 @@ impl Persistence {
         let Some(sink) = self.aof.sink else { return };
         let end_offset = ctx.repl_stream.written_offset(sink);
         self.aof.queue.take_writers();
-        let (token, file) = self.aof.register_job(end_offset, ctx.clock.mono_ns(), None);
-        ctx.background.submit_io(Box::new(move || file.fsync()), token);
+        let (token, file) = self.aof.register_job(JobKind::Fsync, end_offset, ctx.clock.mono_ns(), None);
+        let work = move || {
+            file.reserve_ahead();
+            file.fsync()
+        };
+        ctx.background.submit_io(Box::new(work), token);
     }
 
     /// Handles a job completed by the fsync thread.
@@ -102,7 +109,9 @@ impl Persistence {
             return self.on_rewrite_job_done(ctx, completion.token, completion.result);
         };
         let took_ns = ctx.clock.mono_ns().saturating_sub(job.started_ns);
-        self.aof.stats.fsync_durations.record(took_ns);
+        if job.kind == JobKind::Fsync {
+            self.aof.stats.fsync_durations.record(took_ns);
+        }
         if job.batch.is_some() {
             // Replies were held for this job.
             ctx.stats.latency.record("aof-fsync-always", ctx.config, ctx.now, took_ns / 1_000_000);
@@ -137,8 +146,8 @@ impl Persistence {
         }
     }
 
-    /// Has the fsync thread check once per second that the incr file is still at its path. This detects a
-    /// deleted AOF directory even when nothing is being fsynced.
+    /// Has the fsync thread check once per second that the incr file and the manifest are still in place.
+    /// This detects a deleted or replaced AOF even when nothing is being fsynced.
     pub(super) fn maybe_check_aof_path(&mut self, ctx: &mut PersistCtx<'_>) {
         let now = ctx.now.mono();
         let due = self.aof.fsync.is_path_check_due(now);
@@ -148,8 +157,21 @@ impl Persistence {
         self.aof.fsync.on_path_check_scheduled(now);
         let Some(sink) = self.aof.sink else { return };
         let synced = ctx.repl_stream.fsynced_offset(sink);
-        let (token, file) = self.aof.register_job(synced, ctx.clock.mono_ns(), None);
-        ctx.background.submit_io(Box::new(move || file.check_path()), token);
+        let (token, file) = self.aof.register_job(JobKind::PathCheck, synced, ctx.clock.mono_ns(), None);
+        // During a rewrite, the manifest on disk can be ahead of the one in memory.
+        let is_stable = self.aof.state == AofState::On && !self.aof.rewrite.is_running();
+        let (aof_dir, manifest) = (self.aof.files.dir().clone(), self.aof.files.manifest().clone());
+        let work = move || {
+            file.check_path()?;
+            let has_lost_manifest =
+                is_stable && StoredManifest::compare(&aof_dir, &manifest) != StoredManifest::Own;
+            if has_lost_manifest || file.is_replaced() {
+                let dir = aof_dir.path();
+                return Err(io::Error::other(format!("files in {} were deleted or replaced", dir.display())));
+            }
+            Ok(())
+        };
+        ctx.background.submit_io(Box::new(work), token);
     }
 
     pub(super) fn wait_for_aof_jobs(&mut self, ctx: &mut PersistCtx<'_>) {

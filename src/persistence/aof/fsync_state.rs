@@ -14,8 +14,17 @@ const WRITE_RETRY_INTERVAL_MS: u64 = 1000;
 /// Interval between checks that the incr file is still at its path.
 const PATH_CHECK_INTERVAL_MS: u64 = 1000;
 
+/// The purpose of a job on the fsync thread.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobKind {
+    Fsync,
+    /// Checks that the files were not deleted or replaced. Does not touch the disk.
+    PathCheck,
+}
+
 /// An AOF job submitted to the fsync thread.
 pub(super) struct FsyncJob {
+    pub kind: JobKind,
     /// The offset that is durable once the job succeeds.
     pub end_offset: ReplOffset,
     pub file: Arc<AofWriter>,
@@ -82,8 +91,8 @@ impl FsyncState {
         self.jobs.is_empty()
     }
 
-    pub(super) fn job_count(&self) -> usize {
-        self.jobs.len()
+    pub(super) fn fsync_count(&self) -> usize {
+        self.jobs.iter().filter(|(_, job)| job.kind == JobKind::Fsync).count()
     }
 
     /// Returns the end offset of the newest unfinished job.

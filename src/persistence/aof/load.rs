@@ -343,6 +343,11 @@ impl Persistence {
             AofErrorKind::Io(_) => {
                 log::error!("Unrecoverable error reading the AOF file {path}: {error}");
             }
+            _ if truncated && !source.may_be_truncated => log::error!(
+                "Unexpected end of file reading the append only file {path}: {error}. Fatal error: the \
+                 truncated file is not the last file, so data in the middle of the AOF is missing. Restore a \
+                 backup with aikv --restore FILE."
+            ),
             _ if truncated => log::error!(
                 "Unexpected end of file reading the append only file {path}: {error}. {repair}; or set \
                  aof-load-truncated to yes and start again."
@@ -358,6 +363,7 @@ fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadF
     let Some(source) = loader.remaining.pop_front() else { return Ok(false) };
     let file = File::open(&source.path).map_err(|e| cannot_open(&source.path, &e))?;
     file::mark_in_use(&file);
+    log::info!("Loading AOF file {} ({} bytes)", source.path.display(), source.length);
     let verify = if ctx.config.debug.skip_checksums || !ctx.config.aof_checksum {
         AofChecksumMode::Skip
     } else {

@@ -11,7 +11,8 @@
 //!   split into two groups that alternate, and each group would cost an fsync.
 //! - `everysec` and `no`: the main thread writes before it sends the iteration's replies. Under `everysec`
 //!   the fsync thread fsyncs once per second. A write could block behind that fsync, so it is postponed for
-//!   up to two seconds, as in Redis.
+//!   up to two seconds, as in Redis. Its reply is not held, so it is postponed only if disk space is reserved
+//!   for it.
 //!
 //! After an error, writes are rejected with `MISCONF` and reads continue:
 //!
@@ -21,6 +22,7 @@
 
 pub(crate) mod failure;
 mod files;
+pub(super) mod foreign;
 mod fsync;
 mod fsync_state;
 pub(crate) mod load;
@@ -31,6 +33,7 @@ mod write_queue;
 
 use super::{AofFailure, PersistCtx, PersistEvent, Persistence};
 use crate::aof::catch_up::AofCatchUp;
+use crate::aof::writer::AofWriter;
 use crate::config::Appendfsync;
 use crate::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use crate::stats::histogram::Durations;
@@ -38,6 +41,7 @@ use aikv_sys::log;
 pub(crate) use files::AofFiles;
 use fsync_state::FsyncState;
 use rewrite::AofRewrite;
+use std::sync::Arc;
 use write_queue::WriteQueue;
 
 /// Idle time after which a checksum annotation is appended to cover the latest commands.
@@ -63,7 +67,7 @@ pub struct AofStats {
     pub delayed_fsyncs: u64,
     /// Total main-thread time spent flushing the AOF.
     pub flush_us: u64,
-    /// Durations of the jobs run by the fsync thread.
+    /// Durations of the fsyncs, including the write of a batch under `always`.
     pub fsync_durations: Durations,
 }
 
@@ -72,7 +76,7 @@ pub struct AofStats {
 pub struct Aof {
     state: AofState,
     failure: Option<AofFailure>,
-    /// True if the AOF is enabled but the last attempt to create it failed.
+    /// True if the AOF is enabled but the last attempt to create or complete it failed.
     start_failed: bool,
     /// True if the dataset contains writes that are not in the AOF and that the next rewrite must capture.
     has_unlogged_writes: bool,
@@ -155,9 +159,9 @@ impl Aof {
         self.has_unlogged_writes || self.rewrite.captures_unlogged_writes()
     }
 
-    /// Returns the number of unfinished AOF jobs on the fsync thread.
+    /// Returns the number of unfinished fsyncs of the AOF.
     pub(crate) fn pending_fsyncs(&self) -> usize {
-        self.fsync.job_count()
+        self.fsync.fsync_count()
     }
 
     /// Returns the replication offset up to which the stream can be read back from the files.
@@ -302,11 +306,13 @@ impl Persistence {
     }
 
     /// Returns false if the write should be postponed. Under `everysec`, a write waits for a running fsync
-    /// for up to two seconds.
+    /// for up to two seconds, unless a full disk could then make an acknowledged write fail.
     fn should_write_now(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync) -> bool {
         let aof = &mut self.aof;
         let can_postpone = policy == Appendfsync::Everysec && !ctx.repl_stream.is_holding_replies();
-        if !can_postpone || aof.fsync.is_idle() || aof.queue.is_empty() {
+        let has_space = |file: &Arc<AofWriter>| file.has_space_for(aof.buffered_bytes() as u64);
+        let is_blocked = can_postpone && !aof.queue.is_empty() && aof.pending_fsyncs() > 0;
+        if !is_blocked || !aof.files.writer().is_some_and(has_space) {
             aof.queue.stop_postponing();
             return true;
         }
@@ -339,6 +345,16 @@ impl Persistence {
     pub(super) fn try_write_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), AofFailure> {
         let aof = &mut self.aof;
         let Some(file) = aof.files.writer() else { return Ok(()) };
+        // Write the acknowledged commands separately. They fit in the reserved space, but the rest may not.
+        if let Some(postponed) = aof.queue.take_postponed() {
+            if let Err(error) = file.write(&postponed) {
+                aof.queue.put_back(postponed);
+                return Err(AofFailure::from_write_error(Some(file), error));
+            }
+            if let Some(sink) = aof.sink {
+                ctx.repl_stream.ack(sink, SinkAck::Written(aof.queue.replied_offset()));
+            }
+        }
         if !aof.queue.is_empty() {
             file.write(aof.queue.buffer())
                 .map_err(|error| AofFailure::from_write_error(Some(file), error))?;
@@ -370,6 +386,7 @@ impl Persistence {
         self.maybe_start_rewrite(ctx);
         self.expire_backup(ctx);
         self.stop_temp_aof_if_unused(ctx);
+        self.unlock_aof_if_unused(ctx);
     }
 
     /// Writes and fsyncs everything, blocking until done. Used before shutdown, reloading or disabling the

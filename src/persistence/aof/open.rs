@@ -1,16 +1,18 @@
 //! Opens the AOF at startup and for `DEBUG LOADAOF`: reads the manifest, upgrades a single-file AOF, creates
 //! the first base if needed and opens the last incr file for appending.
 
+use super::AofFiles;
+use super::foreign::keep_aof;
 use super::load::{AofSource, LoadFailure, sources};
 use crate::aof::manifest::{AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
 use crate::aof::reader::ReplAnnotation;
 use crate::aof::rewrite::{self, RewriteOptions};
 use crate::config::Config;
 use crate::keyspace::Db;
-use crate::persistence::AofState;
-use crate::persistence::backup::remove_temp_aof;
+use crate::persistence::backup::remove_stale_temp_aof;
+use crate::persistence::rdb::ownership::OwnRdbFiles;
 use crate::persistence::rdb::save::{rdb_options, repl_aux_fields};
-use crate::persistence::{PersistCtx, Persistence};
+use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
 use crate::propagation::{SinkAck, SinkKind};
 use crate::rdb::{self, RdbPurpose, SaveObserver};
 use aikv_sys::file::{self, SequentialFile, WritebackMode};
@@ -48,7 +50,44 @@ impl Persistence {
         if self.aof.files.manifest().is_empty() {
             return Ok(StartupAof::NotFound);
         }
+        self.check_base_not_emptied()?;
+        self.rdb.own_files = OwnRdbFiles::load(&self.aof.files.dir().rdb_list_path());
         Ok(StartupAof::Files(self.aof_sources()?))
+    }
+
+    /// Returns the path of the base file if its length is zero.
+    fn empty_base(&self) -> Option<PathBuf> {
+        let path = self.aof.files.dir().file(&self.aof.files.manifest().base.as_ref()?.name);
+        std::fs::metadata(&path).is_ok_and(|file| file.len() == 0).then_some(path)
+    }
+
+    /// Fails if the base file has lost its content. Only Redis writes an empty base, and only in command
+    /// format. [`Persistence::open_aof`] drops such a base, so it cannot occur in an AOF that AiKv has used.
+    fn check_base_not_emptied(&self) -> Result<(), LoadFailure> {
+        let aof_dir = self.aof.files.dir();
+        match self.empty_base() {
+            Some(path) if path.extension() == Some("rdb".as_ref()) || aof_dir.rdb_list_path().exists() => {
+                Err(format!(
+                    "Corrupted data file {}: the AOF base file is empty. Restore a backup with aikv \
+                     --restore FILE. To start without the keys of that file, remove its line from {}",
+                    path.display(),
+                    aof_dir.manifest_path().display()
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Moves the AOF aside after it was loaded and turned out to be empty, so that a new one is created from
+    /// the RDB file.
+    pub(crate) fn discard_loaded_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadFailure> {
+        let reason = format!("The AOF has no keys and this server did not write {}", ctx.config.dbfilename);
+        let kept = keep_aof(self.aof.files.dir(), ctx, &reason);
+        kept.map_err(|e| format!("moving the empty AOF aside: {}", io_error_text(&e)))?;
+        let aof_dir = self.aof.files.dir().clone();
+        self.aof.files = AofFiles::default();
+        self.aof.files.set_dir(aof_dir);
+        Ok(())
     }
 
     /// Returns the configured AOF location within the current working directory.
@@ -78,7 +117,7 @@ impl Persistence {
     /// Reads the manifest. If there is none, archives any existing AOF files, so that new files cannot
     /// overwrite them, and returns an empty manifest.
     pub(crate) fn load_or_init_manifest(&self, ctx: &PersistCtx<'_>) -> Result<Manifest, LoadFailure> {
-        remove_temp_aof(self.aof.files.dir()).map_err(|e| io_error_text(&e))?;
+        remove_stale_temp_aof(self.aof.files.dir(), ctx).map_err(|e| io_error_text(&e))?;
         if let Some(manifest) = self.read_manifest()? {
             return Ok(manifest);
         }
@@ -91,12 +130,6 @@ impl Persistence {
     /// Returns false on failure.
     pub(crate) fn archive_incomplete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
         let archived = self.configured_aof_dir(ctx).and_then(|aof_dir| {
-            if aof_dir != *self.aof.files.dir() {
-                // `dir` was changed. The RDB file is in the new directory, and an AOF there may belong to
-                // another server.
-                let own = self.aof.files.dir().data_dir.display();
-                return Err(format!("the AOF is in {own}; set `dir` to that path, or use SHUTDOWN FORCE"));
-            }
             let all = [aof_dir.manifest_path(), aof_dir.legacy_file()];
             let mut existing = all.into_iter().filter(|path| path.is_file());
             let renamed = existing.try_for_each(|path| archive_file(&path));
@@ -161,19 +194,50 @@ impl Persistence {
         let loaded = self.aof.files.manifest().clone();
         if loaded.is_empty() {
             self.aof.files.dir().create().map_err(failed)?;
+            // The list must exist before the manifest does, or a crash would make the RDB file foreign.
+            self.store_own_rdb_files(ctx);
+            file::remove_if_exists(&self.aof.files.dir().broken_marker());
             self.create_first_base(ctx).map_err(failed)?;
+        } else if let Err(error) = self.keep_orphans(ctx) {
+            if loaded.incrs.is_empty() {
+                // The first incr file could overwrite one of them.
+                return Err(failed(error));
+            }
+            log::warn!("Failed to move unlisted AOF files aside: {}", io_error_text(&error));
+        }
+        if self.empty_base().is_some() {
+            self.aof.files.set_manifest(loaded.without_base());
         }
         self.open_last_incr(ctx, &loaded).map_err(failed)?;
+        self.store_own_rdb_files(ctx);
         self.delete_history(ctx);
         if !ctx.config.aof_disable_auto_gc {
-            self.aof.files.dir().remove_orphans(self.aof.files.manifest());
+            self.aof.files.dir().remove_temp_files();
         }
         if loaded.is_empty() && Path::new(&ctx.config.dbfilename).is_file() {
             self.aof.files.dir().remove_archived();
         }
         self.aof.files.reset_rewrite_base_size();
         self.update_durability(ctx);
+        if !loaded.is_empty() {
+            self.make_loaded_aof_durable(ctx);
+        }
         Ok(())
+    }
+
+    /// Ensures that the loaded commands are on the disk, and not only in the page cache. After a failed fsync
+    /// in an earlier run, only a rewrite can do that, and writes are rejected until it succeeds.
+    fn make_loaded_aof_durable(&mut self, ctx: &mut PersistCtx<'_>) {
+        let Some(writer) = self.aof.files.writer() else { return };
+        let synced = if self.aof.files.dir().broken_marker().exists() {
+            writer.mark_broken();
+            Err(std::io::Error::other("an fsync failed before the restart"))
+        } else {
+            writer.fsync()
+        };
+        if let Err(error) = synced {
+            self.on_aof_failure(ctx, AofFailure::Broken(error));
+        }
     }
 
     fn create_first_base(&mut self, ctx: &mut PersistCtx<'_>) -> std::io::Result<()> {

@@ -17,7 +17,8 @@ use super::open::write_base;
 use crate::aof::manifest::{BaseFormat, Manifest};
 use crate::aof::writer::AofWriter;
 use crate::client_id::ClientId;
-use crate::config::{Appendfsync, Engine, LOCK_FILE};
+use crate::config::Appendfsync;
+use crate::persistence::backup::remove_stale_temp_aof;
 use crate::persistence::child::{self, ChildKind};
 use crate::persistence::{AofFailure, AofState, PersistCtx, PersistEvent, Persistence};
 use crate::propagation::{ReplOffset, SinkAck};
@@ -244,10 +245,14 @@ impl Persistence {
 
     /// Starts a rewrite. A failure has already been logged and counted when this returns.
     pub(crate) fn start_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), ()> {
+        let mut prepared = self.reenter_data_dir(ctx).map_err(|error| error.to_string());
+        if self.aof.state != AofState::Off {
+            prepared = prepared.and_then(|()| self.keep_foreign_aof_files(ctx));
+        }
         self.aof.rewrite.scheduled = false;
         self.aof.rewrite.captures_unlogged_writes |= std::mem::take(&mut self.aof.has_unlogged_writes);
         self.aof.rewrite.started_at = ctx.now.unix();
-        self.reenter_data_dir(ctx).map_err(|error| self.rewrite_failed(ctx, &error))?;
+        prepared.map_err(|error| self.rewrite_failed(ctx, &error))?;
         let aof = &mut self.aof;
         let started = match aof.state {
             AofState::On => self.require_successful_write(ctx).map(|()| self.prepare_incr(ctx)),
@@ -255,21 +260,6 @@ impl Persistence {
             AofState::WaitRewrite => self.open_temporary_incr(ctx).and_then(|()| self.fork_rewrite(ctx)),
         };
         started.map_err(|error| self.rewrite_failed(ctx, &error))
-    }
-
-    /// Re-enters the data directory if it was deleted and recreated while the server was running. Fails if
-    /// another server has locked the new directory.
-    fn reenter_data_dir(&mut self, ctx: &PersistCtx<'_>) -> Result<(), String> {
-        let dir = &self.aof.files.dir().data_dir;
-        if std::env::current_dir().is_ok() || dir.as_os_str().is_empty() {
-            return Ok(());
-        }
-        let failed = |error: io::Error| format!("{}: {}", dir.display(), io_error_text(&error));
-        if ctx.config.storage_engine == Engine::Aidb {
-            let lock = file::try_lock(&dir.join(LOCK_FILE)).map_err(failed)?;
-            self.lock = Some(lock.ok_or_else(|| format!("{} is in use by another server", dir.display()))?);
-        }
-        process::chdir(dir).map_err(failed)
     }
 
     /// Retries a failed write before switching to a new incr file. After the switch, only a new base could
@@ -285,12 +275,20 @@ impl Persistence {
         }
     }
 
-    /// Prepares the AOF directory while the AOF is disabled. If the directory contains an earlier AOF, loads
-    /// its manifest. Fails if the directory contains the AOF of another running server.
+    /// Prepares the AOF directory while the AOF is disabled. If the directory contains this server's earlier
+    /// AOF, loads its manifest. Any other AOF is moved aside. Fails if another running server uses the AOF.
     pub(crate) fn prepare_aof_dir(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         let aof_dir = self.configured_aof_dir(ctx)?;
         aof_dir.check_unused().map_err(|e| e.to_string())?;
-        self.aof.files.set_dir(aof_dir);
+        self.locks.lock_aof(ctx.config)?;
+        remove_stale_temp_aof(&aof_dir, ctx).map_err(|e| io_error_text(&e))?;
+        if aof_dir != *self.aof.files.dir() {
+            self.aof.files.set_dir(aof_dir);
+            self.aof.files.set_manifest(Manifest::default());
+        }
+        if self.aof.files.dir().manifest_path().exists() {
+            self.keep_foreign_aof_files(ctx)?;
+        }
         self.aof.files.set_manifest(self.load_or_init_manifest(ctx)?);
         self.aof.files.dir().create().map_err(|e| e.to_string())
     }
@@ -386,6 +384,7 @@ impl Persistence {
     /// Switches to a new incr file without a rewrite, and blocks until the previous file is fsynced.
     pub(crate) fn rotate_incr(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         self.require_successful_write(ctx)?;
+        self.keep_foreign_aof_files(ctx)?;
         let before = self.aof.files.manifest().incrs.len();
         self.prepare_incr(ctx);
         self.wait_for_rewrite_jobs(ctx);
@@ -505,6 +504,11 @@ impl Persistence {
 
     /// Has the fsync thread install the new base, store the manifest and delete the history files.
     fn finish_rewrite(&mut self, ctx: &mut PersistCtx<'_>, pending: PendingBase) {
+        if let Err(error) = self.keep_foreign_aof_files(ctx) {
+            file::remove_if_exists(&pending.temp_path);
+            return self.rewrite_failed(ctx, &error);
+        }
+        let has_rdb = self.rdb.own_files.is_own(&ctx.config.dbfilename);
         let aof = &mut self.aof;
         let aof_dir = aof.files.dir().clone();
         let mut manifest = aof.files.manifest().clone();
@@ -539,6 +543,9 @@ impl Persistence {
             if !keep_history {
                 remove_history(&mut manifest, &aof_dir);
             }
+            if !keep_history && has_rdb {
+                aof_dir.remove_archived();
+            }
             Ok(())
         };
         let token = aof.fsync.new_token();
@@ -564,8 +571,12 @@ impl Persistence {
         rewrite.last_seconds = Some(ctx.now.unix().ms_since(rewrite.started_at) / 1000);
         if aof.state == AofState::WaitRewrite {
             aof.state = AofState::On;
-            aof.start_failed = false;
         }
+        aof.start_failed &= aof.state == AofState::Off;
+        if !aof.files.is_writer_broken() {
+            file::remove_if_exists(&aof.files.dir().broken_marker());
+        }
+        self.store_own_rdb_files(ctx);
         log::info!("Background AOF rewrite finished successfully");
         self.ack_aof(ctx, SinkAck::Fsynced(fork_offset));
         let aof = &mut self.aof;
@@ -595,7 +606,7 @@ impl Persistence {
         self.notify_rewrite_clients();
         self.drop_temporary_incr(ctx);
         let broken = matches!(self.aof.failure, Some(AofFailure::Broken(_)));
-        self.aof.start_failed |= self.aof.state == AofState::WaitRewrite;
+        self.aof.start_failed |= self.aof.state == AofState::WaitRewrite || self.aof.is_missing_writes();
         if self.aof.state == AofState::WaitRewrite || broken || self.aof.is_missing_writes() {
             self.aof.rewrite.schedule();
         }

@@ -11,17 +11,25 @@ impl Persistence {
         match (ctx.config.writes_aof(), self.aof.state) {
             (true, AofState::Off) => self.start_aof(ctx),
             (true, AofState::On | AofState::WaitRewrite) => self.make_temp_aof_permanent(),
-            (false, AofState::On | AofState::WaitRewrite) if ctx.config.storage_engine == Engine::Aidb => {
+            (false, _) if ctx.config.storage_engine == Engine::Aidb => {
                 Err("the AOF cannot be disabled with engine aidb".to_owned())
             }
             (false, AofState::On | AofState::WaitRewrite) => {
                 self.stop_aof(ctx);
+                self.unlock_aof_if_unused(ctx);
                 Ok(())
             }
             (false, AofState::Off) => {
                 self.aof.start_failed = false;
                 Ok(())
             }
+        }
+    }
+
+    /// Lets another server use the AOF once it is disabled and no rewrite is running.
+    pub(super) fn unlock_aof_if_unused(&mut self, ctx: &PersistCtx<'_>) {
+        if !ctx.config.appendonly && self.aof.state == AofState::Off && !self.aof.rewrite.is_running() {
+            self.locks.unlock_aof();
         }
     }
 
@@ -39,6 +47,7 @@ impl Persistence {
             );
             self.kill_rewrite(ctx);
         }
+        self.reenter_data_dir(ctx).map_err(|error| failed(error.to_string()))?;
         self.prepare_aof_dir(ctx).map_err(failed)?;
         self.aof.state = AofState::WaitRewrite;
         // Enabling the AOF bypasses the rewrite backoff.

@@ -43,6 +43,8 @@ pub(super) struct WriteQueue {
     postponed_since: Option<MonoMs>,
     /// The offset up to which replies were sent although their write was postponed.
     replied_offset: ReplOffset,
+    /// Number of pieces at the start of `buffer` whose replies were sent.
+    postponed_chunks: usize,
 }
 
 impl WriteQueue {
@@ -66,12 +68,13 @@ impl WriteQueue {
 
     /// Empties the buffer after its bytes were written or given up.
     pub(super) fn clear(&mut self) {
+        self.postponed_chunks = 0;
         self.buffer.clear();
     }
 
     /// Discards the buffer and all offsets, which would be wrong for a later sink.
     pub(super) fn on_sink_detached(&mut self) {
-        self.buffer.clear();
+        self.clear();
         self.delaying_batch = false;
         self.replied_offset = ReplOffset::default();
     }
@@ -111,6 +114,7 @@ impl WriteQueue {
     /// Removes the buffer for the fsync thread to write.
     pub(super) fn take_batch(&mut self) -> AofBuffer {
         self.delaying_batch = false;
+        self.postponed_chunks = 0;
         std::mem::take(&mut self.buffer)
     }
 
@@ -122,6 +126,7 @@ impl WriteQueue {
 
     /// Returns an unwritten batch to the queue, ahead of any bytes that were buffered after it.
     pub(super) fn put_back(&mut self, mut batch: AofBuffer) {
+        self.postponed_chunks = 0;
         batch.append(&mut self.buffer);
         self.buffer = batch;
     }
@@ -135,10 +140,18 @@ impl WriteQueue {
         let since = *self.postponed_since.get_or_insert(now);
         if now.ms_since(since) < MAX_POSTPONE_MS {
             self.replied_offset = end_offset;
+            self.postponed_chunks = self.buffer.chunk_count();
             return true;
         }
         self.stop_postponing();
         false
+    }
+
+    /// Removes the part of the buffer whose replies were sent, if there is one.
+    #[inline]
+    pub(super) fn take_postponed(&mut self) -> Option<AofBuffer> {
+        let count = std::mem::take(&mut self.postponed_chunks);
+        (count > 0).then(|| self.buffer.split_front(count))
     }
 
     pub(super) fn stop_postponing(&mut self) {

@@ -400,6 +400,7 @@ impl Persistence {
         {
         }
         self.finish_rdb_load(ctx, &load);
+        self.rdb.own_files.adopt(&ctx.config.dbfilename);
         Ok(())
     }
 }

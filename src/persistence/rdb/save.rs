@@ -1,6 +1,7 @@
 //! RDB saving: `SAVE`, `BGSAVE`, save points, diskless transfers to replicas and Raft snapshots. The file
 //! format is in `crate::rdb`.
 
+use super::ownership::{Fingerprint, OwnRdbFiles};
 use crate::config::{Config, MaxmemoryPolicy};
 use crate::keyspace::Keyspace;
 use crate::persistence::child::{self, Child, ChildKind, error_text};
@@ -8,8 +9,8 @@ use crate::persistence::{PersistCtx, PersistEvent, Persistence};
 use crate::propagation::ReplStream;
 use crate::rdb::format::{VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK};
 use crate::rdb::{
-    self, AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, RdbWriteStats, SaveObserver,
-    Unseekable, VersionPolicy,
+    self, AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, SaveObserver, Unseekable,
+    VersionPolicy,
 };
 use aikv_sys::file::{self, SequentialFile, WritebackMode, remove_stale_temp_files, rename_durably};
 use aikv_sys::fork::{self, ChildExit, Pid};
@@ -43,6 +44,11 @@ pub struct RdbState {
     pub saves: u64,
     /// Key counts of the last load.
     pub loaded: super::load::LoadedKeyCounts,
+    pub(crate) own_files: OwnRdbFiles,
+    /// Where a cluster node stores `own_files`.
+    pub(super) node_list_path: Option<PathBuf>,
+    /// The value of `dbfilename` when the current child was forked.
+    child_file_name: String,
     /// The keyspace's dirty counter as of the last save.
     saved_dirty: u64,
     /// The dirty counter when the current child was forked.
@@ -143,28 +149,16 @@ fn streaming_rdb_version(ctx: &PersistCtx<'_>) -> u16 {
     }
 }
 
-/// Writes an RDB to `temp`, fsyncs it and renames it to `path`.
-fn write_rdb_file(
-    ctx: &PersistCtx<'_>,
-    path: &Path,
-    temp: &Path,
-    observer: &mut dyn SaveObserver,
-) -> io::Result<RdbWriteStats> {
+/// Writes an RDB to `temp` and fsyncs it. The caller renames the file, or deletes it after an error.
+fn write_rdb_file(ctx: &PersistCtx<'_>, temp: &Path, observer: &mut dyn SaveObserver) -> io::Result<()> {
     let writeback =
         if ctx.config.rdb_save_incremental_fsync { WritebackMode::Incremental } else { WritebackMode::AtEnd };
-    let written = SequentialFile::create(temp, writeback).and_then(|file| {
-        let libraries = ctx.functions.sources();
-        let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
-        options.aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
-        let (file, written) = rdb::write(file, ctx.keyspace, &libraries, &options, observer)?;
-        file.finish()?;
-        rename_durably(temp, path)?;
-        Ok(written)
-    });
-    if written.is_err() {
-        file::remove_if_exists(temp);
-    }
-    written
+    let file = SequentialFile::create(temp, writeback)?;
+    let libraries = ctx.functions.sources();
+    let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
+    options.aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
+    let (file, _) = rdb::write(file, ctx.keyspace, &libraries, &options, observer)?;
+    file.finish()
 }
 
 impl Persistence {
@@ -191,17 +185,18 @@ impl Persistence {
     /// Saves the RDB file on the main thread, blocking all clients (`SAVE`).
     pub(crate) fn save_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
         let temp = temp_rdb_path(process::pid() as Pid);
-        let path = PathBuf::from(&ctx.config.dbfilename);
         let mut observer = KeySaveDelay(ctx.config.rdb_key_save_delay);
         self.rdb.saves += 1;
-        match write_rdb_file(ctx, &path, &temp, &mut observer) {
-            Ok(_) => {
+        let written = self.reenter_data_dir(ctx).and_then(|()| write_rdb_file(ctx, &temp, &mut observer));
+        match written.and_then(|()| self.install_rdb(ctx, &temp)) {
+            Ok(()) => {
                 log::info!("DB saved on disk");
                 self.mark_saved(ctx, ctx.keyspace.changes.dirty);
                 self.rdb.last_failed = false;
                 Ok(())
             }
             Err(error) => {
+                file::remove_if_exists(&temp);
                 log::error!("Failed to persist data: {}", error_text(&error));
                 Err(error)
             }
@@ -213,10 +208,16 @@ impl Persistence {
         self.rdb.saves += 1;
         self.rdb.last_try_s = ctx.now.wall_ms / 1000;
         self.rdb.child_dirty = ctx.keyspace.changes.dirty;
-        let path = PathBuf::from(&ctx.config.dbfilename);
-        let started = self.start_child(ctx, ChildKind::Rdb, temp_rdb_path, &[], |ctx, reporter| {
-            let temp = temp_rdb_path(process::pid() as Pid);
-            write_rdb_file(ctx, &path, &temp, reporter).map(drop)
+        self.rdb.child_file_name.clone_from(&ctx.config.dbfilename);
+        let started = self.reenter_data_dir(ctx).and_then(|()| {
+            let installer = self.rdb_installer(ctx);
+            self.start_child(ctx, ChildKind::Rdb, temp_rdb_path, &[], |ctx, reporter| {
+                let temp = temp_rdb_path(process::pid() as Pid);
+                write_rdb_file(ctx, &temp, reporter)?;
+                let fingerprint = Fingerprint::of(&temp)?;
+                reporter.report_rdb(fingerprint);
+                installer.install(&temp, fingerprint)
+            })
         });
         match &started {
             Ok(()) => {
@@ -225,7 +226,7 @@ impl Persistence {
                 log::info!("Background saving started by pid {pid}");
             }
             Err(error) => {
-                log::error!("Failed to persist data: can't fork: {}", error_text(error));
+                log::error!("Failed to persist data: can't start the background save: {}", error_text(error));
                 self.rdb.last_failed = true;
             }
         }
@@ -238,13 +239,23 @@ impl Persistence {
         let temp = path.with_extension("part.rdb");
         let temp_of = |_| temp.clone();
         self.start_child(ctx, ChildKind::RaftSnapshot, temp_of, &[], |ctx, reporter| {
-            write_rdb_file(ctx, path, &temp, reporter).map(drop)
+            write_rdb_file(ctx, &temp, reporter).and_then(|()| rename_durably(&temp, path))
         })
+    }
+
+    /// Records the RDB file that a child installed before it exited or was killed, if any.
+    pub(crate) fn adopt_rdb_of_child(&mut self, child: &Child) {
+        if let Some(fingerprint) = child.info.rdb {
+            let name = std::mem::take(&mut self.rdb.child_file_name);
+            self.adopt_if_installed(&name, fingerprint);
+        }
     }
 
     /// Handles the exit of a `BGSAVE` child.
     pub(crate) fn on_bgsave_exit(&mut self, ctx: &mut PersistCtx<'_>, child: &Child, end: ChildExit) {
         let seconds = ctx.now.mono().ms_since(child.started_at) / 1000;
+        self.adopt_rdb_of_child(child);
+        self.store_own_rdb_files(ctx);
         self.rdb.last_duration_s = Some(seconds);
         self.rdb.last_cow_bytes = child.cow_peak;
         self.events.push(PersistEvent::RdbSaved { success: end == ChildExit::Exited(0) && !child.killed });

@@ -3,7 +3,7 @@
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::config::{ApplyHook, ConfigCaller, ConfigSyntax, Engine, RewriteScope, SetError};
+use crate::config::{ApplyHook, ConfigCaller, ConfigSyntax, RewriteScope, SetError};
 use crate::keyspace::LazyFreeOptions;
 use crate::keyspace::lru_lfu::AccessPolicy;
 use crate::persistence::Persistence;
@@ -254,7 +254,7 @@ impl Server {
                 aikv_sys::logging::reconfigure(self.config.log_options()).map_err(|e| e.to_string())
             }
             ApplyHook::Appendonly => self.with_persistence(Persistence::apply_appendonly),
-            ApplyHook::Dir => self.apply_dir(),
+            ApplyHook::Dir => self.with_persistence(Persistence::apply_rdb_path),
             ApplyHook::OomScoreAdj => self.apply_oom_score(),
             ApplyHook::JemallocThread => self.apply_jemalloc_thread(),
             _ => Ok(()),
@@ -280,17 +280,6 @@ impl Server {
             ApplyHook::Cluster => self.apply_cluster_options(),
             _ => {}
         }
-    }
-
-    /// Changes the working directory to `dir`. This is rejected for the `aidb` engine, whose directory is
-    /// locked and contains the open AOF.
-    fn apply_dir(&mut self) -> Result<(), String> {
-        let current_dir = std::env::current_dir().unwrap_or_default();
-        let same = std::fs::canonicalize(&self.config.dir).is_ok_and(|dir| dir == current_dir);
-        if self.config.storage_engine == Engine::Aidb && !same {
-            return Err("the data directory of engine aidb cannot be changed at runtime".to_owned());
-        }
-        process::chdir(&self.config.dir).map_err(|e| aikv_sys::util::text::io_error_text(&e))
     }
 
     /// Checks that the configured addresses can be bound and requests a rebind from the network layer.

@@ -1,7 +1,7 @@
 //! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
 //! handlers validate arguments and delegate to `server::replication`.
 
-use crate::client::{AckWait, AckWaitKind, ClientRole};
+use crate::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
 use crate::command::args::{self, ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
@@ -12,6 +12,7 @@ use crate::replication::primary_link::PrimaryLink;
 use crate::replication::replicas::SyncFilter;
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::exec::blocking::deadline_after;
+use crate::server::lifecycle::PauseReason;
 use crate::server::replication::failover;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
 use crate::server::{ServerCtx, ServerHandler};
@@ -140,7 +141,11 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
             ctx.server.promote_to_primary();
             log::info!("MASTER MODE enabled (user request from '{from}')");
         }
-        ctx.client.reply.ok();
+        if ctx.server.lifecycle.is_paused_for(PauseReason::Promotion) && !ctx.server.unit.deny_blocking {
+            ctx.server.blocked.block(ctx.client, BlockReason::Promotion);
+        } else {
+            ctx.client.reply.ok();
+        }
         return Ok(Outcome::Done);
     }
     if ctx.client.role == ClientRole::Replica {

@@ -2,6 +2,7 @@
 //! runs in steps, and the event loop replies to clients with `-LOADING` between them. AOF commands execute
 //! through the normal `call` path, on behalf of a client without a connection.
 
+use super::startup::DatasetSource;
 use super::state::{LoadInput, LoadJob, LoadRequester};
 use crate::client::{BlockReason, Client, ClientRole, Clients};
 use crate::client_id::ClientId;
@@ -35,7 +36,13 @@ impl Server {
     pub(crate) fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
         self.with_persistence(Persistence::enable_saving);
         file::remove_stale_temp_files(Path::new("."), temp_sync_path);
-        if self.should_start_in_cluster_mode() {
+        let is_node = self.should_start_in_cluster_mode();
+        log::info!(
+            "Running mode={}, port={}.",
+            if is_node { "cluster" } else { "standalone" },
+            self.config.port
+        );
+        if is_node {
             // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
             let source = if self.config.cluster_enabled {
                 ClusterModeSource::Config
@@ -46,6 +53,7 @@ impl Server {
             return match checked.and_then(|()| self.prepare_node_bootstrap(source)) {
                 Ok(bootstrap) => {
                     self.enable_cluster_mode(bootstrap);
+                    self.log_durability();
                     on_ready();
                 }
                 Err(error) => self.exit_with_error(error),
@@ -62,13 +70,22 @@ impl Server {
                 Err(failure) => return self.exit_with_error(failure),
             }
         }
+        self.start_rdb_load(requester);
+    }
+
+    /// Starts loading the RDB file at startup. Without one, the server starts empty.
+    fn start_rdb_load(&mut self, requester: LoadRequester) {
         let path = self.config.dbfilename.clone();
         match self.with_persistence(|_, ctx| RdbLoad::open(Path::new(&path), ctx)) {
-            Ok(rdb_load) => self.start_load(
-                LoadSource::Rdb,
-                LoadJob { input: LoadInput::Rdb(Box::new(rdb_load)), requester },
-            ),
+            Ok(rdb_load) => {
+                let full_path = self.config.dir.join(&path);
+                log::info!("Loading RDB file {} ({} bytes)", full_path.display(), rdb_load.total_bytes);
+                self.persistence.rdb.own_files.adopt(&path);
+                let input = LoadInput::Rdb(Box::new(rdb_load));
+                self.start_load(LoadSource::Rdb, LoadJob { input, requester });
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                log::info!("No data files to load in {}", self.config.dir.display());
                 let empty_load = self.new_aof_load(requester, Vec::new());
                 self.finish_loading(empty_load);
             }
@@ -238,12 +255,21 @@ impl Server {
                 self.on_raft_snapshot_loaded(repl_position.replid, ReplOffset(repl_position.offset))
             }
             LoadRequester::Startup(ready) => {
+                if !self.persistence.aof.files().manifest().is_empty() {
+                    match self.choose_dataset_source() {
+                        Ok(DatasetSource::Aof) => {}
+                        Ok(DatasetSource::Rdb) => return self.start_rdb_load(LoadRequester::Startup(ready)),
+                        Err(failure) => return self.exit_with_error(failure),
+                    }
+                }
                 self.restore_repl_ids(repl_position, db, expired_keys);
                 self.connect_to_configured_primary();
                 if let Err(failure) = self.with_persistence(Persistence::open_aof) {
                     return self.exit_with_error(failure);
                 }
                 self.refresh_derived_state();
+                self.log_unloaded_data();
+                self.log_durability();
                 ready();
             }
             LoadRequester::Client(id) => {

@@ -4,6 +4,7 @@
 
 pub(super) mod load;
 pub(super) mod progress;
+mod startup;
 pub(super) mod state;
 
 use super::Server;
@@ -120,6 +121,11 @@ impl Server {
         if self.persistence.aof.has_work(&self.repl_stream) {
             self.with_persistence(Persistence::flush_aof_before_sleep);
         }
+    }
+
+    /// Saves the RDB file on this thread.
+    pub(crate) fn save_rdb(&mut self) -> std::io::Result<()> {
+        self.with_persistence(Persistence::save_blocking)
     }
 
     /// Handles the jobs that the background threads have completed.

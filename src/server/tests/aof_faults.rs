@@ -339,6 +339,37 @@ fn shutdown_fails_until_postponed_write_is_persisted() {
     assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n2\r\n");
 }
 
+#[test]
+fn full_disk_under_everysec_loses_no_acknowledged_write() {
+    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
+    let client = env.client();
+    env.server.persistence.aof.request_fsync();
+    env.send(client, &["SET a 1"]);
+    assert_eq!(env.server.persistence.aof.pending_fsyncs(), 1);
+    // The disk is full, except for space that is already reserved.
+    let full = DiskFault { operation: FileOperation::Write, errno: libc::ENOSPC, after_bytes: 100_000 };
+    DiskFault::inject(Some(full));
+    env.send(client, &["SET a 2"]);
+    assert_eq!(env.take_output(client), b"+OK\r\n+OK\r\n");
+    let request = format!("SET b {}", "v".repeat(50_000));
+    env.send(client, &[request.as_str(); 6]);
+    assert_eq!(env.take_output(client), b"", "writes beyond the reserved space must not be acknowledged");
+    DiskFault::inject(None);
+    assert_eq!(query(&mut restarted(), "MGET a b"), "*2\r\n$1\r\n2\r\n$-1\r\n");
+}
+
+#[test]
+fn path_check_is_not_counted_as_fsync() {
+    let mut env = TestEnv::new(&[]);
+    env.server.time.clock.advance(1_100_000_000);
+    env.server.begin_iteration();
+    env.server.run_cron();
+    assert_eq!(env.server.persistence.aof.pending_fsyncs(), 0);
+    env.server.time.clock.advance(1_000_000);
+    env.drain_background();
+    assert_eq!(env.server.persistence.aof.stats.fsync_durations.sum_ns, 0);
+}
+
 /// Writes, rewrites the AOF and writes again while `count` file operations fail, starting with the `nth`.
 /// Returns the last acknowledged value.
 fn rewrite_under_faults(env: &mut TestEnv, nth: i64, count: i64) -> u64 {

@@ -210,8 +210,11 @@ fn promoted() -> TestEnv {
 #[test]
 fn local_replica_writes_reach_aof_after_promotion() {
     let mut env = promoted();
-    query(&mut env.server, "INCR count");
+    assert_eq!(query(&mut env.server, "INCR count"), "", "writes must wait for the rewrite");
     env.wait_for_rewrite();
+    env.advance_time(100);
+    // The network layer resumes a postponed client, so repeat the request here.
+    assert_eq!(query(&mut env.server, "INCR count"), ":101\r\n");
     assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
     assert_eq!(query(&mut restarted(&[]), "GET count"), "$3\r\n101\r\n");
 }
@@ -251,11 +254,9 @@ fn shutdown_before_aof_rewrite_preserves_aof_in_other_dir() {
     let other = home.join("other/appendonlydir/appendonly.aof.manifest");
     std::fs::create_dir_all(other.parent().unwrap()).unwrap();
     std::fs::write(&other, "file appendonly.aof.1.incr.aof seq 1 type i\n").unwrap();
-    assert_eq!(query(&mut env.server, "CONFIG SET dir other"), "+OK\r\n");
-    assert!(query(&mut env.server, "SHUTDOWN").starts_with("-ERR"));
-    assert!(other.exists() && env.server.persistence.aof.files().dir().manifest_path().exists());
-    assert_eq!(query(&mut env.server, &format!("CONFIG SET dir {}", home.display())), "+OK\r\n");
+    assert!(query(&mut env.server, "CONFIG SET dir other").starts_with("-ERR"));
     query(&mut env.server, "SHUTDOWN");
+    assert!(other.exists());
     assert_eq!(query(&mut restarted(&[]), "GET count"), "$3\r\n100\r\n");
 }
 

@@ -129,11 +129,16 @@ fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
 }
 
 extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
+    // The interrupted code continues, and may be about to read the `errno` of its last system call.
+    // SAFETY: the pointer is valid for the life of this thread.
+    let errno = unsafe { *libc::__errno_location() };
     // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`. `si_pid` is 0 if no process sent the
     // signal.
     let from_timer = unsafe { (*info).si_pid() } == 0;
     write_parts(&[if from_timer { b"\n--- WATCHDOG TIMER EXPIRED ---\n" } else { b"\nReceived SIGALRM\n" }]);
     write_stack_trace();
+    // SAFETY: as above.
+    unsafe { *libc::__errno_location() = errno };
 }
 
 fn write_stack_trace() {
@@ -227,6 +232,20 @@ mod tests {
         }
         assert!(report.ends_with("=== AIKV BUG REPORT END ===\n"), "{report}");
         assert_eq!(report.matches("STACK TRACE -").count(), 1);
+    }
+
+    #[test]
+    fn sigalrm_handler_preserves_errno() {
+        let (_, end) = run_in_child(|| {
+            // SAFETY: the calls take no pointers. Closing the descriptor makes the handler's writes fail.
+            unsafe {
+                libc::close(report_fd());
+                *libc::__errno_location() = libc::EAGAIN;
+                libc::raise(libc::SIGALRM);
+                libc::_exit(*libc::__errno_location());
+            }
+        });
+        assert_eq!(end, ChildExit::Exited(libc::EAGAIN));
     }
 
     #[test]

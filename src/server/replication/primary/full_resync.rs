@@ -164,7 +164,10 @@ impl Server {
 
     /// Deletes the RDB file of a full resync if `rdb-del-sync-files` is set and persistence is disabled.
     pub(crate) fn remove_sync_file(&mut self) {
-        if self.config.rdb_del_sync_files && !self.is_persistence_enabled() {
+        if self.config.rdb_del_sync_files
+            && !self.is_persistence_enabled()
+            && self.persistence.rdb.own_files.is_own(&self.config.dbfilename)
+        {
             log::info!("Removing the RDB file that was used for replication");
             if let Err(error) = file::remove(Path::new(&self.config.dbfilename)) {
                 log::warn!("Failed to remove {}: {error}", self.config.dbfilename);

@@ -18,7 +18,7 @@ use crate::scripting::functions::RestorePolicy as LibraryPolicy;
 use crate::server::Server;
 use crate::server::lifecycle::LoadSource;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
-use aikv_sys::file::{self, rename_durably};
+use aikv_sys::file;
 use aikv_sys::log;
 use aikv_sys::process;
 use aikv_sys::signals::{self, SignalMode};
@@ -162,7 +162,7 @@ impl Server {
         let opened = receiver.finish().and_then(|temporary| {
             // Kill a running `BGSAVE` first, so that it cannot overwrite the new file with the old dataset.
             self.with_persistence(Persistence::stop_for_full_resync);
-            rename_durably(&temporary, &path)
+            self.with_persistence(|persistence, ctx| persistence.install_rdb(ctx, &temporary))
                 .inspect_err(|_| drop(file::remove(&temporary)))
                 .and_then(|()| self.with_persistence(|_, ctx| RdbLoad::open(&path, ctx)))
                 .inspect_err(|_| self.persistence.rdb.cancel_reload())
@@ -259,7 +259,9 @@ impl Server {
     pub(crate) fn empty_for_full_resync(&mut self) {
         self.close_replicas();
         self.with_persistence(Persistence::stop_for_full_resync);
-        log::info!("MASTER <-> REPLICA sync: Flushing old data");
+        if self.cluster.is_none() {
+            log::info!("MASTER <-> REPLICA sync: Flushing old data");
+        }
         self.enter_unit();
         let flushed = self.keyspace.flush(None);
         self.drop_databases(flushed);
@@ -321,6 +323,10 @@ impl Server {
         let (stream_db, libraries) = match input {
             LoadInput::Rdb(rdb_load) => {
                 self.remove_sync_file();
+                if self.config.appendonly && self.persistence.rdb.own_files.is_own(&self.config.dbfilename) {
+                    // Until the new AOF is complete, a restart must load the received file.
+                    self.with_persistence(Persistence::archive_incomplete_aof);
+                }
                 (rdb_load.stream_db(), None)
             }
             LoadInput::Diskless(DisklessLoadState { mut rdb_load, temp_keyspace }) => {

@@ -18,6 +18,8 @@ use crate::replication::handshake::HandshakeParams;
 use crate::replication::primary_link::{LinkState, RECONNECT_INTERVAL_MS};
 use crate::server::Server;
 use crate::server::environment::{NetOp, RemoteAddress};
+use crate::server::lifecycle::{Pause, PauseReason};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
 /// Interval between `REPLCONF ACK` messages.
@@ -98,6 +100,33 @@ impl Server {
             && self.persistence.aof.state() != AofState::Off
         {
             self.persistence.aof.rewrite_for_unlogged_writes();
+        }
+        if self.is_waiting_for_aof() {
+            log::warn!("Writes are paused until the AOF rewrite that follows the promotion completes");
+            self.begin_pause(PauseReason::Promotion, Pause { all: false, until: MonoMs::MAX });
+        }
+    }
+
+    /// Returns true while a restart would lose the writes of a promoted replica, because its AOF is still
+    /// incomplete. After a disk error, writes are rejected instead.
+    fn is_waiting_for_aof(&self) -> bool {
+        self.config.appendonly
+            && self.persistence.aof.is_incomplete()
+            && !self.lifecycle.is_replica()
+            && !self.persistence.should_reject_writes(&self.config)
+    }
+
+    /// Resumes writes and replies to `REPLICAOF NO ONE` once the AOF of a promoted replica is complete.
+    pub(crate) fn promotion_cron(&mut self) {
+        if !self.lifecycle.is_paused_for(PauseReason::Promotion) || self.is_waiting_for_aof() {
+            return;
+        }
+        self.end_pause(PauseReason::Promotion);
+        let is_promoting = |reason: &BlockReason| matches!(reason, BlockReason::Promotion);
+        let waiting =
+            self.clients.iter().filter(|client| client.blocked.as_deref().is_some_and(is_promoting));
+        for id in waiting.map(|client| client.id).collect::<Vec<_>>() {
+            self.unblock_with_reply(id, is_promoting, |_, client, _| client.reply.ok());
         }
     }
 

@@ -1,0 +1,84 @@
+//! Protects AOF files that this server neither loaded nor wrote, such as a backup that was extracted into the
+//! data directory. A rewrite would overwrite or delete them, so they are moved aside first.
+
+use crate::aof::manifest::{AofDir, Manifest, ManifestLoadError};
+use crate::persistence::kept::KeptDir;
+use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
+use aikv_sys::util::text::io_error_text;
+use aikv_sys::{file, log};
+use std::io;
+use std::path::Path;
+
+/// How the manifest on disk relates to the one in memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoredManifest {
+    /// The manifest lists the same base and incr files, or cannot be read at the moment.
+    Own,
+    Missing,
+    Foreign,
+}
+
+impl StoredManifest {
+    pub(super) fn compare(aof_dir: &AofDir, own: &Manifest) -> StoredManifest {
+        match Manifest::load(&aof_dir.manifest_path()) {
+            Ok(None) => StoredManifest::Missing,
+            Ok(Some(stored)) if stored.files().eq(own.files()) => StoredManifest::Own,
+            Err(ManifestLoadError::Io(_)) => StoredManifest::Own,
+            Ok(Some(_)) | Err(ManifestLoadError::Invalid(_)) => StoredManifest::Foreign,
+        }
+    }
+}
+
+/// Moves the AOF aside, and logs `reason` and the new location.
+pub(crate) fn keep_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>, reason: &str) -> io::Result<()> {
+    let mut kept = KeptDir::new(&aof_dir.data_dir, ctx.now.wall_ms / 1000);
+    let result = kept.keep_aof(aof_dir);
+    if let Some(path) = kept.path() {
+        log::warn!(
+            "{reason}, so the AOF files in {} were moved to {}. To load them, stop the server and run \
+             aikv --restore with that directory.",
+            aof_dir.path().display(),
+            path.display()
+        );
+    }
+    result
+}
+
+impl Persistence {
+    /// Moves the whole AOF aside if its manifest or its open incr file was replaced, and otherwise only the
+    /// files that the manifest does not list. Called before the server changes the manifest.
+    pub(crate) fn keep_foreign_aof_files(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        let files = &self.aof.files;
+        let failed = |error: io::Error| format!("moving foreign AOF files aside: {}", io_error_text(&error));
+        let is_replaced = files.writer().is_some_and(|writer| writer.is_replaced())
+            || StoredManifest::compare(files.dir(), files.manifest()) == StoredManifest::Foreign;
+        if !is_replaced {
+            return self.keep_orphans(ctx).map_err(failed);
+        }
+        let kept = keep_aof(files.dir(), ctx, "This server did not write or load the AOF").map_err(failed);
+        if self.aof.state == AofState::On {
+            self.aof.files.writer().inspect(|writer| writer.mark_broken());
+            self.on_aof_failure(ctx, AofFailure::Broken(io::Error::other("the AOF was replaced")));
+        }
+        kept
+    }
+
+    /// Moves aside the base and incr files that the manifest does not list. A crash can leave such files, but
+    /// so can a backup whose manifest replaced the one that listed them. Empty files are deleted.
+    pub(super) fn keep_orphans(&self, ctx: &PersistCtx<'_>) -> io::Result<()> {
+        let aof_dir = self.aof.files.dir();
+        let mut kept = KeptDir::new(&aof_dir.data_dir, ctx.now.wall_ms / 1000);
+        for name in aof_dir.orphans(self.aof.files.manifest()) {
+            let path = aof_dir.file(&name);
+            if std::fs::metadata(&path)?.len() == 0 {
+                file::remove_if_exists(&path);
+                continue;
+            }
+            kept.keep_file(&Path::new(&aof_dir.dir_name).join(&name))?;
+            if let Some(to) = kept.path() {
+                log::warn!("The AOF manifest does not list {}. Moved it to {}", path.display(), to.display());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,108 @@
+//! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
+//! `kept-<Unix time>` with the layout of a data directory, so `aikv --restore` accepts that directory. The
+//! server never deletes it.
+
+use crate::aof::manifest::{AofDir, Manifest};
+use crate::config::{Config, KEPT_DIR_PREFIX};
+use aikv_sys::{file, process};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// A directory for kept files. The directory is created when the first file is moved.
+pub(crate) struct KeptDir {
+    data_dir: PathBuf,
+    now_s: i64,
+    path: Option<PathBuf>,
+}
+
+impl KeptDir {
+    pub(crate) fn new(data_dir: &Path, now_s: i64) -> KeptDir {
+        KeptDir { data_dir: data_dir.to_owned(), now_s, path: None }
+    }
+
+    /// Returns `None` if no file was moved.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        self.path.as_deref()
+    }
+
+    /// Moves the file at `relative` within the data directory, if there is one.
+    pub(crate) fn keep_file(&mut self, relative: &Path) -> io::Result<()> {
+        let from = self.data_dir.join(relative);
+        if !from.is_file() {
+            return Ok(());
+        }
+        let to = self.create()?.join(relative);
+        fs::create_dir_all(file::directory_of(&to))?;
+        match file::rename_durably(&from, &to) {
+            // The AOF directory can be a mount point or a link to another disk.
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                fs::copy(&from, &to)?;
+                file::fsync(&File::open(&to)?)?;
+                file::fsync_dir(file::directory_of(&to))?;
+                file::remove(&from)
+            }
+            renamed => renamed,
+        }
+    }
+
+    /// Moves the manifest and all files of a multi-part AOF. The manifest goes first, so that a crash cannot
+    /// leave a manifest that lists missing files.
+    pub(crate) fn keep_aof(&mut self, aof_dir: &AofDir) -> io::Result<()> {
+        let manifest = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
+        let listed = manifest.files().chain(&manifest.history).map(|entry| entry.name.clone());
+        let names = std::iter::once(Manifest::file_name(&aof_dir.aof_name)).chain(listed);
+        names
+            .chain(aof_dir.orphans(&manifest))
+            .try_for_each(|name| self.keep_file(&Path::new(&aof_dir.dir_name).join(name)))
+    }
+
+    fn create(&mut self) -> io::Result<PathBuf> {
+        let mut suffix = 0;
+        loop {
+            if let Some(path) = &self.path {
+                return Ok(path.clone());
+            }
+            let path = self.data_dir.join(match suffix {
+                0 => format!("{KEPT_DIR_PREFIX}{}", self.now_s),
+                _ => format!("{KEPT_DIR_PREFIX}{}-{suffix}", self.now_s),
+            });
+            match fs::create_dir(&path) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => suffix += 1,
+                created => {
+                    created.and_then(|()| file::fsync_dir(&self.data_dir))?;
+                    self.path = Some(path);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the shell command that restores `backup` into the data directory of a server with `config`.
+pub(crate) fn restore_command(config: &Config, backup: &Path) -> String {
+    let mut words = vec![shell_word(Path::new(&process::executable()))];
+    words.extend(config.config_file.as_deref().map(shell_word));
+    words.push(format!("--data-dir {}", shell_word(&config.dir)));
+    let default = Config::default();
+    for (option, value, default) in [
+        ("dbfilename", &config.dbfilename, &default.dbfilename),
+        ("appenddirname", &config.appenddirname, &default.appenddirname),
+        ("appendfilename", &config.appendfilename, &default.appendfilename),
+    ] {
+        if value != default {
+            words.push(format!("--{option} {}", shell_word(Path::new(value))));
+        }
+    }
+    words.push(format!("--restore {}", shell_word(backup)));
+    words.join(" ")
+}
+
+/// Quotes a path for a POSIX shell, if necessary.
+pub(crate) fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if text.chars().all(|c| c.is_alphanumeric() || "/._-+:".contains(c)) {
+        text.into_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}

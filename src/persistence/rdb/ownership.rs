@@ -1,0 +1,196 @@
+//! Distinguishes the server's own RDB file from a *foreign* one, such as a backup that an operator copied
+//! into the data directory. A file is the server's own if this process loaded or wrote exactly that content.
+//! A save moves a foreign file aside instead of replacing it.
+//!
+//! A server that starts from its AOF does not load the RDB file. The fingerprints are therefore also stored
+//! next to the manifest, where they identify the RDB files that this AOF supersedes.
+
+use crate::config::Engine;
+use crate::persistence::kept::KeptDir;
+use crate::persistence::{AofState, PersistCtx, Persistence};
+use aikv_sys::util::text::io_error_text;
+use aikv_sys::{file, log};
+use std::fs::{self, File};
+use std::io;
+use std::num::NonZeroU64;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Number of bytes that a fingerprint covers at each end of the file.
+const SAMPLE_BYTES: u64 = 4096;
+
+/// A hash of an RDB file's length, its header (which has the creation time) and its end (which has the
+/// checksum of the whole file). Unlike an inode number, it survives a copy of the data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fingerprint(pub(crate) NonZeroU64);
+
+impl Fingerprint {
+    pub(crate) fn of(path: &Path) -> io::Result<Fingerprint> {
+        let file = File::open(path)?;
+        let length = file.metadata()?.len();
+        let mut sample = vec![0; length.min(SAMPLE_BYTES) as usize];
+        let mut hash = length;
+        for offset in [0, length - sample.len() as u64] {
+            file.read_exact_at(&mut sample, offset)?;
+            hash = xxh3_64_with_seed(&sample, hash);
+        }
+        Ok(Fingerprint(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MIN)))
+    }
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct OwnFile {
+    /// The file name, escaped to fit on one line.
+    name: String,
+    fingerprint: Fingerprint,
+}
+
+impl OwnFile {
+    fn new(name: &str, fingerprint: Fingerprint) -> OwnFile {
+        OwnFile { name: name.escape_debug().to_string(), fingerprint }
+    }
+
+    fn parse(line: &str) -> Option<OwnFile> {
+        let (hash, name) = line.split_once(' ')?;
+        let fingerprint = Fingerprint(NonZeroU64::new(u64::from_str_radix(hash, 16).ok()?)?);
+        Some(OwnFile { name: name.to_owned(), fingerprint })
+    }
+}
+
+/// The RDB files that the server may replace. There are several only after `CONFIG SET dbfilename`.
+#[derive(Clone, Default)]
+pub(crate) struct OwnRdbFiles {
+    files: Vec<OwnFile>,
+}
+
+impl OwnRdbFiles {
+    /// Reads the list that was stored with an AOF. Without a readable list, every RDB file is foreign.
+    pub(crate) fn load(path: &Path) -> OwnRdbFiles {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        OwnRdbFiles { files: text.lines().filter_map(OwnFile::parse).collect() }
+    }
+
+    /// Stores the list, unless it is unchanged or the AOF directory is gone.
+    fn store(&self, path: &Path) -> io::Result<()> {
+        let line = |file: &OwnFile| format!("{:016x} {}\n", file.fingerprint.0, file.name);
+        let text: String = self.files.iter().map(line).collect();
+        if !file::directory_of(path).is_dir() || fs::read_to_string(path).is_ok_and(|old| old == text) {
+            return Ok(());
+        }
+        file::write_atomically(path, text.as_bytes())
+    }
+
+    /// Returns true if the file `name` in the working directory exists and is the server's own.
+    pub(crate) fn is_own(&self, name: &str) -> bool {
+        let is_listed = |found| self.files.contains(&OwnFile::new(name, found));
+        Path::new(name).is_file() && Fingerprint::of(Path::new(name)).is_ok_and(is_listed)
+    }
+
+    /// Returns true if the file `name` in the working directory has content that the server did not load or
+    /// write.
+    pub(crate) fn is_foreign(&self, name: &str) -> bool {
+        fs::metadata(name).is_ok_and(|file| file.is_file() && file.len() > 0) && !self.is_own(name)
+    }
+
+    /// Makes `fingerprint` the only own content of the file `name`. An earlier version of the file is a
+    /// backup from now on.
+    fn set(&mut self, name: &str, fingerprint: Fingerprint) {
+        let new = OwnFile::new(name, fingerprint);
+        self.files.retain(|file| file.name != new.name);
+        self.files.push(new);
+    }
+
+    /// Records that the server has loaded the file `name`, or an AOF that supersedes it.
+    pub(crate) fn adopt(&mut self, name: &str) {
+        if let Ok(fingerprint) = Fingerprint::of(Path::new(name)) {
+            self.set(name, fingerprint);
+        }
+    }
+}
+
+/// Everything that a fork child or the main thread needs to put a new RDB file in place.
+pub(super) struct RdbInstaller {
+    name: String,
+    own_files: OwnRdbFiles,
+    /// Where the AOF stores the list of own files. `None` if no AOF supersedes the new file.
+    list_path: Option<PathBuf>,
+    kept: KeptDir,
+}
+
+impl RdbInstaller {
+    /// Renames the complete file `temp` to `dbfilename`. A foreign file of that name is kept.
+    pub(super) fn install(mut self, temp: &Path, fingerprint: Fingerprint) -> io::Result<()> {
+        if self.own_files.is_foreign(&self.name) {
+            self.kept.keep_file(Path::new(&self.name))?;
+        }
+        if let Some(kept) = self.kept.path() {
+            log::warn!(
+                "This server did not write or load {}, so the file was moved to {} before saving. To load \
+                 it, stop the server and run aikv --restore with that directory.",
+                self.name,
+                kept.display()
+            );
+        }
+        if let Some(path) = &self.list_path {
+            // List both versions, because a crash can leave either one.
+            self.own_files.files.push(OwnFile::new(&self.name, fingerprint));
+            self.own_files.store(path)?;
+        }
+        file::rename_durably(temp, Path::new(&self.name))
+    }
+}
+
+impl Persistence {
+    pub(super) fn rdb_installer(&self, ctx: &PersistCtx<'_>) -> RdbInstaller {
+        RdbInstaller {
+            name: ctx.config.dbfilename.clone(),
+            own_files: self.rdb.own_files.clone(),
+            list_path: self.rdb_list_path(ctx),
+            kept: KeptDir::new(&std::env::current_dir().unwrap_or_default(), ctx.now.wall_ms / 1000),
+        }
+    }
+
+    /// Makes the complete file `temp` the server's RDB file.
+    pub(crate) fn install_rdb(&mut self, ctx: &PersistCtx<'_>, temp: &Path) -> io::Result<()> {
+        let fingerprint = Fingerprint::of(temp)?;
+        let installed = self.rdb_installer(ctx).install(temp, fingerprint);
+        self.adopt_if_installed(&ctx.config.dbfilename, fingerprint);
+        self.store_own_rdb_files(ctx);
+        installed
+    }
+
+    /// Records a file that this server wrote. A save that failed or was killed may have renamed it anyway.
+    pub(crate) fn adopt_if_installed(&mut self, name: &str, fingerprint: Fingerprint) {
+        if Fingerprint::of(Path::new(name)).is_ok_and(|found| found == fingerprint) {
+            self.rdb.own_files.set(name, fingerprint);
+        }
+    }
+
+    /// Stores the list of own files with the AOF. A failure is only logged: its worst result is that the next
+    /// start treats the RDB file as foreign.
+    pub(crate) fn store_own_rdb_files(&self, ctx: &PersistCtx<'_>) {
+        if let Some(path) = self.rdb_list_path(ctx)
+            && let Err(error) = self.rdb.own_files.store(&path)
+        {
+            log::warn!("Failed to write {}: {}", path.display(), io_error_text(&error));
+        }
+    }
+
+    /// Stores the list of own files in `node_dir` from now on. A cluster node never loads its RDB file, and
+    /// would otherwise keep one copy of it per restart.
+    pub(crate) fn store_rdb_list_in(&mut self, node_dir: &Path) {
+        let path = node_dir.join("rdb-files");
+        self.rdb.own_files.files.extend(OwnRdbFiles::load(&path).files);
+        self.rdb.node_list_path = Some(path);
+    }
+
+    /// Returns `None` while the AOF on disk may be older than a new RDB file. With engine `aidb`, that is
+    /// only the case during a full resync, after which a replica can safely start from either.
+    fn rdb_list_path(&self, ctx: &PersistCtx<'_>) -> Option<PathBuf> {
+        let is_current = self.aof.state() == AofState::On || ctx.config.storage_engine == Engine::Aidb;
+        let in_aof_dir =
+            (ctx.config.appendonly && is_current).then(|| self.aof.files().dir().rdb_list_path());
+        self.rdb.node_list_path.clone().or(in_aof_dir)
+    }
+}

@@ -1,0 +1,141 @@
+//! Enters the data directory and locks its files, for a server that starts and for `--restore`.
+
+use super::{StartupError, error_with_hint};
+use crate::config::{Config, Engine, LOCK_FILE};
+use crate::net::probe_listeners;
+use crate::persistence::aof_dir_in;
+use crate::persistence::data_dir::{DataLocks, check_writable};
+use aikv_sys::{file, log, process};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A killed server and its fork child hold their locks until the kernel has freed their memory.
+const LOCK_ATTEMPTS: u32 = 20;
+/// Servers may share a directory, so the second one must not be delayed for long.
+const SHARED_RDB_LOCK_ATTEMPTS: u32 = 4;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+const CHOOSE_ANOTHER_DIR: &str = "Stop that server, or give this one its own directory with --data-dir";
+
+/// Changes to the data directory, creating it and its parents if needed.
+pub(super) fn enter(config: &Config) -> Result<(), StartupError> {
+    let dir = &config.dir;
+    file::create_dirs_durably(dir).and_then(|()| process::chdir(dir)).map_err(|e| dir_error(config, &e))
+}
+
+fn dir_error(config: &Config, error: &io::Error) -> StartupError {
+    format!("data_dir {}: {}", config.dir.display(), error_with_hint(error))
+}
+
+/// Enables the AOF for engine `aidb`, checks that the server can save, and locks its files. May change
+/// `dbfilename`; see [`lock_rdb`].
+pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupError> {
+    config.appendonly |= config.storage_engine == Engine::Aidb;
+    let mut locks = DataLocks::default();
+    let locked = lock_dir(&mut locks, config, config.storage_engine)
+        .and_then(|()| if config.appendonly { lock_aof(&mut locks, config) } else { Ok(()) })
+        .and_then(|()| lock_rdb(&mut locks, config));
+    // If the same server was started twice, the port is the more familiar explanation.
+    locked.map_err(|error| check_port(config).err().unwrap_or(error))?;
+    if (config.appendonly || !config.save.is_empty())
+        && let Err(error) = check_writable(Path::new("."))
+    {
+        // Redis starts in any directory, and tools that never save rely on that.
+        if config.dir != config.start_dir {
+            return Err(dir_error(config, &error));
+        }
+        log::warn!("Saving will fail: {}", dir_error(config, &error));
+    }
+    Ok(locks)
+}
+
+/// Locks all data files without creating any. Fails if a running server uses one of them.
+pub(super) fn lock_for_restore(config: &mut Config) -> Result<DataLocks, StartupError> {
+    use_port_rdb_if_present(config);
+    let mut locks = DataLocks::default();
+    let is_free = lock_dir(&mut locks, config, Engine::Memory).is_ok()
+        && lock_aof(&mut locks, config).is_ok()
+        && locks.lock_rdb(Path::new("."), &config.dbfilename);
+    if !is_free {
+        return Err(format!(
+            "data_dir {} is in use by a running server: stop it first",
+            config.dir.display()
+        ));
+    }
+    Ok(locks)
+}
+
+fn check_port(config: &Config) -> Result<(), StartupError> {
+    probe_listeners(config, &[]).map_err(|error| error_with_hint(&error))
+}
+
+fn lock_dir(locks: &mut DataLocks, config: &Config, engine: Engine) -> Result<(), StartupError> {
+    let dir = config.dir.display();
+    retry(LOCK_ATTEMPTS, || match locks.lock_dir(engine) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(format!(
+            "data_dir {dir} is in use by another server (its file {LOCK_FILE} is locked). \
+             {CHOOSE_ANOTHER_DIR}"
+        )),
+        Err(error) => Err(format!("data_dir {dir}: {LOCK_FILE}: {}", error_with_hint(&error))),
+    })
+}
+
+fn lock_aof(locks: &mut DataLocks, config: &Config) -> Result<(), StartupError> {
+    let aof_dir = aof_dir_in(PathBuf::new(), config);
+    let lock = || locks.lock_aof(config).and_then(|()| aof_dir.check_unused().map_err(|e| e.to_string()));
+    retry(LOCK_ATTEMPTS, lock).map_err(|error| format!("{error}, or choose another --data-dir"))
+}
+
+/// Locks the RDB file. With engine `memory`, a server that finds the file in use switches to a file of its
+/// own. Refusing to start would break the tools that start several Redis servers in one directory.
+fn lock_rdb(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupError> {
+    use_port_rdb_if_present(config);
+    if locks.lock_rdb(Path::new("."), &config.dbfilename) {
+        return Ok(());
+    }
+    // The lock may belong to the previous server on this port, which is still exiting.
+    check_port(config)?;
+    let in_use = format!("{} is in use by another server", config.dir.join(&config.dbfilename).display());
+    let lock = || locks.lock_rdb(Path::new("."), &config.dbfilename).then_some(()).ok_or(());
+    if retry(SHARED_RDB_LOCK_ATTEMPTS, lock).is_ok() {
+        return Ok(());
+    }
+    config.dbfilename = port_rdb_name(config);
+    if config.storage_engine == Engine::Aidb || !locks.lock_rdb(Path::new("."), &config.dbfilename) {
+        return Err(format!("{in_use}. {CHOOSE_ANOTHER_DIR}"));
+    }
+    log::warn!("{in_use}, so this server uses {}. Consider a separate --data-dir.", config.dbfilename);
+    Ok(())
+}
+
+/// Returns to the RDB file that [`lock_rdb`] chose in an earlier run, so that the order in which servers
+/// start does not matter.
+fn use_port_rdb_if_present(config: &mut Config) {
+    let name = port_rdb_name(config);
+    if config.storage_engine != Engine::Aidb && Path::new(&name).is_file() {
+        log::warn!(
+            "Using {name} instead of {}, because this server once shared {} with another server.",
+            config.dbfilename,
+            config.dir.display()
+        );
+        config.dbfilename = name;
+    }
+}
+
+/// Returns a name such as `dump-port6380.rdb`.
+fn port_rdb_name(config: &Config) -> String {
+    let stem = config.dbfilename.strip_suffix(".rdb").unwrap_or(&config.dbfilename);
+    format!("{stem}-port{}.rdb", config.identifying_port())
+}
+
+fn retry<E>(attempts: u32, mut lock: impl FnMut() -> Result<(), E>) -> Result<(), E> {
+    for _ in 1..attempts {
+        if lock().is_ok() {
+            return Ok(());
+        }
+        std::thread::sleep(LOCK_RETRY_INTERVAL);
+    }
+    lock()
+}

@@ -1,0 +1,93 @@
+//! `aikv --restore`.
+
+use super::*;
+
+#[test]
+fn every_backup_format_is_restored_and_previous_data_is_kept() {
+    let source = data_dir_with(AIDB, "backup", 10);
+    let mut server = ServerProcess::aikv(source.path(), AIDB);
+    let mut client = server.connect();
+    fill(&mut client, "newer", 1);
+    client.inline("BACKUP START");
+    wait_until("the backup to be sealed", || client.inline("BACKUP SEAL") == "+OK");
+    fill(&mut client, "newest", 1);
+    server.shut_down(b"NOSAVE");
+    let backups = TempDir::new().unwrap();
+    let from = source.path().display();
+    shell(
+        backups.path(),
+        &format!(
+            "cp -a {from} top; cp top/dump.rdb a.rdb; gzip -c a.rdb > a.gz; tar -cf flat.tar -C top .
+             tar -czf top.tgz top; tar -czf rdb.tgz a.rdb; tar -czf sealed.tgz -C top/backupdir .
+             cat top/appendonlydir/*.base.rdb top/appendonlydir/*.incr.aof > single.aof"
+        ),
+    );
+    let cases = [
+        ("a.rdb", 10),
+        ("a.gz", 10),
+        ("rdb.tgz", 10),
+        ("sealed.tgz", 11),
+        ("top/backupdir", 11),
+        ("flat.tar", 12),
+        ("top.tgz", 12),
+        ("single.aof", 12),
+    ];
+    for (name, keys) in cases {
+        assert_eq!(keys_in_backup(&backups.path().join(name)), keys, "{name}");
+    }
+
+    let dir = data_dir_with(AIDB, "old", 3);
+    fs::write(dir.path().join("notes.txt"), "mine").unwrap();
+    let exit =
+        run_aikv(backups.path(), &["--data-dir", dir.path().to_str().unwrap(), "--restore", "top.tgz"]);
+    assert_contains(&exit.text, "Restored 12 keys");
+    assert_eq!((keys_at_start(dir.path(), AIDB), kept_keys(dir.path())), (12, 3));
+    assert!(dir.path().join("notes.txt").exists());
+    shell(backups.path(), exit.text.lines().find(|line| line.contains("--restore")).unwrap());
+    assert_eq!(keys_at_start(dir.path(), AIDB), 3, "the printed command must undo the restore");
+}
+
+#[test]
+fn invalid_backup_changes_nothing() {
+    let (backups, dir) = (data_dir_with(AIDB, "backup", 200), data_dir_with(AIDB, "old", 3));
+    shell(
+        backups.path(),
+        "head -c 500 dump.rdb > cut.rdb; touch empty.rdb; echo text > text; tar -czf text.tgz text
+         tar -czf good.tgz appendonlydir; head -c -6 good.tgz > cut.tgz
+         tar -cf no-base.tar --exclude '*.base.rdb' appendonlydir
+         tar -cf no-manifest.tar --exclude '*.manifest' appendonlydir dump.rdb
+         cp -r appendonlydir other; tar -cf two.tar appendonlydir other
+         sed -i s/backup:7/backup:x/ other/*.incr.aof; tar -cf flipped.tar other",
+    );
+    let list = || shell(dir.path(), "find . -type f | sort | xargs cksum; ls -a");
+    let before = list();
+    let cases = [
+        ("missing", "No such file"),
+        ("cut.rdb", "Corrupted data file cut.rdb"),
+        ("empty.rdb", "not an RDB file"),
+        ("text.tgz", "no RDB file and no AOF"),
+        ("cut.tgz", "unchanged"),
+        ("no-base.tar", "appendonly.aof.1.base.rdb: No such file"),
+        ("no-manifest.tar", "manifest of the AOF file"),
+        ("two.tar", "several datasets"),
+        ("flipped.tar", "Corrupted data file appendonly.aof.1.incr.aof"),
+        ("appendonlydir/appendonly.aof.1.base.rdb", "only one part"),
+    ];
+    for (name, error) in cases {
+        let path = backups.path().join(name);
+        assert_contains(&failure_of(dir.path(), &["--restore", path.to_str().unwrap()]), error);
+        assert_eq!(list(), before, "{name}");
+    }
+}
+
+#[test]
+fn restore_is_rejected_while_a_server_runs_and_on_a_cluster_node() {
+    let dir = data_dir_with(MEMORY, "old", 3);
+    for args in [MEMORY, AIDB] {
+        let _server = ServerProcess::aikv(dir.path(), args);
+        assert_contains(&failure_of(dir.path(), &["--restore", "dump.rdb"]), "stop it first");
+    }
+    let args = ["--cluster-enabled", "yes", "--restore", "dump.rdb"];
+    assert_contains(&failure_of(dir.path(), &args), "cluster node");
+    assert!(kept_dirs(dir.path()).is_empty());
+}
