@@ -77,7 +77,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Asks a server for its layout.
+    /// Fetches the layout from a server.
     ///
     /// # Errors
     /// Fails if the server takes part in a slot migration, during which a key may be on either node.

@@ -29,7 +29,7 @@ struct WatchedServer {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// The operator has asked for the end, but clients may still write to the source.
+    /// The operator has requested the end, but clients may still write to the source.
     Draining,
     /// The threads apply the rest of their streams.
     Finishing,
@@ -125,7 +125,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// Returns how many bytes of the streams the target lacks, or `None` while a snapshot is being copied.
+    /// Returns how many bytes of the streams are not applied yet, or `None` while a snapshot is being copied.
     fn lag_bytes(&self) -> Option<u64> {
         let lag =
             |watched: &WatchedServer| Some(watched.offset.saturating_sub(watched.progress.applied_offset()?));

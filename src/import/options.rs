@@ -7,7 +7,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
 
-/// What the import does besides copying keys that the target lacks.
+/// The treatment of existing keys and of later writes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImportMode {
     /// A key or function library that exists on the target is an error.
@@ -58,7 +58,7 @@ const TARGET: Side = Side {
     key: "to-key",
 };
 
-/// Returns true if the command line asks for an import instead of a server.
+/// Returns true if the command line selects an import instead of a server.
 pub(crate) fn is_requested(args: &[OsString]) -> bool {
     args.iter().any(|arg| arg.to_string_lossy().split('=').next() == Some("--import"))
 }

@@ -201,8 +201,8 @@ impl<'a> SnapshotWriter<'a> {
             let existing = connection.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?.into_strings();
             if !existing.iter().any(|code| code == source) {
                 return Err(format!(
-                    "{} rejected a function library: {error}. If the target has another version of it, delete \
-                     that with FUNCTION DELETE or use --replace",
+                    "{} rejected a function library: {error}. If the target has another version of it, \
+                     delete that with FUNCTION DELETE or use --replace",
                     connection.address()
                 ));
             }

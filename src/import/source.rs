@@ -90,7 +90,7 @@ impl Progress {
         self.applied_offset.get_or_init(|| AtomicU64::new(offset)).store(offset, Ordering::SeqCst);
     }
 
-    /// Asks the thread to apply what the source has written so far, and then to end.
+    /// Makes the thread apply the source's writes so far and then exit.
     pub(super) fn request_finish(&self) {
         self.should_finish.store(true, Ordering::SeqCst);
     }
@@ -122,7 +122,7 @@ impl fmt::Display for Source {
     }
 }
 
-/// Resolves the sources on the command line. A cluster node stands for all shards of its cluster.
+/// Resolves the sources on the command line. A cluster node represents all shards of its cluster.
 pub(super) fn discover(options: &ImportOptions) -> ImportResult<Vec<Source>> {
     let (mut sources, mut run_ids, mut deployments) = (Vec::new(), BTreeSet::new(), 0);
     for name in &options.sources {
@@ -272,7 +272,7 @@ impl ServerSource {
         Ok(report)
     }
 
-    /// Applies the replication stream from `start_offset` until the main thread asks for the end. Returns the
+    /// Applies the replication stream from `start_offset` until the main thread requests the end. Returns the
     /// number of keys that the source had at the last applied offset.
     fn follow(
         &self,
@@ -292,7 +292,7 @@ impl ServerSource {
                 progress.publish(offset, applier.client_writes());
                 link.send(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()]).map_err(link_lost)?;
                 if last_info.is_none() && progress.should_finish.load(Ordering::SeqCst) {
-                    // One INFO reply gives an offset and the key count at exactly that offset.
+                    // One INFO reply contains an offset and the key count at exactly that offset.
                     last_info = Some(self.poll(&mut self.connect()?)?);
                 }
             }

@@ -40,8 +40,8 @@ enum Kind {
     Write,
 }
 
-/// The commands that are not of the kind [`Kind::Write`]. The source may be a server that has commands which
-/// the command table lacks, so this table goes by name.
+/// The commands that are not of the kind [`Kind::Write`]. They are matched by name, because the source may
+/// have commands that AiKv does not.
 const KINDS: &[(&str, Kind)] = &[
     ("ping", Kind::Ignored),
     ("replconf", Kind::Ignored),
@@ -284,7 +284,7 @@ impl<'a> StreamApplier<'a> {
         keys.iter().try_for_each(|key| self.target.push(scratch_slot, &[b"UNLINK", &scratch_name(key)]))
     }
 
-    /// Gives the key `to` the value and expire time of `from`, or deletes it if `from` does not exist.
+    /// Copies the value and expire time of `from` to `to`, or deletes `to` if `from` does not exist.
     fn copy_key(&mut self, from: &[u8], to: &[u8]) -> ImportResult<()> {
         let Value::Bytes(payload) = self.target.call(from, &[b"DUMP", from])? else {
             return self.target.push(key_slot(to), &[b"UNLINK", to]);

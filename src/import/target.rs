@@ -56,7 +56,7 @@ impl TargetNode {
         let advice = match error.split(' ').next() {
             Some("BUSYKEY") => "The target or another source has this key. To overwrite it, use --replace",
             Some("MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN" | "READONLY") => {
-                "The target has failed over, is resharding or is down. Start the import again when it is stable"
+                "The target has failed over, is resharding or is down. Import again when it is stable"
             }
             Some("OOM") => "Raise maxmemory on the target",
             _ => "See the server log of the target",

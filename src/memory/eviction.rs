@@ -81,6 +81,13 @@ impl EvictionState {
         }
     }
 
+    /// Returns true if a write would be rejected with OOM. Unlike `out_of_memory`, the result is also current
+    /// on a server that receives no commands.
+    pub(crate) fn is_out_of_memory(&self, keyspace: &Keyspace, config: &Config) -> bool {
+        let cannot_evict = self.out_of_memory || scope_and_order(config.maxmemory_policy).is_none();
+        cannot_evict && self.excess_bytes(keyspace, config) > 0
+    }
+
     /// Schedules eviction for the end of this event loop iteration, for example after `maxmemory` changed.
     pub(crate) fn schedule_eviction(&mut self) {
         self.evicting = true;

@@ -17,7 +17,7 @@ struct DashboardData<'a> {
     columns: &'static [&'static str],
     rows: Vec<&'a Row>,
     show_keys: bool,
-    unhealthy_reason: Option<&'a str>,
+    unhealthy_reason: Option<String>,
     slowlog: Vec<SlowCommand<'a>>,
     /// The INFO fields, as an object that keeps their order.
     #[serde(serialize_with = "serialize_info")]
@@ -53,13 +53,18 @@ fn serialize_info<S: Serializer>(info: &str, serializer: S) -> Result<S::Ok, S::
 
 /// Renders the body of `/data`: the history rows newer than `since_ms` (Unix time), the slow log and the
 /// current INFO fields.
-pub(super) fn render_data(snapshot: &MetricsSnapshot, history: &MetricsHistory, since_ms: i64) -> String {
+pub(super) fn render_data(
+    snapshot: &MetricsSnapshot,
+    history: &MetricsHistory,
+    since_ms: i64,
+    now_ns: u64,
+) -> String {
     let data = DashboardData {
         timestamp_ms: snapshot.timestamp.as_ms(),
         columns: Row::NAMES,
         rows: history.rows_since(since_ms).collect(),
         show_keys: snapshot.access.show_keys,
-        unhealthy_reason: snapshot.unhealthy_reason.as_deref(),
+        unhealthy_reason: snapshot.health_failure(now_ns),
         slowlog: snapshot.slowlog.iter().map(SlowCommand::new).collect(),
         info: &snapshot.info,
     };

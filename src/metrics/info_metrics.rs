@@ -86,7 +86,7 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
     gauge("clients_in_timeout_table", "clients_in_timeout_table",
         "Number of blocked clients that have a timeout."),
     gauge("cluster_connections", "cluster_connections",
-        "Always 0: connections between cluster nodes are not counted."),
+        "Number of open connections to other cluster nodes."),
     gauge("cluster_current_epoch", "cluster_current_epoch", "Highest configuration epoch of any shard."),
     gauge("cluster_enabled", "cluster_enabled", "1 if cluster mode is enabled, otherwise 0."),
     gauge("cluster_known_nodes", "cluster_known_nodes", "Number of nodes in the cluster topology."),

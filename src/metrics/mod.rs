@@ -1,4 +1,4 @@
-//! Monitoring over HTTP: `/metrics`, `/health` and the dashboard. About once per second the main thread
+//! Monitoring over HTTP: `/metrics`, health checks and the dashboard. About once per second the main thread
 //! produces a [`MetricsSnapshot`]. The HTTP thread renders every response from the latest snapshot. This
 //! module works on bytes; `net::http` owns the sockets.
 
@@ -6,6 +6,7 @@ mod dashboard;
 pub(crate) mod history;
 mod info_metrics;
 pub(crate) mod prometheus;
+mod raft_metrics;
 pub(crate) mod routes;
 
 use crate::config::Secret;
@@ -19,7 +20,11 @@ pub(crate) struct MetricsSnapshot {
     /// The text of all INFO sections.
     pub info: String,
     /// Why the server is not ready for clients, or `None` if it is ready.
-    pub unhealthy_reason: Option<String>,
+    pub unready_reason: Option<String>,
+    /// Why `cluster_state` is `fail`, or `None` if it is `ok` or the server is standalone.
+    pub cluster_failure: Option<String>,
+    /// `None` on a standalone server.
+    pub raft: Option<RaftDurations>,
     pub access: HttpAccess,
     /// When the snapshot was taken.
     pub timestamp: UnixMs,
@@ -47,6 +52,34 @@ pub(crate) struct MetricsSnapshot {
     pub slowlog_len: usize,
     /// Names and values of the options in [`EXPORTED_OPTIONS`].
     pub options: Vec<(&'static str, String)>,
+}
+
+/// The main thread counts as stalled if the latest snapshot is older than this.
+const STALL_THRESHOLD_NS: u64 = 3_000_000_000;
+
+impl MetricsSnapshot {
+    /// Returns the reason for a failed check if the main thread has taken no snapshot for `threshold_ns`.
+    fn stall(&self, now_ns: u64, threshold_ns: u64) -> Option<String> {
+        let age_ns = now_ns.saturating_sub(self.mono_ns);
+        (age_ns > threshold_ns).then(|| format!("the server has been busy for {} s", age_ns / 1_000_000_000))
+    }
+
+    /// Returns why this server cannot serve clients at `now_ns`, or `None` if it can.
+    fn readiness_failure(&self, now_ns: u64) -> Option<String> {
+        self.stall(now_ns, STALL_THRESHOLD_NS).or_else(|| self.unready_reason.clone())
+    }
+
+    /// Like [`MetricsSnapshot::readiness_failure`], but also fails if any part of the cluster is down.
+    fn health_failure(&self, now_ns: u64) -> Option<String> {
+        self.readiness_failure(now_ns).or_else(|| self.cluster_failure.clone())
+    }
+}
+
+/// The latencies of a cluster node.
+#[derive(Default)]
+pub(crate) struct RaftDurations {
+    pub commits: Durations,
+    pub wal_fsyncs: Durations,
 }
 
 /// Access control settings of the HTTP port.

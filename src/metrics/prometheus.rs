@@ -30,7 +30,7 @@ impl MetricType {
 
 /// Groups samples by metric family, because the text format requires the samples of a family to be adjacent.
 #[derive(Default)]
-struct MetricsWriter {
+pub(super) struct MetricsWriter {
     families: BTreeMap<String, (MetricType, &'static str, String)>,
     /// The names and labels of the samples so far. Prometheus rejects a repeated series, and clients choose
     /// some labels, such as the address of a replica.
@@ -40,7 +40,7 @@ struct MetricsWriter {
 type Labels<'a> = &'a [(&'a str, &'a str)];
 
 impl MetricsWriter {
-    fn add(
+    pub(super) fn add(
         &mut self,
         name: &str,
         kind: MetricType,
@@ -134,7 +134,7 @@ const BUCKETS: u32 = 21;
 const RETIRED_SNAPSHOT_METRIC: &str = "aikv_figures_seconds";
 
 /// Renders the body of the `/metrics` response.
-pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> String {
+pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory, now_ns: u64) -> String {
     let mut text = MetricsWriter::default();
     let mut primary = PrimaryLabels::default();
     for InfoField { section, name, value } in info_fields(&snapshot.info) {
@@ -143,6 +143,8 @@ pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> St
             "Commandstats" => add_command_stats(&mut text, name, value),
             "Errorstats" => add_error_stats(&mut text, name, value),
             "Keyspace" => add_database(&mut text, name, value),
+            "Raft" => super::raft_metrics::add_raft_field(&mut text, name, value),
+            "Server" => add_certificate_expiry(&mut text, name, value),
             _ => {}
         }
         if let Some(metric) = INFO_METRICS.iter().find(|metric| metric.field == name) {
@@ -154,6 +156,7 @@ pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> St
     add_options(&mut text, snapshot);
     add_latencies(&mut text, snapshot);
     add_aikv_metrics(&mut text, snapshot, history);
+    add_health(&mut text, snapshot, now_ns);
     text.finish()
 }
 
@@ -472,11 +475,6 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
         snapshot.held_clients,
     );
     text.gauge(
-        "aikv_ready",
-        "0 while loading, shutting down or rejecting writes after a disk error, otherwise 1.",
-        u8::from(snapshot.unhealthy_reason.is_none()),
-    );
-    text.gauge(
         RETIRED_SNAPSHOT_METRIC,
         "Main thread time spent taking the latest metrics snapshot, in seconds.",
         snapshot.collection_ns as f64 / 1e9,
@@ -496,6 +494,28 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
         "Duration of AOF fsyncs, in seconds.",
         &snapshot.fsync_durations,
     );
+}
+
+fn add_certificate_expiry(text: &mut MetricsWriter, name: &str, value: &str) {
+    if let Some(usage) = name.strip_prefix("tls_").and_then(|name| name.strip_suffix("_cert_not_after")) {
+        let help = "Unix time at which the first certificate in the file expires, in seconds.";
+        let name = "aikv_tls_certificate_expiry_timestamp_seconds";
+        text.add(name, MetricType::Gauge, help, &[("certificate", usage)], value);
+    }
+}
+
+fn add_health(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, now_ns: u64) {
+    let is_healthy = snapshot.health_failure(now_ns).is_none();
+    text.gauge("aikv_ready", "1 if /health reports the server as ready, otherwise 0.", u8::from(is_healthy));
+    let age_s = now_ns.saturating_sub(snapshot.mono_ns) as f64 / 1e9;
+    let help = "Time since the main thread collected these metrics, in seconds.";
+    text.gauge("aikv_metrics_age_seconds", help, age_s);
+    if let Some(raft) = &snapshot.raft {
+        let help = "Time from the submission of a batch of writes until its commit, in seconds.";
+        add_seconds_histogram(text, "aikv_raft_commit_duration_seconds", help, &raft.commits);
+        let help = "Duration of fsync calls on the Raft WAL, in seconds.";
+        add_seconds_histogram(text, "aikv_raft_wal_fsync_duration_seconds", help, &raft.wal_fsyncs);
+    }
 }
 
 fn add_seconds_histogram(text: &mut MetricsWriter, name: &str, help: &'static str, durations: &Durations) {
@@ -522,7 +542,9 @@ mod tests {
         let fields: String = INFO_METRICS.iter().map(|metric| format!("{}:1\n", metric.field)).collect();
         let snapshot = MetricsSnapshot {
             info: fields + LABELED_FIELDS,
-            unhealthy_reason: None,
+            unready_reason: None,
+            cluster_failure: None,
+            raft: Some(Default::default()),
             access: HttpAccess::default(),
             timestamp: Default::default(),
             mono_ns: 0,
@@ -538,7 +560,7 @@ mod tests {
             slowlog_len: 0,
             options: Config::default().get_all(EXPORTED_OPTIONS),
         };
-        render(&snapshot, &MetricsHistory::default())
+        render(&snapshot, &MetricsHistory::default(), 0)
     }
 
     #[test]

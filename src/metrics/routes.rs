@@ -1,6 +1,6 @@
 //! HTTP request parsing, access control and routing for the metrics port: `/` (dashboard), `/data` (its
-//! JSON), `/metrics` (Prometheus) and `/health`. All routes are read-only, and every response closes its
-//! connection.
+//! JSON), `/metrics` (Prometheus), and the checks `/health`, `/readyz` and `/livez`. All routes are
+//! read-only, and every response closes its connection.
 
 use super::dashboard;
 use super::history::MetricsHistory;
@@ -12,8 +12,9 @@ use subtle::ConstantTimeEq;
 
 /// Maximum size of a request head in bytes. Request bodies are ignored.
 pub(crate) const REQUEST_MAX: usize = 8 * 1024;
-/// `/health` reports the main thread as stalled if the latest snapshot is older than this.
-const STALL_THRESHOLD_NS: u64 = 3_000_000_000;
+/// `/livez` fails if the main thread is blocked for this long. A restart loses more than a slow command does,
+/// so the limit is far above that for readiness.
+const LIVENESS_THRESHOLD_NS: u64 = 60_000_000_000;
 
 /// Serves HTTP requests from the latest [`MetricsSnapshot`].
 #[derive(Default)]
@@ -42,6 +43,14 @@ const CSP_HEADER: &str = "Content-Security-Policy: default-src 'none'; style-src
 impl Response {
     fn new(status: &'static str, body: impl Into<String>) -> Response {
         Response { status, content_type: TEXT, extra_headers: "", body: body.into() }
+    }
+
+    /// Returns the response of a health check that tests whether the server is in `state`.
+    fn probe(state: &str, failure: Option<String>) -> Response {
+        match failure {
+            Some(reason) => Response::new("503 Service Unavailable", format!("not {state}: {reason}\n")),
+            None => Response::new("200 OK", format!("{state}\n")),
+        }
     }
 
     /// Returns the status line and the headers.
@@ -150,32 +159,30 @@ impl Router {
     }
 
     fn get(&mut self, request: &Request<'_>, is_local: bool, now_ns: u64) -> Response {
-        let Some(snapshot) = &self.snapshot else {
-            return Response::new("503 Service Unavailable", "not ready: the server is starting\n");
-        };
         let (path, query) = request.path.split_once('?').unwrap_or((request.path, ""));
+        let Some(snapshot) = &self.snapshot else {
+            let failure = (path != "/livez").then(|| "the server is starting".to_owned());
+            return Response::probe(if failure.is_some() { "ready" } else { "alive" }, failure);
+        };
+        // Probes and load balancers connect from other hosts and send no credentials.
+        match path {
+            "/health" => return Response::probe("ready", snapshot.health_failure(now_ns)),
+            "/readyz" => return Response::probe("ready", snapshot.readiness_failure(now_ns)),
+            "/livez" => return Response::probe("alive", snapshot.stall(now_ns, LIVENESS_THRESHOLD_NS)),
+            _ => {}
+        }
         if let Some(rejection) = check_access(request, &snapshot.access, is_local, path) {
             return rejection;
         }
-        let snapshot_age_ns = now_ns.saturating_sub(snapshot.mono_ns);
         match path {
-            "/health" => match &snapshot.unhealthy_reason {
-                _ if snapshot_age_ns > STALL_THRESHOLD_NS => {
-                    let seconds = snapshot_age_ns / 1_000_000_000;
-                    let text = format!("not ready: the server has been busy for {seconds} s\n");
-                    Response::new("503 Service Unavailable", text)
-                }
-                Some(reason) => Response::new("503 Service Unavailable", format!("not ready: {reason}\n")),
-                None => Response::new("200 OK", "ready\n"),
-            },
             "/metrics" => {
                 let content_type = "text/plain; version=0.0.4; charset=utf-8";
-                Response { content_type, ..Response::new("200 OK", render(snapshot, &self.history)) }
+                Response { content_type, ..Response::new("200 OK", render(snapshot, &self.history, now_ns)) }
             }
             "/data" => {
                 self.last_poll = Some(MonoMs::from_ms(now_ns / 1_000_000));
                 let since = query.split('&').find_map(|part| part.strip_prefix("since=")?.parse().ok());
-                let body = dashboard::render_data(snapshot, &self.history, since.unwrap_or(0));
+                let body = dashboard::render_data(snapshot, &self.history, since.unwrap_or(0), now_ns);
                 Response { content_type: "application/json", ..Response::new("200 OK", body) }
             }
             "/" => {
@@ -186,7 +193,7 @@ impl Router {
                     ..Response::new("200 OK", dashboard::HTML)
                 }
             }
-            _ => Response::new("404 Not Found", "Not found. Try /, /metrics or /health.\n"),
+            _ => Response::new("404 Not Found", "Not found. Try /, /metrics, /health, /readyz or /livez.\n"),
         }
     }
 }
@@ -208,7 +215,7 @@ fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool, path
         return is_untrusted_host.then(|| Response::new("403 Forbidden", text));
     }
     let is_correct = |given: Vec<u8>| bool::from(given.ct_eq(password.as_bytes()));
-    if path == "/health" || basic_auth_password(request.authorization).is_some_and(is_correct) {
+    if basic_auth_password(request.authorization).is_some_and(is_correct) {
         return None;
     }
     let extra_headers = "WWW-Authenticate: Basic realm=\"AiKv\", charset=\"UTF-8\"\r\n";

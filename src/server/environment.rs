@@ -159,6 +159,8 @@ pub struct Environment {
     pub tls: Option<TlsContext>,
     /// Detects changes to the TLS files.
     pub tls_watch: CertWatcher,
+    /// When the loaded certificates expire.
+    pub(crate) tls_expiries: Vec<crate::tls::CertificateExpiry>,
     /// Idle connections cached by MIGRATE.
     pub migrate_conns: MigrateConnCache,
 }
@@ -175,6 +177,7 @@ impl Default for Environment {
             dial: no_network,
             tls: None,
             tls_watch: CertWatcher::default(),
+            tls_expiries: Vec::new(),
             migrate_conns: MigrateConnCache::default(),
         }
     }

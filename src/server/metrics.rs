@@ -9,7 +9,7 @@ use crate::command::key_specs::find_keys;
 use crate::command::spec::Flags;
 use crate::command::spec::access::NOT_KEY;
 use crate::command::table::Command;
-use crate::metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot};
+use crate::metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot, RaftDurations};
 use crate::resp::{Args, ReplyMark, request_len};
 use crate::stats::histogram::Durations;
 use crate::stats::hotkeys::CommandUsage;
@@ -56,7 +56,12 @@ impl Server {
         };
         MetricsSnapshot {
             info: info::all_sections(self, access.show_keys) + &self.cluster_info(),
-            unhealthy_reason: self.unhealthy_reason(),
+            unready_reason: self.unready_reason(),
+            cluster_failure: self.cluster_failure(),
+            raft: self.cluster.as_ref().map(|cluster| RaftDurations {
+                commits: cluster.stats.commits.clone(),
+                wal_fsyncs: cluster.stats.wal_fsyncs.clone(),
+            }),
             timestamp: UnixMs::from_ms(self.time.clock.wall_ms()),
             mono_ns: start_ns,
             commands,
@@ -83,24 +88,6 @@ impl Server {
     /// Returns the CLUSTER INFO fields as an INFO section, or an empty string outside cluster mode.
     fn cluster_info(&self) -> String {
         cluster::info_text(self).map_or_else(String::new, |text| format!("\r\n# Cluster\r\n{text}"))
-    }
-
-    /// Returns why the server is not ready for clients, or `None` if it is ready.
-    fn unhealthy_reason(&self) -> Option<String> {
-        if let Some(load) = self.load.as_ref().filter(|_| self.is_loading()) {
-            let progress = load.progress();
-            let percent = progress.loaded_bytes * 100 / progress.total_bytes.max(1);
-            return Some(format!("loading data, {percent}% done"));
-        }
-        if self.is_loading() {
-            return Some("loading data".to_owned());
-        }
-        if self.lifecycle.pending_shutdown().is_some() {
-            return Some("shutting down".to_owned());
-        }
-        self.persistence
-            .write_rejection(&self.config)
-            .map(|error| error.trim_start_matches("MISCONF ").to_owned())
     }
 
     /// Records a command for hot key tracking. A HOTKEYS session sees all commands; the dashboard sees only

@@ -17,6 +17,7 @@ pub(crate) mod migrate_conn;
 mod notify;
 mod persistence;
 mod process;
+mod readiness;
 pub(crate) mod replication;
 pub(crate) mod scripting;
 mod shutdown;

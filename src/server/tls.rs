@@ -11,6 +11,8 @@ impl Server {
         // Record the file versions first, so that a change during loading triggers another reload.
         let versions = tls::file_versions(&self.config);
         self.env.tls = TlsContext::load(&self.config)?;
+        self.env.tls_expiries =
+            self.env.tls.iter().flat_map(|_| tls::certificate_expiries(&self.config)).collect();
         self.env.tls_watch.mark_loaded(versions);
         // Cached MIGRATE connections use the old certificates or no TLS.
         self.env.migrate_conns = Default::default();

@@ -3,6 +3,7 @@
 
 mod ciphers;
 mod client_only;
+mod expiry;
 mod pem;
 mod stream;
 #[cfg(test)]
@@ -15,6 +16,7 @@ use crate::config::{Config, TlsAuthClients};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 pub(crate) use client_only::ClientFiles;
+pub(crate) use expiry::{CertificateExpiry, certificate_expiries};
 use pem::PemFile;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;

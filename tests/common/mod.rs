@@ -76,3 +76,13 @@ pub fn must_have_redis(program: &str, version: &str) -> bool {
     }
     found.starts_with(&expected)
 }
+
+/// Sends an HTTP GET request to a local port and returns the complete response.
+pub fn http_get(port: u16, path: &str) -> String {
+    use std::io::{Read, Write};
+    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).expect("the port is open");
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n").expect("send the request");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("read the response");
+    response
+}

@@ -19,16 +19,6 @@ use std::path::{Path, PathBuf};
 
 /// Values that differ between Redis 7.4 and 8.10, as (command, column, value in 7.4).
 const LEVEL_7_4: &[(&str, &str, &str)] = &[
-    // Redis 8.0 allows these while loading.
-    ("CLUSTER COUNT-FAILURE-REPORTS", "flags", "admin,stale"),
-    ("CLUSTER INFO", "flags", "stale"),
-    ("CLUSTER KEYSLOT", "flags", "stale"),
-    ("CLUSTER LINKS", "flags", "stale"),
-    ("CLUSTER MYID", "flags", "stale"),
-    ("CLUSTER MYSHARDID", "flags", "stale"),
-    ("CLUSTER NODES", "flags", "stale"),
-    ("CLUSTER REPLICAS", "flags", "admin,stale"),
-    ("CLUSTER SLAVES", "flags", "admin,stale"),
     // Later versions remove `denyoom` from these.
     ("HEXPIRE", "flags", "write,denyoom,fast"),
     ("HEXPIREAT", "flags", "write,denyoom,fast"),
@@ -188,8 +178,8 @@ fn key_spec_text(spec: &KeySpec) -> String {
     format!("{begin}>{find}:{}", flags.collect::<Vec<_>>().join("+"))
 }
 
-/// Commands that exist in neither Redis nor Valkey. Cluster nodes send them to each other.
-const AIKV_ONLY: &[&str] = &["CLUSTER INVITE", "CLUSTER TRIMSLOTS"];
+/// Commands that exist in neither Redis nor Valkey.
+const AIKV_ONLY: &[&str] = &["CLUSTER INVITE", "CLUSTER RAFT", "CLUSTER TRIMSLOTS"];
 
 #[test]
 fn specs_match_redis_reference_data() {

@@ -134,6 +134,29 @@ fn assert_well_formed(text: &str) {
 }
 
 #[test]
+fn readiness_fails_while_requests_fail_but_liveness_does_not() {
+    let fixture = MetricsServer::start(&["--enable-debug-command", "yes"]);
+    let mut client = fixture.server.connect();
+    let cases = [
+        ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "the link to the primary is down"),
+        ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "used memory exceeds maxmemory"),
+        ("CONFIG SET min-replicas-to-write 1", "CONFIG SET min-replicas-to-write 0", "fewer replicas"),
+        ("DEBUG SLEEP 100", "", "the server has been busy"),
+    ];
+    for (cause, remedy, reason) in cases {
+        let mut other = fixture.server.connect();
+        other.send_raw(format!("{cause}\r\n").as_bytes());
+        assert!(fixture.wait_for("/readyz", reason).starts_with("HTTP/1.1 503 "));
+        assert!(fixture.get("/health").contains(reason) && fixture.get("/data").contains(reason));
+        assert!(fixture.get("/metrics").contains("\naikv_ready 0\n"));
+        assert!(fixture.get("/livez").ends_with("\r\nalive\n"));
+        if !remedy.is_empty() {
+            client.line(remedy);
+        }
+    }
+}
+
+#[test]
 fn malformed_and_idle_requests_do_not_block_others() {
     let _serial = serial_guard();
     let fixture = MetricsServer::start(&[]);

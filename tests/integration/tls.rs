@@ -597,3 +597,15 @@ fn import_uses_tls_on_both_sides() {
     assert_eq!(import("--from-cacert ca.crt --from-cert client.crt --from-key client.key"), "");
     assert_eq!(target.process.connect().line("GET a"), Reply::Text("1".into()));
 }
+
+#[test]
+fn certificate_expiry_is_exported_and_follows_reload() {
+    let ((dir, issuer), port) = (certificate_dir(), free_port());
+    let server = start(dir.path(), &["--metrics-port", &port.to_string()]);
+    let mut renewed = params("server");
+    renewed.not_after = date_time_ymd(2100, 1, 1);
+    certificate(dir.path(), &issuer, "renewed", &renewed);
+    server.process.connect().line("CONFIG SET tls-cert-file renewed.crt tls-key-file renewed.key");
+    let sample = "aikv_tls_certificate_expiry_timestamp_seconds{certificate=\"server\"} 4102444800";
+    wait_until("the new expiry time", || crate::common::http_get(port, "/metrics").contains(sample));
+}

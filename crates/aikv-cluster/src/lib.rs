@@ -16,6 +16,7 @@
 
 #[cfg(test)]
 mod format_tests;
+pub mod health;
 pub mod ids;
 #[cfg(any(test, feature = "test-util"))]
 pub mod linearizability;

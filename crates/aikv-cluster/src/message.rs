@@ -1,6 +1,7 @@
 //! Wire format of node-to-node messages. The transport authenticates the sender and frames each message.
 //! Decoding still treats the bytes as untrusted and rejects malformed input.
 
+use crate::health::NodeReport;
 use crate::ids::{GroupId, LogIndex, MemberId, MigrationId, NodeId, ShardId, Term};
 use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
 use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
@@ -42,6 +43,8 @@ pub enum ClusterMessage {
     /// The host at which the sender reached the receiver. Sent when that host differs from the receiver's
     /// host in the topology.
     ObservedAddress(String),
+    /// The state of the sender's Raft members, for monitoring.
+    NodeReport(NodeReport),
     /// A Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
     Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },
     /// Data of an atomic slot migration, from the source primary to the target primary.
@@ -92,6 +95,7 @@ impl ClusterMessage {
             | ClusterMessage::TransferLeadership { .. } => false,
             ClusterMessage::TakeoverIntent
             | ClusterMessage::ObservedAddress(_)
+            | ClusterMessage::NodeReport(_)
             | ClusterMessage::MigrationAck { .. } => false,
         }
     }
@@ -188,6 +192,10 @@ impl ClusterMessage {
                 push_u64s(bytes, &[shard_id.get(), member_id.0]);
             }
             ClusterMessage::TakeoverIntent => bytes.push(b'o'),
+            ClusterMessage::NodeReport(report) => {
+                bytes.push(b'R');
+                serde_json::to_writer(bytes, report).expect("a report has no map keys that could fail");
+            }
             ClusterMessage::ObservedAddress(host) => {
                 bytes.push(b'w');
                 bytes.extend_from_slice(host.as_bytes());
@@ -241,6 +249,7 @@ impl ClusterMessage {
                 member_id: MemberId(reader.read_u64()?),
             },
             b'o' => ClusterMessage::TakeoverIntent,
+            b'R' => ClusterMessage::NodeReport(serde_json::from_slice(reader.0).ok()?),
             b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
             b'p' => {
                 let is_sharded = reader.read_u8()? != 0;

@@ -301,6 +301,7 @@ impl RaftThread {
                 tick_us = now_us;
                 self.maybe_retry_listen(now_us);
                 self.time_out_handshakes(now_us);
+                self.publish_connection_count();
                 self.reconcile_addresses(now_us);
                 self.multi_raft.tick(now_us, &mut output);
             }
@@ -383,6 +384,7 @@ impl RaftThread {
             self.submit_wal_job(WalJob::RemoveMember { group_id, member_id });
         }
         output.obsolete_files.into_iter().for_each(|path| self.submit_wal_job(WalJob::RemoveSnapshot(path)));
+        output.log_warnings.iter().for_each(|line| log::warn!("{line}"));
         output.log_lines.iter().for_each(|line| log::info!("{line}"));
         if !output.events.is_empty() {
             // Sending fails only if the main thread has exited.

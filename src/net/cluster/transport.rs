@@ -43,6 +43,11 @@ impl RaftThread {
         timed_out.into_iter().for_each(|id| self.close(id, None));
     }
 
+    pub(super) fn publish_connection_count(&self) {
+        let open = self.connections.values().filter(|conn| conn.state == ConnState::Open).count();
+        self.raft_status.connections.store(open as u64, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Retries binding the cluster port if it was in use. Outgoing connections work without it.
     pub(super) fn maybe_retry_listen(&mut self, now_us: u64) {
         if self.listener.is_some() || self.listen_retry_at_us.is_some_and(|at_us| now_us < at_us) {

@@ -134,6 +134,7 @@ impl Server {
         self.submit_executed_writes();
         self.reset_slot_migrations();
         let Some(cluster) = &mut self.cluster else { return };
+        cluster.stats.on_step_down();
         if let Some(sink) = cluster.shard.step_down() {
             for index in self.clients.held_indexes() {
                 self.close_client(index, CloseMode::Now);
@@ -165,6 +166,8 @@ impl Server {
                 {
                     let commands = Bytes::from(std::mem::take(&mut entry));
                     self.track_writes_for_export(&commands);
+                    let now_ns = self.time.now.mono_ns;
+                    self.with_cluster(|cluster| cluster.stats.on_submitted(offset, now_ns));
                     self.send_apply_result(ApplyResult::Executed { term, commands, end_offset: offset.0 });
                 }
             }
@@ -179,6 +182,10 @@ impl Server {
 
     /// Releases the replies that were waiting for the replication stream to commit up to `offset`.
     fn on_writes_committed(&mut self, offset: ReplOffset) {
+        let now_ns = self.time.now.mono_ns;
+        let latency_ns =
+            self.cluster.as_mut().map_or(0, |cluster| cluster.stats.on_committed(offset, now_ns));
+        self.record_latency("raft-commit", latency_ns / 1_000_000);
         if let Some(sink) = self.cluster.as_ref().and_then(|cluster| cluster.shard.sink()) {
             self.repl_stream.ack(sink, SinkAck::Fsynced(offset));
             self.clients.release_held_replies(self.repl_stream.durable_offset());
@@ -266,6 +273,7 @@ impl Server {
     pub(crate) fn on_raft_snapshot_loaded(&mut self, repl_id: String, offset: ReplOffset) {
         let repl_id = if repl_id.is_empty() { new_repl_id() } else { repl_id };
         self.reset_repl_stream(repl_id, offset);
+        self.with_cluster(|cluster| cluster.stats.snapshots_loaded += 1);
         self.repl_stream.mark_shared();
         self.restart_aof_if_stopped();
         self.refresh_derived_state();
@@ -285,6 +293,7 @@ impl Server {
             let saving = self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file));
             if let Err(error) = &saving {
                 log::warn!("Failed to start a Raft snapshot: {error}");
+                self.with_cluster(|cluster| cluster.stats.snapshots_failed += 1);
             }
             saving.is_ok()
         });
@@ -302,6 +311,8 @@ impl Server {
         if let Some(cluster) = &mut self.cluster
             && let Some((request_id, file)) = cluster.snapshots.finish()
         {
+            cluster.stats.snapshots_saved += u64::from(saved);
+            cluster.stats.snapshots_failed += u64::from(!saved);
             if let Some(metadata) = file.metadata().ok().filter(|_| saved) {
                 cluster.raft_status.snapshot_bytes.store(metadata.len(), Ordering::Relaxed);
             }

@@ -180,6 +180,7 @@ impl Server {
             cluster.set_provisional_topology(topology);
         }
         let raft_status = Arc::clone(&cluster.raft_status);
+        multi_raft.publish_shard_id(&raft_status);
         let fsync_always = Arc::clone(&cluster.fsync_always);
         log::info!("Starting in cluster mode with node ID {my_id}");
         self.cluster = Some(Box::new(cluster));

@@ -86,8 +86,8 @@ impl Server {
         let (dir, files) = (self.config.dir.display(), files.join(" and "));
         if node_file::find_node_dirs().is_empty() {
             return Err(format!(
-                "data_dir {dir} contains {files} with data, which a cluster node does not load. Start the node \
-                 in an empty directory, and copy the data into the cluster with aikv --import (see \
+                "data_dir {dir} contains {files} with data, which a cluster node does not load. Start \
+                 the node in an empty directory, and copy the data into the cluster with aikv --import (see \
                  docs/migrating-from-redis.md). To serve these files, start without cluster-enabled"
             ));
         }
@@ -110,13 +110,13 @@ impl Server {
             let port = node.port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
             if node.needs_cluster_enabled && node.port == Some(self.identifying_port()) {
                 return Err(format!(
-                    "{path} contains the data of a cluster node, which a standalone server does not load. Set \
-                     cluster-enabled yes to start that node, or choose another data_dir"
+                    "{path} contains the data of a cluster node, which a standalone server does not load. \
+                     Set cluster-enabled yes to start that node, or choose another data_dir"
                 ));
             }
             log::warn!(
-                "Starting as a standalone server, without the data of the cluster node in {path}. To start that \
-                 node instead, use {port} and cluster-enabled yes"
+                "Starting as a standalone server, without the data of the cluster node in {path}. To \
+                 start that node instead, use {port} and cluster-enabled yes"
             );
         }
         Ok(())

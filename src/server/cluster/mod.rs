@@ -12,12 +12,14 @@
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
+//! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: startup checks for the files of the other mode. `wal_fsync`: WAITAOF.
 
 mod apply;
 mod bootstrap;
 mod data_files;
 mod events;
+mod health;
 pub(crate) mod meet;
 pub(crate) mod replica_migration;
 pub(crate) mod route_error;
@@ -34,6 +36,7 @@ use crate::config::PrimaryAddress;
 use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
+use aikv_cluster::ids::NodeId;
 use aikv_cluster::multi_raft::ClusterRequest;
 
 impl Server {
@@ -46,7 +49,11 @@ impl Server {
     /// Returns the client address of this shard's primary if this node is a replica and the primary is known.
     pub(super) fn shard_primary(&self) -> Option<PrimaryAddress> {
         let cluster = self.cluster.as_ref().filter(|cluster| cluster.shard.term().is_none())?;
-        let primary = cluster.recorded_primary().filter(|name| *name != cluster.my_id())?;
+        // A node with a full disk cannot apply topology changes, so its topology may still name itself.
+        let health = cluster.raft_status.health();
+        let leader = || health.groups.get(&cluster.shard_id()?.group_id())?.leader.as_ref();
+        let is_other = |name: &&NodeId| *name != cluster.my_id();
+        let primary = cluster.recorded_primary().filter(is_other).or_else(|| leader().filter(is_other))?;
         let address = &cluster.topology().nodes.get(primary)?.address;
         Some(PrimaryAddress {
             host: address.host.clone(),

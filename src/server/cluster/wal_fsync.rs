@@ -5,7 +5,7 @@ use crate::propagation::ReplOffset;
 use crate::server::Server;
 use aikv_cluster::raft_group::FsyncedOffsets;
 
-/// What the primary knows about the fsyncs of its shard.
+/// The primary's record of the fsyncs in its shard.
 #[derive(Default)]
 pub(crate) struct WalFsyncs {
     /// A client waits for an fsync that no barrier covers yet.

@@ -202,7 +202,12 @@ fn failover_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, reply) = (&*ctx.server, &mut ctx.client.reply);
-    if let Some(PrimaryAddress { host, port }) = server.shard_primary() {
+    // A node that has stepped down is a replica, even while no successor is known.
+    let unknown = || PrimaryAddress { host: "?".to_owned(), port: 0 };
+    let has_no_primary = server.cluster.as_ref().is_some_and(|cluster| cluster.is_stale());
+    if let Some(PrimaryAddress { host, port }) =
+        server.shard_primary().or_else(|| has_no_primary.then(unknown))
+    {
         reply.array(5);
         reply.bulk_str("slave");
         reply.bulk_str(&host);

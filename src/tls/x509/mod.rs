@@ -50,6 +50,11 @@ pub(super) struct Validity {
 }
 
 impl Validity {
+    /// Returns the end of the period, as Unix time in seconds.
+    pub(crate) fn not_after_s(&self) -> i64 {
+        self.not_after_s
+    }
+
     /// Compares a Unix time in seconds with the period: `Less` if before, `Equal` if within and `Greater` if
     /// after.
     pub(crate) fn compare(&self, seconds: u64) -> Ordering {

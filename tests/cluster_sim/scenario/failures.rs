@@ -165,10 +165,15 @@ pub fn run_with_stalled_disk(seed: u64) -> Result<SimStats, String> {
         if is_replaced {
             append_to_all(stalled)?;
         }
-        for _ in 0..50 {
+        const LAST_ROUND: usize = 49;
+        for round in 0..=LAST_ROUND {
             for idx in (0..size).filter(|idx| *idx != stalled && config.shards > 1) {
                 let info = call(idx, &["CLUSTER", "INFO"])?.text();
-                if !info.contains("cluster_state:ok") {
+                let is_marked_failed =
+                    !is_replaced && call(idx, &["CLUSTER", "NODES"])?.text().contains("fail");
+                // A primary without a replica acknowledges no write, which the others must eventually report.
+                let is_ok = info.contains("cluster_state:ok");
+                if is_marked_failed || (is_ok != is_replaced && (is_replaced || round == LAST_ROUND)) {
                     return Err(format!("node {idx}, while the disk of node {stalled} is stalled: {info}"));
                 }
             }

@@ -5,6 +5,7 @@
 mod commands;
 mod failover;
 pub mod harness;
+mod health;
 mod import;
 mod membership;
 mod slots;

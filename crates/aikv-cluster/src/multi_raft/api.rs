@@ -1,6 +1,7 @@
 //! The interface between [`MultiRaft`](super::MultiRaft) and the server: requests from the main thread,
 //! events for the main thread, the work for the Raft thread, and the status that both threads share.
 
+use crate::health::ClusterHealth;
 use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId};
 use crate::message::ClusterMessage;
 use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
@@ -108,6 +109,8 @@ pub struct MultiRaftReady {
     pub events: Vec<ClusterEvent>,
     /// Lines for the server log.
     pub log_lines: Vec<String>,
+    /// Lines for the server log at the warning level.
+    pub log_warnings: Vec<String>,
 }
 
 /// Status that the Raft thread and the main thread share without exchanging messages. The Raft thread writes
@@ -139,9 +142,22 @@ pub struct SharedRaftStatus {
     pub followers: Mutex<Vec<Follower>>,
     /// Set by the main thread to receive [`ClusterEvent::FollowersAdvanced`].
     pub watch_followers: AtomicBool,
+    /// The replication offset and the loading state, for the node's report. Written by the main thread.
+    pub repl_offset: AtomicU64,
+    pub is_loading: AtomicBool,
+    /// The ID of the shard whose data this node stores. After a restart, the topology may be older.
+    pub shard_id: AtomicU64,
+    /// Number of open connections to other nodes. Written by the transport.
+    pub connections: AtomicU64,
+    pub(super) health: Mutex<Arc<ClusterHealth>>,
 }
 
 impl SharedRaftStatus {
+    /// Returns the latest assessment of the cluster, which is refreshed several times per second.
+    pub fn health(&self) -> Arc<ClusterHealth> {
+        self.health.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+    }
+
     /// Returns the shard's leader, or `None` if no leader is in contact.
     pub fn leader_id(&self) -> Option<MemberId> {
         MemberId::from_raw(self.leader_id.load(Ordering::Relaxed))

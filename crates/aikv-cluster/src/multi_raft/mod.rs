@@ -10,6 +10,7 @@
 //! - `reconcile`: reactions to topology changes.
 //! - `proposals`: pending topology proposals.
 //! - `status`: refreshes the shared status.
+//! - `health`: exchanges the reports from which the health of all groups is derived.
 //! - `takeover`: forced recovery after the permanent loss of a quorum.
 //! - `failure_detector`: node liveness and the metadata leader's periodic checks.
 //! - `backpressure`: write stalls and failover from a slow disk.
@@ -20,6 +21,7 @@ mod api;
 mod backpressure;
 mod failure_detector;
 mod groups;
+mod health;
 mod merge;
 mod meta_group;
 mod proposals;
@@ -114,6 +116,7 @@ pub struct MultiRaft {
     last_cron_us: u64,
     now_us: u64,
     status_times: StatusTimes,
+    health: health::HealthState,
     /// The last value sent in [`ClusterEvent::WalFsynced`].
     reported_fsyncs: crate::raft_group::FsyncedOffsets,
     /// When this node was last a replica, or `None` if it has not been one since startup.
@@ -157,6 +160,7 @@ impl MultiRaft {
             last_cron_us: 0,
             now_us,
             status_times: StatusTimes::new(now_us),
+            health: health::HealthState::default(),
             reported_fsyncs: Default::default(),
             last_replica_us: None,
             writes_stalled: false,
@@ -194,6 +198,7 @@ impl MultiRaft {
         let gap_us = now_us.saturating_sub(self.now_us);
         if gap_us > PAUSE_THRESHOLD_US {
             self.detector.skip_pause(gap_us);
+            self.health.monitor.skip_pause(gap_us, now_us);
         }
         if gap_us > LEADERLESS_TIMEOUT_US {
             self.groups.data_mut().reset_staleness_probe();
@@ -228,7 +233,10 @@ impl MultiRaft {
 
     /// Handles a message from the node `from`.
     pub fn handle_message(&mut self, from: &NodeId, message: ClusterMessage, ready: &mut MultiRaftReady) {
-        self.detector.record_message(from, self.now_us);
+        // A report is no sign of life, because a node with a stalled disk still sends it.
+        if !matches!(message, ClusterMessage::NodeReport(_)) {
+            self.detector.record_message(from, self.now_us);
+        }
         self.track_file_in_message(&message);
         match message {
             ClusterMessage::Raft { group_id, envelope } => {
@@ -256,6 +264,7 @@ impl MultiRaft {
                 self.on_leader_probe(from, node_id, proposal, ready)
             }
             ClusterMessage::TakeoverIntent => self.on_takeover_intent(from),
+            ClusterMessage::NodeReport(report) => self.on_node_report(from, report, ready),
             ClusterMessage::ObservedAddress(host) => ready.events.push(ClusterEvent::ObservedAddress(host)),
             ClusterMessage::Publish { channel, message, is_sharded } => {
                 ready.events.push(ClusterEvent::Publish { channel, message, is_sharded });
@@ -421,10 +430,7 @@ impl MultiRaft {
     }
 
     fn log_event(&self, group_id: GroupId, event: GroupEvent, ready: &mut MultiRaftReady) {
-        let group_name = match group_id.shard_id() {
-            Some(shard_id) => format!("shard {shard_id:x}"),
-            None => "the metadata group".to_owned(),
-        };
+        let group_name = crate::health::group_name(group_id);
         let line = match event {
             GroupEvent::Elected { term, may_have_lost_writes: false } => {
                 format!("Elected leader of {group_name} in term {term}")

@@ -47,6 +47,7 @@ impl MultiRaft {
         self.groups.data_mut().set_snapshot_bytes(status.snapshot_bytes.load(Ordering::Relaxed));
         self.update_write_stall(ready);
         self.report_fsyncs(ready);
+        self.publish_health(status, ready);
         let is_watched = status.watch_followers.load(Ordering::SeqCst);
         if is_watched || self.now_us >= self.status_times.refreshed_us + STATUS_INTERVAL_US {
             self.status_times.refreshed_us = self.now_us;

@@ -24,6 +24,7 @@ mod logger;
 mod membership;
 pub mod message;
 mod recovery;
+mod report;
 pub mod safety_rules;
 pub mod storage;
 

@@ -12,8 +12,11 @@
 //! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
 //! commands, so AOF tools can read a shard's segments.
 
+mod fsync_times;
 #[cfg(test)]
 mod tests;
+
+pub use fsync_times::take_fsync_times_us;
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
@@ -673,7 +676,10 @@ impl Wal {
 /// would prove nothing. The other nodes continue, and this node recovers the missing entries from them after
 /// a restart.
 pub fn sync_or_exit(segment: &File, dir: &Path) {
-    if let Err(error) = file::fdatasync(segment) {
+    let started_us = aikv_sys::clock::boot_time_us();
+    let result = file::fdatasync(segment);
+    fsync_times::record(aikv_sys::clock::boot_time_us() - started_us);
+    if let Err(error) = result {
         if let Err(error) = mark_possible_loss(dir) {
             log::error!("Failed to record the fsync failure in {}: {error}", dir.join("node").display());
         }

@@ -39,6 +39,7 @@ pub struct ClusterState {
     /// True if the WAL must be fsynced before entries are acknowledged (`appendfsync always`). Read by the
     /// WAL writer thread.
     pub fsync_always: Arc<AtomicBool>,
+    pub(crate) stats: super::health::RaftStats,
     pub(super) wal_fsyncs: super::wal_fsync::WalFsyncs,
     my_id: NodeId,
     cluster_secret: String,
@@ -69,6 +70,7 @@ impl ClusterState {
             replica_migration: ReplicaMigrationState::default(),
             raft_status: Arc::default(),
             fsync_always: Arc::default(),
+            stats: Default::default(),
             wal_fsyncs: Default::default(),
             my_id: identity.node_id.clone(),
             cluster_secret: identity.cluster_secret.clone(),

@@ -187,6 +187,11 @@ impl ShardState {
         self.has_uncommitted_writes = false;
     }
 
+    /// Returns the index of the last applied entry, or `None` if this node has executed writes since then.
+    pub(crate) fn applied_index(&self) -> Option<LogIndex> {
+        self.applied_index
+    }
+
     /// Returns the log position that a snapshot of the keyspace would have, or `None` if it is unknown.
     pub(crate) fn snapshot_source(&self) -> Option<SnapshotSource> {
         self.term().map(SnapshotSource::Primary).or(self.applied_index.map(SnapshotSource::Applied))

@@ -9,6 +9,7 @@ use crate::config::EndpointType;
 use crate::resp::Reply;
 use crate::server::cluster::state::ClusterState;
 use crate::server::{Server, ServerCtx};
+use aikv_cluster::health::NodeReport;
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::topology::{ClusterNode, NodeAddress, Shard, Topology};
 use aikv_sys::util::hash_slot::{self, SLOTS};
@@ -59,6 +60,8 @@ const HELP: &[&str] = &[
     "    Return the ID of this node's shard.",
     "NODES",
     "    List all nodes, one per line.",
+    "RAFT",
+    "    List the Raft groups with their state, voters and witnesses.",
     "REPLICAS <node>",
     "    List the replicas of a primary.",
     "REPLICATE <node>",
@@ -139,7 +142,7 @@ pub(super) fn format_id(id: impl std::fmt::LowerHex) -> String {
 }
 
 pub(super) fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let name = format_id(cluster_state(ctx)?.shard_id().map_or(0, ShardId::get));
+    let name = format_id(cluster_state(ctx)?.raft_status.shard_id.load(Ordering::Relaxed));
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
@@ -303,7 +306,12 @@ pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
 pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
-    let offset = server.repl_stream.end_offset().0 as i64;
+    let local = NodeReport {
+        repl_offset: server.repl_stream.end_offset().0,
+        is_loading: server.is_loading(),
+        members: Vec::new(),
+    };
+    let health = cluster.raft_status.health();
     reply.array(topology.shards.len());
     for (id, shard) in &topology.shards {
         let ranges = topology.slot_ranges(*id);
@@ -316,7 +324,8 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.array(nodes.len());
         for (name, node) in nodes {
             let role = if topology.is_primary(name) { "master" } else { "replica" };
-            write_shard_node(server.endpoint(&node.address), name, node, role, offset, reply);
+            let report = if name == cluster.my_id() { Some(&local) } else { health.nodes.get(name) };
+            write_shard_node(server.endpoint(&node.address), name, node, role, report, reply);
         }
     }
     Ok(Outcome::Done)
@@ -327,7 +336,7 @@ fn write_shard_node(
     name: &str,
     node: &ClusterNode,
     role: &str,
-    offset: i64,
+    report: Option<&NodeReport>,
     reply: &mut Reply,
 ) {
     let NodeAddress { hostname, port, tls_port, .. } = &node.address;
@@ -344,13 +353,20 @@ fn write_shard_node(
         field("hostname", hostname);
     }
     field("role", role);
-    field("health", if node.failed { "fail" } else { "online" });
+    field(
+        "health",
+        match report {
+            _ if node.failed => "fail",
+            Some(report) if report.is_loading => "loading",
+            _ => "online",
+        },
+    );
     for (name, port) in ports {
         reply.bulk_str(name);
         reply.int(i64::from(port));
     }
     reply.bulk_str("replication-offset");
-    reply.int(offset);
+    reply.int(report.map_or(0, |report| report.repl_offset as i64));
 }
 
 pub(super) fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -389,10 +405,8 @@ pub(crate) fn info_text(server: &Server) -> Option<String> {
     let cluster = server.cluster.as_deref()?;
     let topology = cluster.topology();
     let assigned = topology.slot_owners.iter().filter(|owner| owner.is_some()).count();
-    let failing = topology.failed_slot_count();
-    let is_topology_stale = cluster.raft_status.is_topology_stale.load(Ordering::Relaxed);
-    let is_ok = server.is_cluster_up() && failing == 0 && !is_topology_stale;
-    let state = if is_ok { "ok" } else { "fail" };
+    let failing = cluster.failed_slot_count();
+    let state = if server.cluster_failure().is_none() { "ok" } else { "fail" };
     let size = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
     let epoch = topology.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
     let my_epoch = topology.shard_of(cluster.my_id()).map_or(0, |(_, shard)| shard.epoch);

@@ -6,11 +6,13 @@
 //! - `info`: subcommands that report the cluster's state.
 //! - `admin`: subcommands that change the topology.
 //! - `migration`: atomic slot migration.
+//! - `raft`: CLUSTER RAFT and INFO raft.
 //! - `slot_stats`: CLUSTER SLOT-STATS.
 
 mod admin;
 mod info;
 mod migration;
+pub(crate) mod raft;
 mod slot_stats;
 
 pub(crate) use info::{info_text, parse_slot};
@@ -24,10 +26,9 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_cluster::topology::TopologyError;
 
 const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
-const TOPOLOGY_READ: Flags = Flags::STALE;
+const TOPOLOGY_READ: Flags = Flags::LOADING.with(Flags::STALE);
 const SLOT_KEYS_READ: Flags = Flags::STALE.with(Flags::REVEALS_DATA);
-const LOADING: Flags = Flags::LOADING.with(Flags::STALE);
-const ADMIN: Flags = Flags::ADMIN.with(Flags::STALE);
+const ADMIN: Flags = Flags::ADMIN.with(TOPOLOGY_READ);
 const CLIENT: Flags = Flags::FAST.with(Flags::LOADING).with(Flags::STALE);
 
 /// Command tip for replies that differ between nodes.
@@ -248,7 +249,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|help",
             arity: 2,
-            flags: LOADING,
+            flags: TOPOLOGY_READ,
             since: "5.0.0",
             usage: "",
             summary: "Describes the subcommands.",
@@ -382,6 +383,19 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
     (
         Spec {
+            name: "cluster|raft",
+            arity: 2,
+            flags: TOPOLOGY_READ,
+            since: "7.4.0",
+            summary: "Returns the voters, witnesses and state of each Raft group. Specific to AiKv.",
+            complexity: O_NODES,
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(raft::raft),
+    ),
+    (
+        Spec {
             name: "cluster|replicas",
             arity: 3,
             flags: ADMIN,
@@ -454,7 +468,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|shards",
             arity: 2,
-            flags: LOADING,
+            flags: TOPOLOGY_READ,
             since: "7.0.0",
             usage: "",
             summary: "Lists the shards and their nodes.",
@@ -482,7 +496,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|slot-stats",
             arity: -4,
-            flags: LOADING,
+            flags: TOPOLOGY_READ,
             since: "8.2.0",
             usage: "<SLOTSRANGE start-slot end-slot | ORDERBY metric [LIMIT limit] [ASC | DESC]>",
             summary: "Returns key counts and usage statistics per hash slot.",
@@ -496,7 +510,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|slots",
             arity: 2,
-            flags: LOADING,
+            flags: TOPOLOGY_READ,
             usage: "",
             summary: "Lists the slots and their nodes.",
             complexity: O_NODES,

@@ -21,6 +21,7 @@ use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::version::AIKV_VERSION;
 use aikv_sys::{alloc, process};
 use std::fmt::{Display, Write};
+use std::sync::atomic::Ordering;
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
@@ -43,6 +44,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
 enum Inclusion {
     /// With `INFO` and `INFO default`.
     ByDefault,
+    /// Like `ByDefault` on a cluster node, and never on a standalone server.
+    InCluster,
     /// Only with `all` and `everything`.
     WithAll,
     /// Never.
@@ -64,6 +67,7 @@ const SECTIONS: &[Section] = &[
     ("Errorstats", Inclusion::ByDefault, errorstats),
     ("Latencystats", Inclusion::WithAll, latencystats),
     ("Cluster", Inclusion::ByDefault, cluster),
+    ("Raft", Inclusion::InCluster, raft),
     ("Debug", Inclusion::WhenNamed, debug),
     ("Hotkeys", Inclusion::WhenNamed, hot_keys),
     ("Bigkeys", Inclusion::WhenNamed, big_keys),
@@ -123,10 +127,13 @@ fn render(server: &Server, requested: &[String]) -> String {
     let default = requested.is_empty() || is_requested("default");
     let mut fields = Fields(String::with_capacity(8192));
     for (name, inclusion, write) in SECTIONS {
-        if (all && *inclusion != Inclusion::WhenNamed)
-            || (default && *inclusion == Inclusion::ByDefault)
-            || is_requested(&name.to_ascii_lowercase())
-        {
+        let is_implied = match inclusion {
+            Inclusion::ByDefault => all || default,
+            Inclusion::InCluster => (all || default) && server.cluster.is_some(),
+            Inclusion::WithAll => all,
+            Inclusion::WhenNamed => false,
+        };
+        if is_implied || is_requested(&name.to_ascii_lowercase()) {
             if !fields.0.is_empty() {
                 fields.0.push_str("\r\n");
             }
@@ -165,6 +172,9 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("executable", &s.env.process.executable);
     f.add("config_file", &s.env.process.config_file);
     f.add("io_threads_active", 0);
+    for expiry in &s.env.tls_expiries {
+        f.add(format_args!("tls_{}_cert_not_after", expiry.usage), expiry.not_after_s);
+    }
     if !s.config.availability_zone.is_empty() {
         f.add("availability_zone", &s.config.availability_zone);
     }
@@ -180,7 +190,8 @@ fn clients(s: &Server, f: &mut Fields) {
     let blocked = s.blocked.stats();
     let postponed = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Postponed));
     f.add("connected_clients", s.clients.len() - s.replication.replicas.len());
-    f.add("cluster_connections", 0);
+    let connections = s.cluster.as_ref().map(|cluster| &cluster.raft_status.connections);
+    f.add("cluster_connections", connections.map_or(0, |count| count.load(Ordering::Relaxed)));
     f.add("maxclients", s.config.maxclients);
     let BufferSizes { input, output } = s.clients.peaks.largest();
     f.add("client_recent_max_input_buffer", input);
@@ -660,6 +671,12 @@ fn latencystats(s: &Server, f: &mut Fields) {
         let show = |p: &f64| format!("p{p}={:.3}", durations.percentile(*p) as f64 / 1000.0);
         let line: Vec<String> = percentiles.iter().map(show).collect();
         f.add(format_args!("latency_percentiles_usec_{}", command.spec.name), line.join(","));
+    }
+}
+
+fn raft(s: &Server, f: &mut Fields) {
+    if let Some(cluster) = &s.cluster {
+        crate::server::commands::cluster::raft::info_fields(cluster, &mut |name, value| f.add(name, value));
     }
 }
 

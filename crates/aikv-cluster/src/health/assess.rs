@@ -1,0 +1,194 @@
+//! Derives the state of a Raft group from the topology and the reports of its members.
+
+use super::{GroupHealth, MemberHealth, MemberReport, MemberState, NodeReport, RaftRole, node_name};
+use crate::ids::{GroupId, MemberId, NodeId};
+use crate::topology::Topology;
+use std::collections::BTreeMap;
+
+/// A report that is older than this no longer shows that its sender is alive. A group is down if no report
+/// has shown it serving for this long, which is several times the duration of a failover.
+pub(super) const REPORT_TIMEOUT_US: u64 = 2_000_000;
+
+pub(super) struct ReceivedReport {
+    pub report: NodeReport,
+    pub received_us: u64,
+}
+
+/// A member and its last report.
+struct Member<'a> {
+    id: MemberId,
+    node_id: &'a NodeId,
+    /// The topology lists the member.
+    is_listed: bool,
+    is_witness: bool,
+    report: Option<&'a MemberReport>,
+    /// When the report was received. `None` if there is none or it has timed out.
+    received_us: Option<u64>,
+    is_loading: bool,
+}
+
+impl<'a> Member<'a> {
+    fn recent_report(&self) -> Option<&'a MemberReport> {
+        self.received_us.and(self.report)
+    }
+}
+
+/// The members of one group.
+pub(super) struct GroupView<'a> {
+    topology: &'a Topology,
+    group_id: GroupId,
+    members: Vec<Member<'a>>,
+}
+
+impl<'a> GroupView<'a> {
+    pub(super) fn new(
+        topology: &'a Topology,
+        group_id: GroupId,
+        reports: &'a BTreeMap<NodeId, ReceivedReport>,
+        now_us: u64,
+    ) -> GroupView<'a> {
+        let shard = group_id.shard_id().and_then(|id| topology.shards.get(&id));
+        let member = |(id, node_id): (&MemberId, &'a NodeId)| {
+            let received = reports.get(node_id);
+            let is_this = |report: &&MemberReport| report.group_id == group_id && report.member_id == *id;
+            let report = received.and_then(|received| received.report.members.iter().find(is_this));
+            let received_us = report.and(received).map(|received| received.received_us);
+            let received_us = received_us.filter(|at_us| now_us < at_us + REPORT_TIMEOUT_US);
+            let has_data = shard.is_some_and(|shard| shard.members.contains_key(id));
+            let is_loading = has_data && received.is_some_and(|received| received.report.is_loading);
+            Member {
+                id: *id,
+                node_id,
+                is_listed: true,
+                is_witness: shard.is_some() && !has_data,
+                report,
+                received_us,
+                is_loading,
+            }
+        };
+        let mut members: Vec<Member<'a>> = match shard {
+            Some(shard) => shard.members.iter().chain(&shard.witnesses).map(member).collect(),
+            None => topology.nodes.iter().map(|(id, node)| member((&node.meta_member_id, id))).collect(),
+        };
+        // The topology drops a member before the group does, which needs a quorum to follow.
+        for (node_id, received) in reports {
+            for report in received.report.members.iter().filter(|report| report.group_id == group_id) {
+                if members.iter().all(|listed| listed.id != report.member_id) {
+                    members.push(Member { is_listed: false, ..member((&report.member_id, node_id)) });
+                }
+            }
+        }
+        GroupView { topology, group_id, members }
+    }
+
+    /// Returns the time of the latest report that shows the group serving.
+    pub(super) fn last_served_us(&self) -> Option<u64> {
+        let shard = self.group_id.shard_id().and_then(|id| self.topology.shards.get(&id));
+        // Only the link between this node and the leader may be broken. The followers then stand in for it.
+        let follows_silent_primary = |report: &MemberReport| {
+            let is_silent =
+                |id| self.members.iter().any(|member| member.id == id && member.received_us.is_none());
+            let is_primary = |id| shard.is_none_or(|shard| shard.primary == id && shard.term == report.term);
+            report.leader.is_some_and(|id| is_silent(id) && is_primary(id))
+        };
+        let shows_serving = |member: &&Member<'_>| {
+            member.recent_report().is_some_and(|report| report.is_serving || follows_silent_primary(report))
+        };
+        self.members.iter().filter(shows_serving).filter_map(|member| member.received_us).max()
+    }
+
+    /// Returns the group's health. `is_up` is whether the group has served recently, and `is_meta_up` is the
+    /// same for the metadata group.
+    pub(super) fn health(&self, is_up: bool, is_meta_up: bool) -> GroupHealth {
+        let recent = || self.members.iter().filter_map(Member::recent_report);
+        let newest = self.members.iter().filter_map(|member| member.report);
+        let newest = newest.max_by_key(|report| (report.commit_index, report.term));
+        let term = recent().chain(newest).map(|report| report.term).max().unwrap_or_default();
+        let leader_id = recent().filter(|report| report.term == term).find_map(|report| report.leader);
+        let leader_report = recent().find(|report| report.term == term && report.role == RaftRole::Leader);
+        let voters = leader_report.or(newest).map(|report| &report.voters);
+        let health = |member: &Member<'_>| MemberHealth {
+            node_id: member.node_id.clone(),
+            is_voter: voters.is_none_or(|voters| voters.contains(&member.id)),
+            is_witness: member.is_witness,
+            state: member_state(member, leader_report),
+            report: member.report.cloned(),
+        };
+        let leader = self.members.iter().find(|member| Some(member.id) == leader_id);
+        let is_member =
+            |member: &&Member<'_>| member.is_listed || voters.is_some_and(|ids| ids.contains(&member.id));
+        let unknown_voters =
+            voters.into_iter().flatten().filter(|id| self.members.iter().all(|m| m.id != **id));
+        let unknown_voter = |id: &MemberId| MemberHealth {
+            node_id: format!("member-{id:x}").into(),
+            is_voter: true,
+            is_witness: !self.group_id.is_meta(),
+            state: MemberState::Unreachable,
+            report: None,
+        };
+        let mut health = GroupHealth {
+            term,
+            leader: leader.map(|member| member.node_id.clone()),
+            members: self
+                .members
+                .iter()
+                .filter(is_member)
+                .map(health)
+                .chain(unknown_voters.map(unknown_voter))
+                .collect(),
+            waiting_for: None,
+        };
+        health.waiting_for = (!is_up).then(|| self.waiting_for(&health, is_meta_up));
+        health
+    }
+
+    fn waiting_for(&self, health: &GroupHealth, is_meta_up: bool) -> String {
+        let describe = |member: &MemberHealth| {
+            format!("{} is {}", node_name(self.topology, &member.node_id), member.state.name())
+        };
+        let impaired = health.voters().filter(|member| member.state != MemberState::Online);
+        let impaired = impaired.map(describe).collect::<Vec<_>>().join(", ");
+        let (voters, available) = (health.voters().count(), health.available_voters().count());
+        let leader = health.members.iter().find(|member| Some(&member.node_id) == health.leader.as_ref());
+        let is_recovering = |member: &MemberHealth| member.state == MemberState::Recovering;
+        let cause = match leader {
+            _ if available < health.quorum() => {
+                format!("a quorum, with {available} of {voters} voters available")
+            }
+            _ if health.available_voters().all(|member| member.is_witness) => {
+                "a voter that has the data".to_owned()
+            }
+            Some(leader) if leader.is_witness => "a data member to take over from the witness".to_owned(),
+            Some(leader)
+                if leader.state == MemberState::Online && !is_meta_up && !self.group_id.is_meta() =>
+            {
+                "the metadata group, which must record the new primary".to_owned()
+            }
+            Some(leader) => {
+                format!("its leader {} to apply the log", node_name(self.topology, &leader.node_id))
+            }
+            None if available < voters && health.voters().any(is_recovering) => {
+                "more voters, because the available ones may have lost acknowledged writes".to_owned()
+            }
+            None => "an election".to_owned(),
+        };
+        if impaired.is_empty() { cause } else { format!("{cause} ({impaired})") }
+    }
+}
+
+/// Returns a member's state. The leader decides whether a member is reachable, because only its links matter
+/// for the quorum.
+fn member_state(member: &Member<'_>, leader: Option<&MemberReport>) -> MemberState {
+    let report = member.recent_report();
+    let is_reachable = leader.map_or(report.is_some(), |leader| {
+        let is_known = report.is_some() || leader.voters.contains(&member.id);
+        is_known && !leader.silent_members.contains(&member.id)
+    });
+    match report {
+        Some(report) if report.is_disk_stalled => MemberState::DiskStalled,
+        _ if !is_reachable => MemberState::Unreachable,
+        Some(report) if report.is_recovering => MemberState::Recovering,
+        Some(_) if member.is_loading => MemberState::Loading,
+        _ => MemberState::Online,
+    }
+}

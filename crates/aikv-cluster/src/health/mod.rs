@@ -1,0 +1,171 @@
+//! The health of all Raft groups, as one node sees it.
+//!
+//! A node is a member of only a few groups, and the topology cannot record an outage of the metadata group.
+//! Every node therefore sends a [`NodeReport`] to all others, outside of Raft. The reports are used only for
+//! monitoring: no routing, election or failure detection depends on them.
+//!
+//! - `assess`: derives a group's state from the reports.
+//! - `monitor`: keeps the reports and logs the changes.
+
+mod assess;
+mod monitor;
+#[cfg(test)]
+mod tests;
+
+pub use monitor::{HealthLog, HealthMonitor};
+
+use crate::ids::{GroupId, LogIndex, MemberId, NodeId, Term};
+use crate::topology::Topology;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RaftRole {
+    Leader,
+    Candidate,
+    Follower,
+    Learner,
+}
+
+impl RaftRole {
+    pub fn name(self) -> &'static str {
+        match self {
+            RaftRole::Leader => "leader",
+            RaftRole::Candidate => "candidate",
+            RaftRole::Follower => "follower",
+            RaftRole::Learner => "learner",
+        }
+    }
+}
+
+/// The state of one member of a Raft group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberReport {
+    pub group_id: GroupId,
+    pub member_id: MemberId,
+    pub role: RaftRole,
+    pub term: Term,
+    /// The leader, if it is in contact.
+    pub leader: Option<MemberId>,
+    pub voters: Vec<MemberId>,
+    /// The members that do not respond to this member. Empty unless this member is the leader.
+    pub silent_members: Vec<MemberId>,
+    pub last_index: LogIndex,
+    pub commit_index: LogIndex,
+    pub snapshot_index: LogIndex,
+    /// The member is the leader, accepts writes and can commit them.
+    pub is_serving: bool,
+    /// The member may have lost entries that it acknowledged.
+    pub is_recovering: bool,
+    pub is_disk_stalled: bool,
+}
+
+/// The message that a node periodically sends to all others. It is encoded as JSON, so a later version may
+/// add fields that have a default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The metadata member, the data member, and then the witnesses.
+    pub members: Vec<MemberReport>,
+    pub repl_offset: u64,
+    pub is_loading: bool,
+}
+
+/// One member of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberHealth {
+    pub node_id: NodeId,
+    pub is_voter: bool,
+    pub is_witness: bool,
+    pub state: MemberState,
+    /// The member's last report, which may be old.
+    pub report: Option<MemberReport>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberState {
+    Online,
+    Loading,
+    Recovering,
+    DiskStalled,
+    Unreachable,
+}
+
+impl MemberState {
+    pub fn name(self) -> &'static str {
+        match self {
+            MemberState::Online => "online",
+            MemberState::Loading => "loading",
+            MemberState::Recovering => "recovering",
+            MemberState::DiskStalled => "disk-stalled",
+            MemberState::Unreachable => "unreachable",
+        }
+    }
+
+    /// Returns true if a voter in this state counts toward a quorum.
+    fn is_available(self) -> bool {
+        !matches!(self, MemberState::DiskStalled | MemberState::Unreachable)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupHealth {
+    pub term: Term,
+    pub leader: Option<NodeId>,
+    pub members: Vec<MemberHealth>,
+    /// Completes the sentence "The group is waiting for". `None` if the group serves, or did so until less
+    /// than a failover ago.
+    pub waiting_for: Option<String>,
+}
+
+impl GroupHealth {
+    pub fn is_up(&self) -> bool {
+        self.waiting_for.is_none()
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = &MemberHealth> {
+        self.members.iter().filter(|member| member.is_voter)
+    }
+
+    pub fn available_voters(&self) -> impl Iterator<Item = &MemberHealth> {
+        self.voters().filter(|member| member.state.is_available())
+    }
+
+    pub fn quorum(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+
+    /// Returns how many more nodes may fail, in the worst case, without stopping the group. The group needs a
+    /// quorum and one voter that is not a witness.
+    pub fn failures_tolerated(&self) -> usize {
+        let intact = || self.available_voters().filter(|member| member.state != MemberState::Recovering);
+        let spare_data_voters = intact().filter(|member| !member.is_witness).count().saturating_sub(1);
+        if self.is_up() { intact().count().saturating_sub(self.quorum()).min(spare_data_voters) } else { 0 }
+    }
+}
+
+/// Everything that the Raft thread knows about the health of the cluster.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterHealth {
+    /// The metadata group and all shards.
+    pub groups: BTreeMap<GroupId, GroupHealth>,
+    /// The last report of each node, including this one.
+    pub nodes: BTreeMap<NodeId, NodeReport>,
+    /// Number of leaders that this node's shard and the metadata group have had since this node started.
+    pub shard_leader_changes: u64,
+    pub meta_leader_changes: u64,
+}
+
+/// Returns "shard 1a2b" or "the metadata group".
+pub fn group_name(group_id: GroupId) -> String {
+    group_id.shard_id().map_or_else(|| "the metadata group".to_owned(), |id| format!("shard {id:x}"))
+}
+
+/// Returns the client address of a node, which operators know better than its ID. Falls back to the ID.
+pub fn node_name(topology: &Topology, node_id: &NodeId) -> String {
+    let address = topology.nodes.get(node_id).map(|node| &node.address);
+    address.map_or_else(
+        || node_id.to_string(),
+        |address| format!("{}:{}", address.host, address.port_for(false)),
+    )
+}

@@ -1,0 +1,183 @@
+//! Keeps the latest report of each node, and logs the changes in the health and in the topology.
+
+use super::assess::{GroupView, REPORT_TIMEOUT_US, ReceivedReport};
+use super::{ClusterHealth, GroupHealth, NodeReport, group_name, node_name};
+use crate::ids::{GroupId, NodeId, Term};
+use crate::topology::Topology;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Interval at which the warning about a group that is down is repeated.
+const REPEAT_WARNING_US: u64 = 30_000_000;
+
+/// Lines for the server log.
+#[derive(Debug, Default)]
+pub struct HealthLog {
+    pub notices: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// The history of one group.
+#[derive(Default)]
+struct GroupHistory {
+    last_served_us: Option<u64>,
+    /// When the group was first seen or last up.
+    last_up_us: u64,
+    /// The last warning that the group is down. `None` if the group has been up since.
+    outage: Option<Outage>,
+    /// The last term in which a leader was seen.
+    leader_term: Term,
+    failures_tolerated: usize,
+}
+
+struct Outage {
+    waiting_for: String,
+    logged_us: u64,
+}
+
+#[derive(Default)]
+pub struct HealthMonitor {
+    reports: BTreeMap<NodeId, ReceivedReport>,
+    groups: BTreeMap<GroupId, GroupHistory>,
+    /// The topology up to which changes were logged.
+    logged_topology: Option<Arc<Topology>>,
+    shard_leader_changes: u64,
+    meta_leader_changes: u64,
+}
+
+impl HealthMonitor {
+    /// Stores a node's report. Returns true if the node had no recent one, because it is new or was down.
+    pub fn record(&mut self, node_id: &NodeId, report: NodeReport, now_us: u64) -> bool {
+        let old = self.reports.insert(node_id.clone(), ReceivedReport { report, received_us: now_us });
+        old.is_none_or(|old| now_us >= old.received_us + REPORT_TIMEOUT_US)
+    }
+
+    /// Discounts a pause of this thread, which must not make the other nodes appear silent.
+    pub fn skip_pause(&mut self, pause_us: u64, now_us: u64) {
+        let shift = |at_us: &mut u64| *at_us = (*at_us + pause_us).min(now_us);
+        self.reports.values_mut().for_each(|report| shift(&mut report.received_us));
+        self.groups.values_mut().filter_map(|history| history.last_served_us.as_mut()).for_each(shift);
+    }
+
+    /// Computes the health of all groups and logs the changes. `my_id` must have a recorded report.
+    pub fn assess(
+        &mut self,
+        topology: &Topology,
+        my_id: &NodeId,
+        now_us: u64,
+        log: &mut HealthLog,
+    ) -> ClusterHealth {
+        let local = self.reports.get(my_id).map_or(&[][..], |received| &received.report.members);
+        let meta_id = local.first().map_or(GroupId::INITIAL_META, |meta| meta.group_id);
+        let my_shard = topology.nodes.get(my_id).map(|node| node.shard_id.group_id());
+        let (mut groups, mut histories, mut is_meta_up) = (BTreeMap::new(), BTreeMap::new(), true);
+        for id in std::iter::once(meta_id).chain(topology.shards.keys().map(|shard| shard.group_id())) {
+            let new = || GroupHistory { last_up_us: now_us, ..GroupHistory::default() };
+            let mut history = self.groups.remove(&id).unwrap_or_else(new);
+            let view = GroupView::new(topology, id, &self.reports, now_us);
+            history.last_served_us = history.last_served_us.max(view.last_served_us());
+            let is_up = history.last_served_us.is_some_and(|at_us| now_us < at_us + REPORT_TIMEOUT_US);
+            is_meta_up &= is_up || !id.is_meta();
+            let health = view.health(is_up, is_meta_up);
+            if let Some(leader) = health.leader.as_ref().filter(|_| health.term > history.leader_term) {
+                history.leader_term = health.term;
+                self.meta_leader_changes += u64::from(id.is_meta());
+                self.shard_leader_changes += u64::from(my_shard == Some(id));
+                // A leader logs its own election. The primaries of other shards are logged from the topology.
+                if leader != my_id && local.iter().any(|member| member.group_id == id) {
+                    let (leader, group, term) = (node_name(topology, leader), group_name(id), health.term);
+                    log.notices.push(format!("Node {leader} is the leader of {group} in term {term}"));
+                }
+            }
+            history.log_outage(topology, id, &health, now_us, log);
+            history.log_tolerance(id, &health, log);
+            groups.insert(id, health);
+            histories.insert(id, history);
+        }
+        self.groups = histories;
+        // The report of a node that is about to join may arrive before the topology lists the node.
+        let is_recent = |received: &ReceivedReport| now_us < received.received_us + REPORT_TIMEOUT_US;
+        self.reports.retain(|id, received| topology.nodes.contains_key(id) || is_recent(received));
+        ClusterHealth {
+            groups,
+            nodes: self.reports.iter().map(|(id, received)| (id.clone(), received.report.clone())).collect(),
+            shard_leader_changes: self.shard_leader_changes,
+            meta_leader_changes: self.meta_leader_changes,
+        }
+    }
+
+    /// Logs the nodes that joined, left, failed or returned and the new primaries since the last call.
+    pub fn log_topology(&mut self, topology: &Arc<Topology>, log: &mut HealthLog) {
+        let Some(old) = self.logged_topology.replace(Arc::clone(topology)) else { return };
+        if Arc::ptr_eq(&old, topology) {
+            return;
+        }
+        for (id, node) in &topology.nodes {
+            let name = node_name(topology, id);
+            match (old.nodes.get(id).map(|old| old.failed), node.failed) {
+                (None, _) => log.notices.push(format!("Node {id} ({name}) joined the cluster")),
+                (Some(false), true) => log.warnings.push(format!(
+                    "Marking node {id} ({name}) as failing: no contact within cluster-node-timeout"
+                )),
+                (Some(true), false) => log
+                    .notices
+                    .push(format!("Clear FAIL state for node {id} ({name}): it is reachable again")),
+                (Some(_), _) => {}
+            }
+        }
+        for id in old.nodes.keys().filter(|id| !topology.nodes.contains_key(*id)) {
+            log.notices.push(format!("Node {id} ({}) left the cluster", node_name(&old, id)));
+        }
+        for (id, shard) in &topology.shards {
+            if let (Some(before), Some(now)) = (old.primary_of(*id), topology.primary_of(*id))
+                && before != now
+            {
+                let (before, now, term) = (node_name(&old, before), node_name(topology, now), shard.term);
+                log.notices.push(format!("Failover of shard {id:x} from {before} to {now} in term {term}"));
+            }
+        }
+    }
+}
+
+impl GroupHistory {
+    fn log_outage(
+        &mut self,
+        topology: &Topology,
+        id: GroupId,
+        health: &GroupHealth,
+        now_us: u64,
+        log: &mut HealthLog,
+    ) {
+        let Some(waiting_for) = &health.waiting_for else {
+            if self.outage.take().is_some() {
+                log.notices.push(format!("Recovered: {} is up again", group_name(id)));
+            }
+            self.last_up_us = now_us;
+            return;
+        };
+        let is_due = match &self.outage {
+            Some(outage) if outage.waiting_for == *waiting_for => {
+                now_us >= outage.logged_us + REPEAT_WARNING_US
+            }
+            Some(outage) => now_us >= outage.logged_us + REPORT_TIMEOUT_US,
+            // The reports about a new group may still be on their way.
+            None => self.last_served_us.is_some() || now_us >= self.last_up_us + REPORT_TIMEOUT_US,
+        };
+        if is_due && id.shard_id().is_none_or(|shard_id| topology.has_slots(shard_id)) {
+            log.warnings.push(format!("Outage: {} is waiting for {waiting_for}", group_name(id)));
+            self.outage = Some(Outage { waiting_for: waiting_for.clone(), logged_us: now_us });
+        }
+    }
+
+    fn log_tolerance(&mut self, id: GroupId, health: &GroupHealth, log: &mut HealthLog) {
+        let now = health.failures_tolerated();
+        let before = std::mem::replace(&mut self.failures_tolerated, now);
+        if before > 0 && now == 0 && health.is_up() {
+            let (available, voters) = (health.available_voters().count(), health.voters().count());
+            log.warnings.push(format!(
+                "One more failure would stop {}: {available} of {voters} voters are available",
+                group_name(id)
+            ));
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Sends this node's report to the other nodes, and publishes the health of the cluster to the main thread.
+
+use super::{MultiRaft, MultiRaftReady, SharedRaftStatus};
+use crate::health::{HealthLog, HealthMonitor, MemberReport, NodeReport};
+use crate::ids::NodeId;
+use crate::message::ClusterMessage;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+
+/// In a cluster with more nodes, the health is computed only once per report, because that costs more.
+const SMALL_CLUSTER_NODES: usize = 32;
+/// Interval at which the health of a small cluster is computed, unless its topology changes.
+const ASSESS_INTERVAL_US: u64 = 100_000;
+/// Interval between reports while the roles of this node do not change.
+const REPORT_INTERVAL_US: u64 = 500_000;
+
+#[derive(Default)]
+pub(super) struct HealthState {
+    pub monitor: HealthMonitor,
+    assessed_us: u64,
+    /// The topology version at the last assessment. `None` if a node has appeared since.
+    assessed_version: Option<u64>,
+    /// The report that was last sent, and when.
+    sent: NodeReport,
+    sent_us: u64,
+}
+
+/// Returns true if the other nodes should learn of the change without waiting for the next report.
+fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
+    let role = |member: &MemberReport| (member.member_id, member.term, member.leader, member.is_serving);
+    !old.members.iter().map(role).eq(new.members.iter().map(role))
+}
+
+impl MultiRaft {
+    pub(super) fn on_node_report(&mut self, from: &NodeId, report: NodeReport, ready: &mut MultiRaftReady) {
+        if self.health.monitor.record(from, report, self.now_us) && !self.is_forgotten {
+            // The sender has just joined or returned, and has no report of this node yet.
+            ready.messages.push((from.clone(), ClusterMessage::NodeReport(self.health.sent.clone())));
+            self.health.assessed_version = None;
+        }
+    }
+
+    pub fn publish_shard_id(&self, status: &SharedRaftStatus) {
+        status.shard_id.store(self.groups.shard_id().get(), Ordering::Relaxed);
+    }
+
+    pub(super) fn publish_health(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
+        self.publish_shard_id(status);
+        let (topology, now_us) = (Arc::clone(self.topology()), self.now_us);
+        let state = &mut self.health;
+        let is_small = topology.nodes.len() <= SMALL_CLUSTER_NODES;
+        let interval_us = if is_small { ASSESS_INTERVAL_US } else { REPORT_INTERVAL_US };
+        if now_us < state.assessed_us + interval_us
+            && (!is_small || state.assessed_version == Some(topology.version))
+        {
+            return;
+        }
+        state.assessed_us = now_us;
+        state.assessed_version = Some(topology.version);
+        let report = NodeReport {
+            members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
+            repl_offset: status.repl_offset.load(Ordering::Relaxed),
+            is_loading: status.is_loading.load(Ordering::Relaxed),
+        };
+        let is_due = now_us >= state.sent_us + REPORT_INTERVAL_US || has_role_changed(&state.sent, &report);
+        if is_due && !self.is_forgotten {
+            let others = topology.nodes.keys().filter(|id| **id != self.node_id);
+            ready.messages.extend(others.map(|id| (id.clone(), ClusterMessage::NodeReport(report.clone()))));
+            state.sent = report.clone();
+            state.sent_us = now_us;
+        }
+        state.monitor.record(&self.node_id, report, now_us);
+        let mut log = HealthLog::default();
+        // After a restart, the replay of the metadata log would repeat old events.
+        if self.topology_is_current {
+            state.monitor.log_topology(&topology, &mut log);
+        }
+        let health = Arc::new(state.monitor.assess(&topology, &self.node_id, now_us, &mut log));
+        *status.health.lock().unwrap_or_else(PoisonError::into_inner) = health;
+        ready.log_lines.append(&mut log.notices);
+        ready.log_warnings.append(&mut log.warnings);
+    }
+}

@@ -1,0 +1,41 @@
+//! The state of one member, as it is reported to other nodes and to operators.
+
+use super::RaftGroup;
+use crate::health::{MemberReport, RaftRole};
+use crate::ids::{GroupId, MemberId};
+use raft::StateRole;
+
+/// A leader reports a member as unreachable after this time without a message. The time is longer than an
+/// election timeout, so that a short pause is not reported.
+const CONTACT_TIMEOUT_US: u64 = 2_000_000;
+
+impl RaftGroup {
+    pub fn report(&self, group_id: GroupId) -> MemberReport {
+        let current = self.membership.current();
+        let since = self.ticks.saturating_sub(CONTACT_TIMEOUT_US / self.config.tick_us);
+        let is_silent = |id: &MemberId| {
+            self.is_leader() && *id != self.id && self.membership.last_seen_tick(*id) <= since
+        };
+        MemberReport {
+            group_id,
+            member_id: self.id,
+            role: match self.raft.raft.state {
+                StateRole::Leader => RaftRole::Leader,
+                StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
+                StateRole::Follower if self.is_voter() => RaftRole::Follower,
+                StateRole::Follower => RaftRole::Learner,
+            },
+            term: self.term(),
+            leader: self.live_leader_id(),
+            voters: current.voters.iter().copied().map(MemberId).collect(),
+            silent_members: self.membership.all_ids().into_iter().filter(is_silent).collect(),
+            last_index: self.last_index(),
+            commit_index: self.commit_index(),
+            snapshot_index: self.log().snapshot.last_included.index,
+            // A leader with a stalled disk can commit only if the others form a quorum.
+            is_serving: self.is_serving() && (!self.is_disk_stalled() || self.has_quorum_without_self()),
+            is_recovering: self.recovery.is_some(),
+            is_disk_stalled: self.is_disk_stalled(),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The Prometheus metrics of a cluster node, which are modeled on etcd's. They derive from INFO raft.
+
+use super::info_subfield;
+use super::prometheus::MetricType::{self, Counter, Gauge};
+use super::prometheus::MetricsWriter;
+
+/// An INFO field that is exported as a metric without labels.
+struct RaftMetric {
+    field: &'static str,
+    name: &'static str,
+    kind: MetricType,
+    help: &'static str,
+}
+
+const fn metric(field: &'static str, name: &'static str, kind: MetricType, help: &'static str) -> RaftMetric {
+    RaftMetric { field, name, kind, help }
+}
+
+#[rustfmt::skip]
+const RAFT_METRICS: &[RaftMetric] = &[
+    metric("raft_role", "aikv_raft_is_leader", Gauge, "1 if this node leads its shard, otherwise 0."),
+    metric("raft_term", "aikv_raft_term", Gauge, "Current Raft term of this node's shard."),
+    metric("raft_has_leader", "aikv_raft_has_leader", Gauge,
+        "1 if this node is in contact with a leader of its shard, otherwise 0."),
+    metric("raft_leader_changes", "aikv_raft_leader_changes_seen_total", Counter,
+        "Number of leaders that this node has seen in its shard."),
+    metric("raft_commit_index", "aikv_raft_commit_index", Gauge, "Index of the last committed log entry."),
+    metric("raft_applied_index", "aikv_raft_applied_index", Gauge, "Index of the last applied log entry."),
+    metric("raft_commit_lag", "aikv_raft_commit_lag_entries", Gauge,
+        "Number of entries in this node's log that are not committed."),
+    metric("raft_apply_lag", "aikv_raft_apply_lag_entries", Gauge,
+        "Number of committed entries that this node has not applied."),
+    metric("raft_recovering", "aikv_raft_recovering", Gauge,
+        "1 while this node recovers entries that it may have lost, otherwise 0."),
+    metric("raft_disk_stalled", "aikv_raft_disk_stalled", Gauge,
+        "1 while WAL writes fail or do not complete, otherwise 0."),
+    metric("raft_meta_role", "aikv_raft_meta_is_leader", Gauge,
+        "1 if this node leads the metadata group, otherwise 0."),
+    metric("raft_meta_term", "aikv_raft_meta_term", Gauge, "Current Raft term of the metadata group."),
+    metric("raft_meta_has_leader", "aikv_raft_meta_has_leader", Gauge,
+        "1 if this node is in contact with a leader of the metadata group, otherwise 0."),
+    metric("raft_meta_leader_changes", "aikv_raft_meta_leader_changes_seen_total", Counter,
+        "Number of leaders that this node has seen in the metadata group."),
+    metric("raft_snapshot_bytes", "aikv_raft_snapshot_bytes", Gauge,
+        "Size of the last Raft snapshot that this node saved, in bytes."),
+    metric("raft_snapshots_saved", "aikv_raft_snapshots_saved_total", Counter,
+        "Number of Raft snapshots that this node has saved."),
+    metric("raft_snapshots_failed", "aikv_raft_snapshots_failed_total", Counter,
+        "Number of Raft snapshots that this node failed to save."),
+    metric("raft_snapshots_loaded", "aikv_raft_snapshots_loaded_total", Counter,
+        "Number of Raft snapshots that this node has loaded, from its disk or from a leader."),
+    metric("raft_failed_nodes", "aikv_cluster_failed_nodes", Gauge, "Number of nodes that have failed."),
+];
+
+/// The parts of a `raft_groupN` field that are exported with the label `group`.
+#[rustfmt::skip]
+const GROUP_METRICS: &[RaftMetric] = &[
+    metric("state", "aikv_raft_group_up", Gauge, "1 if the group has a leader that serves, otherwise 0."),
+    metric("slots", "aikv_raft_group_slots", Gauge, "Number of hash slots that the group owns."),
+    metric("term", "aikv_raft_group_term", Gauge, "Highest Raft term that a member of the group reports."),
+    metric("voters", "aikv_raft_group_voters", Gauge, "Number of voters of the group, including witnesses."),
+    metric("voters_available", "aikv_raft_group_voters_available", Gauge,
+        "Number of voters of the group that are reachable and can write to disk."),
+    metric("failures_tolerated", "aikv_raft_group_failures_tolerated", Gauge,
+        "Number of further node failures that the group is certain to survive."),
+];
+
+/// Converts a number, a role or a state to a sample value.
+fn to_number(value: &str) -> u64 {
+    value.parse().unwrap_or_else(|_| u64::from(matches!(value, "leader" | "ok")))
+}
+
+/// Adds the metrics for one field of INFO raft.
+pub(super) fn add_raft_field(text: &mut MetricsWriter, name: &str, value: &str) {
+    if let Some(metric) = RAFT_METRICS.iter().find(|metric| metric.field == name) {
+        text.add(metric.name, metric.kind, metric.help, &[], to_number(value));
+    } else if let Some(group) = info_subfield(value, "group") {
+        for metric in GROUP_METRICS {
+            let number = to_number(info_subfield(value, metric.field).unwrap_or_default());
+            text.add(metric.name, metric.kind, metric.help, &[("group", group)], number);
+        }
+    }
+}

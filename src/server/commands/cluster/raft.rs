@@ -1,0 +1,112 @@
+//! CLUSTER RAFT and INFO raft, which report the Raft groups.
+
+use super::cluster_state;
+use crate::command::Outcome;
+use crate::command::error::CmdResult;
+use crate::server::ServerCtx;
+use crate::server::cluster::state::ClusterState;
+use crate::stats::histogram::Durations;
+use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, node_name};
+use aikv_cluster::ids::GroupId;
+use aikv_cluster::topology::Topology;
+use std::fmt::Display;
+use std::sync::atomic::Ordering;
+
+/// Returns the groups worth reporting: the metadata group first, and then the shards.
+fn groups(health: &ClusterHealth) -> impl Iterator<Item = (GroupId, &GroupHealth)> {
+    let of_kind = |is_meta| health.groups.iter().filter(move |(id, _)| id.is_meta() == is_meta);
+    of_kind(true).chain(of_kind(false)).map(|(id, group)| (*id, group))
+}
+
+fn group_label(id: GroupId) -> String {
+    id.shard_id().map_or_else(|| "metadata".to_owned(), |shard_id| format!("{shard_id:x}"))
+}
+
+/// Returns the `name=value` pairs that describe a group.
+fn group_summary(topology: &Topology, id: GroupId, group: &GroupHealth) -> [String; 8] {
+    let slots =
+        topology.slot_owners.iter().filter(|owner| owner.is_some() && **owner == id.shard_id()).count();
+    let leader = group.leader.as_ref().map_or_else(|| "-".to_owned(), |id| node_name(topology, id));
+    [
+        format!("group={}", group_label(id)),
+        format!("state={}", if group.is_up() { "ok" } else { "fail" }),
+        format!("slots={slots}"),
+        format!("leader={leader}"),
+        format!("term={}", group.term),
+        format!("voters={}", group.voters().count()),
+        format!("voters_available={}", group.available_voters().count()),
+        format!("failures_tolerated={}", group.failures_tolerated()),
+    ]
+}
+
+fn member_line(topology: &Topology, member: &MemberHealth) -> String {
+    let kind = match (member.is_witness, member.is_voter) {
+        (true, true) => "witness",
+        (true, false) => "joining-witness",
+        (false, true) => "voter",
+        (false, false) => "learner",
+    };
+    let (address, state) = (node_name(topology, &member.node_id), member.state.name());
+    let progress = member.report.as_ref().map_or_else(String::new, |report| {
+        let role = if member.state == MemberState::Unreachable { "-" } else { report.role.name() };
+        format!(" role={role} last_index={} commit_index={}", report.last_index, report.commit_index)
+    });
+    format!("  {} {address} {kind} {state}{progress}\n", member.node_id)
+}
+
+pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let (topology, health) = (cluster.topology(), cluster.raft_status.health());
+    let mut text = String::new();
+    for (id, group) in groups(&health) {
+        text += &(group_summary(topology, id, group).join(" ") + "\n");
+        text.extend(group.waiting_for.iter().map(|cause| format!("  waiting for {cause}\n")));
+        text.extend(group.members.iter().map(|member| member_line(topology, member)));
+    }
+    ctx.client.reply.verbatim("txt", text.as_bytes());
+    Ok(Outcome::Done)
+}
+
+/// Passes the name and value of each field of INFO raft to `add`.
+pub(crate) fn info_fields(cluster: &ClusterState, add: &mut dyn FnMut(&str, &dyn Display)) {
+    let (health, stats) = (cluster.raft_status.health(), &cluster.stats);
+    let members = health.nodes.get(cluster.my_id()).map_or(&[][..], |node| &node.members);
+    if let [meta, data, witnesses @ ..] = members {
+        // A primary executes its writes before they are committed.
+        let applied = cluster.shard.applied_index().filter(|_| !cluster.is_primary());
+        let applied = applied.unwrap_or(data.commit_index);
+        add("raft_shard", &group_label(data.group_id));
+        add("raft_role", &data.role.name());
+        add("raft_term", &data.term);
+        add("raft_has_leader", &u8::from(data.leader.is_some()));
+        add("raft_leader_changes", &health.shard_leader_changes);
+        add("raft_last_index", &data.last_index);
+        add("raft_commit_index", &data.commit_index);
+        add("raft_applied_index", &applied);
+        add("raft_commit_lag", &data.last_index.entries_since(data.commit_index));
+        add("raft_apply_lag", &data.commit_index.entries_since(applied));
+        add("raft_recovering", &u8::from(data.is_recovering));
+        add("raft_disk_stalled", &u8::from(members.iter().any(|member| member.is_disk_stalled)));
+        add("raft_witness_of_shards", &witnesses.len());
+        add("raft_meta_role", &meta.role.name());
+        add("raft_meta_term", &meta.term);
+        add("raft_meta_has_leader", &u8::from(meta.leader.is_some()));
+        add("raft_meta_leader_changes", &health.meta_leader_changes);
+        add("raft_snapshot_index", &data.snapshot_index);
+    }
+    add("raft_snapshot_bytes", &cluster.raft_status.snapshot_bytes.load(Ordering::Relaxed));
+    add("raft_snapshots_saved", &stats.snapshots_saved);
+    add("raft_snapshots_failed", &stats.snapshots_failed);
+    add("raft_snapshots_loaded", &stats.snapshots_loaded);
+    add("raft_commit_latency_usec", &percentiles(&stats.commits));
+    add("raft_wal_fsync_usec", &percentiles(&stats.wal_fsyncs));
+    add("raft_failed_nodes", &cluster.failed_node_count());
+    for (index, (id, group)) in groups(&health).enumerate() {
+        add(&format!("raft_group{index}"), &group_summary(cluster.topology(), id, group).join(","));
+    }
+}
+
+fn percentiles(durations: &Durations) -> String {
+    let us = |percent| durations.counts.percentile(percent) / 1000;
+    format!("count={},p50={},p99={},p99.9={}", durations.counts.count(), us(50.0), us(99.0), us(99.9))
+}

@@ -1,0 +1,33 @@
+//! Decides whether the server is ready for clients, for the health checks and the dashboard.
+
+use super::Server;
+use crate::client::AdmissionFlags;
+
+impl Server {
+    /// Returns why this server rejects requests that it normally serves, or `None` if it is ready.
+    pub(super) fn unready_reason(&self) -> Option<String> {
+        if let Some(load) = self.load.as_ref().filter(|_| self.is_loading()) {
+            let progress = load.progress();
+            let percent = progress.loaded_bytes * 100 / progress.total_bytes.max(1);
+            return Some(format!("loading data, {percent}% done"));
+        }
+        if let Some(error) = self.persistence.write_rejection(&self.config) {
+            return Some(error.trim_start_matches("MISCONF ").to_owned());
+        }
+        let is_out_of_memory = self.active_checks.contains(AdmissionFlags::MEMORY)
+            && self.memory.eviction.is_out_of_memory(&self.keyspace, &self.config);
+        let reasons = [
+            (self.is_loading(), "loading data"),
+            (self.lifecycle.pending_shutdown().is_some(), "shutting down"),
+            (self.scripting.scripts.is_busy(), "a script has exceeded busy-reply-threshold"),
+            (!self.replication.is_primary_or_connected(), "the link to the primary is down"),
+            (is_out_of_memory, "used memory exceeds maxmemory, and no key can be evicted"),
+            (
+                !self.lifecycle.is_replica() && self.write_rejection().is_some(),
+                "fewer replicas are connected than min-replicas-to-write requires",
+            ),
+        ];
+        let reason = reasons.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason.to_owned());
+        reason.or_else(|| self.node_failure())
+    }
+}
