@@ -210,7 +210,8 @@ impl MultiRaft {
             self.last_replica_us = Some(now_us);
         }
         self.proposals.send(self.groups.meta_mut(), self.now_us, ready);
-        self.proposals.expire(now_us, ready);
+        let applied_seq = self.topology().nodes.get(&self.node_id).map_or(0, |node| node.last_proposal_seq);
+        self.proposals.expire(applied_seq, now_us, ready);
         if let Some(target) = self.groups.meta().topology().merging_into.clone()
             && self.should_switch_cluster()
         {

@@ -113,9 +113,12 @@ impl Proposals {
         self.in_flight.swap_remove(pos).proposal_id
     }
 
-    /// Removes the proposals that have timed out and reports their failure.
-    pub(super) fn expire(&mut self, now_us: u64, ready: &mut MultiRaftReady) {
-        let overdue = |proposal: &mut InFlightProposal| now_us > proposal.created_us + PROPOSAL_TIMEOUT_US;
+    /// Removes the proposals that have timed out and reports that their outcome is unknown. This includes the
+    /// proposals up to `applied_seq`, which reached this node inside a snapshot and so have no result.
+    pub(super) fn expire(&mut self, applied_seq: u64, now_us: u64, ready: &mut MultiRaftReady) {
+        let overdue = |proposal: &mut InFlightProposal| {
+            proposal.seq <= applied_seq || now_us > proposal.created_us + PROPOSAL_TIMEOUT_US
+        };
         for proposal_id in self.in_flight.extract_if(.., overdue).filter_map(|proposal| proposal.proposal_id)
         {
             ready
