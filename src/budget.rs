@@ -19,12 +19,14 @@ use std::cell::Cell;
 use std::sync::LazyLock;
 
 /// The automatic memory limit is this multiple of `maxmemory`, because a reply is larger than the compact
-/// encoding of its data.
-const MAXMEMORY_MULTIPLE: u64 = 4;
+/// encoding of its data. Growing buffers can take five times the limit in address space.
+const MAXMEMORY_MULTIPLE: u64 = 3;
 /// Lower bound of the automatic memory limit.
 const AUTOMATIC_MIN_BYTES: u64 = 256 << 20;
 /// Steps that each command of a transaction adds, so that any number of cheap commands fits.
 const STEPS_PER_COMMAND: usize = 5_000;
+/// Memory that storing and propagating one byte of a transaction may take without being counted.
+const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
 /// [`Budget::charge`] also checks the memory, once in this many steps.
 const MEMORY_CHECK_STEPS: usize = 4096;
 /// Bytes that can be allocated and filled in one step.
@@ -207,6 +209,12 @@ impl Budget {
         self.has_free_pass.set(true);
     }
 
+    /// Starts a transaction whose commands have `queued_bytes`. Memory in proportion to that size is not
+    /// counted, so that a large transaction of ordinary writes runs completely.
+    pub(crate) fn begin_transaction(&mut self, queued_bytes: usize) {
+        self.baseline_bytes.set(Some(used_memory() + queued_bytes * FREE_BYTES_PER_QUEUED_BYTE));
+    }
+
     /// Adds the steps that each command of a transaction brings along.
     #[inline]
     pub(crate) fn add_command_steps(&mut self) {
@@ -228,10 +236,16 @@ impl Budget {
     /// Returns by how much the request has increased the used memory.
     #[inline]
     pub(crate) fn allocated_bytes(&self) -> usize {
+        self.allocated_bytes_with(0)
+    }
+
+    /// Like [`Budget::allocated_bytes`], but includes allocations that the request will make later.
+    #[inline]
+    pub(crate) fn allocated_bytes_with(&self, later_bytes: usize) -> usize {
         let used = used_memory();
         let baseline = self.baseline_bytes.get().unwrap_or(used);
         self.baseline_bytes.set(Some(baseline));
-        used.saturating_sub(baseline)
+        (used + later_bytes).saturating_sub(baseline)
     }
 
     /// Returns the limit that the last command reached, and clears it for the next command.

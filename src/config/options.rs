@@ -115,7 +115,7 @@ options_with_ignored! {
         "proto-max-bulk-len" proto_max_bulk_len: usize = 512 << 20, Memory { min: 1 << 20, max: SIGNED_MAX },
             MODIFIABLE;
         /// Maximum memory that one command, transaction or script may allocate, including its reply.
-        /// 0 selects four times `maxmemory`, but at least 256mb and at most half of the machine's memory.
+        /// 0 selects three times `maxmemory`, but at least 256mb and at most half of the machine's memory.
         /// Without `maxmemory`, 0 selects half of the machine's memory.
         "request-memory-limit" request_memory_limit: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
         /// Maximum work that one command or transaction may spend on JSON paths, glob patterns, repeated

@@ -181,6 +181,12 @@ impl ReplStream {
         self.pending.push(db, args.as_args());
     }
 
+    /// Returns the size of the commands that the running execution unit has queued.
+    #[inline]
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.pending.bytes()
+    }
+
     /// Returns true if the running execution unit has queued no commands.
     #[inline]
     pub(crate) fn is_pending_empty(&self) -> bool {

@@ -85,6 +85,11 @@ impl PendingCommands {
         self.count == 0
     }
 
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// Queues any remaining keyspace deletions and empties the buffer. If there were commands, calls `emit`
     /// with their bytes and the database selected after them.
     pub(super) fn flush(

@@ -277,6 +277,11 @@ fn commands_of_a_transaction_or_script_share_one_budget() {
     assert!((5..30).contains(&served), "{served}");
     let fill = "EVAL for~i=1,1e6~do~redis.call('set',i,ARGV[1])~end 0 «x»60000";
     assert_error(&run(&mut client, fill), MEMORY, fill);
+    // Overwriting one key allocates only the propagated commands, which are copied twice more.
+    let overwrite =
+        "EVAL for~i=1,1e6~do~redis.call('set','n',i)~redis.call('set','s',ARGV[1])~end 0 «x»60000";
+    assert_error(&run(&mut client, overwrite), MEMORY, overwrite);
+    assert!(client.inline("GET n").parse::<usize>().unwrap() * 60_000 * 3 < LIMIT_BYTES + 200_000);
 }
 
 #[test]
@@ -324,6 +329,13 @@ fn ordinary_use_of_large_values_fits() {
     assert!(
         matches!(run(&mut client, "SET s «x»6000000 ; GET s"), Reply::Text(text) if text.len() == 6_000_000)
     );
+    let Reply::Array(replies) =
+        run(&mut client, &format!("MULTI{} ; EXEC", " ; RPUSH l «x»60000".repeat(200)))
+    else {
+        panic!("EXEC must return an array")
+    };
+    assert_eq!(replies.last(), Some(&Reply::Int(200)));
+    assert_error(&run(&mut client, "EVAL redis.call('get','s') 0"), MEMORY, "a script must copy the string");
     // Cheap commands never add up to the work limit.
     let reply = run(&mut client, "JSON.SET k $ {\"a\":[1,2,3]} ; MULTI« ; JSON.GET k $..*»1000 ; EXEC");
     let Reply::Array(replies) = reply else { panic!("{reply:?}") };

@@ -211,5 +211,6 @@ fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     ctx.client.reply.array(multi.queue.len());
+    ctx.server.budget.begin_transaction(multi.queue.used_bytes());
     Ok(ctx.server.exec_queue(ctx.client, multi.queue))
 }

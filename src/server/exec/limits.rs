@@ -41,7 +41,9 @@ impl Server {
     /// Returns the bytes that the request may still use. Spare capacity of the output buffer is not in use.
     #[inline]
     fn memory_left_for(&self, client: &Client) -> usize {
-        let in_use = self.budget.allocated_bytes().saturating_sub(client.reply.spare_bytes());
+        // The queued writes will be copied into the replication stream and from there into the AOF buffer.
+        let later_bytes = 2 * self.repl_stream.queued_bytes();
+        let in_use = self.budget.allocated_bytes_with(later_bytes).saturating_sub(client.reply.spare_bytes());
         self.budget.memory_limit().saturating_sub(in_use)
     }
 
@@ -115,9 +117,14 @@ impl Server {
             return;
         }
         let has_effects = command.spec.flags.any(Flags::WRITE | Flags::PUSH_REPLY);
+        // Shared strings are copied for a script.
+        let shared_bytes = match client.role {
+            ClientRole::Script => client.reply.shared_bytes(),
+            _ => client.reply.repeated_shared_bytes(mark),
+        };
         if let Some(limit) = exceeded.filter(|_| !has_effects) {
             *result = Err(limit.into());
-        } else if client.reply.is_full() || client.reply.repeated_shared_bytes(mark) > max_bytes {
+        } else if client.reply.is_full() || shared_bytes > max_bytes {
             let error = self.drop_reply(client, max_bytes);
             *result = Err(if has_effects { REPLY_DROPPED } else { error });
             if has_effects {
