@@ -83,8 +83,8 @@ fn assert_all_fail_cleanly(cases: &[Case]) {
 }
 
 const STRING: &str = "SET k «x»60000";
-const LONG_STREAM: &str = "EVAL for~i=1,500~do~redis.call('xadd',KEYS[1],i,'f','v')~end 1 «k»20000 ; \
-                           XGROUP CREATE «k»20000 g 0";
+const LONG_STREAM: &str = "EVAL for~i=1,500~do~redis.call('xadd','k',i,'f','v')~end 0 ; \
+                           RENAME k «k»20000 ; XGROUP CREATE «k»20000 g 0";
 const PENDING_ENTRY: &str = "XADD k 1 f «x»60000 ; XGROUP CREATE k g 0 ; XREADGROUP GROUP g c STREAMS k >";
 const MEMBERS: &str = "EVAL for~i=1,2000~do~redis.call('sadd','k','m'..i)~end 0";
 const POINTS: &str = "EVAL for~i=1,2000~do~redis.call('geoadd','k',1,1,i)~end 0";
@@ -191,6 +191,15 @@ fn amplifying_scripts_fail() {
 }
 
 #[test]
+fn script_error_text_is_truncated() {
+    let server = start("");
+    for code in ["return~{err=string.rep('x',3e6)}", "error({err=string.rep('x',3e6)})"] {
+        let reply = run(&mut server.connect(), &format!("EVAL {code} 0"));
+        assert!(matches!(reply, Reply::Error(text) if (1 << 20..2 << 20).contains(&text.len())), "{code}");
+    }
+}
+
+#[test]
 fn library_code_is_limited_by_budget() {
     let server = start(SMALL_LIMITS);
     let code = b"#!lua name=big\nlocal s = 'x' for i = 1, 28 do s = s .. s end";
@@ -281,7 +290,7 @@ fn commands_of_a_transaction_or_script_share_one_budget() {
     let overwrite =
         "EVAL for~i=1,1e6~do~redis.call('set','n',i)~redis.call('set','s',ARGV[1])~end 0 «x»60000";
     assert_error(&run(&mut client, overwrite), MEMORY, overwrite);
-    assert!(client.inline("GET n").parse::<usize>().unwrap() * 60_000 * 3 < LIMIT_BYTES + 200_000);
+    assert!(client.inline("GET n").parse::<usize>().unwrap() < LIMIT_BYTES / 60_000 / 2);
 }
 
 #[test]

@@ -192,11 +192,20 @@ pub(super) unsafe fn is_error(l: LuaState) -> bool {
     is_string
 }
 
+/// Error texts are truncated to this size, because they are copied outside the memory limit.
+const ERROR_TEXT_BYTES_MAX: usize = 1 << 20;
+
+/// Copies the string on top of the stack for use in an error.
+pub(super) unsafe fn error_text(l: LuaState) -> Vec<u8> {
+    let text = bytes_at(l, -1);
+    text[..text.len().min(ERROR_TEXT_BYTES_MAX)].to_vec()
+}
+
 /// Returns a field of the table on top of the stack if it is a string or a number.
 unsafe fn string_field(l: LuaState, name: &[u8]) -> Option<Vec<u8>> {
     push(l, name);
     ffi::lua_rawget_(l, -2);
-    let text = (ffi::lua_isstring(l, -1) != 0).then(|| bytes_at(l, -1).to_vec());
+    let text = (ffi::lua_isstring(l, -1) != 0).then(|| error_text(l));
     ffi::lua_pop(l, 1);
     text
 }

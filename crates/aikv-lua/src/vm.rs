@@ -419,7 +419,7 @@ impl Vm {
                 (ffi::LUA_OK, _) => ScriptOutcome::Value,
                 (_, true) => ScriptOutcome::Raised(convert::to_error(l)),
                 (_, false) if ffi::lua_type(l, -1) == ffi::LUA_TSTRING => {
-                    ScriptOutcome::Fatal(bytes_at(l, -1).to_vec())
+                    ScriptOutcome::Fatal(convert::error_text(l))
                 }
                 (_, false) => ScriptOutcome::Fatal(b"execution failure".to_vec()),
             }
