@@ -1,9 +1,12 @@
-//! AOF benchmarks under `appendfsync always`: write throughput with group commit, and the cost to reads of
+//! AOF benchmarks: the CPU time of GET and SET under `appendfsync everysec`, as in the shipped configuration.
+//!
+//! Under `appendfsync always`, they measure write throughput with group commit, and the cost to reads of
 //! other keys. Each connection sends its next request once it has the previous reply. The write throughput
 //! benchmark drives all connections from one thread, because 50 threads would cost more CPU time than any of
 //! the servers.
 
 use crate::client::{Client, encode};
+use crate::load;
 use crate::probes::{all_servers, bench_result};
 use crate::server::ServerKind;
 use crate::{BenchResult, Goal, median, start};
@@ -111,6 +114,19 @@ fn drive_sets(port: u16, pipeline: usize) -> f64 {
 }
 
 const OPTIONS: &[&str] = &["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--appendfsync"];
+
+/// Repeats the GET and SET benchmarks with the AOF of the shipped configuration. Automatic rewrites are off,
+/// because they start at different times in each server and run in a child process that is not measured.
+pub fn requests_under_everysec(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    const NAMES: [&str; 4] = ["GET pipeline 64", "SET pipeline 64", "GET pipeline 1", "SET pipeline 1"];
+    let options = [OPTIONS, &["everysec"]].concat();
+    let measure = |benchmark: &load::Benchmark| BenchResult {
+        name: format!("{}, fsync everysec", benchmark.name),
+        goal: Goal::None,
+        ..load::run_with_options(benchmark, baselines, ROUNDS, &options)
+    };
+    load::BENCHMARKS.iter().filter(|benchmark| NAMES.contains(&benchmark.name)).map(measure).collect()
+}
 
 /// Measures SET throughput of 50 connections under `always`. The run under `no` shows the limit that the
 /// network and the client impose.

@@ -544,7 +544,18 @@ fn xadd(out: &mut Vec<u8>, _: u64) {
 
 /// Runs a benchmark on all servers. A server that does not support the command gets NaN.
 pub fn run(benchmark: &Benchmark, baselines: &[ServerKind], rounds: usize) -> BenchResult {
-    let start = |kind| catch_unwind(|| LoadedServer::start(ServerProcess::start(kind, &[]), benchmark)).ok();
+    run_with_options(benchmark, baselines, rounds, &[])
+}
+
+/// Like [`run`], with `options` for all servers.
+pub fn run_with_options(
+    benchmark: &Benchmark,
+    baselines: &[ServerKind],
+    rounds: usize,
+    options: &[&str],
+) -> BenchResult {
+    let start =
+        |kind| catch_unwind(|| LoadedServer::start(ServerProcess::start(kind, options), benchmark)).ok();
     let mut servers: Vec<Option<LoadedServer>> = all_servers(baselines).map(start).collect();
     measure_alternating(benchmark.name, benchmark.max_ratio, rounds, &mut servers, |server| {
         let value = server

@@ -172,6 +172,10 @@ machine, run:
 The server is pinned to one core and the client to another. The unit `µs CPU` is microseconds of server
 CPU time per request, as accounted by the kernel. On a shared machine, only the ratios are meaningful.
 
+Except in the fsync and RDB rows, all servers run **without persistence**: no AOF and no save points.
+The shipped `config.toml` enables the AOF with `appendfsync everysec`, which adds CPU time to every write.
+Rows marked `fsync everysec` measure that setting, without AOF rewrites or snapshots.
+
 - **Ratio to best** is AiKv's result divided by the better of Redis and Valkey. Lower is better, except
   for requests/s. kevy, the closest alternative written in Rust, is shown but does not count.
 - **Status** is `met` or `MISSED` for the goal. `WORSE` marks a ratio that was more than 15% worse than in

@@ -22,6 +22,7 @@ pub const PROBES: &[(&str, Probe)] = &[
     ("idle connections", idle_connections),
     ("PUBLISH to 100 subscribers", crate::publish::fan_out),
     ("BullMQ", crate::queue::jobs),
+    ("AOF: GET and SET with fsync everysec", crate::aof::requests_under_everysec),
     ("AOF: SET with fsync always", crate::aof::sets_under_always),
     ("AOF: GET during SET", crate::aof::gets_during_sets),
     ("replication: stream", crate::replication::stream),
