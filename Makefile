@@ -8,7 +8,7 @@
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
 # make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
 #                 use it until `make clean` and need 5 to 15% less CPU. Installs llvm-tools with rustup.
-# make install    Install the binary in $(PREFIX)/bin.
+# make install    Install the binary, without symbols, in $(PREFIX)/bin.
 # make deb        Build a Debian package in $(TARGET)/debian. Installs cargo-deb if it is missing.
 # make dist       Build a tarball with a static binary in $(TARGET)/dist. Needs Rust's musl target
 #                 (rustup target add) and musl-gcc (apt-get install musl-tools).
@@ -77,11 +77,11 @@ bench: all
 	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(COMPARE) $(ROWS)
 
 install: all
-	install -D -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv
+	install -D -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv
 
 deb:
 	command -v cargo-deb >/dev/null || $(CARGO) install cargo-deb --locked
-	$(CARGO) deb --locked
+	$(CARGO) deb --locked --strip
 
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
 ARCH := $(shell uname -m)
@@ -93,6 +93,7 @@ dist:
 	rm -rf $(TARGET)/dist/$(DIST)
 	mkdir -p $(TARGET)/dist/$(DIST)
 	cp -r $(TARGET)/$(STATIC)/release/aikv $(DIST_FILES) $(TARGET)/dist/$(DIST)
+	strip $(TARGET)/dist/$(DIST)/aikv
 	tar -C $(TARGET)/dist -czf $(TARGET)/dist/$(DIST).tar.gz $(DIST)
 	@ls -lh $(TARGET)/dist/$(DIST).tar.gz
 
