@@ -24,7 +24,9 @@ _aikv() {
         --aof-rewrite-incremental-fsync) words='yes no' ;;
         --loglevel) words='debug verbose notice warning nothing trace error info warn' ;;
         --log-console) words='yes no auto' ;;
+        --log-format) words='legacy logfmt json' ;;
         --log-json) words='yes no' ;;
+        --log-timestamp-format) words='legacy iso8601 milliseconds' ;;
         --syslog-enabled) words='yes no' ;;
         --syslog-facility) words='user local0 local1 local2 local3 local4 local5 local6 local7' ;;
         --crash-log-enabled) words='yes no' ;;
@@ -53,7 +55,7 @@ _aikv() {
         --replica-ignore-disk-write-errors) words='yes no' ;;
         --repl-disable-tcp-nodelay) words='yes no' ;;
         --repl-diskless-sync) words='yes no' ;;
-        --repl-diskless-load) words='disabled on-empty-db swapdb' ;;
+        --repl-diskless-load) words='disabled on-empty-db swapdb flushdb flush-before-load' ;;
         --propagation-error-behavior) words='ignore panic panic-on-replicas' ;;
         --cluster-enabled) words='yes no' ;;
         --cluster-preferred-endpoint-type) words='ip hostname unknown-endpoint' ;;
@@ -63,9 +65,8 @@ _aikv() {
         --cluster-allow-pubsubshard-when-down) words='yes no' ;;
         --cluster-allow-replica-migration) words='yes no' ;;
         --cluster-replica-no-failover) words='yes no' ;;
-        --cluster-slot-stats-enabled) words='yes no' ;;
         --tls-auth-clients) words='no yes optional' ;;
-        --tls-auth-clients-user) words='off CN' ;;
+        --tls-auth-clients-user) words='off CN URI' ;;
         --tls-replication) words='yes no' ;;
         --tls-cluster) words='yes no' ;;
         --tls-prefer-server-ciphers) words='yes no' ;;
@@ -155,18 +156,21 @@ _aikv() {
             --loglevel
             --logfile
             --log-console
-            --log-json
             --log-format
+            --log-json
             --log-timestamp-format
             --log-rotate-size
             --log-rotate-count
             --syslog-enabled
             --syslog-ident
             --syslog-facility
+            --syslog-socket
             --crash-log-enabled
             --hide-user-data-from-log
             --slowlog-log-slower-than
             --slowlog-max-len
+            --slowlog-entry-max-argc
+            --slowlog-entry-max-string-len
             --commandlog-request-larger-than
             --commandlog-large-request-max-len
             --commandlog-reply-larger-than

@@ -2,12 +2,14 @@
 //! loop. Also runs `--restore` and the `--check-*` tools, and reports startup errors.
 
 mod backup_source;
+mod check_config;
 mod data_dir;
 mod restore;
 
 use crate::aof::check::{AofChecker, CheckMode, CheckResult};
 use crate::config::{
-    CliAction, CommandLine, Config, ConfigError, ConfigWarning, LogLevel, Supervised, YesNoAuto,
+    CliAction, CommandLine, Config, ConfigError, ConfigWarning, LogFormat, LogLevel, LogTimestampFormat,
+    Supervised, YesNoAuto,
 };
 use crate::import;
 use crate::net::Reactor;
@@ -15,7 +17,6 @@ use crate::progress_bar::{ProgressReader, ProgressStdout};
 use crate::rdb;
 use crate::server::Server;
 use crate::server::commands::config::RESERVED_FILES;
-use crate::tls;
 use crate::value::EncodingLimits;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
@@ -85,9 +86,10 @@ fn run() -> Result<u8, StartupError> {
             Ok(0)
         }
         CliAction::CheckConfig(path) => {
-            let (config, warnings) = Config::check_file(path, &cwd).map_err(|e| config_failure(&e))?;
-            check_certificates(&config)?;
+            let line = CommandLine { config: Some(path.clone()), ..line.clone() };
+            let (config, warnings) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
             warnings.iter().for_each(|warning| print(&format!("Warning: {warning}\n")));
+            check_config::check(config)?;
             print(&format!("{}: configuration is valid\n", path.display()));
             Ok(0)
         }
@@ -107,16 +109,6 @@ fn run() -> Result<u8, StartupError> {
             restore::restore(config, &cwd.join(backup)).map(|()| 0)
         }
     }
-}
-
-/// Loads the TLS files to validate them. Relative paths are resolved against the data directory, as in a
-/// running server.
-fn check_certificates(config: &Config) -> Result<(), StartupError> {
-    if config.dir.is_dir() {
-        process::chdir(&config.dir)
-            .map_err(|e| format!("data_dir {}: {}", config.dir.display(), plain(&e)))?;
-    }
-    tls::TlsContext::load(config).map(|_| ())
 }
 
 /// Inserts `--check-aof` or `--check-rdb` if the binary was invoked through a link such as `aikv-check-aof`
@@ -172,7 +164,7 @@ fn config_failure(error: &ConfigError) -> StartupError {
 /// Returns the output of `aikv --version`. Test harnesses of client libraries parse `v=X.Y.Z`.
 pub(crate) fn version_line() -> String {
     let sha = env!("AIKV_GIT_SHA1");
-    format!("AiKv server v={REDIS_VERSION} aikv={AIKV_VERSION} sha={sha}:0 malloc=jemalloc bits=64")
+    format!("AiKv {AIKV_VERSION} (commit {sha}), compatible with Redis server v={REDIS_VERSION}")
 }
 
 fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
@@ -209,6 +201,7 @@ fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, St
     }
     adjust_open_files_limit(&mut config);
     tune_process(&config);
+    remove_interrupted_rewrites(&config);
     let locks = data_dir::lock_for_server(&mut config)?;
     let signals = Signals::install().map_err(|e| format!("signals: {e}"))?;
     let background = Background::start().map_err(|e| format!("background threads: {e}"))?;
@@ -258,6 +251,16 @@ fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
     }
 }
 
+/// Deletes the temporary files of a CONFIG REWRITE or ACL SAVE during which the server was killed. They may
+/// contain passwords.
+fn remove_interrupted_rewrites(config: &Config) {
+    let paths = config.config_file.as_deref().into_iter().chain([Path::new(&config.aclfile)]);
+    for path in paths.filter_map(|path| path.canonicalize().ok()) {
+        let path_for_pid = |pid| aikv_sys::file::temp_path_for_pid(&path, pid);
+        aikv_sys::file::remove_stale_temp_files(aikv_sys::file::directory_of(&path), path_for_pid);
+    }
+}
+
 /// Raises the open file limit to fit `maxclients`, or lowers `maxclients` if that fails.
 fn adjust_open_files_limit(config: &mut Config) {
     let wanted = u64::from(config.maxclients) + RESERVED_FILES;
@@ -270,6 +273,7 @@ fn adjust_open_files_limit(config: &mut Config) {
             config.maxclients
         );
         config.maxclients = possible;
+        config.mark_external("maxclients");
     }
 }
 
@@ -345,7 +349,28 @@ impl Config {
             file: to_file.then(|| PathBuf::from(&self.logfile)),
             rotate_bytes: self.log_rotate_size,
             rotate_count: self.log_rotate_count,
-            json: self.log_json,
+            format: self.log_line_format(),
+            syslog: self.syslog_enabled.then(|| logger::SyslogOptions {
+                socket: PathBuf::from(&self.syslog_socket),
+                ident: self.syslog_ident.clone(),
+                facility: self.syslog_facility.number(),
+            }),
+        }
+    }
+
+    fn log_line_format(&self) -> logger::LogFormat {
+        logger::LogFormat {
+            line: match self.log_format {
+                _ if self.log_json => logger::LineFormat::Json,
+                LogFormat::Legacy => logger::LineFormat::Plain,
+                LogFormat::Logfmt => logger::LineFormat::Logfmt,
+                LogFormat::Json => logger::LineFormat::Json,
+            },
+            time: match self.log_timestamp_format {
+                LogTimestampFormat::Legacy => logger::TimeFormat::Legacy,
+                LogTimestampFormat::Iso8601 => logger::TimeFormat::Iso8601,
+                LogTimestampFormat::Milliseconds => logger::TimeFormat::Milliseconds,
+            },
         }
     }
 }

@@ -2,7 +2,9 @@
 //! 7.4. The caller reads and writes ACL files; this module only parses and formats their text.
 
 mod catalog;
+mod foreign;
 mod log;
+mod save;
 mod selector;
 #[cfg(test)]
 mod tests;
@@ -45,6 +47,8 @@ pub(crate) enum RuleError {
     InvalidHash,
     /// A first-argument rule on a subcommand, such as `+config|get|x`.
     FirstArgOfSubcommand,
+    /// One of Valkey's rules that limit a user to some databases.
+    DatabaseRestriction,
 }
 
 impl fmt::Display for RuleError {
@@ -66,6 +70,10 @@ impl fmt::Display for RuleError {
                  characters"
             }
             RuleError::FirstArgOfSubcommand => "Allowing first-arg of a subcommand is not supported",
+            RuleError::DatabaseRestriction => {
+                "AiKv cannot limit a user to some databases. Use key patterns instead, or replace the rule \
+                 with 'alldbs' to allow all databases"
+            }
         })
     }
 }
@@ -251,7 +259,7 @@ impl Acl {
         let mut errors = String::new();
         for (i, line) in text.split(|b| *b == b'\n').enumerate() {
             let line = line.trim_ascii();
-            if !line.is_empty() {
+            if !line.is_empty() && !line.starts_with(b"#") {
                 parse_line(&format!("{file}:{}", i + 1), i + 1, line, rules, &mut users, &mut errors);
             }
         }

@@ -2,11 +2,13 @@
 //! a command if a single selector allows the command and all of its keys and channels.
 
 use super::catalog::{CommandCatalog, CommandId};
+use super::foreign::is_foreign;
 use super::{Denial, DenialReason, RuleContext, RuleError};
 use crate::command::key_specs::find_keys;
 use crate::command::spec::{ChannelArgs, Flags, Spec, access};
 use crate::resp::Args;
 use aikv_sys::util::glob::{self, Case};
+use aikv_sys::util::quote::push_quoted;
 use std::collections::HashMap;
 
 /// Key permission bit for `%R`.
@@ -72,6 +74,12 @@ impl Selector {
             b"resetchannels" => self.set_all_channels(false),
             b"allcommands" | b"+@all" => self.set_all_commands(true, catalog),
             b"nocommands" | b"-@all" => self.set_all_commands(false, catalog),
+            // Valkey writes this rule for every user. In AiKv, all users have it.
+            b"alldbs" => {}
+            b"resetdbs" | [b'd', b'b', b'=', ..] => return Err(RuleError::DatabaseRestriction),
+            [sign @ (b'+' | b'-'), name @ ..] if is_foreign(name) => {
+                self.record_rule(*sign == b'+', String::from_utf8_lossy(name).into_owned());
+            }
             lower => {
                 return match rule {
                     // Redis reports this error before it checks the rule's syntax.
@@ -151,7 +159,8 @@ impl Selector {
             if catalog.spec(id).container().is_some() {
                 return Err(RuleError::FirstArgOfSubcommand);
             }
-            if sub.is_empty() {
+            // The rule must be one token of text when it is saved.
+            if sub.is_empty() || super::has_spaces(sub) || std::str::from_utf8(sub).is_err() {
                 return Err(RuleError::Syntax);
             }
             if catalog.subcommands(id).is_empty() {
@@ -305,6 +314,8 @@ impl Selector {
             let sign: &[u8] = match p.permissions {
                 READ => b"%R~",
                 WRITE => b"%W~",
+                // `~*` would be read back as `allkeys`, after which no pattern may follow.
+                _ if p.pattern == b"*" && self.keys.len() > 1 => b"%RW~",
                 _ => b"~",
             };
             [sign, p.pattern.as_slice()].concat()
@@ -330,6 +341,24 @@ impl Selector {
         parts.push(self.commands_text().into_bytes());
         parts.retain(|part| !part.is_empty());
         parts.join(&b' ')
+    }
+
+    /// Like [`Selector::describe`], in parentheses. Quotes are special there, and a rule that ends with `)`
+    /// would close the selector, so such rules are quoted.
+    pub(crate) fn describe_in_parentheses(&self) -> Vec<u8> {
+        let mut text = b"(".to_vec();
+        for rule in self.describe().split(|byte| *byte == b' ') {
+            if text.len() > 1 {
+                text.push(b' ');
+            }
+            if rule.ends_with(b")") || rule.iter().any(|byte| b"\"'".contains(byte)) {
+                push_quoted(&mut text, rule);
+            } else {
+                text.extend_from_slice(rule);
+            }
+        }
+        text.push(b')');
+        text
     }
 }
 

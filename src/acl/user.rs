@@ -18,7 +18,8 @@ pub struct User {
     pub enabled: bool,
     /// Whether any password is accepted.
     pub nopass: bool,
-    /// The `sanitize-payload` flag: whether the user's RESTORE payloads get deep validation.
+    /// The `sanitize-payload` flag: whether `sanitize-dump-payload clients` counts the user's RESTORE
+    /// payloads. They are validated either way.
     pub sanitize_payload: bool,
     /// SHA-256 hashes of the passwords, in hex.
     passwords: Vec<String>,
@@ -208,7 +209,7 @@ impl User {
         let mut parts: Vec<Vec<u8>> = self.flags().map(|flag| flag.into()).collect();
         parts.extend(self.passwords.iter().map(|digest| format!("#{digest}").into_bytes()));
         parts.push(self.selectors[0].describe());
-        parts.extend(self.selectors[1..].iter().map(|s| [b"(", s.describe().as_slice(), b")"].concat()));
+        parts.extend(self.selectors[1..].iter().map(Selector::describe_in_parentheses));
         parts.join(&b' ')
     }
 }

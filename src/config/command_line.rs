@@ -140,7 +140,7 @@ impl SplitArgs {
                 split.switches.push(arg.clone());
             } else {
                 only_switches = false;
-                split.options.push_str(&quoted(&text));
+                split.options.push_str(&quoted(arg.as_encoded_bytes()));
                 split.options.push(' ');
                 expects_value = false;
             }
@@ -214,7 +214,11 @@ fn command() -> Command {
         .disable_help_flag(true)
         .arg(file.help("Configuration file, TOML or redis.conf [default: ./config.toml if it exists]"))
         .arg(path("config").conflicts_with("file").help("Same as FILE"))
-        .arg(path("check-config").conflicts_with("file").help("Validate a configuration file and exit"))
+        .arg(
+            path("check-config")
+                .conflicts_with("file")
+                .help("Check a configuration and the files that it names, and exit"),
+        )
         .arg(path("check-rdb").conflicts_with("file").help("Validate an RDB file and exit"))
         .arg(
             flag("check-aof")
@@ -244,7 +248,8 @@ fn command() -> Command {
 }
 
 const AFTER_HELP: &str = "\
-Any option in docs/config.md can be passed as --OPTION VALUE and overrides the file. Common options:
+Any option in docs/config.md can be passed as --OPTION VALUE or set in the environment as AIKV_OPTION.
+Arguments override the environment, which overrides the file. Common options:
   --host ADDRESS         Address to listen on [default: all; config.toml sets 127.0.0.1 and ::1]
   --port PORT            TCP port, 1-65535; 0 disables TCP [default: 6379]
   --engine ENGINE        Storage engine: memory or aidb

@@ -1,5 +1,5 @@
 //! [`Setting`] implementations for compound values: bind addresses, save points, output buffer limits,
-//! keyspace event classes, shutdown flags, percentiles, OOM scores, `replicaof` and CPU lists.
+//! keyspace event classes, shutdown flags, slot metrics, percentiles, OOM scores, `replicaof` and CPU lists.
 
 use super::setting::{Occurrence, Setting, TomlValue, ValueError, not_one_of, single, utf8};
 use super::text;
@@ -392,6 +392,10 @@ impl ShutdownFlags {
     pub const NOW: ShutdownFlags = ShutdownFlags(4);
     /// Ignore errors that would otherwise abort the shutdown.
     pub const FORCE: ShutdownFlags = ShutdownFlags(8);
+    /// Do not exit while this cluster node is the primary of any slot.
+    pub const SAFE: ShutdownFlags = ShutdownFlags(16);
+    /// Hand the primary role over to a replica first.
+    pub const FAILOVER: ShutdownFlags = ShutdownFlags(32);
 
     const NAMES: &'static [(&'static str, ShutdownFlags)] = &[
         ("default", ShutdownFlags::DEFAULT),
@@ -399,11 +403,18 @@ impl ShutdownFlags {
         ("nosave", ShutdownFlags::NOSAVE),
         ("now", ShutdownFlags::NOW),
         ("force", ShutdownFlags::FORCE),
+        ("safe", ShutdownFlags::SAFE),
+        ("failover", ShutdownFlags::FAILOVER),
     ];
 
     /// Returns the union of both sets of flags.
     pub const fn with(self, others: ShutdownFlags) -> ShutdownFlags {
         ShutdownFlags(self.0 | others.0)
+    }
+
+    /// Returns these flags without `others`.
+    pub const fn without(self, others: ShutdownFlags) -> ShutdownFlags {
+        ShutdownFlags(self.0 & !others.0)
     }
 
     /// Returns true if all of `flags` are set.
@@ -452,7 +463,72 @@ impl Setting<ShutdownFlags> for OnSignal {
     }
 
     fn describe(&self) -> String {
-        "default, or any combination of save, nosave, now, force".to_owned()
+        "default, or any combination of save, nosave, now, force, safe, failover".to_owned()
+    }
+}
+
+/// The value of `cluster-slot-stats-enabled`: the metrics that are tracked per slot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SlotStats(u8);
+
+impl SlotStats {
+    pub const NONE: SlotStats = SlotStats(0);
+    pub(crate) const CPU: SlotStats = SlotStats(1);
+    pub(crate) const NETWORK: SlotStats = SlotStats(2);
+
+    const NAMES: &'static [(&'static str, SlotStats)] = &[
+        ("no", SlotStats::NONE),
+        ("yes", SlotStats(7)),
+        ("cpu", SlotStats::CPU),
+        ("net", SlotStats::NETWORK),
+        ("mem", SlotStats(4)),
+    ];
+
+    /// Returns true if all of `metrics` are enabled.
+    pub(crate) const fn contains(self, metrics: SlotStats) -> bool {
+        self.0 & metrics.0 == metrics.0
+    }
+
+    /// Returns true if commands must be measured.
+    pub(crate) const fn is_tracking(self) -> bool {
+        self.0 & (SlotStats::CPU.0 | SlotStats::NETWORK.0) != 0
+    }
+}
+
+/// Parses and prints [`SlotStats`] by name.
+pub(super) struct SlotMetrics;
+
+impl Setting<SlotStats> for SlotMetrics {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &SlotStats,
+        _occurrence: Occurrence,
+    ) -> Result<SlotStats, ValueError> {
+        let bits = |arg: &&[u8]| {
+            let found = SlotStats::NAMES.iter().find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes()));
+            found.map(|(_, metrics)| metrics.0)
+        };
+        let all: Option<Vec<u8>> = args.iter().map(bits).collect();
+        let union = all.and_then(|all| all.into_iter().reduce(|one, other| one | other));
+        union.map(SlotStats).ok_or_else(|| not_one_of(SlotStats::NAMES.iter().map(|(name, _)| *name)))
+    }
+
+    fn show(&self, value: &SlotStats) -> String {
+        if let Some((name, _)) = SlotStats::NAMES.iter().find(|(_, metrics)| metrics == value) {
+            return (*name).to_owned();
+        }
+        let enabled =
+            SlotStats::NAMES.iter().filter(|(_, metrics)| metrics.0 != 0 && value.contains(*metrics));
+        enabled.map(|(name, _)| *name).collect::<Vec<_>>().join(" ")
+    }
+
+    fn conf(&self, value: &SlotStats) -> Vec<String> {
+        vec![self.show(value)]
+    }
+
+    fn describe(&self) -> String {
+        "yes, no, or any combination of cpu, net, mem".to_owned()
     }
 }
 
@@ -669,7 +745,8 @@ mod tests {
         assert_eq!(set("force NOW nosave").unwrap(), "nosave now force");
         assert_eq!(set("default").unwrap(), "default");
         assert!(set("save nosave").unwrap_err().contains("simultaneously"));
-        let names = "argument(s) must be one of the following: default, save, nosave, now, force";
+        let names =
+            "argument(s) must be one of the following: default, save, nosave, now, force, safe, failover";
         assert_eq!(set("never"), Err(names.to_owned()));
         assert!(OnSignal.parse(&[], &ShutdownFlags::DEFAULT, Occurrence::First).is_err());
     }

@@ -51,11 +51,34 @@ impl Config {
         if self.has_port_placeholder() { &self.start_dir } else { &self.dir }
     }
 
-    /// Replaces `{port}` in `dir`, and remembers the original value for CONFIG REWRITE.
+    /// Replaces `{port}` in `dir`, and remembers the original value for CONFIG REWRITE. Such a directory is
+    /// created by the server, so relative paths of other files then refer to the startup directory.
     pub(super) fn expand_dir(&mut self) {
         if self.has_port_placeholder() {
             self.dir_template = Some(self.dir.clone());
             self.dir = self.dir_for_port(self.identifying_port()).expect("the template was just set");
+        }
+        if self.dir_template.is_some() {
+            self.resolve_paths(&self.start_dir.clone());
+        }
+    }
+
+    /// Makes the options that name files outside the dataset absolute, by resolving them against `base`.
+    pub(crate) fn resolve_paths(&mut self, base: &Path) {
+        let paths = [
+            &mut self.logfile,
+            &mut self.pidfile,
+            &mut self.unixsocket,
+            &mut self.aclfile,
+            &mut self.tls_cert_file,
+            &mut self.tls_key_file,
+            &mut self.tls_client_cert_file,
+            &mut self.tls_client_key_file,
+            &mut self.tls_ca_cert_file,
+            &mut self.tls_ca_cert_dir,
+        ];
+        for path in paths.into_iter().filter(|path| !path.is_empty()) {
+            *path = base.join(&*path).display().to_string();
         }
     }
 

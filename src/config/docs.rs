@@ -1,17 +1,19 @@
 //! Generates `docs/config.md` from the option table. A test checks that the committed file is up to date.
 
+use super::environment::variable_name;
 use super::rewrite::value;
-use super::spec::{HIDDEN, IMMUTABLE, OptionSpec, PROTECTED, Section};
+use super::spec::{HIDDEN, IMMUTABLE, OptionSpec, PROTECTED, SENSITIVE, Section};
 use super::{Config, OPTIONS};
 
 const MARKDOWN_HEADER: &str = "\
 # Configuration
 
-You can set an option in four ways:
+You can set an option in five ways:
 
 - In `config.toml`, under its section: `maxmemory = \"1gb\"` in `[memory]`.
 - In a file in redis.conf syntax: `maxmemory 1gb`.
-- On the command line, which overrides the file: `aikv --maxmemory 1gb`.
+- In an [environment variable](#environment-variables), which overrides the file: `AIKV_MAXMEMORY=1gb`.
+- On the command line, which overrides both: `aikv --maxmemory 1gb`.
 - At runtime, unless the option is marked *Startup only*: `CONFIG SET maxmemory 1gb`. `CONFIG REWRITE` saves
   such changes to the configuration file.
 
@@ -20,9 +22,30 @@ If no file is given, AiKv reads `./config.toml` if it exists.
 Keys in `config.toml` can be written with `_` or `-`, and options that take several values can be arrays.
 The `[security]` section also accepts `users = [\"name rules\", ...]` (ACL users) and
 `rename_command = { old = \"new\" }`. In redis.conf syntax, use the `user` and `rename-command` directives;
-`include` is supported as well.
+`include` is supported as well. If two files declare the same user, the later declaration wins.
 
-This page is generated from `src/config/options.rs`.
+Relative paths of the log file, the ACL file and the TLS files are resolved against the data directory, as in
+Redis. If `data_dir` contains `{port}`, they are resolved against the startup directory instead.
+
+This page is generated from `src/config/options.rs` and `src/config/ignored.rs`.
+
+## Environment variables
+
+The variable for an option is `AIKV_` followed by its name or an alias in uppercase, with `_` for `-`.
+Values are written as in redis.conf, without quotes around the whole value.
+
+| Example | Effect |
+|---|---|
+| `AIKV_SAVE='900 1 60 1000'` | Sets `save`, overriding the file |
+| `AIKV_DEFAULT_METRICS_PORT=9121` | Sets `metrics-port` unless the file does, for container images |
+| `AIKV_REQUIREPASS_FILE=/run/secrets/aikv` | Reads a secret from a file, without its final line break |
+
+- `CONFIG REWRITE` never saves a value that came from a variable or a secret file. It does save another
+  value that you set with `CONFIG SET`, but the variable overrides that value again at the next start.
+- `AIKV_REQUIREPASS` also replaces the passwords that any file declares for the default user.
+- An empty variable for a secret is ignored with a warning. An empty or unreadable secret file is an error.
+- Variables that name no option are ignored, and so are the `tcp://...` values that Kubernetes sets for each
+  Service. The server warns if a name resembles an option.
 ";
 
 const IGNORED_HEADER: &str = "
@@ -59,6 +82,10 @@ pub fn config_markdown() -> String {
             let value = value((option.literal)(&default));
             out.push_str(&format!("\n- TOML: `{} = {value}` (the default)\n", option.toml_key()));
             out.push_str(&format!("- Values: {}\n", (option.describe)()));
+            let variable = variable_name(option);
+            let from_file =
+                if option.has(SENSITIVE) { format!(" or `{variable}_FILE`") } else { String::new() };
+            out.push_str(&format!("- Environment: `{variable}`{from_file}\n"));
             if option.has(IMMUTABLE) {
                 out.push_str("- Startup only\n");
             }

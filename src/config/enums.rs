@@ -81,6 +81,26 @@ choices! {
         Error = "error",
     } also { "info" = Notice, "warn" = Warning }
 
+    /// The layout of log lines (`log-format`).
+    LogFormat {
+        /// Plain text.
+        Legacy = "legacy",
+        /// `key=value` pairs.
+        Logfmt = "logfmt",
+        /// JSON objects.
+        Json = "json",
+    }
+
+    /// The format of the time in log lines (`log-timestamp-format`).
+    LogTimestampFormat {
+        /// The default of the line format.
+        Legacy = "legacy",
+        /// ISO 8601.
+        Iso8601 = "iso8601",
+        /// Unix time in milliseconds.
+        Milliseconds = "milliseconds",
+    }
+
     /// The process supervisor to notify when the server is ready (`supervised`).
     Supervised {
         /// Upstart (discontinued).
@@ -123,7 +143,9 @@ choices! {
         OnEmptyDb = "on-empty-db",
         /// Load from the socket and keep the old dataset in memory until the new one is complete.
         Swapdb = "swapdb",
-    }
+        /// Delete the old dataset, then load from the socket.
+        Flushdb = "flushdb",
+    } also { "flush-before-load" = Flushdb }
 
     /// Controls whether TLS clients must present a certificate (`tls-auth-clients`).
     TlsAuthClients {
@@ -141,6 +163,8 @@ choices! {
         Off = "off",
         /// The common name.
         CommonName = "CN",
+        /// A URI among the subject alternative names.
+        Uri = "URI",
     }
 
     /// Controls how the kernel's OOM score is adjusted (`oom-score-adj`).
@@ -231,6 +255,16 @@ impl LogLevel {
             LogLevel::Warning => LevelFilter::Warn,
             LogLevel::Error => LevelFilter::Error,
             LogLevel::Nothing => LevelFilter::Off,
+        }
+    }
+}
+
+impl SyslogFacility {
+    /// Returns the facility's number in the syslog protocol.
+    pub(crate) fn number(self) -> u8 {
+        match self {
+            SyslogFacility::User => 1,
+            local => 16 + (local as u8 - SyslogFacility::Local0 as u8),
         }
     }
 }

@@ -4,7 +4,7 @@
 use super::OPTIONS;
 use super::setting::ValueError;
 use super::spec::{OptionSpec, SENSITIVE};
-use aikv_sys::version::REDIS_VERSION;
+use aikv_sys::version::AIKV_VERSION;
 use std::fmt::{self, Display};
 use std::path::PathBuf;
 
@@ -37,6 +37,13 @@ pub(super) struct Location {
     pub line: Option<usize>,
 }
 
+impl Location {
+    /// Returns the location of a source that is not a file.
+    pub(super) fn named(source: impl Into<PathBuf>) -> Location {
+        Location { file: Some(source.into()), line: None }
+    }
+}
+
 impl ConfigError {
     /// Creates an error that is not about a particular option.
     pub(super) fn at(location: &Location, reason: impl Into<String>) -> ConfigError {
@@ -66,14 +73,18 @@ impl ConfigError {
     }
 
     /// Returns the multi-line report in Redis' format, which the Redis test suite expects on standard error.
+    /// The report is empty unless the error is in a line of redis.conf syntax, because it would add nothing.
     pub(crate) fn redis_report(&self) -> String {
-        let mut report = format!("\n*** FATAL CONFIG FILE ERROR (AiKv {REDIS_VERSION}) ***\n");
-        if let (Some(line), Some(text)) = (self.line, &self.redis.line) {
-            report.push_str(&format!("Reading the configuration file, at line {line}\n>>> '{text}'\n"));
-        }
-        report.push_str(&self.redis.reason);
-        report.push('\n');
-        report
+        let (Some(line), Some(text)) = (self.line, &self.redis.line) else { return String::new() };
+        let source = match self.file {
+            Some(_) => format!("the configuration file, at line {line}"),
+            None => "the command line".to_owned(),
+        };
+        let reason = &self.redis.reason;
+        format!(
+            "\n*** FATAL CONFIG FILE ERROR (AiKv {AIKV_VERSION}) ***\n\
+             Reading {source}\n>>> '{text}'\n{reason}\n"
+        )
     }
 }
 
@@ -145,7 +156,7 @@ pub(super) fn option_names() -> impl Iterator<Item = String> {
 
 /// Returns the edit distance in bytes, counting insertions, deletions, substitutions and transpositions of
 /// adjacent bytes.
-fn edit_distance(one: &str, other: &str) -> usize {
+pub(super) fn edit_distance(one: &str, other: &str) -> usize {
     let (one, other) = (one.as_bytes(), other.as_bytes());
     let mut rows = vec![vec![0; other.len() + 1]; one.len() + 1];
     for i in 0..=one.len() {

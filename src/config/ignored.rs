@@ -179,8 +179,10 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "cluster-slot-migration-log-max-len" cluster_slot_migration_log_max_len: u64 = 1000,
             int(0, LONG_MAX), MODIFIABLE, note: Some("the 16 most recent migrations are kept");
         /// Maximum number of unsent bytes at which a slot migration may switch ownership.
-        "slot-migration-max-failover-repl-bytes" slot_migration_max_failover_repl_bytes: i64 = 0,
-            int(-1, SIGNED_MAX as i128), MODIFIABLE, note: Some("AiKv waits until almost no data is pending");
+        "slot-migration-max-failover-repl-bytes" slot_migration_max_failover_repl_bytes:
+            String = "0".to_owned(),
+            checked("bytes, or -1", size_or_unlimited), MODIFIABLE,
+            note: Some("AiKv waits until almost no data is pending");
         /// IPv4 address announced to clients, if it differs from the address used between nodes.
         "cluster-announce-client-ipv4" cluster_announce_client_ipv4: String = String::new(), TEXT, MODIFIABLE,
             note: SINGLE_ADDRESS;

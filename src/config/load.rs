@@ -1,14 +1,16 @@
-//! Builds the [`Config`] at startup. As in Redis, the file is read first, then standard input, then the
-//! command line options, and the last value wins. Loading has no side effects apart from reading files.
+//! Builds the [`Config`] at startup. The file is read first, then standard input, environment variables and
+//! the command line options, and the last value wins. Loading has no side effects apart from reading files.
 
 use super::command_line::CommandLine;
 use super::data_files::Conflict;
+use super::environment::{Precedence, Variables};
 use super::error::{ConfigError, ConfigWarning, Location, redact_value};
-use super::setting::{Occurrence, PORT, Setting, ValueError};
+use super::setting::{Occurrence, ValueError};
 use super::spec::OptionSpec;
 use super::{Config, Engine, OPTIONS, redis_conf, toml_file};
+use aikv_sys::util::quote::split_args;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The file that is loaded if no configuration file is given. A missing default file is not an error.
 const DEFAULT_FILE: &str = "config.toml";
@@ -47,13 +49,24 @@ pub(super) struct Loader {
     pub warnings: Vec<ConfigWarning>,
     /// The location of `port = 0` in a TOML file, if any.
     pub port_zero_location: Option<Location>,
+    /// The options whose last value came from the environment.
+    pub external_options: Vec<&'static OptionSpec>,
+    /// The names of the users declared so far, each with the location of its last declaration.
+    declared_users: Vec<(Vec<u8>, Location)>,
 }
 
 impl Loader {
     /// Starts from the defaults. Relative paths are resolved against `cwd`.
     pub(super) fn new(cwd: &Path) -> Loader {
         let config = Config { dir: cwd.to_owned(), start_dir: cwd.to_owned(), ..Config::default() };
-        Loader { config, seen: Vec::new(), warnings: Vec::new(), port_zero_location: None }
+        Loader {
+            config,
+            seen: Vec::new(),
+            warnings: Vec::new(),
+            port_zero_location: None,
+            external_options: Vec::new(),
+            declared_users: Vec::new(),
+        }
     }
 
     /// Sets `option`, which was spelled `key` at `location`.
@@ -76,7 +89,31 @@ impl Loader {
             Some(index) => self.seen[index].1 = location.clone(),
             None => self.seen.push((option, location.clone())),
         }
+        self.external_options.retain(|external| external.name != option.name);
         Ok(())
+    }
+
+    /// Makes the next directive for `option` count as its first. The value is kept.
+    pub(super) fn forget(&mut self, option: &OptionSpec) {
+        self.seen.retain(|(given, _)| given.name != option.name);
+    }
+
+    /// Adds a `user` directive: a name followed by rules. The directive replaces one from another file, so
+    /// that CONFIG REWRITE can save changes to an included user. A duplicate within one file is kept, and is
+    /// rejected when the users are created.
+    pub(super) fn add_user(&mut self, directive: String, location: &Location) {
+        let name_of =
+            |directive: &str| split_args(directive.as_bytes()).and_then(|args| args.into_iter().next());
+        let name = name_of(&directive).unwrap_or_default();
+        let earlier = self.declared_users.iter().rfind(|(declared, _)| *declared == name);
+        if let Some((_, earlier)) = earlier.filter(|(_, earlier)| earlier.file != location.file) {
+            let source = earlier.file.as_deref().unwrap_or(Path::new("the command line")).display();
+            let text = format!("replaces the declaration of '{}' in {source}", super::lossy(&name));
+            self.config.users.retain(|other| name_of(other).as_ref() != Some(&name));
+            self.warn(location, "user", text);
+        }
+        self.declared_users.push((name, location.clone()));
+        self.config.users.push(directive);
     }
 
     pub(crate) fn warn(&mut self, location: &Location, option: &str, text: impl Into<String>) {
@@ -105,12 +142,14 @@ impl Loader {
         self.check_consistent().map_err(|Conflict { option, reason }| {
             ConfigError::about(option, None, &ValueError::new(reason), &self.location_of(option))
         })?;
-        let config = &mut self.config;
-        if config.cluster_enabled && config.databases > 1 {
-            config.databases = 1;
-            let location = self.location_of("cluster-enabled");
-            self.warn(&location, "databases", "cluster mode supports only one database; using 1");
+        if self.config.cluster_enabled && self.config.databases > 1 {
+            self.config.databases = 1;
+            if self.is_set("databases") {
+                let location = self.location_of("databases");
+                self.warn(&location, "databases", "cluster mode supports only one database; using 1");
+            }
         }
+        self.external_options.iter().for_each(|option| self.config.mark_external(option.name));
         let default = Config::default();
         for (option, location) in std::mem::take(&mut self.seen) {
             if let Some(note) = option.note.filter(|_| !(option.is_equal)(&self.config, &default)) {
@@ -137,7 +176,7 @@ impl Loader {
         config.check_distinct_files()
     }
 
-    fn is_set(&self, name: &str) -> bool {
+    pub(super) fn is_set(&self, name: &str) -> bool {
         self.seen.iter().any(|(option, _)| option.name == name)
     }
 
@@ -147,8 +186,8 @@ impl Loader {
         let config = &self.config;
         match &self.port_zero_location {
             Some(location) if config.port == 0 && config.unixsocket.is_empty() && config.tls_port == 0 => {
-                let error = Setting::<u16>::parse(&PORT, &[b"-1"], &0, Occurrence::First);
-                let error = error.expect_err("port -1 is out of range");
+                let error =
+                    ValueError::new("must be between 1 and 65535 unless unixsocket or tls_port is set");
                 Err(ConfigError::about("port", Some("0".to_owned()), &error, location))
             }
             _ => Ok(()),
@@ -171,16 +210,18 @@ pub(super) fn read_error(location: &Location, error: &std::io::Error) -> ConfigE
 impl Config {
     /// Loads the configuration selected by the command line. `cwd` must be absolute.
     pub fn load(line: &CommandLine, cwd: &Path) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
-        Config::load_with(line, cwd, &mut std::io::stdin().lock())
+        Config::load_with(line, cwd, &Variables::new(std::env::vars_os()), &mut std::io::stdin().lock())
     }
 
-    /// Like [`Config::load`], but reads the input for `-` from `stdin`.
+    /// Like [`Config::load`], with the given environment and the input for `-` in `stdin`.
     fn load_with(
         line: &CommandLine,
         cwd: &Path,
+        variables: &Variables,
         stdin: &mut dyn Read,
     ) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         let mut loader = Loader::new(cwd);
+        variables.read(&mut loader, Precedence::BelowFile)?;
         match &line.config {
             Some(path) => loader.read_file(path, cwd)?,
             None if !line.stdin && cwd.join(DEFAULT_FILE).is_file() => {
@@ -189,19 +230,13 @@ impl Config {
             None => {}
         }
         if line.stdin {
-            let location = Location { file: Some(PathBuf::from("standard input")), line: None };
+            let location = Location::named("standard input");
             let mut text = Vec::new();
             stdin.read_to_end(&mut text).map_err(|error| read_error(&location, &error))?;
             redis_conf::read(&mut loader, &text, &location)?;
         }
+        variables.read(&mut loader, Precedence::AboveFile)?;
         redis_conf::read(&mut loader, line.options.as_bytes(), &Location::default())?;
-        loader.finish()
-    }
-
-    /// Loads a single file in either syntax, for `--check-config`.
-    pub(crate) fn check_file(path: &Path, cwd: &Path) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
-        let mut loader = Loader::new(cwd);
-        loader.read_file(path, cwd)?;
         loader.finish()
     }
 
@@ -234,7 +269,8 @@ mod tests {
         }
         let args = std::iter::once("aikv").chain(args.iter().copied()).map(OsString::from);
         let line = CommandLine::parse(args).unwrap();
-        let loaded = Config::load_with(&line, directory.path(), &mut &b"timeout 77\n"[..]);
+        let loaded =
+            Config::load_with(&line, directory.path(), &Variables::default(), &mut &b"timeout 77\n"[..]);
         (directory, loaded)
     }
 
@@ -419,7 +455,8 @@ mod tests {
     fn redis_conf_errors_use_redis_wording() {
         let report = |args: &[&str]| load_error(&[], args).redis_report();
         let text = report(&["--invalid"]);
-        assert!(text.contains("*** FATAL CONFIG FILE ERROR (AiKv 7.4.1) ***\n"), "{text}");
+        let version = aikv_sys::version::AIKV_VERSION;
+        assert!(text.contains(&format!("ERROR (AiKv {version}) ***\nReading the command line\n")), "{text}");
         assert!(text.contains("\nBad directive or wrong number of arguments\n"), "{text}");
         let cases: [(&[&str], &str, &str); 9] = [
             (&["--port"], "'port'", "wrong number of arguments"),
@@ -430,7 +467,7 @@ mod tests {
             (&["--shutdown-on-sigint"], "'shutdown-on-sigint'", "argument(s) must be one of the following"),
             (&["--replicaof", "::1", "abc"], "'replicaof \"::1\" \"abc\"'", "Invalid master port"),
             (&["--requirepass", "hush", "hush"], "'requirepass (hidden)'", "wrong number of arguments"),
-            (&["--loadmodule", "x.so"], "'loadmodule \"x.so\"'", "modules are not supported"),
+            (&["--loadmodule", "x.so"], "'loadmodule \"x.so\"'", "x.so cannot be loaded"),
         ];
         for (args, line, reason) in cases {
             let text = report(args);
@@ -439,7 +476,7 @@ mod tests {
         let error = load_error(&[("a.conf", "\nport 70000")], &["a.conf"]);
         assert_eq!(
             error.to_string(),
-            "Invalid configuration: a.conf:2: port = 70000: must be between 1 and 65535"
+            "Invalid configuration: a.conf:2: port = 70000: must be between 1 and 65535, or 0 to disable it"
         );
         assert!(
             error.redis_report().contains("Reading the configuration file, at line 2\n>>> 'port 70000'\n")
@@ -453,12 +490,13 @@ mod tests {
         );
         assert!(!load_error(&[("a", "tls-key-file-pass a b")], &["a"]).redis_report().contains(" a b"));
         let clash = "cluster-enabled yes\nreplicaof a 1";
-        assert!(load_error(&[("a", clash)], &["a"]).redis_report().contains("not allowed in cluster mode"));
+        assert!(load_error(&[("a", clash)], &["a"]).to_string().contains("not allowed in cluster mode"));
     }
 
     #[test]
     fn ignored_options_produce_warnings() {
-        let conf = "io-threads 4\nio-threads-do-reads no\nlist-max-ziplist-value 5\ncluster-enabled yes\n";
+        let conf = "io-threads 4\nio-threads-do-reads no\nlist-max-ziplist-value 5\ndatabases 16\n\
+                    cluster-enabled yes\n";
         let (_directory, result) = start(&[("a.conf", conf)], &["a.conf"]);
         let (config, warnings) = result.unwrap();
         let texts: Vec<String> = warnings.iter().map(ConfigWarning::to_string).collect();
@@ -467,6 +505,7 @@ mod tests {
         assert!(texts[0].starts_with("a.conf:3: list-max-ziplist-value: accepted but ignored"), "{texts:?}");
         assert!(texts[1].starts_with("a.conf:4: databases: "), "{texts:?}");
         assert_eq!(texts[2], "a.conf:1: io-threads: accepted but ignored: AiKv runs commands on one thread");
+        assert_eq!(start(&[], &["--cluster-enabled", "yes"]).1.unwrap().1, []);
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod data_files;
 mod debug;
 pub(crate) mod docs;
 mod enums;
+mod environment;
 mod error;
 mod ignored;
 mod load;
@@ -26,10 +27,13 @@ mod toml_file;
 
 pub(crate) use command_line::CliAction;
 pub use command_line::CommandLine;
-pub(crate) use compound::{BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags};
+pub(crate) use compound::{
+    BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags, SlotStats,
+};
 pub(crate) use data_files::{KEPT_DIR_PREFIX, LOCK_FILE};
 pub(crate) use debug::{DebugSettings, REPLY_PEAK_RESET_MS};
 pub use enums::*;
+pub(crate) use environment::ExternalValue;
 pub(crate) use error::{ConfigError, ConfigWarning};
 pub(crate) use load::ConfigSyntax;
 pub(crate) use oom::OomClass;
@@ -122,6 +126,11 @@ impl Config {
         (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (major, minor)
     }
 
+    /// Returns true if `acl-pubsub-default` grants all channels to new users and selectors.
+    pub(crate) fn new_users_have_all_channels(&self) -> bool {
+        self.acl_pubsub_default == AclPubsubDefault::Allchannels
+    }
+
     /// Returns true if `min-replicas-to-write` is in effect, so that writes need enough good replicas.
     pub(crate) fn requires_replicas(&self) -> bool {
         self.min_replicas_to_write > 0 && self.min_replicas_max_lag > 0
@@ -135,6 +144,11 @@ impl Config {
 
     /// Returns the name and value of every option that matches any of `patterns`, without duplicates.
     pub(crate) fn get_all(&self, patterns: &[&[u8]]) -> Vec<(&'static str, String)> {
+        self.get_bytes(patterns).into_iter().map(|(name, value)| (name, lossy(&value))).collect()
+    }
+
+    /// Like [`Config::get_all`], but returns the exact bytes of passwords.
+    pub(crate) fn get_bytes(&self, patterns: &[&[u8]]) -> Vec<(&'static str, Vec<u8>)> {
         let is_match = |name: &str, hidden: bool| {
             patterns.iter().any(|pattern| {
                 if pattern.iter().any(|byte| b"*?[".contains(byte)) {
@@ -147,7 +161,7 @@ impl Config {
         let mut found = Vec::new();
         for option in OPTIONS {
             for name in option.names().filter(|name| is_match(name, option.has(HIDDEN))) {
-                found.push((name, (option.format_value)(self)));
+                found.push((name, (option.format_bytes)(self)));
             }
         }
         found

@@ -21,8 +21,6 @@ use super::{
 };
 use std::path::PathBuf;
 
-const NO_SYSLOG: Option<&str> = Some("use logfile, or let the supervisor collect standard output");
-
 options_with_ignored! {
     Server {
         /// Addresses to listen on.
@@ -63,6 +61,8 @@ options_with_ignored! {
         "shutdown-on-sigint" shutdown_on_sigint: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
             MODIFIABLE | MULTI_ARG;
         /// SHUTDOWN modifiers to apply on SIGTERM.
+        /// With `failover`, a primary first hands its role over to a replica. With `safe`, a cluster node
+        /// keeps running if it is still the primary of any slot, unless `force` is given too.
         "shutdown-on-sigterm" shutdown_on_sigterm: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
             MODIFIABLE | MULTI_ARG;
         /// Availability zone reported by INFO and HELLO, so that clients can prefer nearby replicas.
@@ -229,29 +229,30 @@ options_with_ignored! {
         /// Write the server log to standard output. `auto` does so only if there is no log file.
         "log-console" log_console: YesNoAuto = YesNoAuto::Auto, OneOf, MODIFIABLE, toml: Some("console"),
             apply: ApplyHook::Log;
-        /// Write each log message as a JSON object.
+        /// Format of log lines. `legacy` is plain text.
+        /// `logfmt` and `json` have the fields `pid`, `role`, `timestamp`, `level` and `message`.
+        "log-format" log_format: LogFormat = LogFormat::Legacy, OneOf, MODIFIABLE, toml: Some("format"),
+            apply: ApplyHook::Log;
+        /// Write each log message as a JSON object, regardless of `log-format`.
         "log-json" log_json: bool = false, YesNo, MODIFIABLE, toml: Some("json"), apply: ApplyHook::Log;
-        /// Format of log lines (Valkey option).
-        "log-format" log_format: String = "legacy".to_owned(),
-            checked("legacy or logfmt", legacy_or_logfmt), MODIFIABLE,
-            note: Some("use log-json for structured logs");
-        /// Format of timestamps in log lines (Valkey option).
-        "log-timestamp-format" log_timestamp_format: String = "legacy".to_owned(),
-            checked("legacy, iso8601 or milliseconds", time_format), MODIFIABLE,
-            note: Some("AiKv always writes ISO 8601");
+        /// Format of the timestamps in log lines, which are in UTC.
+        /// `legacy` is ISO 8601 in plain text, and `22 Nov 2026 13:18:30.874` in the other formats.
+        "log-timestamp-format" log_timestamp_format: LogTimestampFormat = LogTimestampFormat::Legacy, OneOf,
+            MODIFIABLE, toml: Some("timestamp_format"), apply: ApplyHook::Log;
         /// Rotate the log file when it reaches this size. 0 disables rotation.
         "log-rotate-size" log_rotate_size: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
             toml: Some("rotate_size"), apply: ApplyHook::Log;
         /// Number of rotated log files to keep.
         "log-rotate-count" log_rotate_count: u32 = 5, int(1, 1000), MODIFIABLE, toml: Some("rotate_count"),
             apply: ApplyHook::Log;
-        /// Send log messages to syslog.
-        "syslog-enabled" syslog_enabled: bool = false, YesNo, IMMUTABLE, note: NO_SYSLOG;
+        /// Also send log messages to syslog.
+        "syslog-enabled" syslog_enabled: bool = false, YesNo, IMMUTABLE;
         /// Program name in syslog messages.
-        "syslog-ident" syslog_ident: String = "redis".to_owned(), TEXT, IMMUTABLE, note: NO_SYSLOG;
+        "syslog-ident" syslog_ident: String = "redis".to_owned(), TEXT, IMMUTABLE;
         /// Facility of syslog messages.
-        "syslog-facility" syslog_facility: SyslogFacility = SyslogFacility::Local0, OneOf, IMMUTABLE,
-            note: NO_SYSLOG;
+        "syslog-facility" syslog_facility: SyslogFacility = SyslogFacility::Local0, OneOf, IMMUTABLE;
+        /// Path of the syslog daemon's datagram socket.
+        "syslog-socket" syslog_socket: String = "/dev/log".to_owned(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Log registers, a stack trace and server state when the process crashes.
         "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::CrashLog;
         /// Omit keys and values from the server log.
@@ -274,6 +275,11 @@ options_with_ignored! {
         /// Maximum number of entries in the slow log.
         "slowlog-max-len" slowlog_max_len: usize = 128, int(0, LONG_MAX), MODIFIABLE,
             aliases: &["commandlog-slow-execution-max-len"], apply: ApplyHook::Slowlog;
+        /// Maximum number of arguments that an entry of the slow log or COMMANDLOG keeps.
+        "slowlog-entry-max-argc" slowlog_entry_max_argc: usize = 32, int(2, INT_MAX), MODIFIABLE;
+        /// Maximum number of bytes of each argument that an entry of the slow log or COMMANDLOG keeps.
+        "slowlog-entry-max-string-len" slowlog_entry_max_string_len: usize = 128, int(1, LONG_MAX),
+            MODIFIABLE;
         /// Request size in bytes at which a command is recorded in COMMANDLOG. -1 disables this.
         "commandlog-request-larger-than" commandlog_request_larger_than: i64 = -1, int(-1, LONG_MAX),
             MODIFIABLE, apply: ApplyHook::Slowlog;
@@ -311,7 +317,7 @@ options_with_ignored! {
     }
     Security {
         /// Password for the `default` user. Empty means no password.
-        "requirepass" requirepass: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
+        "requirepass" requirepass: Password = Password::default(), AnyBytes, MODIFIABLE | SENSITIVE,
             apply: ApplyHook::RequirePass;
         /// Path of a file that defines ACL users. Empty means no file.
         "aclfile" aclfile: String = String::new(), TEXT, IMMUTABLE;
@@ -459,7 +465,7 @@ options_with_ignored! {
         "masteruser" masteruser: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
             aliases: &["primaryuser"];
         /// Password that a replica uses to authenticate with its primary.
-        "masterauth" masterauth: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
+        "masterauth" masterauth: Password = Password::default(), AnyBytes, MODIFIABLE | SENSITIVE,
             aliases: &["primaryauth"];
         /// Suspend expiration and eviction while a migration tool imports data into this server.
         /// The tool identifies itself with CLIENT IMPORT-SOURCE and can then access expired keys.
@@ -514,6 +520,7 @@ options_with_ignored! {
         /// Whether a replica loads the RDB directly from the socket during a full resync.
         /// `disabled` writes it to disk first, `on-empty-db` loads directly only if the replica has no data,
         /// and `swapdb` loads directly and keeps the old data in memory until the load is complete.
+        /// `flushdb` deletes the old data and loads directly, so a failed transfer leaves the replica empty.
         "repl-diskless-load" repl_diskless_load: DisklessLoadMode = DisklessLoadMode::Disabled, OneOf,
             MODIFIABLE | DENY_LOADING;
         /// Reject writes if fewer than this many replicas are within `min-replicas-max-lag`.
@@ -575,8 +582,9 @@ options_with_ignored! {
         "cluster-replica-no-failover" cluster_replica_no_failover: bool = false, YesNo, MODIFIABLE,
             aliases: &["cluster-slave-no-failover"], apply: ApplyHook::Cluster;
         /// Track CPU time and network bytes per hash slot for CLUSTER SLOT-STATS.
-        "cluster-slot-stats-enabled" cluster_slot_stats_enabled: bool = false, YesNo, MODIFIABLE,
-            apply: ApplyHook::Slowlog;
+        /// `mem` is accepted, but AiKv does not track memory usage per slot.
+        "cluster-slot-stats-enabled" cluster_slot_stats_enabled: SlotStats = SlotStats::NONE, SlotMetrics,
+            MODIFIABLE | MULTI_ARG, apply: ApplyHook::Slowlog;
         /// Interval between pings to other nodes, in milliseconds. 0 uses the default. For tests.
         "cluster-ping-interval" cluster_ping_interval: u64 = 0, int(0, LONG_MAX), MODIFIABLE | HIDDEN;
     }
@@ -616,6 +624,7 @@ options_with_ignored! {
             apply: ApplyHook::Tls;
         /// Authenticate TLS clients by their certificate.
         /// With `CN`, a client is logged in as the ACL user named by the common name, if that user exists.
+        /// With `URI`, the user is named by a URI among the subject alternative names.
         "tls-auth-clients-user" tls_auth_clients_user: TlsAuthClientsUser = TlsAuthClientsUser::Off, OneOf,
             MODIFIABLE;
         /// Use TLS for the connection from a replica to its primary.
@@ -681,17 +690,13 @@ fn strict_or_relaxed(text: &str) -> Result<(), &'static str> {
     one_of(text, &["strict", "relaxed"], "argument must be 'strict' or 'relaxed'")
 }
 
-fn legacy_or_logfmt(text: &str) -> Result<(), &'static str> {
-    one_of(text, &["legacy", "logfmt"], "argument must be 'legacy' or 'logfmt'")
-}
-
 fn sync_or_best_effort(text: &str) -> Result<(), &'static str> {
     one_of(text, &["sync", "best-effort"], "argument must be 'sync' or 'best-effort'")
 }
 
-fn time_format(text: &str) -> Result<(), &'static str> {
-    let failure = "argument must be 'legacy', 'iso8601' or 'milliseconds'";
-    one_of(text, &["legacy", "iso8601", "milliseconds"], failure)
+fn size_or_unlimited(text: &str) -> Result<(), &'static str> {
+    let is_valid = text == "-1" || aikv_sys::util::memsize::parse_memory(text.as_bytes()).is_some();
+    if is_valid { Ok(()) } else { Err("argument must be a memory value") }
 }
 
 fn version(text: &str) -> Result<(), &'static str> {

@@ -120,10 +120,28 @@ fn run_directive(
             Ok(())
         }
         ("user", [_, ..]) => {
-            loader.config.users.push(lossy(&join_args(args.iter().copied())));
+            let directive = lossy(&join_args(args.iter().copied()));
+            if depth > 0 {
+                loader.config.included_users.push(directive.clone());
+            }
+            loader.add_user(directive, location);
             Ok(())
         }
-        ("loadmodule", [_, ..]) => reject("modules are not supported"),
+        ("loadmodule", [path, ..]) => match built_in_module(&lossy(path)) {
+            Some(feature) => {
+                loader.warn(
+                    location,
+                    name,
+                    format!("{} is not loaded, because {feature} is built in", lossy(path)),
+                );
+                Ok(())
+            }
+            None => reject(&format!(
+                "{} cannot be loaded: modules are not supported, and only JSON is built in. Remove this \
+                 directive if you do not use the module",
+                lossy(path)
+            )),
+        },
         ("sentinel", _) => reject("sentinel mode is not supported"),
         (_, [_]) if OBSOLETE_OPTIONS.contains(&name) => {
             loader.warn(location, name, "accepted but ignored: this option is obsolete in Redis");
@@ -142,9 +160,26 @@ fn run_directive(
     }
 }
 
+/// Returns the feature of the module at `path`, if AiKv has that feature built in.
+fn built_in_module(path: &str) -> Option<&'static str> {
+    let file = Path::new(path).file_name()?.to_str()?.to_ascii_lowercase();
+    // Release archives append the platform and version, as in `rejson.Linux-x86_64.2.8.4.so`.
+    let name = file.strip_prefix("lib").unwrap_or(&file).split(['.', '-', '_']).next()?;
+    match name {
+        "rejson" | "redisjson" | "json" | "valkeyjson" => Some("JSON"),
+        "valkeylua" => Some("Lua"),
+        _ => None,
+    }
+}
+
 /// Reads the files that match `pattern`, which is relative to the current value of `dir`. A pattern with
 /// wildcards may match no file.
-fn include(loader: &mut Loader, pattern: &str, location: &Location, depth: usize) -> Result<(), ConfigError> {
+pub(super) fn include(
+    loader: &mut Loader,
+    pattern: &str,
+    location: &Location,
+    depth: usize,
+) -> Result<(), ConfigError> {
     if depth > INCLUDE_DEPTH_MAX {
         return Err(ConfigError::about(
             "include",

@@ -1,6 +1,7 @@
 //! CONFIG REWRITE: produces file contents that load as the current configuration, in the file's existing
 //! syntax. Comments, ordering and unchanged lines are preserved. Options missing from the file are added only
-//! if they differ from their defaults. The caller writes the file.
+//! if they differ from their defaults or from what an included file sets. Values from the environment are
+//! never written. The caller writes the file.
 
 use super::error::{ConfigError, Location};
 use super::load::{ConfigSyntax, Loader};
@@ -28,24 +29,24 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Fails if `old` is not a valid TOML configuration. Rewriting a redis.conf never fails, because
-    /// unrecognized lines are commented out.
+    /// Fails if `old` is not a valid TOML configuration, or TOML cannot represent a value. Rewriting a
+    /// redis.conf never fails, because unrecognized lines are commented out.
     pub(crate) fn rewrite(
         &self,
-        old: &str,
+        old: &[u8],
         syntax: ConfigSyntax,
         scope: RewriteScope,
-    ) -> Result<String, ConfigError> {
+    ) -> Result<Vec<u8>, ConfigError> {
         let config = self.for_next_start();
         match syntax {
             ConfigSyntax::RedisConf => Ok(rewrite_conf(&config, old, scope)),
-            ConfigSyntax::Toml => rewrite_toml(&config, old, scope),
+            ConfigSyntax::Toml => rewrite_toml(&config, old, scope).map(String::into_bytes),
         }
     }
 
     /// Returns true if `option` must be added to a file that does not mention it.
     fn should_add(&self, option: &OptionSpec, scope: RewriteScope) -> bool {
-        scope == RewriteScope::All || !(option.is_equal)(self, &self.defaults())
+        scope == RewriteScope::All || self.was_external(option) || !(option.is_equal)(self, &self.defaults())
     }
 
     /// Returns the ACL users that belong in the configuration file: none if `aclfile` is set.
@@ -55,105 +56,167 @@ impl Config {
 }
 
 /// The classification of a redis.conf line.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum LineKind {
     /// A blank line, a comment, or a directive that is never rewritten.
     Other,
-    /// Sets this option.
-    Option(&'static OptionSpec),
+    /// Sets the option with this name.
+    Option(&'static str),
     /// Declares an ACL user.
     User,
 }
 
-fn rewrite_conf(config: &Config, old: &str, scope: RewriteScope) -> String {
-    let mut text: Vec<String> = old.lines().map(|line| line.trim().to_owned()).collect();
-    let mut loaded = Loader::new(&config.start_dir);
-    let lines: Vec<LineKind> = text.iter_mut().map(|line| classify_line(line, &mut loaded)).collect();
-    let mut added = Vec::new();
-    for option in OPTIONS {
-        let sets_option =
-            |line: &LineKind| matches!(line, LineKind::Option(found) if found.name == option.name);
-        let indexes: Vec<usize> = (0..lines.len()).filter(|index| sets_option(&lines[*index])).collect();
-        let wanted: Vec<String> =
-            (option.conf_args)(config).iter().map(|args| format!("{} {args}", option.name)).collect();
-        if indexes.is_empty() {
-            added.extend(wanted.into_iter().filter(|_| config.should_add(option, scope)));
-        } else if !(option.is_equal)(&loaded.config, config) || indexes.len() > wanted.len() {
-            replace(&mut text, &indexes, wanted);
-        }
-    }
-    let users = |line: &LineKind| matches!(line, LineKind::User);
-    let indexes: Vec<usize> = (0..lines.len()).filter(|index| users(&lines[*index])).collect();
-    let wanted: Vec<String> = config.inline_users().iter().map(|user| format!("user {user}")).collect();
-    if indexes.is_empty() {
-        added.extend(wanted);
-    } else if loaded.config.users != config.inline_users() {
-        replace(&mut text, &indexes, wanted);
-    }
-    if !added.is_empty() && !text.iter().any(|line| line == SIGNATURE) {
-        text.push(SIGNATURE.to_owned());
-    }
-    text.extend(added);
-    let mut out: String =
-        text.iter().filter(|line| *line != DELETED).map(|line| format!("{line}\n")).collect();
-    out.truncate(out.trim_end().len());
-    out.push('\n');
-    out
+/// A line of a redis.conf. Comments may use any encoding.
+struct Line {
+    kind: LineKind,
+    text: Vec<u8>,
 }
 
-/// Placeholder for a deleted line. A real line never contains a newline.
-const DELETED: &str = "\n";
+/// A redis.conf that is being rewritten.
+struct ConfFile {
+    lines: Vec<Line>,
+    /// The lines to append.
+    added: Vec<String>,
+    /// The configuration that the old file and its included files produce.
+    loaded: Loader,
+    /// The configuration that the included files alone produce.
+    included: Loader,
+    /// The `user` directives of the old file.
+    users: Vec<String>,
+}
 
-/// Classifies `line` and applies it to `loaded`. A line that cannot be parsed is commented out.
-fn classify_line(line: &mut String, loaded: &mut Loader) -> LineKind {
-    if line.is_empty() || line.starts_with('#') {
-        return LineKind::Other;
+fn rewrite_conf(config: &Config, old: &[u8], scope: RewriteScope) -> Vec<u8> {
+    let mut file = ConfFile::read(old, &config.start_dir);
+    for option in OPTIONS.iter().filter(|option| !config.is_external(option)) {
+        file.update_option(option, config, scope);
     }
-    let tokens = split_args(line.as_bytes()).unwrap_or_default();
-    let Some((name, args)) = tokens.split_first() else {
-        line.insert_str(0, "# ??? ");
-        return LineKind::Other;
-    };
-    let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-    if let Some(option) = lookup(name) {
-        // An invalid value leaves the option unchanged in `loaded`, so the line is still rewritten if the
-        // current value differs.
-        let _ = redis_conf::set(loaded, option, option.name, &args, &Location::default());
-        return LineKind::Option(option);
+    let users = config.inline_users().iter().map(|user| format!("user {user}")).collect();
+    if file.count(LineKind::User) == 0 || !config.included_users.is_empty() {
+        file.move_to_end(LineKind::User, users);
+    } else if file.users != config.inline_users() {
+        file.replace(LineKind::User, users);
     }
-    match name.to_ascii_lowercase().as_slice() {
-        b"user" => {
-            let user = lossy(&join_args(args.iter().copied()));
-            loaded.config.users.push(user);
-            LineKind::User
+    file.into_bytes()
+}
+
+impl ConfFile {
+    fn read(text: &[u8], start_dir: &Path) -> ConfFile {
+        let (loaded, included) = (Loader::new(start_dir), Loader::new(start_dir));
+        let mut file = ConfFile { lines: Vec::new(), added: Vec::new(), loaded, included, users: Vec::new() };
+        for text in text.split_inclusive(|byte| *byte == b'\n').map(<[u8]>::trim_ascii) {
+            let line = match file.apply(text) {
+                Some(kind) => Line { kind, text: text.to_vec() },
+                None => Line { kind: LineKind::Other, text: [b"# ??? ", text].concat() },
+            };
+            file.lines.push(line);
         }
-        b"include" | b"rename-command" => LineKind::Other,
-        _ => {
-            line.insert_str(0, "# ??? ");
-            LineKind::Other
+        file
+    }
+
+    /// Applies and classifies a line. Returns `None` if the line would prevent a start. Invalid values and
+    /// unreadable included files have no effect, so their options are rewritten if the current value differs.
+    fn apply(&mut self, line: &[u8]) -> Option<LineKind> {
+        if line.is_empty() || line.starts_with(b"#") {
+            return Some(LineKind::Other);
         }
+        let tokens = split_args(line)?;
+        let (name, args) = tokens.split_first()?;
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        let location = Location::default();
+        if let Some(option) = lookup(name) {
+            let _ = redis_conf::set(&mut self.loaded, option, option.name, &args, &location);
+            return Some(LineKind::Option(option.name));
+        }
+        match (name.to_ascii_lowercase().as_slice(), args.as_slice()) {
+            (b"user", _) => {
+                self.users.push(lossy(&join_args(args.iter().copied())));
+                Some(LineKind::User)
+            }
+            (b"include", [pattern]) => {
+                self.included.config.dir.clone_from(&self.loaded.config.dir);
+                for loader in [&mut self.loaded, &mut self.included] {
+                    let _ = redis_conf::include(loader, &lossy(pattern), &location, 1);
+                }
+                Some(LineKind::Other)
+            }
+            _ => redis_conf::read(&mut self.loaded, line, &location).ok().map(|()| LineKind::Other),
+        }
+    }
+
+    fn update_option(&mut self, option: &'static OptionSpec, config: &Config, scope: RewriteScope) {
+        let kind = LineKind::Option(option.name);
+        let is_current = (option.is_equal)(&self.loaded.config, config);
+        let mut args = (option.conf_args)(config);
+        let to_lines =
+            |args: Vec<String>| args.iter().map(|args| format!("{} {args}", option.name)).collect();
+        if self.included.is_set(option.name) {
+            if !is_current {
+                // Omitting a line does not undo an included one, and `save` lines accumulate.
+                match option.name {
+                    "save" if !config.save.is_empty() => args.insert(0, "\"\"".to_owned()),
+                    "replicaof" if args.is_empty() => args.push("no one".to_owned()),
+                    _ => {}
+                }
+                self.move_to_end(kind, to_lines(args));
+            }
+        } else if self.count(kind) == 0 {
+            if config.should_add(option, scope) {
+                self.move_to_end(kind, to_lines(args));
+            }
+        } else if !is_current || self.count(kind) > args.len() {
+            self.replace(kind, to_lines(args));
+        }
+    }
+
+    fn count(&self, kind: LineKind) -> usize {
+        self.lines.iter().filter(|line| line.kind == kind).count()
+    }
+
+    /// Replaces the lines of `kind` with `wanted` at the end of the file, where they override included files.
+    fn move_to_end(&mut self, kind: LineKind, wanted: Vec<String>) {
+        self.lines.retain(|line| line.kind != kind);
+        self.added.extend(wanted);
+    }
+
+    /// Replaces each line of `kind` with the next line of `wanted`. If `wanted` is longer, its remaining
+    /// lines are inserted after the last replaced line. If it is shorter, the surplus old lines are deleted.
+    fn replace(&mut self, kind: LineKind, wanted: Vec<String>) {
+        let (mut remaining, mut wanted) = (self.count(kind), wanted.into_iter());
+        self.lines.retain_mut(|line| {
+            if line.kind != kind {
+                return true;
+            }
+            remaining -= 1;
+            let count = if remaining == 0 { usize::MAX } else { 1 };
+            line.text = wanted.by_ref().take(count).collect::<Vec<_>>().join("\n").into_bytes();
+            !line.text.is_empty()
+        });
+    }
+
+    fn into_bytes(self) -> Vec<u8> {
+        let mut lines: Vec<&[u8]> = self.lines.iter().map(|line| line.text.as_slice()).collect();
+        if !self.added.is_empty() && !lines.contains(&SIGNATURE.as_bytes()) {
+            lines.push(SIGNATURE.as_bytes());
+        }
+        lines.extend(self.added.iter().map(String::as_bytes));
+        [lines.join(&b'\n').trim_ascii_end(), b"\n"].concat()
     }
 }
 
-/// Replaces each line at `indexes` with the next line of `wanted`. If `wanted` is longer, its remaining lines
-/// are inserted after the last replaced line. If it is shorter, the surplus old lines are deleted.
-fn replace(text: &mut [String], indexes: &[usize], wanted: Vec<String>) {
-    let mut wanted = wanted.into_iter();
-    for (i, index) in indexes.iter().enumerate() {
-        let last = i + 1 == indexes.len();
-        let count = if last { usize::MAX } else { 1 };
-        let lines: Vec<String> = wanted.by_ref().take(count).collect();
-        text[*index] = if lines.is_empty() { DELETED.to_owned() } else { lines.join("\n") };
-    }
-}
-
-fn rewrite_toml(config: &Config, old: &str, scope: RewriteScope) -> Result<String, ConfigError> {
+fn rewrite_toml(config: &Config, old: &[u8], scope: RewriteScope) -> Result<String, ConfigError> {
     let path = config.config_file.as_deref().unwrap_or(Path::new("config.toml"));
     let location = Location { file: Some(path.to_owned()), line: None };
     let invalid = |error: toml_edit::TomlError| ConfigError::at(&location, error.message());
+    let old =
+        std::str::from_utf8(old).map_err(|_| ConfigError::at(&location, "the file is not valid UTF-8"))?;
     let mut document: DocumentMut = old.parse().map_err(invalid)?;
     let mut loaded = Loader::new(&config.start_dir);
     toml_file::read(&mut loaded, old, path)?;
-    for option in OPTIONS {
+    for option in OPTIONS.iter().filter(|option| !config.is_external(option)) {
+        if std::str::from_utf8(&(option.format_bytes)(config)).is_err() {
+            let reason = format!("{} is not valid UTF-8, which TOML requires", option.name);
+            return Err(ConfigError::at(&location, reason));
+        }
         let table = document.get_mut(option.section.name()).and_then(Item::as_table_like_mut);
         let key = table.as_ref().and_then(|table| {
             let mut keys = table.iter().map(|(key, _)| key.to_owned());
@@ -248,6 +311,17 @@ bogus line
 include other.conf
 ";
 
+    impl Config {
+        fn rewrite_text(
+            &self,
+            old: &str,
+            syntax: ConfigSyntax,
+            scope: RewriteScope,
+        ) -> Result<String, ConfigError> {
+            self.rewrite(old.as_bytes(), syntax, scope).map(|text| String::from_utf8(text).unwrap())
+        }
+    }
+
     /// Parses `text` as if started in `/start`, without checking constraints between options.
     fn read(text: &str, syntax: ConfigSyntax) -> Config {
         let mut loader = Loader::new(Path::new("/start"));
@@ -266,7 +340,7 @@ include other.conf
     fn redis_conf_rewrite_preserves_unchanged_lines() {
         let mut config = read(&CONF.replace("bogus line\n", ""), ConfigSyntax::RedisConf);
         let rewrite = |config: &Config, old: &str| {
-            config.rewrite(old, ConfigSyntax::RedisConf, RewriteScope::Changed).unwrap()
+            config.rewrite_text(old, ConfigSyntax::RedisConf, RewriteScope::Changed).unwrap()
         };
         let same = CONF.replace("timeout 5\ntimeout 6", "timeout 6").replace("bogus", "# ??? bogus");
         assert_eq!(rewrite(&config, CONF), same);
@@ -294,12 +368,12 @@ include other.conf
     #[test]
     fn rewrite_of_empty_file_adds_only_changed_options() {
         let mut config = read("", ConfigSyntax::RedisConf);
-        assert_eq!(config.rewrite("", ConfigSyntax::RedisConf, RewriteScope::Changed).unwrap(), "\n");
-        assert_eq!(config.rewrite("", ConfigSyntax::Toml, RewriteScope::Changed).unwrap(), "");
+        assert_eq!(config.rewrite_text("", ConfigSyntax::RedisConf, RewriteScope::Changed).unwrap(), "\n");
+        assert_eq!(config.rewrite_text("", ConfigSyntax::Toml, RewriteScope::Changed).unwrap(), "");
         config.set(&[(b"dir", b"data"), (b"maxmemory", b"1gb"), (b"bind", b"::1")]).unwrap();
-        let conf = config.rewrite("", ConfigSyntax::RedisConf, RewriteScope::Changed).unwrap();
+        let conf = config.rewrite_text("", ConfigSyntax::RedisConf, RewriteScope::Changed).unwrap();
         assert_eq!(conf, "# Generated by CONFIG REWRITE\nbind ::1\ndir \"/start/data\"\nmaxmemory 1gb\n");
-        let toml = config.rewrite("", ConfigSyntax::Toml, RewriteScope::Changed).unwrap();
+        let toml = config.rewrite_text("", ConfigSyntax::Toml, RewriteScope::Changed).unwrap();
         let wanted = "[server]\nhost = \"::1\"\n\n[storage]\ndata_dir = \"/start/data\"\n\n\
                       [memory]\nmaxmemory = \"1gb\"\n";
         assert_eq!(toml, wanted);
@@ -311,16 +385,16 @@ include other.conf
                    max-memory-samples = 5\n";
         let old = old.replace("max-memory-samples", "maxmemory-samples");
         let mut config = read(&old, ConfigSyntax::Toml);
-        assert_eq!(config.rewrite(&old, ConfigSyntax::Toml, RewriteScope::Changed).unwrap(), old);
+        assert_eq!(config.rewrite_text(&old, ConfigSyntax::Toml, RewriteScope::Changed).unwrap(), old);
         config.set(&[(b"port", b"7001"), (b"maxmemory-samples", b"6"), (b"loglevel", b"debug")]).unwrap();
         config.users.push("alice on".to_owned());
         let wanted = old.replace("7000", "7001").replace("= 5", "= 6")
             + "\n[logging]\nlevel = \"debug\"\n\n[security]\nusers = [\"alice on\"]\n";
-        assert_eq!(config.rewrite(&old, ConfigSyntax::Toml, RewriteScope::Changed).unwrap(), wanted);
+        assert_eq!(config.rewrite_text(&old, ConfigSyntax::Toml, RewriteScope::Changed).unwrap(), wanted);
         config.users.clear();
-        let without = config.rewrite(&wanted, ConfigSyntax::Toml, RewriteScope::Changed).unwrap();
+        let without = config.rewrite_text(&wanted, ConfigSyntax::Toml, RewriteScope::Changed).unwrap();
         assert!(!without.contains("users"));
-        assert!(config.rewrite("[server", ConfigSyntax::Toml, RewriteScope::Changed).is_err());
+        assert!(config.rewrite_text("[server", ConfigSyntax::Toml, RewriteScope::Changed).is_err());
     }
 
     /// Rewriting a random configuration over another one, in either syntax, yields a file that loads as the
@@ -355,9 +429,9 @@ include other.conf
             }
             for syntax in [ConfigSyntax::RedisConf, ConfigSyntax::Toml] {
                 for scope in [RewriteScope::Changed, RewriteScope::All] {
-                    let old = first.rewrite("", syntax, scope).unwrap();
+                    let old = first.rewrite_text("", syntax, scope).unwrap();
                     check(&old, syntax, &first);
-                    check(&second.rewrite(&old, syntax, scope).unwrap(), syntax, &second);
+                    check(&second.rewrite_text(&old, syntax, scope).unwrap(), syntax, &second);
                 }
             }
         }

@@ -18,6 +18,11 @@ pub(super) trait Setting<V> {
     /// Formats the value for CONFIG GET.
     fn show(&self, value: &V) -> String;
 
+    /// Returns the exact bytes of the value, which [`Setting::show`] cannot if they are not UTF-8.
+    fn bytes(&self, value: &V) -> Vec<u8> {
+        self.show(value).into_bytes()
+    }
+
     /// Converts the value for a TOML file.
     fn literal(&self, value: &V) -> TomlValue {
         TomlValue::Text(self.show(value))
@@ -155,7 +160,7 @@ pub(super) struct Int {
     pub max: i128,
     /// Accepted values outside this range are silently clamped to it.
     pub clamp: Option<(i128, i128)>,
-    /// The minimum shown in the startup error, if smaller accepted values have a special meaning.
+    /// The minimum shown in the startup error, if 0 is accepted only to disable the feature.
     pub displayed_min: Option<i128>,
 }
 
@@ -164,7 +169,7 @@ pub(super) const fn int(min: i128, max: i128) -> Int {
     Int { min, max, clamp: None, displayed_min: None }
 }
 
-/// A TCP port. 0 is accepted and disables the listener, but the startup error does not suggest it.
+/// A TCP port. 0 disables the listener.
 pub(super) const PORT: Int = Int { displayed_min: Some(1), ..int(0, 65535) };
 
 fn narrow<T: TryFrom<i128>>(value: i128) -> T {
@@ -183,7 +188,9 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Int {
         })?;
         let value = i128::from(value);
         if !(self.min..=self.max).contains(&value) {
-            let named = self.displayed_min.map(|min| ValueError::range(min, self.max).startup_message());
+            let named = self
+                .displayed_min
+                .map(|min| format!("must be between {min} and {}, or 0 to disable it", self.max));
             return Err(ValueError { startup_text: named, ..ValueError::range(self.min, self.max) });
         }
         let (low, high) = self.clamp.unwrap_or((self.min, self.max));
@@ -368,6 +375,62 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// Like [`Secret`], for the passwords of the Redis protocol, which can contain any bytes.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Password(Vec<u8>);
+
+impl Password {
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl From<&str> for Password {
+    fn from(text: &str) -> Password {
+        Password(text.into())
+    }
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Password(..)")
+    }
+}
+
+/// Parses a [`Password`].
+pub(super) struct AnyBytes;
+
+impl Setting<Password> for AnyBytes {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &Password,
+        _occurrence: Occurrence,
+    ) -> Result<Password, ValueError> {
+        Ok(Password(single(args)?.to_vec()))
+    }
+
+    fn show(&self, value: &Password) -> String {
+        String::from_utf8_lossy(&value.0).into_owned()
+    }
+
+    fn bytes(&self, value: &Password) -> Vec<u8> {
+        value.0.clone()
+    }
+
+    fn conf(&self, value: &Password) -> Vec<String> {
+        vec![text::quoted(&value.0)]
+    }
+
+    fn describe(&self) -> String {
+        "text".to_owned()
+    }
+}
+
 /// A string accepted by `check`, stored in a `String` or a [`Secret`].
 pub(super) struct TextSetting {
     check: fn(&str) -> Result<(), &'static str>,
@@ -502,7 +565,7 @@ mod tests {
         }
         let port = Setting::<u16>::parse(&PORT, &[b"70000"], &0, Occurrence::First).unwrap_err();
         assert_eq!(port.redis_text, "argument must be between 0 and 65535 inclusive");
-        assert_eq!(port.startup_message(), "must be between 1 and 65535");
+        assert_eq!(port.startup_message(), "must be between 1 and 65535, or 0 to disable it");
     }
 
     #[test]

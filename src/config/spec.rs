@@ -140,8 +140,10 @@ pub(crate) struct OptionSpec {
     pub doc: &'static [&'static str],
     /// Parses and stores a value.
     pub set: SetFn,
-    /// Formats the value for CONFIG GET.
+    /// Formats the value as text.
     pub format_value: fn(&Config) -> String,
+    /// Formats the value for CONFIG GET. Only a password can differ from its text.
+    pub format_bytes: fn(&Config) -> Vec<u8>,
     /// Converts the value for a TOML file.
     pub literal: fn(&Config) -> TomlValue,
     /// Formats the arguments for redis.conf, one string per line.
@@ -166,6 +168,7 @@ impl OptionSpec {
         doc: &[],
         set: |_, _, _| Ok(false),
         format_value: |_| String::new(),
+        format_bytes: |_| Vec::new(),
         literal: |_| TomlValue::Bool(false),
         conf_args: |_| Vec::new(),
         is_equal: |_, _| true,
@@ -204,6 +207,10 @@ macro_rules! options {
             pub renamed_commands: Vec<(String, String)>,
             /// `user` directives, each a user name followed by ACL rules. CONFIG REWRITE writes this list.
             pub users: Vec<String>,
+            /// The `user` directives of included files, which CONFIG REWRITE must not repeat.
+            pub included_users: Vec<String>,
+            /// The values that CONFIG REWRITE must not save.
+            pub external_values: Vec<super::ExternalValue>,
             /// Absolute path of the configuration file loaded at startup.
             pub config_file: Option<PathBuf>,
             /// The working directory at startup, against which relative paths were resolved.
@@ -220,6 +227,8 @@ macro_rules! options {
                     $( $( $field: $default, )+ )+
                     renamed_commands: Vec::new(),
                     users: Vec::new(),
+                    included_users: Vec::new(),
+                    external_values: Vec::new(),
                     config_file: None,
                     start_dir: PathBuf::from("."),
                     dir_template: None,
@@ -241,6 +250,7 @@ macro_rules! options {
                 Ok(changed)
             },
             format_value: |config| $kind.show(&config.$field),
+            format_bytes: |config| $kind.bytes(&config.$field),
             literal: |config| $kind.literal(&config.$field),
             conf_args: |config| $kind.conf(&config.$field),
             is_equal: |one, other| one.$field == other.$field,

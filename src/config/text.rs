@@ -13,8 +13,9 @@ pub(super) fn with_unit(bytes: u64) -> String {
 }
 
 /// Wraps `text` in double quotes and escapes everything except printable ASCII.
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &(impl AsRef<[u8]> + ?Sized)) -> String {
+    let text = text.as_ref();
     let mut out = Vec::with_capacity(text.len() + 2);
-    push_quoted(&mut out, text.as_bytes());
+    push_quoted(&mut out, text);
     String::from_utf8_lossy(&out).into_owned()
 }

@@ -188,7 +188,7 @@ fn read_directive(
         DeValue::Array(items) if is_key(key, USERS) => {
             for item in items.iter() {
                 let DeValue::String(user) = item.get_ref() else { return reject("an array of strings") };
-                loader.config.users.push(user.to_string());
+                loader.add_user(user.to_string(), location);
             }
             Ok(())
         }

@@ -4,6 +4,7 @@
 use crate::client::ConnInfo;
 use crate::client_id::ClientIndex;
 use crate::config::Config;
+use crate::config::TlsAuthClientsUser;
 use crate::resp::request::ByteSource;
 use crate::resp::{QueryBuffer, Reply};
 use crate::tls::{TlsContext, TlsStream, describe_error};
@@ -357,9 +358,13 @@ impl Connection {
         self.stream.handshake()
     }
 
-    /// Returns the common name (CN) of the peer's TLS certificate, if it presented one.
-    pub(super) fn peer_common_name(&self) -> Option<Vec<u8>> {
-        if let Stream::Tls(tls) = &self.stream { tls.peer_common_name() } else { None }
+    /// Returns the user names in `field` of the peer's TLS certificate, if it presented one.
+    pub(super) fn peer_names(&self, field: TlsAuthClientsUser) -> Vec<Vec<u8>> {
+        if let Stream::Tls(tls) = &self.stream {
+            tls.peer_names(field).unwrap_or_default()
+        } else {
+            Vec::new()
+        }
     }
 
     pub(super) fn token(&self) -> usize {

@@ -5,7 +5,6 @@
 use super::{Reactor, token_index};
 use crate::client::{ClientRole, CloseMode};
 use crate::client_id::ClientIndex;
-use crate::config::TlsAuthClientsUser;
 use crate::tls::describe_error;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
@@ -102,15 +101,14 @@ impl Reactor {
         let Some(connection) = self.connections.get_mut(index) else { return };
         connection.mark_established();
         let has_blocked_output = std::mem::take(&mut connection.blocked_on_write);
-        let authenticate_by_cn = self.server.config.tls_auth_clients_user == TlsAuthClientsUser::CommonName;
         match self.server.clients.get(index).map(|client| client.role) {
             Some(ClientRole::Primary) => match connection.connect_result() {
                 Some(Ok(conn_info)) => self.server.on_primary_connected(index, conn_info),
                 _ => self.server.on_primary_connect_failed(index, "the peer closed the connection"),
             },
             _ => {
-                let name = if authenticate_by_cn { connection.peer_common_name() } else { None };
-                self.server.on_tls_established(index, name);
+                let names = connection.peer_names(self.server.config.tls_auth_clients_user);
+                self.server.on_tls_established(index, &names);
             }
         }
         if has_blocked_output {

@@ -57,9 +57,9 @@ impl Server {
         self.config.protected_mode && self.acl.default_user().nopass && !conn.is_local && !conn.is_unix
     }
 
-    /// Finishes accepting a TLS client after its handshake. If `name`, taken from the client certificate, is
-    /// an enabled ACL user, the client is authenticated as that user.
-    pub(crate) fn on_tls_established(&mut self, index: ClientIndex, name: Option<Vec<u8>>) {
+    /// Finishes accepting a TLS client after its handshake. The client is authenticated as the first of
+    /// `names`, taken from its certificate, that is an enabled ACL user.
+    pub(crate) fn on_tls_established(&mut self, index: ClientIndex, names: &[Vec<u8>]) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         if self.is_denied_by_protected_mode(&client.conn) {
             self.stats.counters.rejected_connections += 1;
@@ -68,7 +68,7 @@ impl Server {
         } else {
             self.stats.counters.connections += 1;
         }
-        if let Some(user) = name.and_then(|name| self.acl.user(&name)).filter(|user| user.enabled) {
+        if let Some(user) = names.iter().filter_map(|name| self.acl.user(name)).find(|user| user.enabled) {
             self.clients.set_user(&mut client, user.clone());
             client.set_authenticated(true);
         }

@@ -102,7 +102,7 @@ impl Server {
         // These features use the slow log's hook and must see every command.
         let needs_all_commands = c.commandlog_request_larger_than >= 0
             || c.commandlog_reply_larger_than >= 0
-            || (c.cluster_slot_stats_enabled && self.cluster.is_some());
+            || (c.cluster_slot_stats_enabled.is_tracking() && self.cluster.is_some());
         if self.stats.hot_keys.is_tracking() || needs_all_commands {
             return 0;
         }

@@ -41,10 +41,20 @@ pub struct Pause {
     pub until: MonoMs,
 }
 
-/// A shutdown that is waiting for replicas to catch up.
+/// The event for which a shutdown waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ShutdownWait {
+    /// All replicas have caught up.
+    CatchUp,
+    /// A replica has become the primary (`SHUTDOWN FAILOVER`).
+    Handover,
+}
+
+/// A shutdown that is waiting for replicas.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingShutdown {
     pub flags: ShutdownFlags,
+    pub wait: ShutdownWait,
     /// When the shutdown proceeds anyway.
     pub until: MonoMs,
 }
@@ -99,6 +109,7 @@ impl Lifecycle {
 
     pub(super) fn set_replica(&mut self, is_replica: bool) {
         self.is_replica = is_replica;
+        aikv_sys::logging::set_replica(is_replica);
     }
 
     #[inline]

@@ -3,7 +3,7 @@
 
 use super::Server;
 use super::environment::NetOp;
-use super::lifecycle::{Pause, PauseReason, PendingShutdown};
+use super::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use crate::client::{BlockReason, Client};
 use crate::client_id::ClientId;
 use crate::command::error::CmdError;
@@ -61,6 +61,9 @@ impl Server {
         }
         log::warn!("User requested shutdown...");
         let wait_ms = u64::from(self.config.shutdown_timeout) * 1000;
+        if flags.contains(ShutdownFlags::FAILOVER) && self.begin_handover(flags, wait_ms) {
+            return ShutdownResult::Waiting;
+        }
         if flags.contains(ShutdownFlags::NOW) || wait_ms == 0 || self.lagging_replicas() == 0 {
             return if self.finish_shutdown(flags) {
                 ShutdownResult::Exiting
@@ -70,17 +73,24 @@ impl Server {
         }
         self.request_replica_acks();
         let until = self.time.now.mono().plus_ms(wait_ms);
-        self.lifecycle.defer_shutdown(PendingShutdown { flags, until });
+        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait: ShutdownWait::CatchUp, until });
         self.begin_pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::MAX });
         log::info!("Waiting for replicas before shutting down.");
         ShutdownResult::Waiting
     }
 
-    /// Finishes a pending shutdown once the replicas have caught up or `shutdown-timeout` has passed.
+    /// Finishes a pending shutdown once its wait is over or `shutdown-timeout` has passed.
     fn continue_shutdown(&mut self) {
         let Some(pending) = self.lifecycle.pending_shutdown() else { return };
-        if self.time.now.mono() < pending.until && self.lagging_replicas() > 0 {
+        let is_waiting = match pending.wait {
+            ShutdownWait::CatchUp => self.lagging_replicas() > 0,
+            ShutdownWait::Handover => self.continue_handover(),
+        };
+        if is_waiting && self.time.now.mono() < pending.until {
             return;
+        }
+        if pending.wait == ShutdownWait::Handover {
+            self.end_handover();
         }
         if !self.finish_shutdown(pending.flags) {
             log::warn!("Errors trying to shut down the server. Check the logs for more information.");
@@ -91,8 +101,12 @@ impl Server {
     /// Cancels a pending shutdown and fails the clients blocked in SHUTDOWN. Returns false if none was
     /// pending.
     pub(super) fn cancel_shutdown(&mut self) -> bool {
+        let wait = self.lifecycle.pending_shutdown().map(|pending| pending.wait);
         if !self.lifecycle.cancel_pending_shutdown() {
             return false;
+        }
+        if wait == Some(ShutdownWait::Handover) {
+            self.abort_handover();
         }
         let is_waiting = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Shutdown));
         let waiting: Vec<ClientId> = self.clients.iter().filter(is_waiting).map(|client| client.id).collect();
@@ -109,6 +123,9 @@ impl Server {
     /// Persists the dataset as required and requests the process exit, like `finishShutdown` in Redis.
     /// Returns false if persisting failed and the server keeps running.
     fn finish_shutdown(&mut self, flags: ShutdownFlags) -> bool {
+        if !self.is_safe_to_exit(flags) {
+            return false;
+        }
         signals::set_mode(SignalMode::ShuttingDown);
         self.log_replica_lag_at_shutdown();
         if self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {

@@ -1,12 +1,11 @@
 //! The command logs: slow commands (`slowlog-log-slower-than`), large requests and large replies.
 
 use crate::command::spec::Flags;
+use crate::config::Config;
 use std::collections::VecDeque;
 
-/// Maximum number of arguments stored per entry.
-const ARGS_MAX: usize = 32;
-/// Maximum number of bytes stored per argument.
-const ARG_BYTES_MAX: usize = 128;
+/// Maximum number of bytes of the client's name stored per entry.
+const NAME_BYTES_MAX: usize = 128;
 
 /// An entry of a command log.
 #[derive(Clone, Debug)]
@@ -68,23 +67,29 @@ impl SlowLog {
 }
 
 /// Truncates arguments as Redis does, with `... (N more arguments)` and `... (N more bytes)`.
-pub(crate) fn truncate_args<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
-    let len = args.len();
-    let mut out = Vec::with_capacity(len.min(ARGS_MAX));
+pub(crate) fn truncate_args<'a>(
+    args: impl ExactSizeIterator<Item = &'a [u8]>,
+    config: &Config,
+) -> Vec<Vec<u8>> {
+    let (len, max_args) = (args.len(), config.slowlog_entry_max_argc);
+    let mut out = Vec::with_capacity(len.min(max_args));
     for (i, arg) in args.enumerate() {
-        if len > ARGS_MAX && i == ARGS_MAX - 1 {
-            out.push(format!("... ({} more arguments)", len - ARGS_MAX + 1).into_bytes());
+        if len > max_args && i == max_args - 1 {
+            out.push(format!("... ({} more arguments)", len - max_args + 1).into_bytes());
             break;
         }
-        out.push(truncate_arg(arg));
+        out.push(truncate(arg, config.slowlog_entry_max_string_len));
     }
     out
 }
 
-/// Truncates one argument or a client name.
-pub(crate) fn truncate_arg(arg: &[u8]) -> Vec<u8> {
-    let Some(more) = arg.len().checked_sub(ARG_BYTES_MAX).filter(|more| *more > 0) else {
+pub(crate) fn truncate_name(name: &[u8]) -> Vec<u8> {
+    truncate(name, NAME_BYTES_MAX)
+}
+
+fn truncate(arg: &[u8], max_bytes: usize) -> Vec<u8> {
+    let Some(more) = arg.len().checked_sub(max_bytes).filter(|more| *more > 0) else {
         return arg.to_vec();
     };
-    [&arg[..ARG_BYTES_MAX], format!("... ({more} more bytes)").as_bytes()].concat()
+    [&arg[..max_bytes], format!("... ({more} more bytes)").as_bytes()].concat()
 }

@@ -1,6 +1,5 @@
 //! Translates `tls-protocols`, `tls-ciphers` and `tls-ciphersuites`, which use OpenSSL syntax as in Redis,
-//! into rustls settings. Unsupported entries in `tls-ciphers` are skipped with a warning as long as one
-//! cipher remains. Anything else that is unsupported is an error.
+//! into rustls settings. Unsupported entries are skipped with a warning as long as a supported one remains.
 
 use aikv_sys::log;
 use rustls::crypto::ring::{self, cipher_suite as suite, kx_group};
@@ -11,9 +10,10 @@ use std::sync::LazyLock;
 /// A TLS 1.2 cipher suite: its OpenSSL name, the OpenSSL aliases that include it, and the rustls suite.
 type NamedSuite = (&'static str, &'static [&'static str], SupportedCipherSuite);
 
-/// OpenSSL aliases that match every supported suite.
+/// OpenSSL aliases that match every supported suite. Aliases that match none are not listed, such as `RSA`,
+/// which means RSA key exchange, and `COMPLEMENTOFALL`, which means no encryption.
 const UNIVERSAL_ALIASES: [&str; 9] =
-    ["ALL", "DEFAULT", "HIGH", "TLSv1.2", "ECDHE", "EECDH", "kECDHE", "kEECDH", "COMPLEMENTOFALL"];
+    ["ALL", "DEFAULT", "HIGH", "TLSv1.2", "ECDHE", "EECDH", "kECDHE", "kEECDH", "ECDH"];
 
 /// The supported TLS 1.2 suites, in order of preference.
 static TLS12: LazyLock<[NamedSuite; 6]> = LazyLock::new(|| {
@@ -41,17 +41,17 @@ static TLS12: LazyLock<[NamedSuite; 6]> = LazyLock::new(|| {
         ),
         (
             "ECDHE-RSA-AES256-GCM-SHA384",
-            &["RSA", "aRSA", "AES", "AES256", "AESGCM"],
+            &["aRSA", "AES", "AES256", "AESGCM"],
             unlimited(&suite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384),
         ),
         (
             "ECDHE-RSA-AES128-GCM-SHA256",
-            &["RSA", "aRSA", "AES", "AES128", "AESGCM"],
+            &["aRSA", "AES", "AES128", "AESGCM"],
             unlimited(&suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256),
         ),
         (
             "ECDHE-RSA-CHACHA20-POLY1305",
-            &["RSA", "aRSA", "CHACHA20"],
+            &["aRSA", "CHACHA20"],
             unlimited(&suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256),
         ),
     ]
@@ -80,16 +80,21 @@ static TLS13: [(&str, &SupportedCipherSuite); 3] = [
 
 /// Parses `tls-protocols`. An empty value enables TLS 1.2 and 1.3.
 pub(super) fn versions(list: &str) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
-    let mut versions = Vec::new();
+    let (mut versions, mut insecure) = (Vec::new(), Vec::new());
     for entry in list.split_whitespace() {
-        versions.push(match () {
-            () if entry.eq_ignore_ascii_case("TLSv1.2") => &version::TLS12,
-            () if entry.eq_ignore_ascii_case("TLSv1.3") => &version::TLS13,
-            () if entry.eq_ignore_ascii_case("TLSv1") || entry.eq_ignore_ascii_case("TLSv1.1") => {
-                return Err(format!("{entry} is insecure and not supported; use TLSv1.2 or TLSv1.3"));
-            }
-            () => return Err(format!("unknown protocol version {entry}; use TLSv1.2 or TLSv1.3")),
-        });
+        match entry.to_ascii_lowercase().as_str() {
+            "tlsv1.2" => versions.push(&version::TLS12),
+            "tlsv1.3" => versions.push(&version::TLS13),
+            "tlsv1" | "tlsv1.1" => insecure.push(entry),
+            _ => return Err(format!("unknown protocol version {entry}; use TLSv1.2 or TLSv1.3")),
+        }
+    }
+    match insecure.first() {
+        Some(entry) if versions.is_empty() => {
+            return Err(format!("{entry} is insecure and not supported; use TLSv1.2 or TLSv1.3"));
+        }
+        Some(_) => log::warn!("tls-protocols: ignoring insecure versions: {}", insecure.join(", ")),
+        None => {}
     }
     Ok(if versions.is_empty() { vec![&version::TLS13, &version::TLS12] } else { versions })
 }
@@ -113,24 +118,30 @@ fn select_tls13_suites(names: &str) -> Result<Vec<SupportedCipherSuite>, String>
     if names.is_empty() {
         return Ok(TLS13.iter().map(|(_, suite)| **suite).collect());
     }
-    let find = |name: &str| {
-        let found = TLS13.iter().find(|(known, _)| *known == name).map(|(_, suite)| **suite);
-        found.ok_or_else(|| {
-            format!("{name} is not supported; choose from {}", TLS13.map(|(name, _)| name).join(", "))
-        })
-    };
-    names.split(':').map(find).collect()
+    let find = |name: &str| TLS13.iter().find(|(known, _)| *known == name).map(|(_, suite)| **suite);
+    let chosen: Vec<SupportedCipherSuite> = names.split(':').filter_map(find).collect();
+    let unsupported = names.split(':').filter(|name| find(name).is_none()).collect::<Vec<_>>().join(", ");
+    if chosen.is_empty() {
+        let known = TLS13.map(|(name, _)| name).join(", ");
+        return Err(format!("{unsupported} is not supported; choose from {known}"));
+    }
+    if !unsupported.is_empty() {
+        log::warn!("tls-ciphersuites: ignoring unsupported suites: {unsupported}");
+    }
+    Ok(chosen)
 }
 
 /// Parses an OpenSSL cipher list. Entries are separated by `:`, `,` or spaces, and each is a suite name or
 /// aliases joined by `+`. The prefix `-` removes the matching suites, `!` removes them permanently, and `+`
-/// moves them to the end.
+/// moves them to the end. Commands such as `@SECLEVEL=2` are skipped, because every supported suite is
+/// strong.
 fn select_tls12_suites(list: &str) -> Result<Vec<SupportedCipherSuite>, String> {
     let list = if list.is_empty() { "DEFAULT" } else { list };
     let mut chosen: Vec<usize> = Vec::new();
     let mut banned: Vec<usize> = Vec::new();
     let mut unsupported: Vec<&str> = Vec::new();
-    for entry in list.split([':', ',', ' ']).filter(|entry| !entry.is_empty() && !entry.starts_with('@')) {
+    let entries = list.split([':', ',', ' ']).filter_map(|entry| entry.split('@').next());
+    for entry in entries.filter(|entry| !entry.is_empty()) {
         let (sign, name) = match entry.strip_prefix(['!', '-', '+']) {
             Some(name) => (entry.as_bytes()[0], name),
             None => (b' ', entry),
@@ -193,6 +204,10 @@ mod tests {
             names("ALL:!aECDSA:+CHACHA20:@SECLEVEL=2:-AES256"),
             ["ECDHE-RSA-AES128-GCM-SHA256", "ECDHE-RSA-CHACHA20-POLY1305"]
         );
+        for list in ["DEFAULT@SECLEVEL=2", "ALL:!COMPLEMENTOFALL", "HIGH:!RSA", "ECDH+AESGCM:ECDH+CHACHA20"] {
+            assert_eq!(names(list).len(), 6, "{list}");
+        }
+        assert!(select_tls12_suites("COMPLEMENTOFALL").is_err());
         let error = select_tls12_suites("AES128-SHA256:AES256-SHA256").unwrap_err();
         assert!(error.contains("not supported: AES128-SHA256, AES256-SHA256"), "{error}");
     }
@@ -201,7 +216,9 @@ mod tests {
     fn unsupported_versions_and_suites_are_rejected() {
         assert_eq!(versions("").unwrap().len(), 2);
         assert_eq!(versions("TLSv1.2").unwrap(), [&version::TLS12]);
-        assert!(versions("TLSv1.1 TLSv1.2").unwrap_err().starts_with("TLSv1.1 is insecure"));
+        assert_eq!(versions("TLSv1.1 TLSv1.2").unwrap(), [&version::TLS12]);
+        assert_eq!(select_tls13_suites("TLS_AES_128_CCM_SHA256:TLS_AES_128_GCM_SHA256").unwrap().len(), 1);
+        assert!(versions("TLSv1.1").unwrap_err().starts_with("TLSv1.1 is insecure"));
         assert!(versions("SSL").is_err());
         assert_eq!(select_tls13_suites("TLS_AES_128_GCM_SHA256").unwrap().len(), 1);
         let (option, _) = provider("", "TLS_AES_128_CCM_SHA256").unwrap_err();

@@ -152,11 +152,14 @@ fn load_identity(
     }
     let chain = certificate.certificates()?;
     let private = provider.key_provider.load_private_key(key.key(password_option, password)?);
-    let private = private.map_err(|error| {
-        key.error(
-            &format!("unsupported private key ({error})"),
-            "use RSA (2048 to 8192 bits), P-256, P-384 or Ed25519",
-        )
+    let private = private.map_err(|_| {
+        let advice = format!(
+            "create another key and a request for its certificate, and have your CA sign new.csr: openssl \
+             genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out new.key && openssl x509 -x509toreq \
+             -copy_extensions copy -in {} -key new.key -out new.csr",
+            certificate.shell_path()
+        );
+        key.error("the key is not RSA (2048 to 4096 bits, not RSA-PSS), P-256, P-384 or Ed25519", &advice)
     })?;
     let Some(leaf) = x509::Certificate::parse(&chain[0]) else {
         return Err(certificate.error("invalid certificate", "regenerate it"));

@@ -20,6 +20,18 @@ impl PemFile<'_> {
         format_error(self.option, Path::new(self.path), reason, advice)
     }
 
+    /// Returns the absolute path in quotes, for a command that the operator can run in any directory.
+    pub(super) fn shell_path(&self) -> String {
+        let path = std::path::absolute(self.path).unwrap_or_else(|_| PathBuf::from(self.path));
+        format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
+    }
+
+    /// Formats the error for a key that is usable, but encrypted in an unsupported way.
+    fn encryption_error(&self, reason: &str) -> String {
+        let command = format!("openssl pkcs8 -topk8 -v2 aes-256-cbc -in {} -out new.key", self.shell_path());
+        self.error(reason, &format!("convert it with: {command}"))
+    }
+
     fn read(&self) -> Result<Vec<u8>, String> {
         read(self.option, Path::new(self.path))
     }
@@ -43,8 +55,7 @@ impl PemFile<'_> {
         let text = self.read()?;
         let text = String::from_utf8_lossy(&text);
         if text.contains("Proc-Type: 4,ENCRYPTED") {
-            let advice = format!("convert it with: openssl pkcs8 -topk8 -in {} -out NEW-FILE", self.path);
-            return Err(self.error("key uses insecure legacy PEM encryption", &advice));
+            return Err(self.encryption_error("key uses insecure legacy PEM encryption"));
         }
         if text.contains(ENCRYPTED) {
             let error_message =
@@ -56,9 +67,11 @@ impl PemFile<'_> {
             let sections =
                 sections(text.replace(ENCRYPTED, "PRIVATE KEY").as_bytes(), SectionKind::PrivateKey);
             let der = sections.ok().and_then(|all| all.into_iter().next()).unwrap_or_default();
+            let key = EncryptedPrivateKeyInfoRef::try_from(der.as_slice()).ok();
+            let key = key.filter(|key| key.encryption_algorithm.pbes2().is_some());
             let key =
-                EncryptedPrivateKeyInfoRef::try_from(der.as_slice()).and_then(|key| key.decrypt(password));
-            let key = key.map_err(|_| error_message("key cannot be decrypted"))?;
+                key.ok_or_else(|| self.encryption_error("key uses an unsupported encryption scheme"))?;
+            let key = key.decrypt(password).map_err(|_| error_message("key cannot be decrypted"))?;
             return Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()));
         }
         PrivateKeyDer::from_pem_slice(text.as_bytes())

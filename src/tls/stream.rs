@@ -8,6 +8,7 @@
 
 use super::TlsContext;
 use super::x509::Certificate;
+use crate::config::TlsAuthClientsUser;
 use aikv_sys::util::text::io_error_text;
 use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::ServerName;
@@ -283,13 +284,18 @@ impl<S> TlsStream<S> {
         self.may_have_more
     }
 
-    /// Returns the common name (CN) of the peer's certificate, if it presented one.
-    pub fn peer_common_name(&self) -> Option<Vec<u8>> {
+    /// Returns the user names in `field` of the peer's certificate, if it presented one.
+    pub fn peer_names(&self, field: TlsAuthClientsUser) -> Option<Vec<Vec<u8>>> {
         let certificates = match &self.session {
             Session::Server(session) => session.peer_certificates(),
             Session::Client(session) => session.peer_certificates(),
         };
-        Certificate::parse(certificates?.first()?)?.common_name().map(<[u8]>::to_vec)
+        let leaf = certificates?.first()?;
+        match field {
+            TlsAuthClientsUser::Off => None,
+            TlsAuthClientsUser::CommonName => Some(vec![Certificate::parse(leaf)?.common_name()?.to_vec()]),
+            TlsAuthClientsUser::Uri => Certificate::parse(leaf)?.uris().ok(),
+        }
     }
 
     /// Returns the heap usage of the connection's buffers in bytes, excluding the rustls session.

@@ -156,7 +156,7 @@ fn data_survives_random_short_reads_and_writes() {
         let mut server = TlsStream::accept(near, &context).unwrap();
         let mut client = TlsStream::connect(far, &context, "some_host").unwrap();
         while !(client.handshake().unwrap() & server.handshake().unwrap()) {}
-        assert_eq!(server.peer_common_name().unwrap(), b"old");
+        assert_eq!(server.peer_names(crate::config::TlsAuthClientsUser::CommonName).unwrap(), [b"old"]);
         let random_len = |max: u64| 1 + rng.borrow_mut().below(max) as usize;
         let length = random_len(200_000);
         let bytes: Vec<u8> = (0..length).map(|i| ((i * i) >> 7) as u8).collect();

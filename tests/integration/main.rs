@@ -12,6 +12,7 @@ mod backup;
 mod batched_io;
 mod budget;
 mod cluster;
+mod config;
 mod crash;
 mod data_files;
 mod debugger;

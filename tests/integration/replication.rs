@@ -266,7 +266,7 @@ impl Trio {
             ("--appendonly", &["yes", "no"]),
             ("--appendfsync", &["always", "everysec", "no"]),
             ("--repl-diskless-sync", &["yes", "no"]),
-            ("--repl-diskless-load", &["disabled", "on-empty-db", "swapdb"]),
+            ("--repl-diskless-load", &["disabled", "on-empty-db", "swapdb", "flushdb"]),
             ("--repl-backlog-size", &["16kb", "200kb", "10mb"]),
         ];
         for (name, values) in varied {

@@ -146,7 +146,11 @@ fn version_and_check_config_flags() {
     for flag in ["--version", "-v"] {
         let output = run(&[flag]);
         let text = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && text.starts_with("AiKv server v=7.4.1 aikv="), "{text}");
+        assert!(
+            output.status.success() && text.ends_with("compatible with Redis server v=7.4.1\n"),
+            "{text}"
+        );
+        assert!(text.starts_with(concat!("AiKv ", env!("CARGO_PKG_VERSION"), " ")), "{text}");
         assert_eq!(text.lines().count(), 1);
     }
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/config.toml");

@@ -6,7 +6,7 @@ use crate::common::port::free_port;
 use crate::common::{
     AIKV, Client, Reply, ServerProcess, TEST_TIMEOUT, has, read_log, serial_guard, wait_until,
 };
-use aikv::testing::config::{Config, TlsAuthClients};
+use aikv::testing::config::{Config, TlsAuthClients, TlsAuthClientsUser};
 use aikv::testing::tls::{TlsContext, TlsStream, describe_error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use std::io::{self, Read, Write};
@@ -203,7 +203,10 @@ fn certificate_reload_keeps_connections_open() {
     let server = start(dir.path(), &[]);
     let context = client_context(dir.path(), "ca", "client");
     let mut first = connect_tls(server.tls_port, &context);
-    let name = |client: &TlsClient| String::from_utf8(client.stream().0.peer_common_name().unwrap()).unwrap();
+    let name = |client: &TlsClient| {
+        let names = client.stream().0.peer_names(TlsAuthClientsUser::CommonName).unwrap();
+        String::from_utf8(names.concat()).unwrap()
+    };
     assert_eq!(name(&first), "server");
     certificate(dir.path(), &issuer, "second", &params("second"));
     let set = "CONFIG SET tls-cert-file second.crt tls-key-file second.key";
@@ -331,6 +334,61 @@ fn certificate_common_name_selects_acl_user() {
     assert_eq!(whoami("alice"), "alice");
     for unknown in ["unknown", "zero", "off"] {
         assert!(whoami(unknown).starts_with("-NOAUTH"), "{unknown}");
+    }
+}
+
+#[test]
+fn certificate_uri_selects_acl_user() {
+    let (dir, issuer) = certificate_dir();
+    let server = start(dir.path(), &["--tls-auth-clients-user", "URI"]);
+    let mut with_uris = params("alice");
+    let uris = ["spiffe://example/unknown", "spiffe://example/app"];
+    with_uris.subject_alt_names.extend(uris.map(|uri| rcgen::SanType::URI(uri.try_into().unwrap())));
+    certificate(dir.path(), &issuer, "app", &with_uris);
+    for user in ["alice", "client", "localhost", uris[1]] {
+        assert_eq!(server.process.connect().inline(&format!("ACL SETUSER {user} on +@all")), "+OK");
+    }
+    let whoami =
+        |file| connect_tls(server.tls_port, &client_context(dir.path(), "ca", file)).inline("ACL WHOAMI");
+    assert_eq!([whoami("app"), whoami("client")], [uris[1], "default"]);
+}
+
+#[test]
+fn errors_for_unusable_keys_contain_a_working_command() {
+    if !crate::common::must_have("openssl") {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let shell = |script: &str| {
+        let output = Command::new("sh").args(["-ec", script]).current_dir(dir.path()).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+    };
+    let load = |key: &str| {
+        let file = |name: &str| dir.path().join(name).display().to_string();
+        let config = Config {
+            tls_port: 1,
+            tls_cert_file: file("a.crt"),
+            tls_key_file: file(key),
+            tls_key_file_pass: "secret".into(),
+            tls_auth_clients: TlsAuthClients::No,
+            ..Config::default()
+        };
+        TlsContext::load(&config).err()
+    };
+    let advice = |key: &str| load(key).map(|error| error[error.find("openssl ").expect(&error)..].to_owned());
+    shell(
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-521 -nodes -subj /CN=a \
+           -keyout a.key -out a.crt",
+    );
+    shell(&advice("a.key").unwrap());
+    shell("openssl req -x509 -in new.csr -key new.key -out a.crt; mv new.key a.key");
+    assert_eq!(load("a.key"), None);
+    shell("openssl pkcs8 -topk8 -v2 des3 -in a.key -out des3.key -passout pass:secret");
+    assert_eq!(load("des3.key"), None);
+    for encrypt in ["pkcs8 -topk8 -v1 PBE-SHA1-3DES", "ec -aes256"] {
+        shell(&format!("openssl {encrypt} -in a.key -out old.key -passout pass:secret"));
+        shell(&format!("{} -passin pass:secret -passout pass:secret", advice("old.key").unwrap()));
+        assert_eq!(load("new.key"), None);
     }
 }
 

@@ -201,6 +201,30 @@ pub fn fsync_dir(directory: &Path) -> io::Result<()> {
     }
 }
 
+/// A kind of access to a file or directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Access {
+    Read,
+    Write,
+    /// Listing a directory and creating files in it.
+    CreateFiles,
+}
+
+/// Checks that the current user has `access` to `path`, without opening it.
+///
+/// # Errors
+/// Returns the error that the access itself would cause, including a read-only file system.
+pub fn check_access(path: &Path, access: Access) -> io::Result<()> {
+    let mode = match access {
+        Access::Read => libc::R_OK,
+        Access::Write => libc::W_OK,
+        Access::CreateFiles => libc::R_OK | libc::W_OK | libc::X_OK,
+    };
+    let path = std::ffi::CString::new(path.as_os_str().as_encoded_bytes())?;
+    // SAFETY: `path` is a NUL-terminated string that outlives the call.
+    check(unsafe { libc::access(path.as_ptr(), mode) })
+}
+
 /// Returns the parent directory of `path`, or `.` if it has none.
 pub fn directory_of(path: &Path) -> &Path {
     match path.parent() {

@@ -197,7 +197,7 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR Usernames can't contain spaces or null characters"));
     }
     let rules: Vec<&[u8]> = ctx.args.iter().skip(3).collect();
-    let all_channels = ctx.server.new_users_have_all_channels();
+    let all_channels = ctx.server.config.new_users_have_all_channels();
     let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
     ctx.server.change_user(user, Some(ctx.client));
     ctx.client.reply.ok();
@@ -309,9 +309,10 @@ fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if file.is_empty() {
         return Err(NO_ACL_FILE);
     }
-    let mut text = ctx.server.acl.lines().join(&b'\n');
-    text.push(b'\n');
-    if let Err(error) = aikv_sys::file::write_atomically(std::path::Path::new(file), &text) {
+    let write = |text: Vec<u8>| {
+        aikv_sys::file::write_atomically(std::path::Path::new(file), &text).map_err(|error| error.to_string())
+    };
+    if let Err(error) = ctx.server.acl.file_text(&ctx.server.config).and_then(write) {
         log::warn!("Failed to write the ACL file {file}: {error}");
         return Err(SAVE_FAILED);
     }

@@ -103,12 +103,12 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 
 fn config_get(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let patterns: Vec<&[u8]> = ctx.args.iter().skip(2).collect();
-    let found = ctx.server.config.get_all(&patterns);
+    let found = ctx.server.config.get_bytes(&patterns);
     let reply = &mut ctx.client.reply;
     reply.map(found.len());
     for (name, value) in found {
         reply.bulk_str(name);
-        reply.bulk_str(&value);
+        reply.bulk(&value);
     }
     Ok(Outcome::Done)
 }
@@ -190,11 +190,9 @@ fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
     let path = std::path::Path::new(&path);
     let old = std::fs::read(path).map_err(|e| failed(e.to_string()))?;
     let syntax = ConfigSyntax::detect(path, &old);
-    // Comments may use any encoding.
-    let old = String::from_utf8_lossy(&old);
-    ctx.server.config.users = ctx.server.user_lines();
+    ctx.server.config.users = ctx.server.acl.directives(&ctx.server.config);
     let new = ctx.server.config.rewrite(&old, syntax, scope).map_err(|e| failed(e.to_string()))?;
-    aikv_sys::file::write_atomically(path, new.as_bytes()).map_err(|e| failed(e.to_string()))?;
+    aikv_sys::file::write_atomically(path, &new).map_err(|e| failed(e.to_string()))?;
     log::info!("CONFIG REWRITE executed with success.");
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -1,10 +1,12 @@
 //! DUMP and RESTORE, which serialize and deserialize a value in the RDB format.
 
 use crate::budget::{Budget, Exceeded};
+use crate::client::Client;
 use crate::command::args::{self, ArgCursor};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
 use crate::command::{Outcome, Propagate};
+use crate::config::SanitizeDumpPayload;
 use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use crate::keyspace::{DeleteReason, HashedKey};
 use crate::rdb::{Compression, dump};
@@ -141,7 +143,7 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ttl if options.absolute => Some(ttl),
         ttl => Some(ttl.checked_add(now_ms).ok_or(BAD_TTL)?),
     };
-    let mut entry = read_payload(server, payload, key.bytes, expiry)?;
+    let mut entry = read_payload(server, ctx.client, payload, key.bytes, expiry)?;
     entry.set_clock(access_clock(server, &options));
     let replaced = options.replace && server.keyspace.remove(db, key, DeleteReason::Server);
     if expiry.is_some_and(|at| server.keyspace.should_expire_now(at)) {
@@ -164,6 +166,7 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn read_payload(
     server: &mut Server,
+    client: &Client,
     payload: &[u8],
     key: &[u8],
     expiry: Option<i64>,
@@ -176,7 +179,12 @@ fn read_payload(
     if !dump::verify(payload, checksum) {
         return Err(BAD_PAYLOAD);
     }
-    let sanitize = server.config.sanitize_dump_payload != crate::config::SanitizeDumpPayload::No;
+    // Every payload is validated. The option and the user's flag only decide whether that is counted.
+    let sanitize = match server.config.sanitize_dump_payload {
+        SanitizeDumpPayload::No => false,
+        SanitizeDumpPayload::Yes => true,
+        SanitizeDumpPayload::Clients => client.user().is_some_and(|user| user.sanitize_payload),
+    };
     server.stats.counters.sanitized_payloads += u64::from(sanitize);
     let limits = EncodingLimits::from_config(&server.config);
     match dump::restore(payload, key, expiry, &limits) {

@@ -25,8 +25,11 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
         summary: "Saves the dataset if required, and shuts down the server.",
         complexity: "O(N) when saving, where N is the total number of keys in all databases when saving, \
                      otherwise O(1)",
-        usage: "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
-        history: &[("7.0.0", "Added the `NOW`, `FORCE` and `ABORT` modifiers.")],
+        usage: "[NOSAVE | SAVE] [NOW] [FORCE] [SAFE] [FAILOVER] [ABORT]",
+        history: &[
+            ("7.0.0", "Added the `NOW`, `FORCE` and `ABORT` modifiers."),
+            ("valkey 9.0.0", "Added the `SAFE` and `FAILOVER` modifiers."),
+        ],
         ..SPEC
     },
     ServerHandler::Server(shutdown),
@@ -44,6 +47,8 @@ fn shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
             () if is_keyword(arg, "nosave") => flags = flags.with(ShutdownFlags::NOSAVE),
             () if is_keyword(arg, "now") => flags = flags.with(ShutdownFlags::NOW),
             () if is_keyword(arg, "force") => flags = flags.with(ShutdownFlags::FORCE),
+            () if is_keyword(arg, "safe") => flags = flags.with(ShutdownFlags::SAFE),
+            () if is_keyword(arg, "failover") => flags = flags.with(ShutdownFlags::FAILOVER),
             () if is_keyword(arg, "abort") => abort = true,
             () => return Err(error::SYNTAX),
         }
@@ -60,7 +65,7 @@ fn shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     // Do not wait for replicas, because the busy script may never finish.
     let is_busy = ctx.server.scripting.scripts.is_busy();
-    let flags = if is_busy { flags.with(ShutdownFlags::NOW) } else { flags };
+    let flags = if is_busy { flags.with(ShutdownFlags::NOW).without(ShutdownFlags::FAILOVER) } else { flags };
     match ctx.server.begin_shutdown(flags) {
         // SHUTDOWN has no reply on success; the connection is closed.
         ShutdownResult::Exiting => ctx.client.close_now(),

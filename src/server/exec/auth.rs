@@ -7,10 +7,8 @@ use crate::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
 use crate::client::{Client, ClientRole, CloseMode};
 use crate::command::error::{self, CmdError};
 use crate::command::table::Command;
-use crate::config::AclPubsubDefault;
 use crate::resp::{Args, OwnedArgs};
 use crate::server::Server;
-use aikv_sys::util::quote::join_args;
 use std::sync::Arc;
 
 /// The level of detail of a permission error.
@@ -220,11 +218,6 @@ impl Server {
 
     // ---- Changing users ----
 
-    /// Returns true if `acl-pubsub-default` grants all channels to new users and selectors.
-    pub(crate) fn new_users_have_all_channels(&self) -> bool {
-        self.config.acl_pubsub_default == AclPubsubDefault::Allchannels
-    }
-
     /// Stores a modified user and applies it to its clients. Clients that would keep receiving
     /// what the user no longer allows are disconnected. `running` is the checked-out client, if any.
     pub(crate) fn change_user(&mut self, user: User, running: Option<&mut Client>) {
@@ -238,7 +231,7 @@ impl Server {
     /// Replaces all users (ACL LOAD) and updates or disconnects their clients.
     pub(crate) fn change_all_users(&mut self, users: Users, running: &mut Client) {
         let old = self.acl.users().clone();
-        self.acl.replace_all(users, self.config.requirepass.reveal().as_bytes());
+        self.acl.replace_all(users, self.config.requirepass.as_bytes());
         let new = self.acl.users().clone();
         let change_of = |name: &[u8]| old.contains_key(name).then(|| new.get(name).cloned());
         self.refresh_users(Some(running), &change_of);
@@ -310,7 +303,7 @@ impl Server {
 
     /// Applies `requirepass`, which is the password of the default user.
     pub(crate) fn apply_password(&mut self, running: Option<&mut Client>) {
-        let user = self.acl.default_with_password(self.config.requirepass.reveal().as_bytes());
+        let user = self.acl.default_with_password(self.config.requirepass.as_bytes());
         self.change_user(user, running);
     }
 
@@ -319,7 +312,7 @@ impl Server {
         if !self.config.requirepass.is_empty() {
             self.apply_password(None);
         }
-        let all_channels = self.new_users_have_all_channels();
+        let all_channels = self.config.new_users_have_all_channels();
         if !self.config.aclfile.is_empty() && !self.config.users.is_empty() {
             return Err(
                 "users are defined both in the configuration and in an ACL file (aclfile): use only \
@@ -329,10 +322,13 @@ impl Server {
         }
         let lines = self.config.users.clone();
         self.acl.add_configured(&lines, all_channels)?;
+        if self.config.has_external_password() {
+            self.apply_password(None);
+        }
         if !self.config.aclfile.is_empty() {
             let users =
                 self.read_acl_file().map_err(|e| format!("Aborting startup because of ACL errors: {e}"))?;
-            self.acl.replace_all(users, self.config.requirepass.reveal().as_bytes());
+            self.acl.replace_all(users, self.config.requirepass.as_bytes());
         }
         Ok(())
     }
@@ -342,23 +338,9 @@ impl Server {
         let file = &self.config.aclfile;
         let text =
             std::fs::read(file).map_err(|e| format!("Error loading ACLs, opening file '{file}': {e}"))?;
-        self.acl.parse_file(file, &text, self.new_users_have_all_channels())
-    }
-
-    /// Returns the `user` directives for CONFIG REWRITE. The result is empty if only the default user exists
-    /// and nothing but `requirepass` has modified it.
-    pub(crate) fn user_lines(&self) -> Vec<String> {
-        let unchanged = self.config.users.is_empty() && self.acl.users().len() == 1 && {
-            let default = self.acl.default_user();
-            let expected = self.acl.default_with_password(self.config.requirepass.reveal().as_bytes());
-            default.is_unrestricted() && default.enabled && **default == expected
-        };
-        let line = |user: &Arc<User>| {
-            let rules = user.describe();
-            let tokens = std::iter::once(&user.name[..]).chain(rules.split(|byte| *byte == b' '));
-            String::from_utf8(join_args(tokens)).expect("non-ASCII bytes are escaped")
-        };
-        if unchanged { Vec::new() } else { self.acl.users().values().map(line).collect() }
+        let mut users = self.acl.parse_file(file, &text, self.config.new_users_have_all_channels())?;
+        self.acl.apply_external_password(&mut users, &self.config);
+        Ok(users)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate};
 use crate::resp::{Args, ReplyMark, request_len};
 use crate::server::Server;
 use crate::server::ServerCtx;
-use crate::stats::slowlog::{SlowLogEntry, truncate_arg, truncate_args};
+use crate::stats::slowlog::{SlowLogEntry, truncate_args, truncate_name};
 use aikv_sys::log;
 
 impl Server {
@@ -231,7 +231,7 @@ impl Server {
         if self.stats.hot_keys.is_tracking() || self.stats.hot_keys.is_sampling() {
             self.record_hot_keys(client, command, args, mark, ns);
         }
-        if self.cluster.is_some() && self.config.cluster_slot_stats_enabled {
+        if self.cluster.is_some() && self.config.cluster_slot_stats_enabled.is_tracking() {
             self.record_slot_stats(client, command, args, mark, ns);
         }
         let (us, ms) = (ns / 1000, ns / 1_000_000);
@@ -267,11 +267,11 @@ impl Server {
             id: 0,
             unix_seconds: self.time.now.wall_ms / 1000,
             value,
-            args: truncate_args(redact(command, args).iter().map(Vec::as_slice)),
+            args: truncate_args(redact(command, args).iter().map(Vec::as_slice), &self.config),
             flags: command.spec.flags,
             argc: args.len(),
             client_addr: client.conn.addr.clone(),
-            client_name: truncate_arg(&client.info.name),
+            client_name: truncate_name(&client.info.name),
         }
     }
 

@@ -60,7 +60,7 @@ impl Server {
         Ok(())
     }
 
-    fn cancel_failover(&mut self, reason: &str) {
+    pub(super) fn cancel_failover(&mut self, reason: &str) {
         let Some(failover) = self.replication.failover.take() else { return };
         log::info!("FAILOVER to {} aborted: {reason}", target_name(failover.target.as_ref()));
         if failover.promoting {

@@ -18,7 +18,7 @@ use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
 use x509_cert::der::{self, Decode, Reader, SliceReader, Tag, TagMode, TagNumber, Tagged};
 use x509_cert::ext::Extension;
-use x509_cert::ext::pkix::{BasicConstraints, KeyUsage};
+use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
 use x509_cert::time::Time;
 
 /// The string types that are accepted for a common name. Their ASCII characters are encoded as in UTF-8.
@@ -122,6 +122,35 @@ impl<'a> Certificate<'a> {
         }
     }
 
+    /// Returns the URIs among the subject alternative names, in order.
+    pub(crate) fn uris(&self) -> der::Result<Vec<Vec<u8>>> {
+        let uri_tag = Tag::ContextSpecific { constructed: false, number: TagNumber(6) };
+        let (mut extensions, mut uris) = (self.extensions()?, Vec::new());
+        while !extensions.is_finished() {
+            let extension = extensions.tlv_bytes()?;
+            if !is_oid(open_sequence(extension)?.decode()?, SubjectAltName::OID) {
+                continue;
+            }
+            let value = Extension::from_der(extension)?.extn_value;
+            let mut names = open_sequence(value.as_bytes())?;
+            while !names.is_finished() {
+                let name = names.decode::<AnyRef<'_>>()?;
+                uris.extend((name.tag() == uri_tag).then(|| name.value().to_vec()));
+            }
+        }
+        Ok(uris)
+    }
+
+    /// Returns a reader over the extensions, which is empty if there are none.
+    fn extensions(&self) -> der::Result<SliceReader<'a>> {
+        let mut fields = self.optional_fields.clone();
+        for unique_id in [TagNumber(1), TagNumber(2)] {
+            fields.context_specific::<BitStringRef<'_>>(unique_id, TagMode::Implicit)?;
+        }
+        let extensions = fields.context_specific::<&SequenceRef>(TagNumber(3), TagMode::Explicit)?;
+        SliceReader::new(extensions.map(SequenceRef::as_bytes).unwrap_or_default())
+    }
+
     /// Returns true if this certificate may sign others. A version 1 certificate has no basic constraints, so
     /// it qualifies if it is self-issued.
     pub(super) fn is_ca(&self) -> bool {
@@ -131,12 +160,7 @@ impl<'a> Certificate<'a> {
     /// Returns true if the basic constraints mark a CA and the key usage, if present, allows signing
     /// certificates.
     fn has_ca_extensions(&self) -> der::Result<bool> {
-        let mut fields = self.optional_fields.clone();
-        for unique_id in [TagNumber(1), TagNumber(2)] {
-            fields.context_specific::<BitStringRef<'_>>(unique_id, TagMode::Implicit)?;
-        }
-        let extensions = fields.context_specific::<&SequenceRef>(TagNumber(3), TagMode::Explicit)?;
-        let mut extensions = SliceReader::new(extensions.map(SequenceRef::as_bytes).unwrap_or_default())?;
+        let mut extensions = self.extensions()?;
         let mut has_ca_flag = false;
         let mut can_sign = true;
         while !extensions.is_finished() {

@@ -118,6 +118,9 @@ fn slot_stats_and_hotkeys_report_per_slot_usage() {
     let rejected = |line: &str| matches!(cluster.run(0, line), Reply::Error(_));
     assert!(rejected("CLUSTER SLOT-STATS ORDERBY cpu-usec") && rejected("CLUSTER SLOT-STATS SLOTSRANGE 2 1"));
 
+    cluster.run_ok(0, "CONFIG SET cluster-slot-stats-enabled cpu");
+    let only_cpu = format!("{:?}", cluster.run(0, "CLUSTER SLOT-STATS SLOTSRANGE 0 0"));
+    assert!(only_cpu.contains("cpu-usec") && !only_cpu.contains("network"), "{only_cpu}");
     assert_eq!(cluster.run(0, "CONFIG SET cluster-slot-stats-enabled yes"), word("OK"));
     let Reply::Int(slot) = b else { panic!("a slot is a number") };
     assert_eq!(cluster.run(0, &format!("HOTKEYS START METRICS 1 NET SLOTS 1 {slot}")), word("OK"));

@@ -8,4 +8,5 @@ pub mod harness;
 mod health;
 mod import;
 mod membership;
+mod shutdown;
 mod slots;

@@ -37,6 +37,8 @@ pub enum ClusterRequest {
     SetNodeTimeout(u64),
     /// Makes this node the primary of its shard (`CLUSTER FAILOVER`).
     Failover(FailoverMode),
+    /// Invites the replicas to take over from this primary, which is about to shut down.
+    HandOver,
     /// Forwards a Pub/Sub message to other nodes.
     Publish {
         channel: Vec<u8>,

@@ -43,10 +43,14 @@ impl MultiRaft {
     /// Invites replicas to take over if this primary's disk is stalled or much slower than theirs. All
     /// suitable replicas are invited, because some may still be loading their data.
     pub(super) fn invite_faster_successors(&self, ready: &mut MultiRaftReady) {
-        let (shard_id, group) = (self.groups.shard_id(), self.groups.data());
+        self.invite(self.groups.data().faster_successors(), ready);
+    }
+
+    /// Invites members of this shard to take over. The first one that accepts becomes the primary.
+    pub(super) fn invite(&self, members: Vec<MemberId>, ready: &mut MultiRaftReady) {
+        let shard_id = self.groups.shard_id();
         let node_of = |member| self.groups.meta().topology().shards.get(&shard_id)?.node_of(member);
-        let members = group.faster_successors().into_iter();
-        let targets = members.filter_map(|member| Some((node_of(member)?.clone(), member)));
+        let targets = members.into_iter().filter_map(|member| Some((node_of(member)?.clone(), member)));
         ready.messages.extend(targets.map(|(node_id, member_id)| {
             (node_id, ClusterMessage::TransferLeadership { shard_id, member_id })
         }));
@@ -56,7 +60,9 @@ impl MultiRaft {
     pub(super) fn on_failover_invitation(&self, primary: &NodeId, ready: &mut MultiRaftReady) {
         let (shard_id, group) = (self.groups.shard_id(), self.groups.data());
         if group.is_ready_to_lead() {
-            ready.log_lines.push("Requesting a failover because the primary's disk is slow".to_owned());
+            ready.log_lines.push(
+                "Requesting a failover because the primary is shutting down or has a slow disk".to_owned(),
+            );
             ready.messages.push((
                 primary.clone(),
                 ClusterMessage::TransferLeadership { shard_id, member_id: group.id() },

@@ -335,6 +335,7 @@ impl MultiRaft {
             ClusterRequest::JoinPending => self.proposals.withhold_for_join(self.now_us),
             ClusterRequest::SetNodeTimeout(us) => self.detector.set_node_timeout(us),
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
+            ClusterRequest::HandOver => self.invite(self.groups.data().caught_up_successors(), ready),
             ClusterRequest::Publish { channel, message, is_sharded } => {
                 let is_recipient =
                     |node: &ClusterNode| !is_sharded || node.shard_id == self.groups.shard_id();

@@ -89,8 +89,13 @@ impl RaftGroup {
         if !lags || !self.is_serving() || !self.has_quorum_without_self() {
             return Vec::new();
         }
-        // Writes are paused while the successor catches up, so it must be nearly up to date.
-        let is_close = |matched| bytes_after(matched) <= self.config.max_pending_bytes / 32;
+        self.caught_up_successors()
+    }
+
+    /// Returns the members that this primary can transfer leadership to. Writes are paused while the
+    /// successor catches up, so it must be nearly up to date.
+    pub fn caught_up_successors(&self) -> Vec<MemberId> {
+        let is_close = |matched| self.log().bytes_after(matched) <= self.config.max_pending_bytes / 32;
         let successors = self.successors().into_iter();
         successors
             .filter(|successor| {

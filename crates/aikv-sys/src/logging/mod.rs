@@ -1,5 +1,5 @@
-//! The server log. Each event is one line, written with a single write(2), in the format shown in the user
-//! guides:
+//! The server log. Each event is one line, written with a single write(2), by default in the format
+//! shown in the user guides:
 //!
 //! `2026-11-22T13:18:30.874Z INFO  aikv: Starting AiKv server on 127.0.0.1:6379`
 //!
@@ -9,21 +9,25 @@
 //!
 //! A fork child may log: it takes none of the locks below and writes to the inherited descriptors.
 
+mod format;
 pub mod macros;
+mod syslog;
+
+pub use format::{LineFormat, LogFormat, TimeFormat, set_replica};
+pub use syslog::SyslogOptions;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU8, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 use log::{Level, Log, Metadata, Record};
 pub use simplelog::LevelFilter;
 use simplelog::SharedLogger;
 
-use crate::util::text::UtcTime;
 use crate::{clock, fork};
 
 /// The level, destinations and format of the server log.
@@ -39,8 +43,9 @@ pub struct LogOptions {
     pub rotate_bytes: u64,
     /// Number of rotated files to keep, named `name.1` (the newest), `name.2` and so on.
     pub rotate_count: u32,
-    /// Write JSON objects instead of plain text.
-    pub json: bool,
+    pub format: LogFormat,
+    /// Also send each message to syslog. Only the first call to [`init`] with this set takes effect.
+    pub syslog: Option<SyslogOptions>,
 }
 
 impl Default for LogOptions {
@@ -51,7 +56,8 @@ impl Default for LogOptions {
             file: None,
             rotate_bytes: 0,
             rotate_count: 0,
-            json: false,
+            format: LogFormat::DEFAULT,
+            syslog: None,
         }
     }
 }
@@ -78,7 +84,8 @@ static SINK: Mutex<Sink> = Mutex::new(Sink::none());
 /// The `RUST_LOG` filter, which applies until the level is set at run time.
 static FILTER: RwLock<Option<env_filter::Filter>> = RwLock::new(None);
 static REOPEN: AtomicBool = AtomicBool::new(false);
-static JSON: AtomicBool = AtomicBool::new(false);
+/// The encoded [`LogFormat`], which a fork child must be able to read without a lock.
+static FORMAT: AtomicU8 = AtomicU8::new(LogFormat::DEFAULT.encode());
 /// The descriptor for crash reports and fork children: the log file, or else standard output. The value is -1
 /// before `init` or if both are disabled.
 static RAW_FD: AtomicI32 = AtomicI32::new(-1);
@@ -93,13 +100,16 @@ static LAST_FILE_CHECK_MS: AtomicI64 = AtomicI64::new(0);
 /// # Errors
 /// Fails if the log file cannot be opened.
 pub fn init(options: LogOptions) -> io::Result<()> {
-    let level = options.level;
+    let (level, syslog) = (options.level, options.syslog.clone());
     reconfigure(options)?;
     // This fails only if an earlier call has already installed the logger.
     let _ = simplelog::CombinedLogger::init(vec![Box::new(Logger)]);
     set_level(level);
     if let Ok(spec) = std::env::var("RUST_LOG") {
         set_filter(&spec);
+    }
+    if let Some(options) = syslog {
+        syslog::start(options);
     }
     Ok(())
 }
@@ -124,7 +134,7 @@ pub fn reconfigure(options: LogOptions) -> io::Result<()> {
         Some(path) => Some(OpenFile::open(path)?),
         None => None,
     };
-    JSON.store(options.json, Ordering::Relaxed);
+    FORMAT.store(options.format.encode(), Ordering::Relaxed);
     if options.level != sink.options.level {
         set_level(options.level);
     }
@@ -164,13 +174,9 @@ pub fn write_raw(bytes: &[u8]) {
 /// Logs an error line without taking a lock, falling back to standard error if logging has no destination.
 /// The panic hook uses this because the panicking thread may hold the logger's lock.
 pub fn log_without_lock(message: &str) {
-    let mut line = Vec::with_capacity(message.len() + 64);
     let args = format_args!("{message}");
-    push_plain_line(
-        &mut line,
-        now_ms(),
-        &Record::builder().level(Level::Error).target("aikv").args(args).build(),
-    );
+    let line =
+        format_line(now_ms(), &Record::builder().level(Level::Error).target("aikv").args(args).build());
     write_once(if raw_fd() >= 0 { raw_fd() } else { libc::STDERR_FILENO }, &line);
     write_once(RAW_CONSOLE.load(Ordering::Relaxed), &line);
 }
@@ -215,7 +221,8 @@ impl Sink {
             file: None,
             rotate_bytes: 0,
             rotate_count: 0,
-            json: false,
+            format: LogFormat::DEFAULT,
+            syslog: None,
         };
         Sink { options, file: None }
     }
@@ -324,12 +331,8 @@ impl Log for Logger {
             return;
         }
         let now_ms = now_ms();
-        let mut line = Vec::with_capacity(128);
-        if JSON.load(Ordering::Relaxed) {
-            push_json_line(&mut line, now_ms, record);
-        } else {
-            push_plain_line(&mut line, now_ms, record);
-        }
+        let line = format_line(now_ms, record);
+        syslog::send(record);
         if fork::in_child() {
             write_once(RAW_FD.load(Ordering::Relaxed), &line);
             write_once(RAW_CONSOLE.load(Ordering::Relaxed), &line);
@@ -356,114 +359,17 @@ impl SharedLogger for Logger {
     }
 }
 
+fn format_line(now_ms: i64, record: &Record<'_>) -> Vec<u8> {
+    LogFormat::decode(FORMAT.load(Ordering::Relaxed)).line(now_ms, record)
+}
+
 fn now_ms() -> i64 {
     clock::system_wall_us() / 1_000
-}
-
-/// Returns the target to print: the crate name at info level and above, and the module path for debug and
-/// trace.
-fn target_of<'a>(record: &'a Record<'_>) -> &'a str {
-    let target = record.target();
-    if record.level() >= Level::Debug {
-        return target;
-    }
-    target.split("::").next().unwrap_or(target)
-}
-
-fn push_plain_line(line: &mut Vec<u8>, now_ms: i64, record: &Record<'_>) {
-    let (time, level, target) = (UtcTime::from_unix_ms(now_ms), record.level(), target_of(record));
-    // Writing to a Vec cannot fail.
-    let _ = write!(line, "{time} {level:<5} {target}: ");
-    let start = line.len();
-    let _ = write!(line, "{}", record.args());
-    if line[start..].iter().any(|byte| is_control(*byte)) {
-        let message = line.split_off(start);
-        for byte in message {
-            match byte {
-                b'\n' => line.extend_from_slice(b"\\n"),
-                b'\r' => line.extend_from_slice(b"\\r"),
-                byte if is_control(byte) => drop(write!(line, "\\x{byte:02x}")),
-                byte => line.push(byte),
-            }
-        }
-    }
-    line.push(b'\n');
-}
-
-/// Returns true for bytes that could forge a log line or control a terminal. Tabs are harmless.
-fn is_control(byte: u8) -> bool {
-    byte != b'\t' && byte.is_ascii_control()
-}
-
-fn push_json_line(line: &mut Vec<u8>, now_ms: i64, record: &Record<'_>) {
-    let level = level_name(record.level().to_level_filter());
-    let _ =
-        write!(line, "{{\"time\":\"{}\",\"level\":\"{level}\",\"target\":", UtcTime::from_unix_ms(now_ms));
-    push_json_string(line, target_of(record));
-    line.extend_from_slice(b",\"message\":");
-    push_json_string(line, &record.args().to_string());
-    line.extend_from_slice(b"}\n");
-}
-
-/// Appends a JSON string, escaped according to RFC 8259, section 7.
-fn push_json_string(line: &mut Vec<u8>, text: &str) {
-    line.push(b'"');
-    for byte in text.bytes() {
-        match byte {
-            b'"' | b'\\' => line.extend_from_slice(&[b'\\', byte]),
-            b'\n' => line.extend_from_slice(b"\\n"),
-            b'\r' => line.extend_from_slice(b"\\r"),
-            b'\t' => line.extend_from_slice(b"\\t"),
-            byte if byte.is_ascii_control() => drop(write!(line, "\\u{byte:04x}")),
-            byte => line.push(byte),
-        }
-    }
-    line.push(b'"');
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn plain(level: Level, target: &str, message: &str) -> String {
-        let mut line = Vec::new();
-        let args = format_args!("{message}");
-        push_plain_line(
-            &mut line,
-            1_795_353_510_874,
-            &Record::builder().level(level).target(target).args(args).build(),
-        );
-        String::from_utf8(line).unwrap()
-    }
-
-    #[test]
-    fn formats_and_escapes_plain_lines() {
-        assert_eq!(
-            plain(Level::Info, "aikv::server::start", "Starting AiKv server on 127.0.0.1:6379"),
-            "2026-11-22T13:18:30.874Z INFO  aikv: Starting AiKv server on 127.0.0.1:6379\n"
-        );
-        assert_eq!(
-            plain(Level::Debug, "aikv::net", "x\ty"),
-            "2026-11-22T13:18:30.874Z DEBUG aikv::net: x\ty\n"
-        );
-        assert!(plain(Level::Warn, "aikv", "a\nb\r\x1b[0m é").ends_with("WARN  aikv: a\\nb\\r\\x1b[0m é\n"));
-    }
-
-    #[test]
-    fn formats_and_escapes_json_lines() {
-        let mut line = Vec::new();
-        let args = format_args!("echo \"hi\"\n\u{1}\\ é");
-        push_json_line(
-            &mut line,
-            0,
-            &Record::builder().level(Level::Error).target("aikv").args(args).build(),
-        );
-        assert_eq!(
-            String::from_utf8(line).unwrap(),
-            "{\"time\":\"1970-01-01T00:00:00.000Z\",\"level\":\"error\",\"target\":\"aikv\",\
-             \"message\":\"echo \\\"hi\\\"\\n\\u0001\\\\ é\"}\n"
-        );
-    }
 
     #[test]
     fn names_levels() {
@@ -529,7 +435,8 @@ mod tests {
         assert!(reconfigure(bad).is_err());
         log::error!("still here");
         assert!(read(&path).contains("still here"));
-        reconfigure(LogOptions { json: true, ..options }).unwrap();
+        let format = LogFormat { line: LineFormat::Json, ..LogFormat::DEFAULT };
+        reconfigure(LogOptions { format, ..options }).unwrap();
         log::error!("as json");
         assert!(read(&path).contains("\"message\":\"as json\""));
         reconfigure(LogOptions { console: false, ..LogOptions::default() }).unwrap();

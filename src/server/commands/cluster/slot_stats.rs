@@ -5,6 +5,7 @@ use super::info::parse_slot;
 use crate::command::Outcome;
 use crate::command::args::{ArgCursor, int_in, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
+use crate::config::SlotStats;
 use crate::resp::Args;
 use crate::server::ServerCtx;
 use crate::stats::slots::SlotUsage;
@@ -22,22 +23,26 @@ struct SlotRow {
     usage: SlotUsage,
 }
 
-/// A metric's name and the function that extracts its value.
-type Metric = (&'static str, fn(&SlotRow) -> u64);
+/// A column of the reply.
+struct Metric {
+    name: &'static str,
+    /// The value of `cluster-slot-stats-enabled` that the metric needs.
+    requires: SlotStats,
+    value: fn(&SlotRow) -> u64,
+}
 
-/// The reported metrics. All except `key-count` require `cluster-slot-stats-enabled`.
 const METRICS: &[Metric] = &[
-    ("key-count", |row| row.key_count),
-    ("cpu-usec", |row| row.usage.ns / 1000),
-    ("network-bytes-in", |row| row.usage.bytes_in),
-    ("network-bytes-out", |row| row.usage.bytes_out),
+    Metric { name: "key-count", requires: SlotStats::NONE, value: |row| row.key_count },
+    Metric { name: "cpu-usec", requires: SlotStats::CPU, value: |row| row.usage.ns / 1000 },
+    Metric { name: "network-bytes-in", requires: SlotStats::NETWORK, value: |row| row.usage.bytes_in },
+    Metric { name: "network-bytes-out", requires: SlotStats::NETWORK, value: |row| row.usage.bytes_out },
 ];
 
 pub(super) fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let args = ctx.args;
     cluster_state(ctx)?;
-    let is_enabled = ctx.server.config.cluster_slot_stats_enabled;
-    let metrics = if is_enabled { METRICS } else { &METRICS[..1] };
+    let enabled = ctx.server.config.cluster_slot_stats_enabled;
+    let metrics: Vec<&Metric> = METRICS.iter().filter(|metric| enabled.contains(metric.requires)).collect();
     let rows = match args.len() {
         5 if is_keyword(args.get(2), "slotsrange") => {
             let (first, last) = (parse_slot(args.get(3))?, parse_slot(args.get(4))?);
@@ -48,7 +53,7 @@ pub(super) fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
             collect_rows(ctx, first, last)
         }
         _ if is_keyword(args.get(2), "orderby") => {
-            let order = OrderBy::parse(args, metrics)?;
+            let order = OrderBy::parse(args, &metrics)?;
             let mut rows = collect_rows(ctx, 0, SLOTS - 1);
             // The sort is stable, so ties stay in slot order.
             rows.sort_by_key(|row| if order.ascending { (order.metric)(row) } else { !(order.metric)(row) });
@@ -63,7 +68,7 @@ pub(super) fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.array(2);
         reply.int(i64::from(row.slot));
         reply.map(metrics.len());
-        for (name, value) in metrics {
+        for Metric { name, value, .. } in &metrics {
             reply.bulk_str(name);
             reply.int(value(row) as i64);
         }
@@ -87,8 +92,9 @@ struct OrderBy {
 }
 
 impl OrderBy {
-    fn parse(args: Args<'_>, metrics: &[Metric]) -> Result<OrderBy, CmdError> {
-        let (_, metric) = *metrics.iter().find(|(name, _)| is_keyword(args.get(3), name)).ok_or(NO_METRIC)?;
+    fn parse(args: Args<'_>, metrics: &[&Metric]) -> Result<OrderBy, CmdError> {
+        let metric =
+            metrics.iter().find(|metric| is_keyword(args.get(3), metric.name)).ok_or(NO_METRIC)?.value;
         let (mut limit, mut ascending) = (None, None);
         let mut cursor = ArgCursor::new(args, 4);
         while !cursor.is_done() {

@@ -60,7 +60,7 @@ impl Server {
     fn should_load_diskless(&self) -> bool {
         match self.config.repl_diskless_load {
             DisklessLoadMode::Disabled => false,
-            DisklessLoadMode::Swapdb => true,
+            DisklessLoadMode::Swapdb | DisklessLoadMode::Flushdb => true,
             DisklessLoadMode::OnEmptyDb => {
                 (0..self.keyspace.databases()).all(|db| self.keyspace.db(db).is_empty())
             }

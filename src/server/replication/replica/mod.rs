@@ -139,8 +139,10 @@ impl Server {
 
     /// Replies with `-UNBLOCKED` to the clients whose blocking command needs a primary, and disconnects them.
     pub(crate) fn unblock_clients_on_role_change(&mut self) {
-        let is_blocked =
-            |client: &&Client| client.blocked.as_deref().is_some_and(BlockReason::counts_as_blocked);
+        // A shutdown continues in the new role, and may itself have caused the change.
+        let must_end =
+            |reason: &BlockReason| reason.counts_as_blocked() && !matches!(reason, BlockReason::Shutdown);
+        let is_blocked = |client: &&Client| client.blocked.as_deref().is_some_and(must_end);
         let blocked: Vec<(ClientId, ClientIndex)> =
             self.clients.iter().filter(is_blocked).map(|client| (client.id, client.index)).collect();
         for (id, index) in blocked {
@@ -155,7 +157,7 @@ impl Server {
     /// Returns the credentials and announced address for the handshake.
     pub(crate) fn handshake_params(&self) -> HandshakeParams {
         let config = &self.config;
-        let (user, password) = (config.masteruser.reveal().as_bytes(), config.masterauth.reveal().as_bytes());
+        let (user, password) = (config.masteruser.reveal().as_bytes(), config.masterauth.as_bytes());
         let auth_args = [user, password].into_iter().filter(|arg| !arg.is_empty()).map(<[u8]>::to_vec);
         HandshakeParams {
             auth_args: if password.is_empty() { Vec::new() } else { auth_args.collect() },

@@ -1,0 +1,106 @@
+//! The `FAILOVER` and `SAFE` modifiers of a shutdown. A primary hands its role over to a replica before it
+//! exits: in a cluster by a Raft leadership transfer, and otherwise as the FAILOVER command does.
+
+use crate::config::ShutdownFlags;
+use crate::server::Server;
+use crate::server::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+
+/// The time that a handover gets even if the shutdown is not supposed to wait for replicas.
+const MIN_HANDOVER_MS: u64 = 2_000;
+
+impl Server {
+    /// Starts the handover and defers the shutdown for up to `wait_ms`. Returns false if this server is not a
+    /// serving primary or has no replica that could take over.
+    pub(in crate::server) fn begin_handover(&mut self, flags: ShutdownFlags, wait_ms: u64) -> bool {
+        if self.is_loading() || !self.is_recorded_as_primary() {
+            return false;
+        }
+        if !self.has_successor() {
+            log::warn!("No replica can take over, so the shutdown continues without a failover.");
+            return false;
+        }
+        let wait_ms = if flags.contains(ShutdownFlags::NOW) { 0 } else { wait_ms }.max(MIN_HANDOVER_MS);
+        if self.cluster.is_none() {
+            // This fails only if a FAILOVER is already in progress, which serves the same purpose.
+            let _ = self.start_failover(None, 0, false);
+            // Writes must stay paused until the exit even if the failover is aborted.
+            self.begin_pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::MAX });
+        }
+        let until = self.time.now.mono().plus_ms(wait_ms);
+        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait: ShutdownWait::Handover, until });
+        log::info!("Failing over to a replica before shutting down.");
+        true
+    }
+
+    /// Returns true while the handover is in progress. A cluster node repeats its invitation until then. It
+    /// also waits for the topology to name the new primary, because the election and that change may need its
+    /// votes.
+    pub(in crate::server) fn continue_handover(&mut self) -> bool {
+        let Some(cluster) = &mut self.cluster else { return self.replication.failover.is_some() };
+        if cluster.is_primary() {
+            cluster.send(ClusterRequest::HandOver);
+        }
+        self.is_recorded_as_primary()
+    }
+
+    /// Logs the result of the handover.
+    pub(in crate::server) fn end_handover(&mut self) {
+        self.abort_handover();
+        if self.is_recorded_as_primary() {
+            log::warn!("No replica took over in time, so the shutdown continues without a failover.");
+        } else if self.replication.failover.is_some() {
+            log::warn!("The replica has not confirmed the failover. Check its role with ROLE.");
+        } else {
+            log::info!("A replica has taken over as primary.");
+        }
+    }
+
+    /// Stops waiting for a replica to catch up. A promotion that has begun is not undone, because the replica
+    /// may already accept writes.
+    pub(in crate::server) fn abort_handover(&mut self) {
+        if self.replication.failover.as_ref().is_some_and(|failover| !failover.promoting) {
+            self.cancel_failover("the shutdown no longer waits for it");
+        }
+    }
+
+    /// Returns false if `SAFE` forbids the exit, because slots would lose their primary.
+    pub(in crate::server) fn is_safe_to_exit(&self, flags: ShutdownFlags) -> bool {
+        let has_slots = self.cluster.as_ref().is_some_and(|cluster| {
+            cluster.shard_id().is_some_and(|shard_id| cluster.topology().has_slots(shard_id))
+        });
+        if !flags.contains(ShutdownFlags::SAFE) || !has_slots || !self.is_recorded_as_primary() {
+            return true;
+        }
+        let is_forced = flags.contains(ShutdownFlags::FORCE);
+        let outcome = if is_forced {
+            "Exiting anyway."
+        } else {
+            "Run CLUSTER FAILOVER on a replica first, or add FORCE."
+        };
+        log::warn!("The shutdown is not safe, because this node is the primary of hash slots. {outcome}");
+        is_forced
+    }
+
+    /// Returns true if clients are directed to this server as a primary.
+    fn is_recorded_as_primary(&self) -> bool {
+        match &self.cluster {
+            Some(cluster) => cluster.topology().is_primary(cluster.my_id()),
+            None => !self.lifecycle.is_replica(),
+        }
+    }
+
+    fn has_successor(&self) -> bool {
+        let Some(cluster) = &self.cluster else {
+            return self.replication.replicas.iter().any(|(_, replica)| replica.is_online());
+        };
+        cluster.topology().nodes.iter().any(|(id, node)| {
+            id != cluster.my_id()
+                && Some(node.shard_id) == cluster.shard_id()
+                && !node.failed
+                && !node.no_failover
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! Options and secrets from environment variables.
+
+use super::{aikv, can_log_in, dir_with, failure, get, read, run_ok, start};
+use aikv_sys::util::digest::sha256_hex;
+
+#[test]
+fn variables_rank_between_file_and_command_line() {
+    let dir = dir_with(&[("a.conf", "hz 11\ntimeout 100\nmaxclients 11\nsave 1 1\n")]);
+    let variables = [
+        ("AIKV_DEFAULT_HZ", "20"),
+        ("AIKV_DEFAULT_DATABASES", "3"),
+        ("AIKV_DEFAULT_SAVE", "3 3"),
+        ("AIKV_TIMEOUT", "200"),
+        ("AIKV_MAXCLIENTS", "22"),
+        ("AIKV_SAVE", "900 1 60 5"),
+        ("AIKV_HOST", "127.0.0.1"),
+    ];
+    let server = start(dir.path(), aikv(&["a.conf", "--maxclients", "33"], &variables));
+    let values = ["hz", "databases", "timeout", "maxclients", "save", "bind"];
+    let values = values.map(|option| get(&mut server.connect(), option));
+    assert_eq!(values, ["11", "3", "200", "33", "900 1 60 5", "127.0.0.1"]);
+}
+
+#[test]
+fn foreign_variables_are_ignored_and_typos_are_reported() {
+    let dir = dir_with(&[("a.conf", "requirepass kept\n")]);
+    let variables = [
+        ("AIKV_PORT", "tcp://10.0.0.1:6379"),
+        ("AIKV_PORT_6379_TCP_PORT", "6379"),
+        ("AIKV_METRICS_PORT", "tcp://10.0.0.2:9121"),
+        ("AIKV_SERVICE_HOST", "10.0.0.1"),
+        ("AIKV_SERVICE_PORT", "6379"),
+        ("AIKV_SEED", "7"),
+        ("AIKV_REQUIREPASS", ""),
+        ("AIKV_MAXMEMROY", "1gb"),
+    ];
+    let server = start(dir.path(), aikv(&["a.conf"], &variables));
+    assert!(can_log_in(&server, "kept"));
+    let log = server.log();
+    assert!(log.contains("AIKV_MAXMEMROY: ignored: unknown option, did you mean AIKV_MAXMEMORY?"), "{log}");
+    assert!(log.contains("AIKV_REQUIREPASS: ignored: the variable is empty"), "{log}");
+    assert!(!["AIKV_SE", "AIKV_PORT:", "AIKV_PORT_"].iter().any(|name| log.contains(name)), "{log}");
+}
+
+#[test]
+fn invalid_variables_prevent_startup() {
+    let dir = dir_with(&[("a.conf", ""), ("secret", "x"), ("empty", "\n")]);
+    let cases: [(&[(&str, &str)], &str); 4] = [
+        (&[("AIKV_PORT", "many")], "environment variable AIKV_PORT: port = many: must be an integer"),
+        (&[("AIKV_REQUIREPASS_FILE", "missing")], "missing: No such file or directory"),
+        (&[("AIKV_REQUIREPASS_FILE", "empty")], "empty: the file is empty"),
+        (&[("AIKV_REQUIREPASS", "y"), ("AIKV_REQUIREPASS_FILE", "secret")], "sets the same option"),
+    ];
+    for (variables, expected) in cases {
+        let errors = failure(dir.path(), aikv(&["--check-config", "a.conf"], variables));
+        assert!(errors.contains(expected), "{errors}");
+    }
+}
+
+#[test]
+fn rewrite_saves_no_secret_from_the_environment() {
+    let variables = [("AIKV_REQUIREPASS_FILE", "secret"), ("AIKV_MASTERAUTH", "upstream")];
+    let conf = ("a.conf", "user default on nopass ~* &* +@all\n");
+    let toml = ("a.toml", "[security]\nusers = ['default on nopass ~* &* +@all']\n");
+    for (name, text) in [conf, toml] {
+        let dir = dir_with(&[(name, text), ("secret", "first\n")]);
+        let server = start(dir.path(), aikv(&[name], &variables));
+        assert!(!can_log_in(&server, "default wrong"), "the variable overrides nopass");
+        let mut client = server.connect();
+        for line in ["AUTH first", "ACL SETUSER default -keys", "CONFIG SET masterauth upstream hz 77"] {
+            run_ok(&mut client, line);
+        }
+        run_ok(&mut client, "DEBUG CONFIG-REWRITE-FORCE-ALL");
+        let saved = read(&dir, name);
+        assert!(saved.contains("77") && saved.contains("-keys"), "{saved}");
+        for secret in ["first", "upstream", &sha256_hex(b"first")] {
+            assert!(!saved.contains(secret), "{secret} in {saved}");
+        }
+        drop(server);
+        std::fs::write(dir.path().join("secret"), "second").unwrap();
+        let server = start(dir.path(), aikv(&[name], &variables));
+        assert!(can_log_in(&server, "second") && !can_log_in(&server, "first"));
+    }
+}
+
+#[test]
+fn password_variable_overrides_acl_file() {
+    let dir = dir_with(&[("users.acl", "user default on nopass ~* &* +@all\n")]);
+    let server = start(dir.path(), aikv(&["--aclfile", "users.acl"], &[("AIKV_REQUIREPASS", "right")]));
+    assert!(!can_log_in(&server, "default wrong"));
+    let mut client = server.connect();
+    run_ok(&mut client, "AUTH right");
+    run_ok(&mut client, "ACL LOAD");
+    assert!(!can_log_in(&server, "default wrong"));
+}
+
+#[test]
+fn rewrite_saves_return_to_built_in_default() {
+    let (dir, variables) = (dir_with(&[("a.conf", "")]), [("AIKV_DEFAULT_PROTECTED_MODE", "no")]);
+    let server = start(dir.path(), aikv(&["a.conf"], &variables));
+    run_ok(&mut server.connect(), "CONFIG SET protected-mode yes");
+    run_ok(&mut server.connect(), "CONFIG REWRITE");
+    assert!(read(&dir, "a.conf").contains("protected-mode yes"));
+}
