@@ -175,7 +175,7 @@ impl DbTables {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = DictRef<'_, Entry>> {
-        self.all().iter().flat_map(|table| table.iter())
+        self.all().iter().filter(|table| !table.is_empty()).flat_map(|table| table.iter())
     }
 
     /// Like [`Dict::scan`]. With per-slot tables, the low 14 bits of the cursor hold the slot.
@@ -296,7 +296,10 @@ impl DbTables {
     pub(crate) fn check(&self, count: impl Fn(&Dict<Entry>) -> KeyCounts) {
         if let DbTables::BySlot(slots) = self {
             for (table, counts) in slots.tables.iter().zip(&slots.counts) {
-                assert_eq!(count(table), *counts, "slot counts do not match the entries");
+                // Most tables are empty, and a debug build runs this after every command.
+                if !table.is_empty() || (counts.keys | counts.volatile | counts.volatile_fields) != 0 {
+                    assert_eq!(count(table), *counts, "slot counts do not match the entries");
+                }
             }
             let sums =
                 slots.counts.chunks(SLOTS_PER_GROUP).map(|group| group.iter().map(|c| c.keys).sum::<usize>());

@@ -100,6 +100,8 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
     gauge("cluster_slots_pfail", "cluster_slots_pfail",
         "Always 0: there is no PFAIL state. See redis_cluster_slots_fail."),
     gauge("cluster_state", "cluster_state", "1 if CLUSTER INFO reports the state ok, 0 if it reports fail."),
+    gauge("cluster_stray_keys", "cluster_stray_keys",
+        "Number of keys that clients cannot reach, because this node does not serve their hash slot."),
     gauge("connected_clients", "connected_clients", "Number of client connections, excluding replicas."),
     gauge("connected_slaves", "connected_slaves", "Number of replicas of this server."),
     gauge("current_eviction_exceeded_time", "current_eviction_exceeded_time_ms",

@@ -2,7 +2,7 @@
 //! compatibility with existing node directories and with older nodes.
 
 use crate::ids::{GroupId, LogIndex, MemberId, MigrationId, NodeId, ShardId, SlotRange, Term};
-use crate::message::ClusterMessage;
+use crate::message::{ClusterMessage, MetaPosition};
 use crate::raft_group::{LogId, MessageBody, RaftMessage, SenderStatus};
 use crate::topology::slot_migration::{Cutover, MigrationChunk, MigrationState, SlotMigration};
 use crate::topology::slot_migration::{ImportStatus, MigrationEndpoint};
@@ -53,7 +53,7 @@ fn membership_change_encodings_are_stable() {
         TopologyChange::MergeIn(Box::default()),
         concat!(
             r#"{"merge_in":{"version":0,"nodes":{},"shards":{},"slot_owners":{},"migrating":{},"#,
-            r#""importing":{},"migrations":[],"forgotten":[],"merging_into":null}}"#
+            r#""migrations":[],"forgotten":[],"merging_into":null}}"#
         ),
     );
     assert_change(
@@ -131,6 +131,7 @@ fn slot_change_encodings_are_stable() {
         TopologyChange::DelSlots { shard_id: ShardId::new(10), slots: vec![] },
         r#"{"del_slots":{"shard_id":10,"slots":[]}}"#,
     );
+    assert_change(TopologyChange::Batch(vec![TopologyChange::Noop]), r#"{"batch":["noop"]}"#);
     let set_slot = |state| TopologyChange::SetSlot { slot: 5, node_id: node("a"), state };
     assert_change(
         set_slot(SlotState::Migrating(node("b"))),
@@ -194,7 +195,7 @@ fn topology_encoding_is_stable() {
         },
         TopologyChange::SetFailed { node_id: node("b"), failed: true },
         TopologyChange::SetNoFailover { node_id: node("b"), no_failover: true },
-        TopologyChange::SetSlot { slot: 100, node_id: node("a"), state: SlotState::Owner(node("b")) },
+        TopologyChange::SetSlot { slot: 100, node_id: node("b"), state: SlotState::Owner(node("b")) },
         TopologyChange::SetSlot { slot: 50, node_id: node("a"), state: SlotState::Migrating(node("b")) },
         TopologyChange::SetSlot { slot: 50, node_id: node("b"), state: SlotState::Importing(node("a")) },
         TopologyChange::StartMigrations(vec![migration()]),
@@ -215,10 +216,9 @@ fn topology_encoding_is_stable() {
           "11":{"members":{"13":"a"},"witnesses":{"15":"b"},"primary":13,"term":4,"epoch":6,
             "seeded_from":100,"migrated_slots":[[100,100]]},
           "20":{"members":{"200":"b"},"witnesses":{},"primary":200,"term":0,"epoch":2,
-            "seeded_from":null,"migrated_slots":[]}},
+            "seeded_from":null,"migrated_slots":[],"importing":{"50":"a"}}},
         "slot_owners":{"11":[[0,99]],"20":[[100,200]]},
         "migrating":{"50":"b"},
-        "importing":{"50":{"target":"b","source":"a"}},
         "migrations":[{"id":7,"source":{"shard_id":11,"node_id":"a"},"target":{"shard_id":20,"node_id":"b"},
           "slots":[[0,1],[3,3]],"attempt":2,"state":"in_progress","start_time":5,"end_time":6}],
         "forgotten":["c"],
@@ -273,7 +273,11 @@ fn cluster_message_encodings_are_stable() {
         ClusterMessage::TransferLeadership { shard_id: ShardId::new(1), member_id: MemberId(2) },
         &[b"t", &u64s(&[1, 2])],
     );
-    assert_message(ClusterMessage::TakeoverIntent, &[b"o"]);
+    let position = MetaPosition { group_id: GroupId(2), term: Term(3), index: LogIndex(4) };
+    assert_message(ClusterMessage::TakeoverIntent(position), &[b"o", &u64s(&[2, 3, 4])]);
+    let offer = ClusterMessage::TopologyOffer { position, topology: "{}".to_owned() };
+    assert_message(offer, &[b"O", &u64s(&[2, 3, 4]), b"{}"]);
+    assert_message(ClusterMessage::MetaLeaderAlive(GroupId(2)), &[b"L", &u64s(&[2])]);
     assert_message(ClusterMessage::ObservedAddress("::1".to_owned()), &[b"w::1"]);
     let publish = ClusterMessage::Publish {
         channel: b"c".to_vec(),

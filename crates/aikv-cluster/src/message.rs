@@ -38,8 +38,12 @@ pub enum ClusterMessage {
     /// accepts the invitation by sending the same message back.
     TransferLeadership { shard_id: ShardId, member_id: MemberId },
     /// The sender is about to force a takeover. A receiver with the same plan and a higher node ID postpones
-    /// its own takeover.
-    TakeoverIntent,
+    /// its own takeover. The position is that of the newest topology that the sender has.
+    TakeoverIntent(MetaPosition),
+    /// A response to a takeover intent: the sender's encoded topology, which is newer.
+    TopologyOffer { position: MetaPosition, topology: String },
+    /// A response to a takeover intent: the sender is in contact with the leader of this metadata group.
+    MetaLeaderAlive(GroupId),
     /// The host at which the sender reached the receiver. Sent when that host differs from the receiver's
     /// host in the topology.
     ObservedAddress(String),
@@ -51,6 +55,27 @@ pub enum ClusterMessage {
     MigrationChunk(MigrationChunk),
     /// The target primary's response to a chunk of migration data.
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
+}
+
+/// The end of a metadata log. A greater position has the newer topology: a later group replaces an earlier
+/// one, and logs of one group are compared as in an election (Raft paper, section 5.4.1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MetaPosition {
+    pub group_id: GroupId,
+    pub term: Term,
+    pub index: LogIndex,
+}
+
+impl MetaPosition {
+    fn encode(self, message_type: u8, bytes: &mut Vec<u8>) {
+        bytes.push(message_type);
+        push_u64s(bytes, &[self.group_id.0, self.term.0, self.index.0]);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<MetaPosition> {
+        let (group_id, term) = (GroupId(reader.read_u64()?), Term(reader.read_u64()?));
+        Some(MetaPosition { group_id, term, index: LogIndex(reader.read_u64()?) })
+    }
 }
 
 /// Identifies the entries of an append message.
@@ -93,7 +118,9 @@ impl ClusterMessage {
             ClusterMessage::Propose(_)
             | ClusterMessage::LeaderProbe { .. }
             | ClusterMessage::TransferLeadership { .. } => false,
-            ClusterMessage::TakeoverIntent
+            ClusterMessage::TakeoverIntent(_)
+            | ClusterMessage::TopologyOffer { .. }
+            | ClusterMessage::MetaLeaderAlive(_)
             | ClusterMessage::ObservedAddress(_)
             | ClusterMessage::NodeReport(_)
             | ClusterMessage::MigrationAck { .. } => false,
@@ -191,7 +218,15 @@ impl ClusterMessage {
                 bytes.push(b't');
                 push_u64s(bytes, &[shard_id.get(), member_id.0]);
             }
-            ClusterMessage::TakeoverIntent => bytes.push(b'o'),
+            ClusterMessage::TakeoverIntent(position) => position.encode(b'o', bytes),
+            ClusterMessage::TopologyOffer { position, topology } => {
+                position.encode(b'O', bytes);
+                bytes.extend_from_slice(topology.as_bytes());
+            }
+            ClusterMessage::MetaLeaderAlive(group_id) => {
+                bytes.push(b'L');
+                push_u64s(bytes, &[group_id.0]);
+            }
             ClusterMessage::NodeReport(report) => {
                 bytes.push(b'R');
                 serde_json::to_writer(bytes, report).expect("a report has no map keys that could fail");
@@ -248,7 +283,12 @@ impl ClusterMessage {
                 shard_id: ShardId::from_raw(reader.read_u64()?)?,
                 member_id: MemberId(reader.read_u64()?),
             },
-            b'o' => ClusterMessage::TakeoverIntent,
+            b'o' => ClusterMessage::TakeoverIntent(MetaPosition::decode(&mut reader)?),
+            b'O' => ClusterMessage::TopologyOffer {
+                position: MetaPosition::decode(&mut reader)?,
+                topology: to_utf8(reader.0)?,
+            },
+            b'L' => ClusterMessage::MetaLeaderAlive(GroupId(reader.read_u64()?)),
             b'R' => ClusterMessage::NodeReport(serde_json::from_slice(reader.0).ok()?),
             b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
             b'p' => {
@@ -427,7 +467,11 @@ mod tests {
                 proposal: "a 1 forget b".to_owned(),
             },
             ClusterMessage::TransferLeadership { shard_id: ShardId::new(1), member_id: MemberId(2) },
-            ClusterMessage::TakeoverIntent,
+            ClusterMessage::TakeoverIntent(MetaPosition {
+                group_id: GroupId(2),
+                term: Term(3),
+                index: LogIndex(4),
+            }),
             ClusterMessage::Publish {
                 channel: b"c".to_vec(),
                 message: b"text".as_slice().into(),

@@ -52,10 +52,10 @@ impl Server {
     }
 
     fn on_topology_change(&mut self, topology: Arc<Topology>) {
-        self.with_cluster(|cluster| {
-            cluster.set_topology(topology);
-            cluster.propose_trim_barrier();
-        });
+        let Some(cluster) = &mut self.cluster else { return };
+        let lost_slots = cluster.set_topology(topology);
+        cluster.propose_trim_barrier();
+        lost_slots.into_iter().for_each(|slot| self.stats.slots.reset_slot(slot));
         self.reconcile_slot_migrations();
         self.announce();
         self.end_moved_subscriptions();
@@ -72,7 +72,7 @@ impl Server {
         }
         self.trim_migrated_slots(proposal_id, result.is_ok());
         self.on_migration_proposal_result(proposal_id, result);
-        if !self.maybe_retry_meet(proposal_id, result) {
+        if !self.complete_transaction(proposal_id, result) && !self.maybe_retry_meet(proposal_id, result) {
             self.complete_proposals(Some(proposal_id), &result.clone().map_err(|error| error.to_string()));
         }
     }

@@ -14,6 +14,8 @@
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: startup checks for the files of the other mode. `wal_fsync`: WAITAOF.
+//! - `stray_keys`: reports keys in slots that this node does not serve.
+//! - `transaction`: `exec_topology_transaction` runs an EXEC that may change the topology.
 
 mod apply;
 mod bootstrap;
@@ -27,6 +29,8 @@ pub(crate) mod routing;
 pub(crate) mod shard_replicas;
 pub(crate) mod slot_migration;
 pub(crate) mod state;
+mod stray_keys;
+mod transaction;
 mod wal_fsync;
 
 pub(crate) use bootstrap::ClusterModeSource;

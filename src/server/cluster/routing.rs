@@ -252,7 +252,9 @@ impl Server {
                 Err(self.redirect_to_owner(cluster, slot, client))
             };
         }
-        if command.has_flag(Flags::MOVES_KEYS) && cluster.owns_or_imports(slot) {
+        // MIGRATE also moves stray keys, which `redis-cli` sends to their owner without opening the slot.
+        let has_keys = || !self.keyspace.is_slot_invisible(slot) && self.keyspace.db(0).slot_len(slot) > 0;
+        if command.has_flag(Flags::MOVES_KEYS) && (cluster.owns_or_imports(slot) || has_keys()) {
             return Ok(());
         }
         if owner == cluster.shard_id() {

@@ -210,6 +210,9 @@ fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ctx.client.reply.null_array();
         return Ok(Outcome::Done);
     }
+    if ctx.server.may_change_topology(&multi.queue) {
+        return Ok(ctx.server.exec_topology_transaction(ctx.client, multi.queue));
+    }
     ctx.client.reply.array(multi.queue.len());
     ctx.server.budget.begin_transaction(multi.queue.used_bytes());
     Ok(ctx.server.exec_queue(ctx.client, multi.queue))

@@ -3,6 +3,7 @@
 mod checks;
 pub mod failures;
 mod operator;
+mod repair;
 
 use crate::world::{self, SimStats, World, world};
 use std::time::Duration;

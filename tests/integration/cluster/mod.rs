@@ -9,4 +9,5 @@ mod health;
 mod import;
 mod membership;
 mod shutdown;
+mod repair;
 mod slots;

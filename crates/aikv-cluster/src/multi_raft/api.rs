@@ -19,8 +19,8 @@ pub enum FailoverMode {
     /// `FORCE`: also starts an election.
     Force,
     /// `TAKEOVER`: like `FORCE`, and replaces the shard or the metadata group if it has no quorum. The field
-    /// is the proposal ID under which the result is reported, if one is wanted.
-    Takeover(Option<ProposalId>),
+    /// is the proposal ID under which the result is reported.
+    Takeover(ProposalId),
 }
 
 /// A message from the main thread to the Raft thread.

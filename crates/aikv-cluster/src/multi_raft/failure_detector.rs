@@ -186,8 +186,10 @@ impl MultiRaft {
         if !self.groups.meta().group.is_serving() || self.proposals.has_background_proposal() {
             return;
         }
-        for (node_id, node) in topology.nodes.iter().filter(|(node_id, _)| **node_id != self.node_id) {
-            let failed = self.detector.has_timed_out(node_id, node.failed, self.now_us);
+        for (node_id, node) in &topology.nodes {
+            // A node can become the leader while it is still flagged, for example through a takeover.
+            let failed =
+                *node_id != self.node_id && self.detector.has_timed_out(node_id, node.failed, self.now_us);
             if failed != node.failed {
                 return self.propose(None, &TopologyChange::SetFailed { node_id: node_id.clone(), failed });
             }

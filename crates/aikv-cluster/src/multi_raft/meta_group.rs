@@ -2,13 +2,16 @@
 
 use super::{GroupMember, RecoveredMember};
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ProtocolVersion};
+use crate::message::MetaPosition;
 use crate::raft_group::{
-    ApplyResult, ApplyTask, GroupReady, GroupSnapshot, MemberKind, MemberLog, RaftGroup, SnapshotSource,
+    ApplyResult, ApplyTask, GroupReady, GroupSnapshot, LogId, MemberKind, MemberLog, RaftGroup,
+    SnapshotSource,
 };
 use crate::topology::{Topology, TopologyChange, TopologyError};
 use crate::version::PROTOCOL_VERSION;
 use raft::eraftpb::EntryType;
 use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// An applied proposal.
@@ -50,6 +53,24 @@ impl MetaGroup {
         self.applied_index
     }
 
+    /// Returns the end of this member's log.
+    pub(super) fn position(&self) -> MetaPosition {
+        let LogId { term, index } = self.group.log().last_id();
+        MetaPosition { group_id: self.id, term, index }
+    }
+
+    /// Returns the topology at the end of the log, including the entries that are not known to be committed.
+    /// Returns `None` while a snapshot has yet to be loaded.
+    pub(super) fn topology_at_end_of_log(&self) -> Option<Topology> {
+        let log = self.group.log();
+        if self.applied_index < log.snapshot.last_included.index {
+            return None;
+        }
+        let mut topology = Topology::clone(&self.topology);
+        apply_entries(&mut topology, log, self.applied_index.0 + 1..=log.last_id().index.0);
+        Some(topology)
+    }
+
     /// Returns the node ID of the metadata leader, if known.
     pub(super) fn leader_node(&self) -> Option<&NodeId> {
         let leader_id = self.group.leader_id()?;
@@ -72,7 +93,9 @@ impl MetaGroup {
                         // A rejected change must not publish a topology. On every new topology, the main
                         // thread proposes the changes that it still needs, so a rejected change would be
                         // proposed again forever.
-                        changed |= outcome.as_ref().is_some_and(|outcome| outcome.result.is_ok());
+                        changed |= outcome.as_ref().is_some_and(|outcome| {
+                            outcome.result.as_ref().err().is_none_or(TopologyError::is_partial)
+                        });
                         results.extend(outcome);
                     }
                     self.applied_index = last_index;
@@ -164,12 +187,15 @@ pub(super) fn current_meta_member(members: &[RecoveredMember]) -> Option<&Recove
 fn replay_topology(recovered: &RecoveredMember) -> Option<Topology> {
     let log = &recovered.log;
     let mut topology = Topology::decode(&String::from_utf8_lossy(&log.snapshot.data))?;
-    let indexes = (log.snapshot.last_included.index.0 + 1..=log.hard_state.commit).map(LogIndex);
-    let committed = indexes.filter_map(|index| log.entry(index));
-    for entry in committed.filter(|entry| entry.get_entry_type() == EntryType::EntryNormal) {
-        apply_entry(&mut topology, &entry.data);
-    }
+    apply_entries(&mut topology, log, log.snapshot.last_included.index.0 + 1..=log.hard_state.commit);
     Some(topology)
+}
+
+fn apply_entries(topology: &mut Topology, log: &MemberLog, indexes: RangeInclusive<u64>) {
+    let entries = indexes.filter_map(|index| log.entry(LogIndex(index)));
+    for entry in entries.filter(|entry| entry.get_entry_type() == EntryType::EntryNormal) {
+        apply_entry(topology, &entry.data);
+    }
 }
 
 /// Returns the initial members of a new single-node cluster: one for the metadata group and one for the

@@ -264,7 +264,11 @@ impl MultiRaft {
             ClusterMessage::LeaderProbe { node_id, proposal } => {
                 self.on_leader_probe(from, node_id, proposal, ready)
             }
-            ClusterMessage::TakeoverIntent => self.on_takeover_intent(from),
+            ClusterMessage::TakeoverIntent(position) => self.on_takeover_intent(from, position, ready),
+            ClusterMessage::TopologyOffer { position, topology } => {
+                self.on_topology_offer(position, &topology)
+            }
+            ClusterMessage::MetaLeaderAlive(group_id) => self.on_meta_leader_alive(group_id),
             ClusterMessage::NodeReport(report) => self.on_node_report(from, report, ready),
             ClusterMessage::ObservedAddress(host) => ready.events.push(ClusterEvent::ObservedAddress(host)),
             ClusterMessage::Publish { channel, message, is_sharded } => {

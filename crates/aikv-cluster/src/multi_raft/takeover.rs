@@ -8,10 +8,13 @@
 //! get new member IDs and start with an empty log when they return, so messages of the old group cannot
 //! affect the new one. The metadata group is replaced in the same way, and every node follows the one with
 //! the highest group ID.
+//!
+//! During the grace period, this node collects the newest topology from the nodes that it can reach. An
+//! older topology would assign slots to shards that no longer have their keys.
 
 use super::{ClusterEvent, MemberBatch, MetaGroup, MultiRaft, MultiRaftReady};
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ProposalId, ShardId, Term};
-use crate::message::ClusterMessage;
+use crate::message::{ClusterMessage, MetaPosition};
 use crate::raft_group::{GroupParams, GroupSnapshot, MemberKind, MemberLog, RaftGroup};
 use crate::topology::{Topology, TopologyChange, TopologyError};
 use std::sync::Arc;
@@ -23,108 +26,198 @@ const TAKEOVER_GRACE_US: u64 = 3_000_000;
 /// which lets this node fail over automatically.
 const RECENT_PROMOTION_US: u64 = 30_000_000;
 
+/// For this long after another node has reported contact with a metadata leader, that group is not replaced.
+const LEADER_REPORT_US: u64 = 500_000;
+
 /// A forced takeover that is waiting for its grace period to end.
-#[derive(Clone, Copy)]
 pub(super) struct PendingTakeover {
     /// `None` means that no client waits for the result, and only the metadata group may still need to be
     /// replaced.
     proposal_id: Option<ProposalId>,
     due_us: u64,
+    /// The newest topology that another node has sent.
+    offer: Option<OfferedTopology>,
+    /// When another node last reported contact with a metadata leader.
+    leader_reported_us: Option<u64>,
+}
+
+struct OfferedTopology {
+    position: MetaPosition,
+    topology: Topology,
 }
 
 impl MultiRaft {
     /// Schedules a forced takeover after the grace period, or reports the result at once if none is needed or
     /// possible.
-    pub(super) fn schedule_takeover(&mut self, proposal_id: Option<ProposalId>, ready: &mut MultiRaftReady) {
+    pub(super) fn schedule_takeover(&mut self, proposal_id: ProposalId, ready: &mut MultiRaftReady) {
         let is_leader = self.groups.data().is_leader() && self.groups.meta().group.has_leader();
         let result = if is_leader {
             let is_recent = self.last_replica_us.is_some_and(|us| self.now_us < us + RECENT_PROMOTION_US);
             if is_recent { Ok(()) } else { Err(TopologyError::AlreadyPrimary) }
         } else if self.groups.data().log().last_id().index == LogIndex::ZERO {
             Err(TopologyError::NoData)
+        } else if self.pending_takeover.as_ref().is_some_and(|takeover| takeover.proposal_id.is_some()) {
+            Err(TopologyError::TakeoverInProgress)
         } else {
-            self.pending_takeover =
-                Some(PendingTakeover { proposal_id, due_us: self.now_us + TAKEOVER_GRACE_US });
+            self.pending_takeover = Some(PendingTakeover {
+                proposal_id: Some(proposal_id),
+                due_us: self.now_us + TAKEOVER_GRACE_US,
+                offer: None,
+                leader_reported_us: None,
+            });
             return;
         };
-        ready
-            .events
-            .extend(proposal_id.map(|proposal_id| ClusterEvent::ProposalResult { proposal_id, result }));
+        ready.events.push(ClusterEvent::ProposalResult { proposal_id, result });
     }
 
-    /// Postpones this node's takeover if a node with a lower ID is planning one. If both created a metadata
+    /// Responds to a node that plans a takeover from the topology at `position`.
+    ///
+    /// This node postpones its own takeover if the other node has a lower ID. If both created a metadata
     /// group, the changes made in one of them would be lost.
-    pub(super) fn on_takeover_intent(&mut self, node_id: &NodeId) {
-        if let Some(takeover) = self.pending_takeover.as_mut().filter(|_| *node_id < self.node_id) {
+    pub(super) fn on_takeover_intent(
+        &mut self,
+        from: &NodeId,
+        position: MetaPosition,
+        ready: &mut MultiRaftReady,
+    ) {
+        if let Some(takeover) = self.pending_takeover.as_mut().filter(|_| *from < self.node_id) {
             takeover.due_us = self.now_us + TAKEOVER_GRACE_US;
         }
+        let meta = self.groups.meta();
+        if meta.group.has_leader() {
+            ready.messages.push((from.clone(), ClusterMessage::MetaLeaderAlive(meta.id)));
+        }
+        if meta.position() > position
+            && let Some(topology) = meta.topology_at_end_of_log()
+        {
+            let offer =
+                ClusterMessage::TopologyOffer { position: meta.position(), topology: topology.encode() };
+            ready.messages.push((from.clone(), offer));
+        }
+    }
+
+    pub(super) fn on_topology_offer(&mut self, position: MetaPosition, text: &str) {
+        if position > self.newest_position()
+            && let Some(takeover) = &mut self.pending_takeover
+            && let Some(topology) = Topology::decode(text)
+        {
+            takeover.offer = Some(OfferedTopology { position, topology });
+        }
+    }
+
+    pub(super) fn on_meta_leader_alive(&mut self, group_id: GroupId) {
+        if group_id >= self.newest_position().group_id
+            && let Some(takeover) = &mut self.pending_takeover
+        {
+            takeover.leader_reported_us = Some(self.now_us);
+        }
+    }
+
+    /// Returns the offered topology if it is newer than this node's own.
+    fn newer_offer(&self) -> Option<&OfferedTopology> {
+        let offer = self.pending_takeover.as_ref()?.offer.as_ref();
+        offer.filter(|offer| offer.position > self.groups.meta().position())
+    }
+
+    fn newest_position(&self) -> MetaPosition {
+        self.newer_offer().map_or(self.groups.meta().position(), |offer| offer.position)
     }
 
     /// Advances a pending takeover: announces it during the grace period, then replaces each group that still
     /// has no leader.
     pub(super) fn advance_takeover(&mut self, ready: &mut MultiRaftReady) {
-        let Some(PendingTakeover { proposal_id, due_us }) = self.pending_takeover else { return };
-        let (is_leader, has_leader) = (self.groups.data().is_leader(), self.groups.data().has_leader());
+        let Some(PendingTakeover { proposal_id, due_us, leader_reported_us, .. }) = self.pending_takeover
+        else {
+            return;
+        };
         let has_meta_leader = self.groups.meta().group.has_leader();
         if self.now_us < due_us {
-            if !is_leader || !has_meta_leader {
-                let others =
-                    self.groups.meta().topology().nodes.keys().filter(|node_id| **node_id != self.node_id);
-                ready
-                    .messages
-                    .extend(others.map(|node_id| (node_id.clone(), ClusterMessage::TakeoverIntent)));
-            } else if proposal_id.is_some() {
+            if !self.groups.data().is_leader() || !has_meta_leader {
+                let topology = self.newer_offer().map_or(&**self.topology(), |offer| &offer.topology);
+                let others = topology.nodes.keys().filter(|node_id| **node_id != self.node_id);
+                let intent = ClusterMessage::TakeoverIntent(self.newest_position());
+                ready.messages.extend(others.map(|node_id| (node_id.clone(), intent.clone())));
+            } else if let Some(proposal_id) =
+                self.pending_takeover.as_mut().and_then(|takeover| takeover.proposal_id.take())
+            {
                 // The failover has succeeded. Keep the takeover pending in case the metadata leader was lost
                 // at the same time.
-                self.propose(proposal_id, &TopologyChange::Noop);
-                self.pending_takeover = Some(PendingTakeover { proposal_id: None, due_us });
+                self.propose(Some(proposal_id), &TopologyChange::Noop);
             }
             return;
         }
+        // A group that works for other nodes keeps committing changes, which a new group would discard.
+        let works_elsewhere = leader_reported_us.is_some_and(|us| self.now_us < us + LEADER_REPORT_US);
+        let result =
+            if has_meta_leader || works_elsewhere { Ok(()) } else { self.force_new_meta_group(ready) };
         self.pending_takeover = None;
-        if !has_meta_leader {
-            self.force_new_meta_group(ready);
-        }
         let Some(proposal_id) = proposal_id else { return };
-        let member_id = MemberId::random(&mut self.rng);
-        if is_leader {
-            self.propose(Some(proposal_id), &TopologyChange::Noop);
-        } else if has_leader {
-            let result = Err(TopologyError::PrimaryReachable);
-            ready.events.push(ClusterEvent::ProposalResult { proposal_id, result });
-        } else {
-            let old_shard_id = self.groups.shard_id();
-            ready.log_lines.push(format!(
-                "Forced takeover of shard {old_shard_id:x}, which has no reachable quorum; acknowledged \
-                 writes that never reached this node are lost"
-            ));
-            let new_shard_id = ShardId::random(&mut self.rng);
-            let node_id = self.node_id.clone();
-            self.propose(
-                Some(proposal_id),
-                &TopologyChange::ForceNewShard { node_id, old_shard_id, new_shard_id, member_id },
-            );
+        match result.and_then(|()| self.shard_takeover_change(ready)) {
+            Ok(change) => self.propose(Some(proposal_id), &change),
+            Err(error) => ready.events.push(ClusterEvent::ProposalResult { proposal_id, result: Err(error) }),
         }
     }
 
-    /// Replaces the metadata group with a new one that starts from the local topology and has this node as
-    /// its only voter.
-    fn force_new_meta_group(&mut self, ready: &mut MultiRaftReady) {
-        let mut topology = Topology { merging_into: None, ..Topology::clone(self.groups.meta().topology()) };
+    /// Returns the change that completes the takeover of this node's shard.
+    fn shard_takeover_change(&mut self, ready: &mut MultiRaftReady) -> Result<TopologyChange, TopologyError> {
+        let (data, old_shard_id) = (self.groups.data(), self.groups.shard_id());
+        if data.is_leader() {
+            return Ok(TopologyChange::Noop);
+        }
+        if data.has_leader() {
+            return Err(TopologyError::PrimaryReachable);
+        }
+        // The cluster may have replaced this member while the node was down. Its successor has no data.
+        if !self
+            .topology()
+            .shards
+            .get(&old_shard_id)
+            .is_some_and(|shard| shard.members.contains_key(&data.id()))
+        {
+            return Err(TopologyError::NoData);
+        }
+        ready.log_lines.push(format!(
+            "Forced takeover of shard {old_shard_id:x}, which has no reachable quorum; acknowledged writes \
+             that never reached this node are lost"
+        ));
+        let (member_id, new_shard_id) = (MemberId::random(&mut self.rng), ShardId::random(&mut self.rng));
+        Ok(TopologyChange::ForceNewShard {
+            node_id: self.node_id.clone(),
+            old_shard_id,
+            new_shard_id,
+            member_id,
+        })
+    }
+
+    /// Replaces the metadata group with a new one that starts from the newest known topology and has this
+    /// node as its only voter.
+    ///
+    /// # Errors
+    /// Fails if that topology does not list this node.
+    fn force_new_meta_group(&mut self, ready: &mut MultiRaftReady) -> Result<(), TopologyError> {
+        let offered = self.newer_offer().map(|offer| offer.topology.clone());
+        let newest = offered.or_else(|| self.groups.meta().topology_at_end_of_log());
+        let mut topology = newest.unwrap_or_else(|| Topology::clone(self.topology()));
+        topology.merging_into = None;
+        topology.protect_all_keys();
         topology.nodes.values_mut().for_each(|node| node.meta_member_id = MemberId::random(&mut self.rng));
-        let Some(member) = topology.nodes.get(&self.node_id).map(|node| node.meta_member_id) else { return };
+        let myself = topology.nodes.get_mut(&self.node_id);
+        let myself = myself.ok_or_else(|| TopologyError::UnknownNode(self.node_id.clone()))?;
+        myself.failed = false;
+        let member = myself.meta_member_id;
         let mut log = MemberLog::bootstrap(&[member]);
         log.snapshot =
             Arc::new(GroupSnapshot { data: topology.encode().into(), ..GroupSnapshot::clone(&log.snapshot) });
-        let id = self.groups.meta().id.next_meta(&mut self.rng);
-        ready.log_lines.push(
-            "Forced takeover of the metadata group, which has no reachable quorum; continuing with the \
-             topology known to this node"
-                .to_owned(),
-        );
+        let id = self.newest_position().group_id.next_meta(&mut self.rng);
+        ready.log_lines.push(format!(
+            "Forced takeover of the metadata group, which has no reachable quorum; continuing with topology \
+             version {}, the newest that a reachable node has",
+            topology.version
+        ));
         let group = self.create_persisted_member(id, member, MemberKind::Meta, log, ready);
         ready.dropped_members.push(self.groups.replace_meta(MetaGroup::with_topology(id, group, topology)));
         self.announced_term = Term::default();
+        Ok(())
     }
 
     /// Returns true if `shard` must be seeded from the log of this node's current data member.

@@ -16,7 +16,7 @@ pub enum SlotState {
     Importing(NodeId),
     /// `NODE`: assigns the slot to the given node's shard.
     Owner(NodeId),
-    /// `STABLE`: clears the migrating and importing states.
+    /// `STABLE`: clears the migrating or importing state of the executing shard.
     Stable,
 }
 
@@ -27,6 +27,8 @@ pub enum TopologyChange {
     /// A change without effect, used as a read barrier: once its result arrives, the local topology includes
     /// every change that was committed before it was proposed.
     Noop,
+    /// The changes of one transaction, which take effect together.
+    Batch(Vec<TopologyChange>),
     /// Adds the only node of another cluster, with its shard and slots.
     AddNode(JoiningNode),
     /// First step of a cluster merge: adds all nodes and shards of the incoming topology.
@@ -38,7 +40,7 @@ pub enum TopologyChange {
     ForgetNode(NodeId),
     /// Assigns unassigned slots to a shard (`CLUSTER ADDSLOTS`).
     AddSlots { shard_id: ShardId, slots: Vec<SlotRange> },
-    /// Unassigns slots of a shard (`CLUSTER DELSLOTS`).
+    /// `CLUSTER DELSLOTS`, as executed on a node of the shard.
     DelSlots { shard_id: ShardId, slots: Vec<SlotRange> },
     /// `CLUSTER SETSLOT`, as executed on `node_id`.
     SetSlot {
@@ -92,7 +94,13 @@ impl TopologyChange {
     /// Returns the protocol version that every node must run before this change may take effect. A release
     /// that adds a change, or a field with a value other than its default, returns its own version for it.
     pub fn required_version(&self) -> ProtocolVersion {
-        ProtocolVersion(1)
+        let first = ProtocolVersion(1);
+        match self {
+            TopologyChange::Batch(changes) => {
+                changes.iter().map(Self::required_version).fold(first, Ord::max)
+            }
+            _ => first,
+        }
     }
 }
 
@@ -113,8 +121,14 @@ pub enum TopologyError {
     UnknownShard,
     #[error("ERR The node has moved to another shard")]
     NodeMoved,
-    #[error("ERR The node still has slots; move them to other nodes first")]
-    NodeHasSlots,
+    #[error(
+        "ERR Node {0} still has slots; move them to other nodes first. If the node is lost, wait until CLUSTER \
+         NODES flags it as fail"
+    )]
+    NodeHasSlots(NodeId),
+    /// The result of each change of a [`TopologyChange::Batch`] in which at least one was rejected.
+    #[error("ERR A command of the transaction failed")]
+    InBatch(Vec<Result<(), TopologyError>>),
     #[error("ERR To set a master the node must be empty and without assigned slots.")]
     NodeNotEmpty,
     #[error("ERR Slot {0} is already busy")]
@@ -161,9 +175,16 @@ pub enum TopologyError {
     /// A takeover was requested on a replica with an empty log.
     #[error("ERR Failover rejected: this node has not received any data from its shard yet")]
     NoData,
+    #[error("ERR A takeover is already in progress on this node; wait for its result")]
+    TakeoverInProgress,
 }
 
 impl TopologyError {
+    /// Returns true if a part of the change took effect nevertheless.
+    pub fn is_partial(&self) -> bool {
+        matches!(self, TopologyError::InBatch(results) if results.iter().any(Result::is_ok))
+    }
+
     /// Returns true for the `TRYAGAIN` errors, after which the same request may succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(

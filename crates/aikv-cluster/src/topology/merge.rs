@@ -114,8 +114,6 @@ impl Topology {
         let is_merged = |owner: Option<ShardId>| owner.is_some_and(|id| merged_shards.contains_key(&id));
         self.migrating.retain(|slot, _| !is_merged(self.slot_owners[usize::from(*slot)]));
         self.migrating.extend(incoming.migrating.clone());
-        self.importing.retain(|_, import| !incoming.nodes.contains_key(&import.target));
-        self.importing.extend(incoming.importing.clone());
         self.migrations.retain(|known| incoming.migrations.iter().all(|other| other.id != known.id));
         self.migrations.extend(incoming.migrations.clone());
         let owners = self.slot_owners.iter_mut().zip(&incoming.slot_owners);
@@ -313,7 +311,7 @@ mod tests {
                     3,
                     &TopologyChange::SetSlot {
                         slot: 150,
-                        node_id: name("b"),
+                        node_id: name("c"),
                         state: SlotState::Owner(name("c"))
                     }
                 )

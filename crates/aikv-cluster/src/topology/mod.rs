@@ -8,6 +8,7 @@ mod codec;
 pub mod merge;
 mod placement;
 pub mod slot_migration;
+mod slots;
 #[cfg(test)]
 mod tests;
 
@@ -82,6 +83,9 @@ pub struct Shard {
     /// of any other slot that the shard does not own are kept until an operator moves them.
     #[serde(with = "codec::slot_set")]
     pub migrated_slots: BTreeSet<u16>,
+    /// Slots in `CLUSTER SETSLOT IMPORTING` state, with the source node. Several shards may import a slot.
+    #[serde(default, deserialize_with = "codec::slot_map")]
+    pub importing: BTreeMap<u16, NodeId>,
 }
 
 impl Shard {
@@ -89,13 +93,6 @@ impl Shard {
     pub fn node_of(&self, id: MemberId) -> Option<&NodeId> {
         self.members.get(&id).or_else(|| self.witnesses.get(&id))
     }
-}
-
-/// The two nodes of a key-by-key import.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImportingSlot {
-    pub target: NodeId,
-    pub source: NodeId,
 }
 
 /// The nodes, shards and slot assignments of the cluster, replicated by the metadata Raft group.
@@ -113,9 +110,6 @@ pub struct Topology {
     /// Slots in `CLUSTER SETSLOT MIGRATING` state, with the target node.
     #[serde(deserialize_with = "codec::slot_map")]
     pub migrating: BTreeMap<u16, NodeId>,
-    /// Slots in `CLUSTER SETSLOT IMPORTING` state.
-    #[serde(deserialize_with = "codec::slot_map")]
-    pub importing: BTreeMap<u16, ImportingSlot>,
     /// Atomic slot migrations that are in progress or have recently finished.
     pub migrations: Vec<SlotMigration>,
     /// Recently forgotten nodes, oldest first.
@@ -132,7 +126,6 @@ impl Default for Topology {
             shards: BTreeMap::new(),
             slot_owners: vec![None; SLOTS as usize],
             migrating: BTreeMap::new(),
-            importing: BTreeMap::new(),
             migrations: Vec::new(),
             forgotten: Vec::new(),
             merging_into: None,
@@ -228,8 +221,7 @@ impl Topology {
 
     /// Returns true if a shard is importing `slot` key by key (`CLUSTER SETSLOT IMPORTING`).
     pub fn is_importing(&self, slot: u16, shard: ShardId) -> bool {
-        let importer = self.importing.get(&slot).and_then(|import| self.nodes.get(&import.target));
-        importer.is_some_and(|node| node.shard_id == shard)
+        self.shards.get(&shard).is_some_and(|shard| shard.importing.contains_key(&slot))
     }
 
     pub fn has_slots(&self, shard: ShardId) -> bool {
@@ -238,7 +230,7 @@ impl Topology {
 
     /// Returns true if a shard may hold keys: it owns slots or is importing some key by key.
     pub fn may_have_keys(&self, shard: ShardId) -> bool {
-        self.has_slots(shard) || self.importing.keys().any(|slot| self.is_importing(*slot, shard))
+        self.has_slots(shard) || self.shards.get(&shard).is_some_and(|shard| !shard.importing.is_empty())
     }
 
     /// Returns true if a shard can be dissolved: it holds no keys and is not the target of a migration.
@@ -247,12 +239,15 @@ impl Topology {
             && self.active_migrations().all(|migration| migration.target.shard_id != shard)
     }
 
+    /// Returns true if a shard's primary is missing or marked as failed.
+    fn has_failed_primary(&self, shard: ShardId) -> bool {
+        let primary = self.primary_of(shard).and_then(|node_id| self.nodes.get(node_id));
+        primary.is_none_or(|node| node.failed)
+    }
+
     /// Returns the number of slots whose primary is missing or marked as failed.
     pub fn failed_slot_count(&self) -> usize {
-        let is_down = |shard: &ShardId| {
-            let primary = self.primary_of(*shard).and_then(|node_id| self.nodes.get(node_id));
-            primary.is_none_or(|node| node.failed)
-        };
+        let is_down = |shard: &ShardId| self.has_failed_primary(*shard);
         let down: Vec<Option<ShardId>> = self.shards.keys().copied().filter(is_down).map(Some).collect();
         if down.is_empty() { 0 } else { self.slot_owners.iter().filter(|owner| down.contains(owner)).count() }
     }
@@ -297,11 +292,12 @@ impl Topology {
     fn apply_change(&mut self, version: u64, change: &TopologyChange) -> Result<(), TopologyError> {
         match change {
             TopologyChange::Noop => Ok(()),
+            TopologyChange::Batch(changes) => self.apply_batch(version, changes),
             TopologyChange::AddNode(joining) => self.add_node(version, joining),
             TopologyChange::MergeIn(incoming) => self.merge_in(version, incoming),
             TopologyChange::JoinCluster { target, checksum } => self.join_cluster(target, *checksum),
             TopologyChange::ForgetNode(node_id) => self.forget_node(node_id),
-            TopologyChange::AddSlots { shard_id, slots } => self.add_slots(*shard_id, slots),
+            TopologyChange::AddSlots { shard_id, slots } => self.add_slots(*shard_id, slots, &[]),
             TopologyChange::DelSlots { shard_id, slots } => self.del_slots(*shard_id, slots),
             TopologyChange::SetSlot { slot, node_id, state } => self.set_slot(*slot, node_id, state),
             TopologyChange::SetPrimary { shard_id, member_id, term } => {
@@ -370,43 +366,6 @@ impl Topology {
         }
     }
 
-    fn del_slots(&mut self, shard: ShardId, ranges: &[SlotRange]) -> Result<(), TopologyError> {
-        if let Some(slot) = slots_in(ranges).find(|slot| self.owner_of(*slot) != Some(shard)) {
-            return Err(TopologyError::SlotUnassigned(slot));
-        }
-        slots_in(ranges).for_each(|slot| self.set_owner(slot, None));
-        self.clear_slot_states(ranges);
-        Ok(())
-    }
-
-    fn add_slots(&mut self, shard: ShardId, ranges: &[SlotRange]) -> Result<(), TopologyError> {
-        if !self.shards.contains_key(&shard) {
-            return Err(TopologyError::NodeMoved);
-        }
-        if let Some(slot) = slots_in(ranges).find(|slot| self.owner_of(*slot).is_some()) {
-            return Err(TopologyError::SlotBusy(slot));
-        }
-        slots_in(ranges).for_each(|slot| self.set_owner(slot, Some(shard)));
-        self.clear_slot_states(ranges);
-        slots_in(ranges).for_each(|slot| self.set_migrated(slot, shard, false));
-        Ok(())
-    }
-
-    /// Records whether another shard has all the keys that this shard may hold in `slot`.
-    pub(super) fn set_migrated(&mut self, slot: u16, shard: ShardId, is_migrated: bool) {
-        let Some(shard) = self.shards.get_mut(&shard) else { return };
-        let _known =
-            if is_migrated { shard.migrated_slots.insert(slot) } else { shard.migrated_slots.remove(&slot) };
-    }
-
-    /// Clears the migrating and importing states of the given slots.
-    fn clear_slot_states(&mut self, ranges: &[SlotRange]) {
-        for slot in slots_in(ranges) {
-            self.importing.remove(&slot);
-            self.migrating.remove(&slot);
-        }
-    }
-
     fn replace_member(&mut self, shard: ShardId, old: MemberId, new: MemberId) {
         let Some(shard) = self.shards.get_mut(&shard).filter(|shard| shard.primary != old) else { return };
         for members in [&mut shard.members, &mut shard.witnesses] {
@@ -458,15 +417,17 @@ impl Topology {
         }
         let (id, shard) = self.shard_of(node_id).ok_or_else(|| unknown_node_error(node_id))?;
         if shard.members.len() == 1 && self.may_have_keys(id) {
-            return Err(TopologyError::NodeHasSlots);
+            if !self.nodes[node_id].failed {
+                return Err(TopologyError::NodeHasSlots(node_id.clone()));
+            }
+            // As in Redis, the slots of a lost primary become unassigned.
+            self.del_slots(id, &self.slot_ranges(id))?;
         }
         self.leave_shard(node_id);
         for shard in self.shards.values_mut() {
             shard.witnesses.retain(|_, witness| witness != node_id);
         }
         self.nodes.remove(node_id);
-        self.migrating.retain(|_, to| to != node_id);
-        self.importing.retain(|_, import| import.target != *node_id && import.source != *node_id);
         self.forgotten.push(node_id.clone());
         let surplus = self.forgotten.len().saturating_sub(MAX_FORGOTTEN_NODES);
         self.forgotten.drain(..surplus);
@@ -477,8 +438,19 @@ impl Topology {
         let Some(id) = self.nodes.get(node_id).map(|node| node.shard_id) else { return };
         if let Some(shard) = self.shards.get_mut(&id) {
             shard.members.retain(|_, member| member != node_id);
-            if shard.members.is_empty() {
-                self.shards.remove(&id);
+            // A key-by-key migration continues with the rest of the shard, which has the keys that have moved.
+            let successor = shard.members.get(&shard.primary).or(shard.members.values().next()).cloned();
+            match successor {
+                Some(successor) => {
+                    self.migrating
+                        .values_mut()
+                        .filter(|to| **to == *node_id)
+                        .for_each(|to| to.clone_from(&successor));
+                }
+                None => {
+                    self.shards.remove(&id);
+                    self.migrating.retain(|_, to| to != node_id);
+                }
             }
         }
     }
@@ -531,6 +503,7 @@ impl Topology {
             epoch: version,
             seeded_from,
             migrated_slots,
+            importing: old.importing.clone(),
             ..Shard::default()
         };
         self.shards.remove(&old_shard_id);
@@ -542,60 +515,6 @@ impl Topology {
             *owner = Some(new_shard_id);
         }
         self.shards.insert(new_shard_id, new);
-        Ok(())
-    }
-
-    fn set_slot(&mut self, slot: u16, node_id: &NodeId, state: &SlotState) -> Result<(), TopologyError> {
-        let local_shard = self.nodes.get(node_id).ok_or_else(|| unknown_node_error(node_id))?.shard_id;
-        let owner = self.owner_of(slot);
-        let shard_id_of = |other: &NodeId| {
-            self.nodes.get(other).map(|node| node.shard_id).ok_or_else(|| unknown_node_error(other))
-        };
-        let starts_migration = matches!(state, SlotState::Migrating(_) | SlotState::Importing(_));
-        if starts_migration && self.active_migrations().any(|migration| migration.contains(slot)) {
-            return Err(TopologyError::SlotMigrating(slot));
-        }
-        match state {
-            SlotState::Migrating(to) => {
-                if owner != Some(local_shard) {
-                    return Err(TopologyError::NotSlotOwner(slot));
-                }
-                if to == node_id {
-                    // Redis accepts a migration to the node itself, and some tools send one. Nothing has to
-                    // move.
-                    return Ok(());
-                }
-                if shard_id_of(to)? == local_shard {
-                    return Err(TopologyError::TargetNotPrimary);
-                }
-                self.migrating.insert(slot, to.clone());
-            }
-            SlotState::Importing(from) => {
-                if owner == Some(local_shard) {
-                    return Err(TopologyError::AlreadySlotOwner(slot));
-                }
-                shard_id_of(from)?;
-                self.importing.insert(slot, ImportingSlot { target: node_id.clone(), source: from.clone() });
-                // The imported keys will exist only on this shard.
-                self.set_migrated(slot, local_shard, false);
-            }
-            SlotState::Owner(new) => {
-                let new = shard_id_of(new)?;
-                self.set_owner(slot, Some(new));
-                if owner != Some(new) {
-                    if let Some(owner) = owner {
-                        self.set_migrated(slot, owner, true);
-                    }
-                    self.set_migrated(slot, new, false);
-                    self.migrating.remove(&slot);
-                    self.importing.remove(&slot);
-                }
-            }
-            SlotState::Stable => {
-                self.migrating.remove(&slot);
-                self.importing.remove(&slot);
-            }
-        }
         Ok(())
     }
 }

@@ -140,10 +140,7 @@ impl Topology {
                 }
                 let others = new[..i].iter().chain(self.active_migrations());
                 let mut others = others.map(|other| other.contains(slot));
-                if others.any(|has| has)
-                    || self.migrating.contains_key(&slot)
-                    || self.importing.contains_key(&slot)
-                {
+                if others.any(|has| has) || self.is_slot_open(slot) {
                     return Err(TopologyError::SlotMigrating(slot));
                 }
             }
@@ -351,7 +348,7 @@ mod tests {
         assert!(!topology.can_trim_slot(5, ShardId::new(10)));
         apply(
             &mut topology,
-            TopologyChange::SetSlot { slot: 6, node_id: name("a"), state: SlotState::Owner(name("b")) },
+            TopologyChange::SetSlot { slot: 6, node_id: name("b"), state: SlotState::Owner(name("b")) },
         );
         assert!(topology.can_trim_slot(6, ShardId::new(10)) && !topology.can_trim_slot(6, ShardId::new(20)));
         apply(&mut topology, TopologyChange::StartMigrations(vec![migration(7, vec![SlotRange::new(7, 8)])]));

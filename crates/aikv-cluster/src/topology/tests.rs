@@ -124,7 +124,13 @@ fn changes_and_topologies_round_trip() {
     // A client can supply this text through `CLUSTER INVITE`.
     for (field, value) in [
         ("migrating", r#"{"SLOT":"a"}"#),
-        ("importing", r#"{"SLOT":{"target":"a","source":"b"}}"#),
+        (
+            "shards",
+            concat!(
+                r#"{"1":{"members":{},"witnesses":{},"primary":1,"term":1,"epoch":1,"#,
+                r#""migrated_slots":[],"importing":{"SLOT":"a"}}}"#
+            ),
+        ),
         ("slot_owners", r#"{"1":[[5,SLOT]]}"#),
     ] {
         let decode = |slot: &str| {

@@ -8,6 +8,7 @@ mod routing_cache;
 mod shard;
 mod slot_trim;
 mod snapshot;
+pub(super) mod transactions;
 
 use crate::client_id::ClientId;
 use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
@@ -25,12 +26,14 @@ use snapshot::SnapshotState;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use transactions::Transactions;
 
 /// Cluster state owned by the main thread. Exists only in cluster mode.
 pub struct ClusterState {
     pub routing: RoutingCache,
     pub shard: ShardState,
     pub proposals: PendingProposals,
+    pub(crate) transactions: Transactions,
     pub meet: MeetState,
     pub snapshots: SnapshotState,
     pub replica_migration: ReplicaMigrationState,
@@ -47,6 +50,8 @@ pub struct ClusterState {
     /// `None` after the cluster has forgotten this node.
     shard_id: Option<ShardId>,
     trim: SlotTrim,
+    /// The slots with stray keys, as last logged.
+    stray_slots: Vec<u16>,
     dir: PathBuf,
     rng: Rng,
     outbox: Vec<ClusterRequest>,
@@ -65,6 +70,7 @@ impl ClusterState {
             routing: RoutingCache::new(),
             shard: ShardState::new(member_id),
             proposals: PendingProposals::default(),
+            transactions: Transactions::default(),
             meet: MeetState::default(),
             snapshots: SnapshotState::default(),
             replica_migration: ReplicaMigrationState::default(),
@@ -77,6 +83,7 @@ impl ClusterState {
             shard_id: topology.nodes.get(&identity.node_id).map(|node| node.shard_id),
             topology: Arc::new(topology),
             trim: SlotTrim::default(),
+            stray_slots: Vec::new(),
             dir,
             rng,
             outbox: Vec::new(),
@@ -137,16 +144,23 @@ impl ClusterState {
         self.topology.primary_of(self.shard_id?)
     }
 
-    /// Installs a new topology and recomputes the routing cache and the slots to trim.
-    pub(crate) fn set_topology(&mut self, topology: Arc<Topology>) {
+    /// Returns false if this node has lost contact with the metadata group.
+    pub(crate) fn has_current_topology(&self) -> bool {
+        !self.raft_status.is_topology_stale.load(Ordering::Relaxed)
+    }
+
+    /// Installs a new topology and recomputes the routing cache and the slots to trim. Returns the slots that
+    /// this node's shard no longer owns.
+    pub(crate) fn set_topology(&mut self, topology: Arc<Topology>) -> Vec<u16> {
         let shard_id = topology.nodes.get(&self.my_id).map(|node| node.shard_id);
+        let mut lost_slots = Vec::new();
         if shard_id == self.shard_id
             && let Some(shard_id) = shard_id
         {
-            self.trim.on_topology_change(&self.topology, &topology, shard_id);
-            if self.topology.has_slots(shard_id) && !topology.has_slots(shard_id) {
-                let target = self.trim.slots().last().and_then(|slot| topology.owner_of(*slot));
-                self.replica_migration.set_last_slot_target(target);
+            lost_slots = self.topology.slots_lost_in(&topology, shard_id);
+            self.trim.on_topology_change(&self.topology, &topology, shard_id, &lost_slots);
+            if let Some(last) = lost_slots.last().filter(|_| !topology.has_slots(shard_id)) {
+                self.replica_migration.set_last_slot_target(topology.owner_of(*last));
             }
         } else {
             self.trim.set_slots(Vec::new());
@@ -158,6 +172,7 @@ impl ClusterState {
         self.shard_id = shard_id;
         self.routing.rebuild(&topology, shard_id);
         self.topology = topology;
+        lost_slots
     }
 
     /// Installs the last persisted topology for clients that arrive before the Raft groups have started. The
@@ -230,6 +245,11 @@ impl ClusterState {
             .flat_map(|migration| migration.iter_slots())
             .chain(self.trim.slots().iter().copied())
             .collect()
+    }
+
+    /// Records the slots that have stray keys, and returns true if they have changed.
+    pub(super) fn update_stray_slots(&mut self, slots: &[u16]) -> bool {
+        std::mem::replace(&mut self.stray_slots, slots.to_vec()) != slots
     }
 
     /// Replaces the slots to trim and proposes the barrier for them.

@@ -2,7 +2,6 @@
 
 use aikv_cluster::ids::{ProposalId, ShardId};
 use aikv_cluster::topology::Topology;
-use aikv_sys::util::hash_slot::SLOTS;
 
 /// The slots to trim. The local topology may be stale, so no key is deleted before a no-op proposal, the
 /// barrier, has been applied.
@@ -27,10 +26,15 @@ impl SlotTrim {
     }
 
     /// Updates the slots for a topology change that leaves this node in the same shard.
-    pub(crate) fn on_topology_change(&mut self, old: &Topology, new: &Topology, shard_id: ShardId) {
-        let was_owned = |slot: &u16| old.owner_of(*slot) == Some(shard_id);
+    pub(crate) fn on_topology_change(
+        &mut self,
+        old: &Topology,
+        new: &Topology,
+        shard_id: ShardId,
+        lost_slots: &[u16],
+    ) {
         let is_migrated = |slot: &u16| new.can_trim_slot(*slot, shard_id);
-        self.slots.extend((0..SLOTS).filter(was_owned).filter(is_migrated));
+        self.slots.extend(lost_slots.iter().copied().filter(is_migrated));
         // Also trim the keys received by an import that has been aborted.
         let needs_trim = |slot: &u16| is_migrated(slot) && !new.is_migrating_to(*slot, shard_id);
         let old_imports = old.active_migrations().filter(|migration| migration.target.shard_id == shard_id);

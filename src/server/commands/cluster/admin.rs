@@ -21,18 +21,17 @@ fn ensure_cluster_mode(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
     ctx.server.try_enable_cluster_mode(ctx.client).map_err(CmdError::text)
 }
 
-/// Proposes a topology change and blocks the client until the result is known. Inside a transaction or
-/// script, replies OK without waiting.
+/// Proposes a topology change and blocks the client until the result is known. Inside a transaction, EXEC
+/// waits instead. A script cannot wait, so it gets an error.
 pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdResult {
-    let can_block = !ctx.server.unit.deny_blocking;
     let Some(cluster) = &mut ctx.server.cluster else { return Err(DISABLED) };
-    let proposal_id = can_block.then(|| cluster.proposals.add(ctx.client.id));
-    cluster.send(ClusterRequest::Propose { proposal_id, change });
-    if can_block {
-        ctx.server.blocked.block(ctx.client, BlockReason::Cluster)
-    } else {
-        ctx.client.reply.ok()
+    if ctx.server.unit.deny_blocking {
+        cluster.transactions.record(change, &ctx.client.reply)?;
+        return Ok(Outcome::Done);
     }
+    let proposal_id = Some(cluster.proposals.add(ctx.client.id));
+    cluster.send(ClusterRequest::Propose { proposal_id, change });
+    ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
 }
 
@@ -142,9 +141,19 @@ pub(super) fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let SlotState::Owner(new) = &state {
         let topology = cluster_state(ctx)?.topology();
         let shard_id = cluster_state(ctx)?.shard_id();
-        let leaves_shard = topology.owner_of(slot) == shard_id
-            && topology.nodes.get(new).is_some_and(|node| Some(node.shard_id) != shard_id);
-        if leaves_shard && ctx.server.keyspace.db(0).slot_len(slot) > 0 {
+        let owner = topology.owner_of(slot);
+        let other_shard =
+            topology.nodes.get(new).map(|node| node.shard_id).filter(|id| Some(*id) != shard_id);
+        if other_shard.is_some()
+            && other_shard == owner
+            && !ctx.server.unit.deny_blocking
+            && cluster_state(ctx)?.has_current_topology()
+        {
+            // Resharding tools send this to every primary. Only the first needs a commit.
+            ctx.client.reply.ok();
+            return Ok(Outcome::Done);
+        }
+        if other_shard.is_some() && owner == shard_id && ctx.server.keyspace.db(0).slot_len(slot) > 0 {
             return Err(CmdError::text(format!(
                 "ERR Can't assign hashslot {slot} to a different node while I still hold keys for this hash \
                  slot."
@@ -220,7 +229,12 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
         // TAKEOVER is also allowed on a primary, because the operator may need to run it there to restore the
         // quorum of the metadata group.
         Some(arg) if is_keyword(arg, "takeover") => {
-            FailoverMode::Takeover(can_block.then(|| cluster.proposals.add(ctx.client.id)))
+            if !can_block {
+                return Err(CmdError::new(
+                    "ERR CLUSTER FAILOVER TAKEOVER is not allowed inside a transaction",
+                ));
+            }
+            FailoverMode::Takeover(cluster.proposals.add(ctx.client.id))
         }
         Some(_) => return Err(error::SYNTAX),
     };
@@ -229,7 +243,7 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     cluster.send(ClusterRequest::Failover(mode));
     match mode {
-        FailoverMode::Takeover(Some(_)) => ctx.server.blocked.block(ctx.client, BlockReason::Cluster),
+        FailoverMode::Takeover(_) => ctx.server.blocked.block(ctx.client, BlockReason::Cluster),
         _ => ctx.client.reply.ok(),
     }
     Ok(Outcome::Done)

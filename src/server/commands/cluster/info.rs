@@ -101,11 +101,12 @@ pub(super) fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Parses the slot argument of COUNTKEYSINSLOT or GETKEYSINSLOT. For a `MIGRATING` slot, only a primary may
+/// Parses the slot argument of COUNTKEYSINSLOT or GETKEYSINSLOT. For an open slot, only a primary may
 /// reply: a resharding tool treats an empty result as the end of the migration, and a replica may be stale.
 fn parse_key_query_slot(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
     let (cluster, slot) = (cluster_state(ctx)?, parse_slot(ctx.args.get(2))?);
-    if cluster.topology().migrating.contains_key(&slot) && !cluster.is_primary() {
+    let is_open = cluster.topology().migrating.contains_key(&slot) || cluster.is_importing(slot);
+    if is_open && !cluster.is_primary() {
         Err(CmdError::text(format!("TRYAGAIN Slot {slot} is migrating; query its primary")))
     } else {
         Ok(slot)
@@ -175,10 +176,8 @@ fn node_line(
     flag(node.failed, "fail");
     flag(node.no_failover, "nofailover");
     flag(has_slot_in(&topology.migrating), "migrating");
-    flag(
-        is_primary && topology.importing.keys().any(|slot| topology.is_importing(*slot, node.shard_id)),
-        "importing",
-    );
+    let importing = || topology.shards.get(&node.shard_id).into_iter().flat_map(|shard| &shard.importing);
+    flag(is_primary && importing().next().is_some(), "importing");
     let primary = if is_primary { None } else { topology.primary_of(node.shard_id) };
     let epoch = topology.shards.get(&node.shard_id).map_or(0, |shard| shard.epoch);
     let state = if node.failed { "disconnected" } else { "connected" };
@@ -199,9 +198,7 @@ fn node_line(
             .iter()
             .filter(|(s, _)| is_owned(s))
             .for_each(|(s, to)| line.push_str(&format!(" [{s}->-{to}]")));
-        let importing =
-            topology.importing.iter().filter(|(slot, _)| topology.is_importing(**slot, node.shard_id));
-        importing.for_each(|(slot, import)| line.push_str(&format!(" [{slot}-<-{}]", import.source)));
+        importing().for_each(|(slot, source)| line.push_str(&format!(" [{slot}-<-{source}]")));
     }
     line
 }
@@ -411,7 +408,7 @@ pub(crate) fn info_text(server: &Server) -> Option<String> {
     let epoch = topology.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
     let my_epoch = topology.shard_of(cluster.my_id()).map_or(0, |(_, shard)| shard.epoch);
     let mut text = String::new();
-    let fields: [(&str, &dyn std::fmt::Display); 10] = [
+    let fields: [(&str, &dyn std::fmt::Display); 11] = [
         ("cluster_state", &state),
         ("cluster_slots_assigned", &assigned),
         ("cluster_slots_ok", &(assigned - failing)),
@@ -421,6 +418,7 @@ pub(crate) fn info_text(server: &Server) -> Option<String> {
         ("cluster_size", &size),
         ("cluster_current_epoch", &epoch),
         ("cluster_my_epoch", &my_epoch),
+        ("cluster_stray_keys", &server.stray_key_count()),
         ("total_cluster_links_buffer_limit_exceeded", &0),
     ];
     for (name, value) in fields {

@@ -1,0 +1,76 @@
+//! The topology changes of transactions, and the EXEC replies that wait for their results.
+
+use crate::client_id::ClientId;
+use crate::command::error::CmdError;
+use crate::propagation::ReplOffset;
+use crate::resp::{Reply, ReplyMark};
+use aikv_cluster::ids::{ProposalId, Term};
+use aikv_cluster::topology::TopologyChange;
+use std::collections::BTreeMap;
+
+const CANNOT_WAIT: CmdError = CmdError::new(
+    "ERR The cluster topology cannot be changed by a script, or by a transaction that runs a script",
+);
+
+/// The changes that the running transaction has made so far.
+pub(crate) struct OpenTransaction {
+    /// The start of the EXEC reply.
+    start: ReplyMark,
+    pub changes: Vec<TopologyChange>,
+    /// For each change, the offset in the EXEC reply at which its result belongs.
+    pub result_offsets: Vec<usize>,
+}
+
+/// The state of the shard at the time when a transaction accessed keys.
+#[derive(Clone, Copy)]
+pub(crate) struct DataAccess {
+    /// The term in which this node was primary, or `None` on a replica.
+    pub term: Option<Term>,
+    pub end_offset: ReplOffset,
+}
+
+/// An EXEC reply without the results of its topology changes.
+pub(crate) struct DeferredReply {
+    pub client_id: ClientId,
+    pub bytes: Vec<u8>,
+    /// See [`OpenTransaction::result_offsets`].
+    pub result_offsets: Vec<usize>,
+    pub data_access: Option<DataAccess>,
+}
+
+#[derive(Default)]
+pub(crate) struct Transactions {
+    open: Option<OpenTransaction>,
+    deferred: BTreeMap<ProposalId, DeferredReply>,
+}
+
+impl Transactions {
+    /// Starts to collect the changes of a transaction whose reply starts at `start`.
+    pub(crate) fn begin(&mut self, start: ReplyMark) {
+        self.open = Some(OpenTransaction { start, changes: Vec::new(), result_offsets: Vec::new() });
+    }
+
+    /// Adds a change whose result belongs at the current end of `reply`.
+    ///
+    /// # Errors
+    /// Fails unless [`Transactions::begin`] was called.
+    pub(crate) fn record(&mut self, change: TopologyChange, reply: &Reply) -> Result<(), CmdError> {
+        let open = self.open.as_mut().ok_or(CANNOT_WAIT)?;
+        open.changes.push(change);
+        open.result_offsets.push(reply.bytes_since(open.start));
+        Ok(())
+    }
+
+    /// Ends the transaction. Returns `None` if it made no change.
+    pub(crate) fn end(&mut self) -> Option<OpenTransaction> {
+        self.open.take().filter(|open| !open.changes.is_empty())
+    }
+
+    pub(crate) fn defer(&mut self, proposal_id: ProposalId, reply: DeferredReply) {
+        self.deferred.insert(proposal_id, reply);
+    }
+
+    pub(crate) fn take_deferred(&mut self, proposal_id: ProposalId) -> Option<DeferredReply> {
+        self.deferred.remove(&proposal_id)
+    }
+}

@@ -1,0 +1,49 @@
+//! Stray keys are stored on this node in a slot that it does not serve, so no client can reach them. They may
+//! be the only copy, so the node keeps and reports them until an operator moves them.
+
+use crate::server::Server;
+use aikv_sys::log;
+use aikv_sys::util::hash_slot::SLOTS;
+
+/// Number of slots that the log message lists.
+const LOGGED_SLOTS: usize = 10;
+
+impl Server {
+    /// Returns the slots that have stray keys. The copies made by an atomic migration do not count.
+    fn stray_slots(&self) -> Vec<u16> {
+        let db = self.keyspace.db(0);
+        let Some(cluster) = self.cluster.as_ref().filter(|_| !db.is_empty()) else { return Vec::new() };
+        let is_served =
+            |slot: u16| cluster.shard_id().is_some_and(|id| cluster.topology().is_slot_routed_to(slot, id));
+        let is_stray = |slot: &u16| {
+            db.slot_len(*slot) > 0 && !is_served(*slot) && !self.keyspace.is_slot_invisible(*slot)
+        };
+        (0..SLOTS).filter(is_stray).collect()
+    }
+
+    pub(crate) fn stray_key_count(&self) -> usize {
+        self.stray_slots().iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum()
+    }
+
+    /// Logs a change in the slots that have stray keys. A replica stays silent, because its data may lag
+    /// behind its topology. Called once per second.
+    pub(crate) fn stray_keys_cron(&mut self) {
+        if !self.cluster.as_ref().is_some_and(|cluster| cluster.is_primary()) {
+            return;
+        }
+        let slots = self.stray_slots();
+        if !self.cluster.as_mut().is_some_and(|cluster| cluster.update_stray_slots(&slots)) {
+            return;
+        }
+        if slots.is_empty() {
+            return log::info!("This node no longer has keys in slots that it does not serve");
+        }
+        log::warn!(
+            "This node has {} keys in {} slots that it does not serve, starting with {:?}. Clients cannot \
+             reach these keys. Run 'redis-cli --cluster fix HOST:PORT --cluster-search-multiple-owners'",
+            self.stray_key_count(),
+            slots.len(),
+            &slots[..slots.len().min(LOGGED_SLOTS)]
+        );
+    }
+}

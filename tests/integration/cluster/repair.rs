@@ -1,0 +1,294 @@
+//! Repairs with the real `redis-cli --cluster fix`, and the commands on which it relies. The same cases run
+//! against each server in `AIKV_PEERS`, which confirms the results that the tables record for Redis.
+
+use super::harness::{Cluster, call, text};
+use crate::common::port::free_port;
+use crate::common::{Reply, ServerProcess, must_have, wait_until};
+use aikv_sys::util::hash_slot::key_slot;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+
+/// Number of keys in the slot of each case.
+const KEYS: usize = 10;
+
+/// A step that leaves a slot of node 0 in a broken state. The numbers are node indexes.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Importing(usize),
+    Migrating(usize),
+    Stable(usize),
+    /// Migrates this many more keys to the node.
+    Move {
+        keys: usize,
+        to: usize,
+    },
+    /// Sends DELSLOTS to every node.
+    Unassign,
+}
+use Step::{Importing, Migrating, Move, Stable, Unassign};
+
+struct Case {
+    steps: &'static [Step],
+    /// Number of keys that are reachable after the repair on Redis 8.8. It hides the keys of a slot that a node
+    /// neither owns nor imports, so the tool cannot find them. `None` means that the result depends on the
+    /// tool's random choice of an owner. AiKv must keep all keys in every case.
+    on_redis: Option<usize>,
+}
+
+const fn case(steps: &'static [Step]) -> Case {
+    Case { steps, on_redis: Some(KEYS) }
+}
+
+const fn to_1(keys: usize) -> Step {
+    Move { keys, to: 1 }
+}
+
+const OPEN_SLOTS: &[Case] = &[
+    case(&[Importing(1)]),
+    case(&[Migrating(1)]),
+    case(&[Importing(1), Migrating(1)]),
+    case(&[Importing(1), Migrating(1), to_1(3)]),
+    case(&[Importing(1), Migrating(1), to_1(7)]),
+    case(&[Importing(1), Migrating(1), to_1(KEYS)]),
+    case(&[Importing(1), Migrating(1), to_1(3), Stable(0)]),
+    case(&[Importing(1), Migrating(1), to_1(7), Stable(0)]),
+    Case { steps: &[Importing(1), Migrating(1), to_1(3), Stable(1)], on_redis: Some(7) },
+    case(&[Importing(1), Importing(2), Migrating(1)]),
+    case(&[Importing(1), Importing(2), to_1(2), Move { keys: 3, to: 2 }]),
+    case(&[Importing(1), Importing(2), Migrating(2), to_1(2), Move { keys: 6, to: 2 }]),
+];
+
+/// An uncovered slot stops the cluster, and with it MIGRATE, so each of these is repaired on its own.
+const UNCOVERED_SLOTS: &[Case] = &[
+    Case { steps: &[Unassign], on_redis: None },
+    Case { steps: &[Importing(1), to_1(KEYS), Stable(1), Unassign], on_redis: None },
+    Case { steps: &[Importing(1), to_1(3), Stable(1), Unassign], on_redis: None },
+    Case { steps: &[Importing(1), to_1(7), Unassign], on_redis: None },
+];
+
+const MULTIPLE_OWNERS: &[Case] = &[
+    Case { steps: &[Importing(1), to_1(3), Stable(1)], on_redis: Some(7) },
+    Case { steps: &[Importing(1), to_1(7), Stable(1)], on_redis: Some(3) },
+];
+
+/// Three primaries. Node 2 has only four slots, so that they are quickly reassigned.
+struct RepairTest {
+    cluster: Cluster,
+    ids: Vec<String>,
+    is_peer: bool,
+    last_tag: usize,
+}
+
+impl RepairTest {
+    /// Starts a cluster of AiKv nodes, or of the given peer program.
+    fn start(peer: Option<&str>) -> RepairTest {
+        let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("create a directory")).collect();
+        let cluster_ports: Vec<String> = dirs.iter().map(|_| free_port().to_string()).collect();
+        let start = |(dir, port): (&tempfile::TempDir, &String)| {
+            let args = ["--cluster-enabled", "yes", "--cluster-port", port];
+            match peer {
+                Some(program) => ServerProcess::program(program, dir.path(), &args),
+                None => ServerProcess::aikv(dir.path(), &args),
+            }
+        };
+        let nodes = dirs.iter().zip(&cluster_ports).map(start).collect();
+        let cluster = Cluster { dirs, nodes, cluster_ports };
+        for (index, slots) in ["0 9999", "10000 16379", "16380 16383"].into_iter().enumerate() {
+            cluster.run_ok(index, &format!("CLUSTER SET-CONFIG-EPOCH {}", index + 1));
+            cluster.run_ok(index, &format!("CLUSTER ADDSLOTSRANGE {slots}"));
+        }
+        for index in 1..3 {
+            let (port, cluster_port) = (cluster.nodes[index].port, &cluster.cluster_ports[index]);
+            cluster.run_ok(0, &format!("CLUSTER MEET 127.0.0.1 {port} {cluster_port}"));
+        }
+        let ids = (0..3).map(|index| text(cluster.run(index, "CLUSTER MYID"))).collect();
+        let test = RepairTest { cluster, ids, is_peer: peer.is_some(), last_tag: 0 };
+        test.wait_for_agreement(3);
+        test
+    }
+
+    /// Waits until the first `nodes` nodes are up and have the same slot map.
+    fn wait_for_agreement(&self, nodes: usize) {
+        let agrees = |index| {
+            text(self.cluster.run(index, "CLUSTER INFO")).contains("cluster_state:ok")
+                && self.cluster.run(index, "CLUSTER SLOTS") == self.cluster.run(0, "CLUSTER SLOTS")
+        };
+        wait_until("the nodes to agree", || (0..nodes).all(agrees));
+    }
+
+    /// Fills a new slot of node 0, applies the steps to it and returns its hash tag.
+    fn break_slot(&mut self, steps: &[Step]) -> String {
+        let slot_of = |tag: &usize| key_slot(tag.to_string().as_bytes());
+        self.last_tag = (self.last_tag + 1..).find(|tag| slot_of(tag) < 10_000).expect("a tag");
+        let (tag, slot, cluster) = (format!("{{{}}}", self.last_tag), slot_of(&self.last_tag), &self.cluster);
+        (0..KEYS).for_each(|key| cluster.run_ok(0, &format!("SET {tag}{key} {key}")));
+        let set_slot =
+            |index, state: String| cluster.run_ok(index, &format!("CLUSTER SETSLOT {slot} {state}"));
+        let mut unmoved = 0..KEYS;
+        for step in steps {
+            match *step {
+                Importing(index) => set_slot(index, format!("IMPORTING {}", self.ids[0])),
+                Migrating(to) => set_slot(0, format!("MIGRATING {}", self.ids[to])),
+                Stable(index) => set_slot(index, "STABLE".to_owned()),
+                Move { keys, to } => {
+                    for key in unmoved.by_ref().take(keys) {
+                        cluster.run_ok(
+                            0,
+                            &format!("MIGRATE 127.0.0.1 {} {tag}{key} 0 30000", cluster.nodes[to].port),
+                        );
+                    }
+                }
+                Unassign => {
+                    (0..3).for_each(|index| drop(cluster.run(index, &format!("CLUSTER DELSLOTS {slot}"))));
+                }
+            }
+        }
+        tag
+    }
+
+    /// Runs `redis-cli --cluster fix` and returns its output.
+    fn fix(&self, options: &[&str]) -> String {
+        let mut command = Command::new("redis-cli");
+        command
+            .args(["--cluster", "fix", &format!("127.0.0.1:{}", self.cluster.nodes[0].port)])
+            .args(options);
+        let mut tool = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run redis-cli");
+        tool.stdin.take().expect("a pipe").write_all(b"yes\nyes\nyes\n").expect("confirm");
+        let output = tool.wait_with_output().expect("wait for redis-cli");
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success() || self.is_peer, "{text}");
+        text
+    }
+
+    fn reachable_keys(&self, tag: &str) -> usize {
+        let mut port = self.cluster.nodes[0].port;
+        let is_reachable = |key: &usize| {
+            let reply = call(&self.cluster.ports(), &mut port, &[b"GET", format!("{tag}{key}").as_bytes()]);
+            reply == Some(Reply::Text(key.to_string()))
+        };
+        (0..KEYS).filter(is_reachable).count()
+    }
+
+    /// Breaks one slot for each case, repairs them together and checks the keys.
+    fn check(&mut self, cases: &[Case], options: &[&str]) {
+        let tags: Vec<String> = cases.iter().map(|case| self.break_slot(case.steps)).collect();
+        let output = self.fix(options);
+        self.wait_for_agreement(3);
+        for (case, tag) in cases.iter().zip(&tags) {
+            let expected = if self.is_peer { case.on_redis } else { Some(KEYS) };
+            let found = self.reachable_keys(tag);
+            assert!(
+                expected.is_none_or(|keys| keys == found),
+                "{found} keys after {:?}\n{output}",
+                case.steps
+            );
+        }
+        for index in (0..3).filter(|_| !self.is_peer) {
+            assert!(!text(self.cluster.run(index, "CLUSTER NODES")).contains('['), "an open slot\n{output}");
+            assert!(
+                text(self.cluster.run(index, "CLUSTER INFO")).contains("cluster_stray_keys:0\r"),
+                "{output}"
+            );
+        }
+    }
+}
+
+/// Runs a test against AiKv and against each peer.
+fn on_all_servers(test: fn(RepairTest)) {
+    if !must_have("redis-cli") {
+        return;
+    }
+    test(RepairTest::start(None));
+    for program in std::env::var("AIKV_PEERS").iter().flat_map(|programs| programs.split(':')) {
+        println!("{program}");
+        test(RepairTest::start(Some(program)));
+    }
+}
+
+#[test]
+fn fix_closes_open_slots_and_keeps_all_keys() {
+    on_all_servers(|mut test| test.check(OPEN_SLOTS, &[]));
+}
+
+#[test]
+fn fix_covers_slots_and_keeps_all_keys() {
+    on_all_servers(|mut test| UNCOVERED_SLOTS.chunks(1).for_each(|case| test.check(case, &[])));
+}
+
+#[test]
+fn fix_merges_the_keys_of_multiple_owners() {
+    on_all_servers(|mut test| {
+        // The search sends two commands for every slot. After each, a debug build would verify all slots of a
+        // node with at most 1000 keys.
+        for (index, slot) in [9_999, 10_000, 16_383].into_iter().enumerate() {
+            let tag = (0..).find(|tag: &u32| key_slot(tag.to_string().as_bytes()) == slot).expect("a tag");
+            let pairs: Vec<String> = (0..1001).map(|key| format!("{{{tag}}}{key} 1")).collect();
+            test.cluster.run_ok(index, &format!("MSET {}", pairs.join(" ")));
+        }
+        test.check(MULTIPLE_OWNERS, &["--cluster-search-multiple-owners"]);
+    });
+}
+
+#[test]
+fn fix_reassigns_the_slots_of_an_unreachable_primary() {
+    on_all_servers(|mut test| {
+        let tag = test.break_slot(&[Importing(1), Migrating(1), to_1(3)]);
+        test.cluster.nodes[2].kill();
+        let output = test.fix(&["--cluster-fix-with-unreachable-masters"]);
+        test.wait_for_agreement(2);
+        assert_eq!(test.reachable_keys(&tag), KEYS, "{output}");
+        assert!(!format!("{:?}", test.cluster.run(0, "CLUSTER SLOTS")).contains(&test.ids[2]), "{output}");
+        test.cluster.run_ok(0, &format!("CLUSTER FORGET {}", test.ids[2]));
+    });
+}
+
+#[test]
+fn stray_keys_are_reported() {
+    let mut test = RepairTest::start(None);
+    let metrics_port = free_port();
+    test.cluster.nodes[1].kill();
+    test.cluster.restart_with(1, &["--metrics-port", &metrics_port.to_string()]);
+    test.wait_for_agreement(3);
+    test.break_slot(&[Importing(1), Migrating(1), to_1(4)]);
+    test.break_slot(&[Importing(1), to_1(3), Stable(1)]);
+    assert!(text(test.cluster.run(1, "CLUSTER INFO")).contains("cluster_stray_keys:3\r"));
+    wait_until("the warning", || test.cluster.nodes[1].log().contains("has 3 keys in 1 slots"));
+    wait_until("the metric", || {
+        let mut stream = TcpStream::connect(("127.0.0.1", metrics_port)).expect("connect");
+        stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").expect("send the request");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).is_ok() && response.contains("redis_cluster_stray_keys 3\n")
+    });
+}
+
+#[test]
+fn transaction_returns_the_result_of_each_cluster_command() {
+    let test = RepairTest::start(None);
+    let mut client = test.cluster.nodes[0].connect();
+    let mut exec = |lines: &[&str]| {
+        client.line("MULTI");
+        lines.iter().for_each(|line| assert_eq!(client.line(line), Reply::Text("QUEUED".into())));
+        client.line("EXEC")
+    };
+    let (ok, error) = (|| Reply::Text("OK".into()), |text: &str| Reply::Error(text.into()));
+    let lines = [
+        "INCR bar",
+        "CLUSTER ADDSLOTS 12000",
+        "CLUSTER DELSLOTS 12000",
+        "INCR bar",
+        "CLUSTER ADDSLOTS 12000",
+        "CLUSTER FORGET missing",
+        "PING",
+    ];
+    let (busy, unknown) = (error("ERR Slot 12000 is already busy"), error("ERR Unknown node missing"));
+    let replies = vec![Reply::Int(1), busy, ok(), Reply::Int(2), ok(), unknown, Reply::Text("PONG".into())];
+    assert_eq!(exec(&lines), Reply::Array(replies));
+    assert!(text(test.cluster.run(0, "CLUSTER NODES")).contains(" 0-9999 12000\n"));
+
+    // These cannot wait for their result, so they must not report success.
+    let takeover = error("ERR CLUSTER FAILOVER TAKEOVER is not allowed inside a transaction");
+    assert_eq!(exec(&["CLUSTER FAILOVER TAKEOVER"]), Reply::Array(vec![takeover]));
+    let reply = test.cluster.run(0, "EVAL return(redis.call('cluster','addslots',1)) 0");
+    assert!(matches!(&reply, Reply::Error(error) if error.contains("script")), "{reply:?}");
+}
