@@ -4,10 +4,11 @@
 
 mod commands;
 mod failover;
+mod format;
 pub mod harness;
 mod health;
 mod import;
 mod membership;
-mod shutdown;
 mod repair;
+mod shutdown;
 mod slots;
