@@ -268,6 +268,8 @@ _aikv() {
             --cluster-allow-replica-migration
             --cluster-migration-barrier
             --cluster-replica-no-failover
+            --cluster-manual-failover-timeout
+            --cluster-zone
             --cluster-slot-stats-enabled
             --tls-port
             --tls-cert-file
@@ -328,7 +330,6 @@ _aikv() {
             --cluster-compatibility-sample-ratio
             --cluster-databases
             --cluster-config-save-behavior
-            --cluster-manual-failover-timeout
             --cluster-slot-migration-log-max-len
             --slot-migration-max-failover-repl-bytes
             --cluster-announce-client-ipv4

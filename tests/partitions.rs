@@ -1,6 +1,7 @@
 //! Fault test with six real servers, each in its own network namespace. Primaries are killed, paused and
-//! partitioned in one or both directions. Clients can always reach every node, so a write that an isolated
-//! primary acknowledged would show up as lost. Requires root, `ip`, `nft` and `redis-cli`.
+//! partitioned in one or both directions, while slots move between the shards. Clients can always reach every
+//! node, so a write that an isolated primary acknowledged would show up as lost. Requires root, `ip`, `nft`
+//! and `redis-cli`.
 //!
 //! Run with `AIKV_SECONDS=3600 cargo test --release --test partitions -- --ignored --nocapture`. Set
 //! `AIKV_PEER` to the absolute path of another server, or its name on `PATH`, to test that one instead.
@@ -8,6 +9,7 @@
 
 mod common;
 
+use aikv_sys::util::hash_slot::key_slot;
 use common::{AIKV, Client, Reply, ServerProcess};
 use std::collections::HashSet;
 use std::path::Path;
@@ -173,6 +175,7 @@ fn call_cluster(client: &mut Option<(usize, Client)>, args: &[&str], stop: &Atom
     let argv: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
     let first = args[1].rsplit(':').next().and_then(|number| number.parse::<usize>().ok()).unwrap_or(0);
     let mut idx = client.as_ref().map_or(first % NODES, |(idx, _)| *idx);
+    let mut is_asking = false;
     while !stop.load(Ordering::Relaxed) {
         if client.as_ref().is_none_or(|(connected, _)| *connected != idx) {
             *client = connect(idx).map(|new| (idx, new));
@@ -182,7 +185,8 @@ fn call_cluster(client: &mut Option<(usize, Client)>, args: &[&str], stop: &Atom
             std::thread::sleep(Duration::from_millis(2));
             continue;
         };
-        match connection.try_call(&argv) {
+        let is_connected = !std::mem::take(&mut is_asking) || connection.try_call(&[b"ASKING"]).is_some();
+        match is_connected.then(|| connection.try_call(&argv)).flatten() {
             None => {
                 let next = (idx + 1) % NODES;
                 *client = connect(next).map(|new| (next, new));
@@ -193,6 +197,7 @@ fn call_cluster(client: &mut Option<(usize, Client)>, args: &[&str], stop: &Atom
                 idx = (0..NODES)
                     .find(|idx| address == format!("{}:{PORT}", host(*idx)))
                     .expect("redirect to a known node");
+                is_asking = error.starts_with("ASK");
                 std::thread::sleep(Duration::from_millis(1));
             }
             Some(Reply::Error(_)) => {
@@ -246,6 +251,95 @@ fn primaries() -> Vec<usize> {
 fn is_primary(role: Reply) -> bool {
     matches!(role, Reply::Array(argv) if argv.first() == Some(&Reply::Text("master".to_owned())))
 }
+
+// ---- resharding ----
+
+/// A shard's primary, as it describes itself.
+struct Primary {
+    idx: usize,
+    id: String,
+}
+
+/// Sends a command of the operator. Returns `None` after an error or a timeout.
+fn operate(idx: usize, argv: &[&str]) -> Option<Reply> {
+    let argv: Vec<&[u8]> = argv.iter().map(|word| word.as_bytes()).collect();
+    let reply = Client::connect_timeout(&host(idx), PORT, Duration::from_secs(2))?.try_call(&argv);
+    reply.filter(|reply| !matches!(reply, Reply::Error(_)))
+}
+
+/// Returns the current primary of the shard of node `idx`.
+fn primary_of(idx: usize) -> Option<Primary> {
+    let Reply::Array(role) = operate(idx, &["ROLE"])? else { return None };
+    let followed = (0..NODES).find(|other| role.get(1) == Some(&Reply::Text(host(*other))));
+    let idx = followed.unwrap_or(idx);
+    let Reply::Text(id) = operate(idx, &["CLUSTER", "MYID"])? else { return None };
+    Some(Primary { idx, id })
+}
+
+/// Returns the node that node `idx` lists as the primary of `slot`.
+fn owner_of(slot: u16, idx: usize) -> Option<usize> {
+    let Reply::Array(ranges) = operate(idx, &["CLUSTER", "SLOTS"])? else { return None };
+    ranges.iter().find_map(|range| {
+        let Reply::Array(range) = range else { return None };
+        let [Reply::Int(first), Reply::Int(last), Reply::Array(primary), ..] = &range[..] else {
+            return None;
+        };
+        let owner = (0..NODES).find(|idx| primary.first() == Some(&Reply::Text(host(*idx))));
+        owner.filter(|_| (*first..=*last).contains(&i64::from(slot)))
+    })
+}
+
+/// Makes one attempt to move a slot from the shard of node `from` to that of node `to`. A move key by key
+/// follows the steps of `redis-cli`. Returns `None` if the attempt must be repeated.
+fn try_move_slot(slot: u16, from: usize, to: usize, is_atomic: bool) -> Option<()> {
+    let (source, target, number) = (primary_of(from)?, primary_of(to)?, slot.to_string());
+    if owner_of(slot, target.idx)? == target.idx {
+        return Some(());
+    }
+    if is_atomic {
+        operate(source.idx, &["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &number, &number, "NODE", &target.id]);
+        return None;
+    }
+    operate(target.idx, &["CLUSTER", "SETSLOT", &number, "IMPORTING", &source.id])?;
+    operate(source.idx, &["CLUSTER", "SETSLOT", &number, "MIGRATING", &target.id])?;
+    while let Reply::Array(keys) = operate(source.idx, &["CLUSTER", "GETKEYSINSLOT", &number, "1"])?
+        && let Some(Reply::Text(key)) = keys.first()
+    {
+        let (host, port) = (host(target.idx), PORT.to_string());
+        operate(source.idx, &["MIGRATE", &host, &port, key, "0", "1000", "REPLACE"])?;
+    }
+    operate(target.idx, &["CLUSTER", "SETSLOT", &number, "NODE", &target.id])?;
+    operate(source.idx, &["CLUSTER", "SETSLOT", &number, "NODE", &target.id]).map(drop)
+}
+
+/// Moves the workers' slots between the shards until `stop` is set, in turn key by key and atomically. Each
+/// move is retried until it is complete. Returns the number of moves.
+fn run_resharding(stop: &AtomicBool) -> usize {
+    let mut moves = 0;
+    for round in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+        std::thread::sleep(Duration::from_millis(300));
+        let slot = key_slot(format!("list:{}", round % WORKERS).as_bytes());
+        let Some(to) = primary_of((round + round / WORKERS) % NODES) else { continue };
+        let Some(from) = owner_of(slot, to.idx).filter(|from| *from != to.idx) else { continue };
+        // The topology of a partitioned node is outdated, so the owner must agree.
+        if owner_of(slot, from) != Some(from) || primary_of(from).is_none_or(|source| source.idx == to.idx) {
+            continue;
+        }
+        let started = Instant::now();
+        while try_move_slot(slot, from, to.idx, moves % 2 == 1).is_none() {
+            assert!(
+                started.elapsed() < Duration::from_secs(120),
+                "slot {slot} does not move to node {}",
+                to.idx
+            );
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        moves += 1;
+    }
+    moves
+}
+
+// ---- faults ----
 
 /// Injects the fault `FAULTS[kind]` on a node for a few seconds.
 fn inject_fault(
@@ -330,6 +424,10 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
         std::thread::spawn(move || run_worker(&format!("list:{number}"), &stop, &stats))
     };
     let workers: Vec<_> = stats.iter().enumerate().map(start).collect();
+    // Redis 7.0 has no atomic slot migration, so another server gets only the faults.
+    let stop_resharding = Arc::clone(&stop);
+    let resharding =
+        other_program().is_none().then(|| std::thread::spawn(move || run_resharding(&stop_resharding)));
     let started = Instant::now();
     let mut gaps: Vec<(Duration, usize)> = Vec::new();
     for round in 0.. {
@@ -350,6 +448,9 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
     std::thread::sleep(Duration::from_secs(3));
     stop.store(true, Ordering::Relaxed);
     workers.into_iter().for_each(|worker| worker.join().expect("no worker panics"));
+    let moves = resharding.map(|resharding| resharding.join().expect("every slot move finishes"));
+    println!("slots moved: {moves:?}");
+    assert_ne!(moves, Some(0), "no slot has moved");
     let lost = report(&program, &stats, gaps);
     assert!(lost == 0 || other_program().is_some(), "{lost} acknowledged writes are lost");
 }

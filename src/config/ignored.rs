@@ -172,9 +172,6 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "cluster-config-save-behavior" cluster_config_save_behavior: String = "sync".to_owned(),
             checked("sync or best-effort", sync_or_best_effort), MODIFIABLE,
             note: Some("topology changes are always written to disk before they take effect");
-        /// Timeout for a manual failover, in milliseconds.
-        "cluster-manual-failover-timeout" cluster_manual_failover_timeout: u32 = 5000, int(1, INT_MAX),
-            MODIFIABLE, note: Some("the timeout is fixed at 0.4 seconds");
         /// Number of finished slot migrations to keep in the migration history.
         "cluster-slot-migration-log-max-len" cluster_slot_migration_log_max_len: u64 = 1000,
             int(0, LONG_MAX), MODIFIABLE, note: Some("the 16 most recent migrations are kept");

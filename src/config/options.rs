@@ -66,7 +66,8 @@ options_with_ignored! {
         "shutdown-on-sigterm" shutdown_on_sigterm: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
             MODIFIABLE | MULTI_ARG;
         /// Availability zone reported by INFO and HELLO, so that clients can prefer nearby replicas.
-        "availability-zone" availability_zone: String = String::new(), TEXT, MODIFIABLE;
+        "availability-zone" availability_zone: String = String::new(), TEXT, MODIFIABLE,
+            apply: ApplyHook::Cluster;
         /// Set the process title shown by `ps` from `proc-title-template`.
         "set-proc-title" set_proc_title: bool = true, YesNo, IMMUTABLE;
         /// Template for the process title shown by `ps`.
@@ -581,6 +582,13 @@ options_with_ignored! {
         /// Prevent this replica from failing over automatically.
         "cluster-replica-no-failover" cluster_replica_no_failover: bool = false, YesNo, MODIFIABLE,
             aliases: &["cluster-slave-no-failover"], apply: ApplyHook::Cluster;
+        /// Time in milliseconds after which CLUSTER FAILOVER gives up and returns an error.
+        "cluster-manual-failover-timeout" cluster_manual_failover_timeout: u32 = 5000, int(1, INT_MAX),
+            MODIFIABLE;
+        /// Name of the zone or rack that can fail together with this node.
+        /// Votes are placed so that the cluster survives the loss of one zone.
+        /// If empty, `availability-zone` is used.
+        "cluster-zone" cluster_zone: String = String::new(), TEXT, MODIFIABLE, apply: ApplyHook::Cluster;
         /// Track CPU time and network bytes per hash slot for CLUSTER SLOT-STATS.
         /// `mem` is accepted, but AiKv does not track memory usage per slot.
         "cluster-slot-stats-enabled" cluster_slot_stats_enabled: SlotStats = SlotStats::NONE, SlotMetrics,

@@ -42,7 +42,7 @@ const RAFT_METRICS: &[RaftMetric] = &[
     metric("raft_meta_leader_changes", "aikv_raft_meta_leader_changes_seen_total", Counter,
         "Number of leaders that this node has seen in the metadata group."),
     metric("raft_snapshot_bytes", "aikv_raft_snapshot_bytes", Gauge,
-        "Size of the last Raft snapshot that this node saved, in bytes."),
+        "Size of the last Raft snapshot that this node saved or loaded, in bytes."),
     metric("raft_snapshots_saved", "aikv_raft_snapshots_saved_total", Counter,
         "Number of Raft snapshots that this node has saved."),
     metric("raft_snapshots_failed", "aikv_raft_snapshots_failed_total", Counter,
@@ -50,6 +50,10 @@ const RAFT_METRICS: &[RaftMetric] = &[
     metric("raft_snapshots_loaded", "aikv_raft_snapshots_loaded_total", Counter,
         "Number of Raft snapshots that this node has loaded, from its disk or from a leader."),
     metric("raft_failed_nodes", "aikv_cluster_failed_nodes", Gauge, "Number of nodes that have failed."),
+    metric("raft_critical_domains", "aikv_cluster_critical_domains", Gauge,
+        "Number of zones and hosts whose loss would stop a shard or the metadata group."),
+    metric("raft_nodes_without_zone", "aikv_cluster_nodes_without_zone", Gauge,
+        "Number of nodes on which cluster-zone is not set."),
 ];
 
 /// The parts of a `raft_groupN` field that are exported with the label `group`.

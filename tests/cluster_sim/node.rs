@@ -61,11 +61,14 @@ pub struct SimServer {
 
 impl SimServer {
     /// Starts a server in cluster mode.
-    pub fn start(idx: usize, clock: Clock, bootstrap: NodeBootstrap) -> SimServer {
+    pub fn start(idx: usize, zone: &str, clock: Clock, bootstrap: NodeBootstrap) -> SimServer {
         let mut config = Config::default();
         let options = [("save", ""), ("cluster-enabled", "yes"), ("cluster-node-timeout", "1500")];
         let options = options.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         config.set(&options).expect("known options");
+        // A failover blocks the operator, who should get to do more than that during the faults.
+        let options = [("cluster-zone", zone), ("cluster-manual-failover-timeout", "2000")];
+        config.set(&options.map(|(name, value)| (name.as_bytes(), value.as_bytes()))).expect("known options");
         config.port = PORT;
         // The debug assertions would scan all keys after every iteration.
         config.enable_debug_assert = false;

@@ -93,6 +93,14 @@ fn shard_and_node_change_encodings_are_stable() {
         TopologyChange::RemoveWitness { shard_id: ShardId::new(10), member_id: MemberId(8) },
         r#"{"remove_witness":{"shard_id":10,"member_id":8}}"#,
     );
+    assert_change(
+        TopologyChange::SetZone { node_id: node("a"), zone: "z".to_owned() },
+        r#"{"set_zone":{"node_id":"a","zone":"z"}}"#,
+    );
+    assert_change(
+        TopologyChange::ReplaceMetaMember { old_member_id: MemberId(9), new_member_id: MemberId(11) },
+        r#"{"replace_meta_member":{"old_member_id":9,"new_member_id":11}}"#,
+    );
     assert_change(TopologyChange::Noop, r#""noop""#);
     assert_change(
         TopologyChange::ReplaceMember {
@@ -246,12 +254,17 @@ fn raft_message_encodings_are_stable() {
             conf_index: LogIndex(6),
             snapshot_index: LogIndex(7),
             min_snapshot_index: LogIndex(8),
+            applied_index: LogIndex(9),
+            witness_base: Some(LogId { term: Term(1), index: LogIndex(2) }),
         };
         let message = ClusterMessage::Raft {
             group_id: GroupId(77),
             envelope: RaftMessage { from: MemberId(3), to: MemberId(2), status, body },
         };
-        assert_message(message, &[b"l", &u64s(&[77, 3, 2, 4, 5, 1, 6, 7, 8]), bytes]);
+        assert_message(
+            message,
+            &[b"l", &u64s(&[77, 3, 2, 4, 5, 1, 6, 7, 8, 9]), b"\x01", &u64s(&[1, 2]), bytes],
+        );
     };
     let mut append = Message { from: 3, to: 2, term: 9, ..Message::default() };
     append.set_msg_type(MessageType::MsgAppend);
@@ -262,6 +275,11 @@ fn raft_message_encodings_are_stable() {
     let response = MessageBody::RecoveryResponse { request_id: 1, term: Term(2), last_index: LogIndex(3) };
     assert_body(response, &[&b"w"[..], &u64s(&[1, 2, 3])].concat());
     assert_body(MessageBody::MemberRemoved, b"f");
+    let committed = LogId { term: Term(2), index: LogIndex(3) };
+    let notice = MessageBody::CommitNotice { committed, wants_report: true };
+    assert_body(notice, &[&b"c\x01"[..], &u64s(&[2, 3])].concat());
+    assert_body(MessageBody::ApplyReport, b"a");
+    assert_body(MessageBody::NotVoter, b"n");
 }
 
 #[test]

@@ -174,6 +174,10 @@ impl<'a> Reader<'a> {
         Some(u64::from_le_bytes(*bytes))
     }
 
+    fn read_log_id(&mut self) -> Option<LogId> {
+        Some(LogId { term: Term(self.read_u64()?), index: LogIndex(self.read_u64()?) })
+    }
+
     fn read_bytes(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.read_u64()?).ok()?;
         let (bytes, rest) = self.0.split_at_checked(length)?;
@@ -188,6 +192,10 @@ fn to_utf8(bytes: &[u8]) -> Option<String> {
 
 fn push_u64s(bytes: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|number| bytes.extend(number.to_le_bytes()));
+}
+
+fn push_log_id(bytes: &mut Vec<u8>, log_id: LogId) {
+    push_u64s(bytes, &[log_id.term.0, log_id.index.0]);
 }
 
 fn push_bytes(bytes: &mut Vec<u8>, value: &[u8]) {
@@ -336,10 +344,12 @@ impl ClusterMessage {
 fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
     let bytes = &mut encoded.bytes;
     let RaftMessage { from, to, status, body } = envelope;
-    let SenderStatus { last_id, lost_tail, conf_index, snapshot_index, min_snapshot_index } = *status;
-    let lost_tail = u64::from(lost_tail);
-    push_u64s(bytes, &[from.0, to.0, last_id.term.0, last_id.index.0, lost_tail]);
-    push_u64s(bytes, &[conf_index.0, snapshot_index.0, min_snapshot_index.0]);
+    push_u64s(bytes, &[from.0, to.0]);
+    push_log_id(bytes, status.last_id);
+    push_u64s(bytes, &[u64::from(status.lost_tail), status.conf_index.0, status.snapshot_index.0]);
+    push_u64s(bytes, &[status.min_snapshot_index.0, status.applied_index.0]);
+    bytes.push(u8::from(status.witness_base.is_some()));
+    status.witness_base.into_iter().for_each(|base| push_log_id(bytes, base));
     match body {
         MessageBody::Raft(message) => {
             bytes.push(b'r');
@@ -354,6 +364,12 @@ fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
             push_u64s(bytes, &[*request_id, term.0, last_index.0]);
         }
         MessageBody::MemberRemoved => bytes.push(b'f'),
+        MessageBody::CommitNotice { committed, wants_report } => {
+            bytes.extend([b'c', u8::from(*wants_report)]);
+            push_log_id(bytes, *committed);
+        }
+        MessageBody::ApplyReport => bytes.push(b'a'),
+        MessageBody::NotVoter => bytes.push(b'n'),
     }
 }
 
@@ -388,11 +404,13 @@ fn push_field_header(bytes: &mut Vec<u8>, number: u32, length: usize) -> protobu
 fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessage> {
     let (from, to) = (reader.read_u64()?, reader.read_u64()?);
     let status = SenderStatus {
-        last_id: LogId { term: Term(reader.read_u64()?), index: LogIndex(reader.read_u64()?) },
+        last_id: reader.read_log_id()?,
         lost_tail: reader.read_u64()? != 0,
         conf_index: LogIndex(reader.read_u64()?),
         snapshot_index: LogIndex(reader.read_u64()?),
         min_snapshot_index: LogIndex(reader.read_u64()?),
+        applied_index: LogIndex(reader.read_u64()?),
+        witness_base: if reader.read_u8()? == 0 { None } else { Some(reader.read_log_id()?) },
     };
     let body = match reader.read_u8()? {
         b'r' => {
@@ -415,6 +433,12 @@ fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessag
             last_index: LogIndex(reader.read_u64()?),
         },
         b'f' => MessageBody::MemberRemoved,
+        b'c' => {
+            let wants_report = reader.read_u8()? != 0;
+            MessageBody::CommitNotice { committed: reader.read_log_id()?, wants_report }
+        }
+        b'a' => MessageBody::ApplyReport,
+        b'n' => MessageBody::NotVoter,
         _ => return None,
     };
     Some(RaftMessage { from: MemberId(from), to: MemberId(to), status, body })
@@ -432,6 +456,8 @@ mod tests {
             conf_index: LogIndex(6),
             snapshot_index: LogIndex(7),
             min_snapshot_index: LogIndex(8),
+            applied_index: LogIndex(3),
+            witness_base: None,
         };
         let mut message = Message { from: 1, to: 2, term: 9, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);

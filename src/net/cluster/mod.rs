@@ -72,6 +72,8 @@ pub(super) enum RaftThreadMsg {
     WalWritten(Vec<WalCompletion>),
     /// An outgoing snapshot transfer between two members has finished.
     SnapshotSent { from: MemberId, to: MemberId, is_delivered: bool },
+    /// The file of the snapshot with this data turned out to be missing or corrupt.
+    SnapshotCorrupt(bytes::Bytes),
     /// A snapshot received over this connection is on disk. The message refers to the local file.
     SnapshotReceived(Box<NodeConn>, ClusterMessage),
     /// The result of a DNS lookup, or `None` if it failed.
@@ -345,7 +347,8 @@ impl RaftThread {
             RaftThreadMsg::SnapshotSent { from, to, is_delivered } => {
                 self.multi_raft.report_snapshot(from, to, is_delivered, output)
             }
-            // Dropping the connection closes it, which is the acknowledgment that the sender waits for.
+            RaftThreadMsg::SnapshotCorrupt(data) => self.multi_raft.reject_snapshot(&data),
+            // Dropping the connection closes it, which the sender waits for.
             RaftThreadMsg::SnapshotReceived(conn, message) => {
                 self.multi_raft.handle_message(&conn.node_id, message, output)
             }

@@ -4,13 +4,15 @@ use super::blocking::{DialParams, connect_authenticated};
 use super::connection::NodeConn;
 use super::{FRAME_SNAPSHOT_CHUNK, FRAME_SNAPSHOT_END, RaftThread, RaftThreadMsg, WARNING_LOG_INTERVAL_US};
 use aikv_cluster::ids::{GroupId, NodeId};
-use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::message::{ClusterMessage, EncodedMessage};
 use aikv_cluster::raft_group::RaftMessage;
+use aikv_cluster::wal;
 use aikv_sys::clock::boot_time_us;
+use aikv_sys::file::{directory_of, fsync_dir};
 use aikv_sys::{background, log};
 use bytes::Bytes;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,8 +20,10 @@ use std::time::Duration;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the sender waits for the receiver to fsync a snapshot.
 const FSYNC_TIMEOUT: Duration = Duration::from_secs(600);
-/// Size of a snapshot chunk.
+/// Size of the receive buffer.
 const CHUNK_BYTES: usize = 256 * 1024;
+/// The empty frame with which the receiver confirms a snapshot.
+const RECEIPT: [u8; 5] = [1, 0, 0, 0, FRAME_SNAPSHOT_END];
 
 impl RaftThread {
     /// Moves a connection on which a snapshot has started to a separate thread, because disk writes can be
@@ -57,48 +61,63 @@ impl RaftThread {
     /// Sends a Raft snapshot on a separate thread and connection, because the transfer can take a long time.
     pub(super) fn send_snapshot(&mut self, node_id: &NodeId, group_id: GroupId, message: RaftMessage) {
         let (from, to, thread_sender) = (message.from, message.to, self.thread_sender.clone());
-        let Some(address) = self.address_of(node_id) else {
-            return thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: false });
+        let failure = move || RaftThreadMsg::SnapshotSent { from, to, is_delivered: false };
+        let (Some(address), Some(data)) = (self.address_of(node_id), message.snapshot_data().cloned()) else {
+            return thread_sender.send(failure());
         };
         let params = self.dial_params(node_id, address);
         let should_warn = self.should_warn_about_snapshot();
         let work = move || {
-            let sent = send_snapshot(&params, group_id, message);
-            if let Err(error) = sent.as_ref()
-                && should_warn
-            {
+            let Err(error) = send_snapshot(&params, &wal::snapshot_data_path(&data), group_id, message)
+            else {
+                return thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: true });
+            };
+            if should_warn {
                 log::warn!("Failed to send snapshot to node at {address}: {error}");
             }
-            thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: sent.is_ok() });
+            if error.kind() == ErrorKind::InvalidData {
+                thread_sender.send(RaftThreadMsg::SnapshotCorrupt(data));
+            }
+            thread_sender.send(failure());
         };
         if background::spawn_thread("aikv-snapshot", work).is_err() {
-            self.thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: false });
+            self.thread_sender.send(failure());
         }
     }
 }
 
-/// Sends the snapshot file that `message` refers to, followed by the message itself.
-fn send_snapshot(params: &DialParams, group_id: GroupId, message: RaftMessage) -> io::Result<()> {
-    let path = String::from_utf8_lossy(message.snapshot_data().expect("the message carries a snapshot"))
-        .into_owned();
-    let mut file = File::open(path)?;
-    let mut conn = connect_authenticated(params, CHUNK_TIMEOUT)?;
-    let mut chunk = vec![0; CHUNK_BYTES];
-    loop {
-        match file.read(&mut chunk)? {
-            0 => break,
-            n => conn.send_frame(FRAME_SNAPSHOT_CHUNK, &chunk[..n])?,
-        }
-    }
-    conn.send_frame(
-        FRAME_SNAPSHOT_END,
-        &ClusterMessage::Raft { group_id, envelope: message }.encode().to_vec(),
-    )?;
-    // The receiver closes the connection once the snapshot is on disk. Wait for that before reporting
-    // completion, because the receiver could not use further entries until then.
+/// Sends the snapshot file at `path`, followed by the message that refers to it.
+///
+/// # Errors
+/// Fails with the kind `InvalidData` only if the file is missing or corrupt.
+fn send_snapshot(
+    params: &DialParams,
+    path: &Path,
+    group_id: GroupId,
+    message: RaftMessage,
+) -> io::Result<()> {
+    // TLS errors have the kind `InvalidData` too, so the errors of the connection are wrapped.
+    let mut conn = connect_authenticated(params, CHUNK_TIMEOUT).map_err(io::Error::other)?;
+    wal::read_rdb_file(path, |chunk| conn.send_frame(FRAME_SNAPSHOT_CHUNK, chunk).map_err(io::Error::other))?;
+    let end = ClusterMessage::Raft { group_id, envelope: message }.encode().to_vec();
+    conn.send_frame(FRAME_SNAPSHOT_END, &end).map_err(io::Error::other)?;
     conn.timeout = FSYNC_TIMEOUT;
-    while conn.read(&mut chunk).is_ok_and(|n| n > 0) {}
-    Ok(())
+    wait_for_receipt(&mut conn).map_err(io::Error::other)
+}
+
+/// Waits until the receiver confirms that the snapshot is on its disk, and then closes the connection, which
+/// shows that its Raft thread has the snapshot. The receiver could not use further entries before that.
+fn wait_for_receipt(conn: &mut impl Read) -> io::Result<()> {
+    let mut receipt = [0; RECEIPT.len()];
+    conn.read_exact(&mut receipt)?;
+    if receipt != RECEIPT {
+        return Err(io::Error::other("unexpected response to a snapshot"));
+    }
+    match conn.read(&mut receipt) {
+        Err(error) if error.kind() == ErrorKind::TimedOut => Err(error),
+        // TLS reports a close as an error.
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// Receives the rest of a snapshot after its `first` chunk, writes it to `path` and fsyncs it. Returns the
@@ -119,10 +138,34 @@ fn receive_snapshot(conn: &mut NodeConn, first: &[u8], path: &Path) -> io::Resul
                     return Err(io::Error::other("the snapshot was not followed by a Raft message"));
                 };
                 file.sync_all()?;
+                fsync_dir(directory_of(path))?;
+                conn.push_frame(FRAME_SNAPSHOT_END, EncodedMessage::default());
+                conn.flush()?;
                 message.set_snapshot_data(path.to_string_lossy().into_owned().into_bytes().into());
                 return Ok(ClusterMessage::Raft { group_id, envelope: message });
             }
             Some(_) => return Err(io::Error::other("unexpected frame during a snapshot transfer")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct SilentReceiver;
+
+    impl Read for SilentReceiver {
+        fn read(&mut self, _buffer: &mut [u8]) -> io::Result<usize> {
+            Err(ErrorKind::TimedOut.into())
+        }
+    }
+
+    #[test]
+    fn transfer_succeeds_only_with_a_receipt_and_a_close() {
+        assert!(wait_for_receipt(&mut &RECEIPT[..]).is_ok());
+        assert!(wait_for_receipt(&mut io::empty()).is_err(), "the receiver failed and closed");
+        assert!(wait_for_receipt(&mut SilentReceiver).is_err());
+        assert!(wait_for_receipt(&mut Read::chain(&RECEIPT[..], SilentReceiver)).is_err());
     }
 }

@@ -6,7 +6,7 @@ use crate::server::environment::RaftStartParams;
 use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::multi_raft::RecoveredMember;
 use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch};
-use aikv_cluster::wal::{self, Wal};
+use aikv_cluster::wal::{self, FsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
 use aikv_sys::{alloc, background};
@@ -190,8 +190,10 @@ fn run_writer(
                         WalJob::RemoveSnapshot(path) => wal::remove_rdb_file(&wal::snapshot_data_path(&path)),
                     }
                 }
-                if fsync_always.load(Ordering::Relaxed) {
-                    files.values_mut().for_each(Wal::sync);
+                let always = fsync_always.load(Ordering::Relaxed);
+                let policy = if always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
+                for wal in files.values_mut() {
+                    disk.retry_forever("Failed to write the WAL", || wal.prepare_acks(policy))?;
                 }
                 thread_sender.send(RaftThreadMsg::WalWritten(written));
                 alloc::publish();

@@ -8,6 +8,7 @@ use crate::persistence::rdb::load::RdbLoad;
 use crate::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
 use crate::resp::QueryBuffer;
 use crate::server::Server;
+use crate::server::cluster::state::ClusterState;
 use crate::server::exec::held_replies::reveals_data;
 use crate::server::lifecycle::{LoadSource, Pause, PauseReason};
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
@@ -37,6 +38,7 @@ impl Server {
                 ApplyTask::Apply { payloads, last_index } => {
                     payloads.iter().for_each(|entry| self.apply_entry(entry));
                     self.with_cluster(|cluster| cluster.shard.record_applied(last_index));
+                    self.send_apply_result(ApplyResult::Applied(last_index));
                 }
                 ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
                 ApplyTask::BecomePrimary(term) => {
@@ -136,6 +138,10 @@ impl Server {
         let Some(cluster) = &mut self.cluster else { return };
         cluster.stats.on_step_down();
         if let Some(sink) = cluster.shard.step_down() {
+            let waits_for_quorum = self.config.cluster_write_acks == WriteAcks::Quorum;
+            if waits_for_quorum && self.repl_stream.fsynced_offset(sink) < self.repl_stream.end_offset() {
+                cluster.shard.mark_unresolved_writes();
+            }
             for index in self.clients.held_indexes() {
                 self.close_client(index, CloseMode::Now);
             }
@@ -172,6 +178,7 @@ impl Server {
                 }
             }
             self.repl_stream.trim();
+            self.with_cluster(ClusterState::request_replica_reports);
         }
         let is_snapshot_requested =
             self.cluster.as_ref().is_some_and(|cluster| cluster.snapshots.is_requested());
@@ -256,6 +263,7 @@ impl Server {
         let path = PathBuf::from(String::from_utf8_lossy(&snapshot.data).into_owned());
         match self.with_persistence(|_, world| RdbLoad::open(&path, world)) {
             Ok(loading) => {
+                self.record_snapshot_size(loading.total_bytes);
                 let load =
                     LoadJob { input: LoadInput::Rdb(Box::new(loading)), requester: LoadRequester::RaftGroup };
                 self.start_load(LoadSource::FullResync, load);
@@ -280,6 +288,11 @@ impl Server {
         self.serve_blocked_after_load();
         self.send_apply_result(ApplyResult::SnapshotLoaded);
         self.run_apply_tasks();
+    }
+
+    /// Publishes the size of the dataset, from which the Raft thread derives the snapshot interval.
+    fn record_snapshot_size(&mut self, bytes: u64) {
+        self.with_cluster(|cluster| cluster.raft_status.snapshot_bytes.store(bytes, Ordering::Relaxed));
     }
 
     fn start_raft_snapshot(&mut self) {
@@ -308,13 +321,14 @@ impl Server {
 
     /// Reports to the Raft thread that the child process writing a Raft snapshot has exited.
     pub(crate) fn on_raft_snapshot_saved(&mut self, saved: bool) {
-        if let Some(cluster) = &mut self.cluster
-            && let Some((request_id, file)) = cluster.snapshots.finish()
+        if let Some((request_id, file)) = self.cluster.as_mut().and_then(|cluster| cluster.snapshots.finish())
         {
-            cluster.stats.snapshots_saved += u64::from(saved);
-            cluster.stats.snapshots_failed += u64::from(!saved);
+            self.with_cluster(|cluster| {
+                cluster.stats.snapshots_saved += u64::from(saved);
+                cluster.stats.snapshots_failed += u64::from(!saved);
+            });
             if let Some(metadata) = file.metadata().ok().filter(|_| saved) {
-                cluster.raft_status.snapshot_bytes.store(metadata.len(), Ordering::Relaxed);
+                self.record_snapshot_size(metadata.len());
             }
             self.send_apply_result(ApplyResult::SnapshotFinished {
                 seq: request_id,

@@ -122,7 +122,7 @@ impl Server {
             recovered.clear();
         }
         wal::remove_orphan_snapshots(&dir, &recovered).map_err(describe)?;
-        if integrity != DiskIntegrity::Intact && !recovered.is_empty() {
+        if integrity != DiskIntegrity::Intact && recovered.iter().any(|member| member.log.lost_tail) {
             log::warn!(
                 "Detected a power loss or a copied data directory. This node will recover committed entries \
                 from other nodes before it votes again"
@@ -244,7 +244,7 @@ impl Server {
         self.update_quorum_durability();
     }
 
-    /// Proposes a topology update if this node's address or `cluster-replica-no-failover` has changed.
+    /// Proposes a topology update if this node's address, zone or `cluster-replica-no-failover` has changed.
     pub(crate) fn announce(&mut self) {
         self.announce_at(None);
     }
@@ -260,6 +260,8 @@ impl Server {
             address.host = observed_host.unwrap_or_else(|| myself.address.host.clone());
         }
         cluster.announce(address, self.config.cluster_replica_no_failover);
+        let zone = &self.config.cluster_zone;
+        cluster.announce_zone(if zone.is_empty() { &self.config.availability_zone } else { zone });
     }
 
     /// Returns the address that this node announces. The host is empty unless `cluster-announce-ip` is set.

@@ -57,6 +57,7 @@ impl Server {
         cluster.propose_trim_barrier();
         lost_slots.into_iter().for_each(|slot| self.stats.slots.reset_slot(slot));
         self.reconcile_slot_migrations();
+        self.record_failed_migrations();
         self.announce();
         self.end_moved_subscriptions();
         self.redirect_blocked_clients();

@@ -16,6 +16,7 @@ use crate::server::Server;
 use crate::server::cluster::route_error::{Redirect, RouteError};
 use crate::server::cluster::state::ClusterState;
 use crate::server::exec::admission::{Rejection, queued_commands};
+use crate::server::exec::held_replies::reveals_data;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::NodeAddress;
 use aikv_sys::util::hash_slot::key_slot;
@@ -141,6 +142,10 @@ pub(crate) fn route(
         cluster.routing.set_script_slot(slot);
     }
     server.route_keyless_write(request)?;
+    let is_unresolved = server.cluster.as_ref().is_some_and(|cluster| cluster.shard.has_unresolved_writes());
+    if is_unresolved && slot.is_none() && reveals_data(command) {
+        return Err(reject(RouteError::ClusterDown));
+    }
     slot.map_or(Ok(()), |slot| server.route_slot(request, slot, request.access()))
 }
 

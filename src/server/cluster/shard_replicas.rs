@@ -15,7 +15,7 @@ pub(crate) struct ShardReplica {
     pub host: String,
     /// The replica's client port.
     pub port: u16,
-    /// Replication offset up to which the replica has this primary's writes.
+    /// Replication offset up to which the replica has stored and applied this primary's writes.
     pub offset: ReplOffset,
     /// Time since the replica's last response.
     pub idle_ms: u64,

@@ -257,6 +257,9 @@ impl Server {
             if wait.kind == AckWaitKind::WaitAof {
                 self.request_wal_fsync();
             }
+            if let Some(cluster) = self.cluster.as_mut().filter(|_| wait.replicas > 0) {
+                cluster.shard.record_replica_wait();
+            }
             self.blocked.block(client, BlockReason::Acks(wait));
         }
     }

@@ -20,6 +20,9 @@ pub fn call_key_at(first: usize, key: u8, append: Option<u32>) -> Result<RespRep
     let start = world(|world| world.now);
     let mut idx = first;
     while world(|world| world.now < start + RECOVERY_TIMEOUT.as_micros() as u64) {
+        if let Some(failure) = world(|world| world.failure.clone()) {
+            return Err(failure);
+        }
         match call(idx, &args) {
             Ok(reply) => return Ok(reply),
             Err(error) if error.starts_with("MOVED") => {
@@ -29,11 +32,10 @@ pub fn call_key_at(first: usize, key: u8, append: Option<u32>) -> Result<RespRep
             }
             Err(error) if append.is_some() && error.contains(NO_REPLY) => return Err(error),
             Err(_) => {
+                // The redirect may have led to a node that is cut off.
+                idx = first;
                 step_until(Duration::from_millis(20), || false);
             }
-        }
-        if let Some(failure) = world(|world| world.failure.clone()) {
-            return Err(failure);
         }
     }
     let groups = world(|world| world.describe());

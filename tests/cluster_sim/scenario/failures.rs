@@ -226,7 +226,7 @@ pub fn measure_propagation(shards: usize) -> Result<Duration, String> {
     Ok(longest.get())
 }
 
-fn main_scenario(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+pub fn main_scenario(config: &ScenarioConfig, size: usize) -> Result<(), String> {
     make_cluster(config, size)?;
     world(|world| {
         world.log_trace(|| "cluster created".to_owned());

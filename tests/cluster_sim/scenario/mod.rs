@@ -1,8 +1,10 @@
 //! Scenarios of the cluster simulation, one file for each subject. `operator` and `checks` are shared by all.
 
 mod checks;
+mod disasters;
 pub mod failures;
 mod operator;
+mod promises;
 mod repair;
 
 use crate::world::{self, SimStats, World, world};

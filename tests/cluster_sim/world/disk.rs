@@ -1,10 +1,27 @@
 //! The simulated disks, which complete WAL writes after a delay.
 
 use super::{DiskJob, MemberDisk, SimEvent, World, WrittenBatch};
+use aikv_cluster::ids::MemberId;
 use aikv_cluster::multi_raft::MemberBatch;
 use aikv_cluster::raft_group::MemberLog;
+use std::collections::BTreeMap;
+
+/// A copy of a node's directory. It refers to the original snapshot files, which are never deleted.
+pub struct DiskCopy(BTreeMap<MemberId, MemberDisk>);
 
 impl World {
+    /// Copies a node's directory at one instant, as a volume snapshot does.
+    pub fn copy_disk(&self, idx: usize) -> DiskCopy {
+        DiskCopy(self.nodes[idx].disk.members.clone())
+    }
+
+    /// Stops a node and replaces its directory. The node detects the copy at its next start.
+    pub fn restore_disk(&mut self, idx: usize, DiskCopy(mut members): DiskCopy) {
+        self.kill(idx);
+        members.values_mut().for_each(|stored| stored.written.lost_tail = true);
+        self.nodes[idx].disk.members = members;
+    }
+
     pub(super) fn queue_for_disk(&mut self, idx: usize, job: DiskJob) {
         let quick = self.everysec && !matches!(&job, DiskJob::Write(write) if write.batch.must_sync);
         let mut latency = if quick { 10 } else { 60 + self.rng.below(300) };

@@ -4,7 +4,7 @@
 //! without borrowing the [`World`], so that a server that blocks on another one (MIGRATE) can keep stepping
 //! the simulation.
 
-mod disk;
+pub mod disk;
 pub mod faults;
 mod network;
 mod process;
@@ -109,6 +109,7 @@ enum DiskJob {
 }
 
 /// A member's log on a simulated disk: `written` survives a process crash, and `synced` also a power loss.
+#[derive(Clone)]
 struct MemberDisk {
     group_id: GroupId,
     kind: MemberKind,
@@ -134,6 +135,8 @@ struct WrittenBatch {
 /// A simulated machine with one server process.
 pub struct SimNode {
     pub node_id: NodeId,
+    /// The `cluster-zone` from the next start on. By default, each node has its own zone.
+    pub zone: String,
     cluster_secret: String,
     incarnation: u64,
     pub up: bool,
@@ -444,8 +447,10 @@ impl World {
 
 impl SimNode {
     fn new(rng: &mut Rng) -> SimNode {
+        let node_id = random_hex(rng, 40);
         SimNode {
-            node_id: random_hex(rng, 40).into(),
+            zone: node_id.clone(),
+            node_id: node_id.into(),
             cluster_secret: random_hex(rng, 64),
             incarnation: 0,
             up: false,

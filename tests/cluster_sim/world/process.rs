@@ -55,6 +55,7 @@ impl World {
             snapshot_threshold_bytes: 2_000,
             max_witness_log_bytes: u64::MAX,
             max_pending_bytes: 4_000,
+            max_apply_queue_bytes: 1_000,
             ..RaftConfig::default()
         };
         let bootstrap = NodeBootstrap {
@@ -66,7 +67,7 @@ impl World {
             seed,
         };
         let clock = node.clock.clone();
-        node.server = Some(SimServer::start(idx, clock, bootstrap));
+        node.server = Some(SimServer::start(idx, &node.zone, clock, bootstrap));
         self.log_trace(|| format!("node {idx} starts"));
         self.wake_main_thread(idx, 0);
     }

@@ -12,3 +12,4 @@ mod membership;
 mod repair;
 mod shutdown;
 mod slots;
+mod storage;

@@ -14,13 +14,19 @@ use std::sync::{Arc, Mutex};
 /// The variant of `CLUSTER FAILOVER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailoverMode {
-    /// No option: requests a leadership transfer from the primary.
-    Graceful,
-    /// `FORCE`: also starts an election.
-    Force,
-    /// `TAKEOVER`: like `FORCE`, and replaces the shard or the metadata group if it has no quorum. The field
+    /// No option or `FORCE`: requests a leadership transfer, or starts an election if there is no leader.
+    Elect(FailoverWait),
+    /// `TAKEOVER`: also replaces the shard or the metadata group if it has no quorum. The field
     /// is the proposal ID under which the result is reported.
     Takeover(ProposalId),
+}
+
+/// How long a failover is attempted, and where its result goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FailoverWait {
+    /// The ID under which the result is reported.
+    pub proposal_id: ProposalId,
+    pub timeout_us: u64,
 }
 
 /// A message from the main thread to the Raft thread.
@@ -35,6 +41,8 @@ pub enum ClusterRequest {
     JoinPending,
     /// A new `cluster-node-timeout`, in microseconds.
     SetNodeTimeout(u64),
+    /// A client waits until replicas have applied the writes that were submitted before this request.
+    AwaitReplicas,
     /// Makes this node the primary of its shard (`CLUSTER FAILOVER`).
     Failover(FailoverMode),
     /// Invites the replicas to take over from this primary, which is about to shut down.

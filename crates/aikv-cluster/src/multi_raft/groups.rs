@@ -131,6 +131,12 @@ impl Groups {
         None
     }
 
+    /// Turns former data members into witnesses. A restart loads them as data members, which would wait
+    /// forever for a state machine and never compact their logs.
+    pub(super) fn demote_others(&mut self) {
+        self.others.iter_mut().for_each(|other| other.group.demote_to_witness());
+    }
+
     pub(super) fn has_other(&self, id: MemberId) -> bool {
         self.others.iter().any(|other| other.group.id() == id)
     }

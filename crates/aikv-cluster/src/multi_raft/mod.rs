@@ -11,6 +11,7 @@
 //! - `proposals`: pending topology proposals.
 //! - `status`: refreshes the shared status.
 //! - `health`: exchanges the reports from which the health of all groups is derived.
+//! - `failover`: `CLUSTER FAILOVER`.
 //! - `takeover`: forced recovery after the permanent loss of a quorum.
 //! - `failure_detector`: node liveness and the metadata leader's periodic checks.
 //! - `backpressure`: write stalls and failover from a slow disk.
@@ -19,6 +20,7 @@
 
 mod api;
 mod backpressure;
+mod failover;
 mod failure_detector;
 mod groups;
 mod health;
@@ -41,9 +43,11 @@ use crate::raft_group::{
 use crate::topology::{ClusterNode, Topology, TopologyChange};
 use aikv_sys::util::rng::Rng;
 pub use api::{
-    ClusterEvent, ClusterRequest, FailoverMode, GroupMember, MemberBatch, MultiRaftReady, SharedRaftStatus,
+    ClusterEvent, ClusterRequest, FailoverMode, FailoverWait, GroupMember, MemberBatch, MultiRaftReady,
+    SharedRaftStatus,
 };
 use bytes::Bytes;
+use failover::PendingFailover;
 use failure_detector::FailureDetector;
 use groups::Groups;
 use merge::MergeState;
@@ -112,7 +116,12 @@ pub struct MultiRaft {
     /// The highest term for which this node has proposed itself as primary.
     announced_term: Term,
     merge_state: MergeState,
+    pending_failover: Option<PendingFailover>,
     pending_takeover: Option<PendingTakeover>,
+    /// The node started from a copy of its directory, which may predate some of its members.
+    is_restored: bool,
+    /// When this node proposed to replace its metadata member, if that is in progress.
+    meta_replacement_us: Option<u64>,
     last_cron_us: u64,
     now_us: u64,
     status_times: StatusTimes,
@@ -140,7 +149,11 @@ impl MultiRaft {
             let RecoveredMember { member_id: id, kind, log, .. } = recovered;
             RaftGroup::new(GroupParams { id, kind, log, incarnation, config, rules, seed: rng.next_u64() })
         };
-        let groups = Groups::recover(members, start);
+        let mut groups = Groups::recover(members, start);
+        let is_restored = groups.meta().group.log().lost_tail;
+        if is_restored {
+            groups.iter_mut().for_each(|(_, group)| group.mark_restored());
+        }
         MultiRaft {
             node_id,
             incarnation,
@@ -156,7 +169,10 @@ impl MultiRaft {
             unclaimed_files: Vec::new(),
             announced_term: Term::default(),
             merge_state: MergeState::Idle,
+            pending_failover: None,
             pending_takeover: None,
+            is_restored,
+            meta_replacement_us: None,
             last_cron_us: 0,
             now_us,
             status_times: StatusTimes::new(now_us),
@@ -184,6 +200,14 @@ impl MultiRaft {
         [&self.groups.meta().group, self.groups.data()]
             .iter()
             .any(|group| group.conf_state().voters.len() < 2)
+    }
+
+    /// Returns true if no witness change is due, and all local groups have the planned voters and a leader.
+    #[cfg(feature = "test-util")]
+    pub fn is_placement_done(&self) -> bool {
+        let is_done = |group: &RaftGroup| group.has_desired_membership() && group.has_leader();
+        self.topology().next_placement_change(MemberId::default()).is_none()
+            && self.groups.current().all(|(_, group)| is_done(group))
     }
 
     /// Returns one status line per group, for debugging.
@@ -218,6 +242,7 @@ impl MultiRaft {
             self.merge_state = MergeState::Switching;
             ready.events.push(ClusterEvent::JoinCluster(target));
         }
+        self.advance_failover(ready);
         self.advance_takeover(ready);
         self.send_leader_probe(ready);
         if now_us >= self.last_cron_us + CRON_INTERVAL_US {
@@ -226,6 +251,8 @@ impl MultiRaft {
                 self.reconcile_with_topology(ready);
             }
             self.replace_conflicting_members(ready);
+            self.replace_conflicting_meta_member(ready);
+            self.observe_recorded_term(ready);
             self.announce_protocol_version();
             self.invite_faster_successors(ready);
             self.meta_leader_cron();
@@ -310,6 +337,7 @@ impl MultiRaft {
         if meta.topology().nodes.len() > 1
             && to.group_id <= meta.id
             && self.merge_state != MergeState::Switching
+            && !meta.group.has_log_conflict()
         {
             return None;
         }
@@ -338,6 +366,7 @@ impl MultiRaft {
             ClusterRequest::Send { to, message } => ready.messages.push((to, message)),
             ClusterRequest::JoinPending => self.proposals.withhold_for_join(self.now_us),
             ClusterRequest::SetNodeTimeout(us) => self.detector.set_node_timeout(us),
+            ClusterRequest::AwaitReplicas => self.groups.data_mut().request_apply_reports(),
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
             ClusterRequest::HandOver => self.invite(self.groups.data().caught_up_successors(), ready),
             ClusterRequest::Publish { channel, message, is_sharded } => {
@@ -442,8 +471,8 @@ impl MultiRaft {
                 format!("Elected leader of {group_name} in term {term}")
             }
             GroupEvent::Elected { term, may_have_lost_writes: true } => format!(
-                "Elected leader of {group_name} in term {term} after a majority lost power; up to 2 seconds \
-                 of acknowledged writes may be missing"
+                "Elected leader of {group_name} in term {term} after a majority lost power or was restored \
+                 from copies; the last acknowledged writes may be missing"
             ),
             GroupEvent::SteppedDown { term } => {
                 format!("Stepped down as leader of {group_name} in term {term}")
@@ -483,32 +512,6 @@ impl MultiRaft {
     /// Queues a topology proposal. `proposal_id` identifies the result for the main thread, if it wants one.
     fn propose(&mut self, proposal_id: Option<ProposalId>, change: &TopologyChange) {
         self.proposals.push(&self.node_id, proposal_id, change, self.now_us);
-    }
-
-    fn start_failover(&mut self, mode: FailoverMode, ready: &mut MultiRaftReady) {
-        let (shard_id, member_id) = (self.groups.shard_id(), self.groups.data().id());
-        let topology = self.groups.meta().topology();
-        let (leader_id, primary) = (self.groups.data().live_leader_id(), topology.primary_of(shard_id));
-        let leader = leader_id.and_then(|id| topology.shards.get(&shard_id)?.node_of(id));
-        // If all replicas have `no_failover` set, a witness becomes leader. The witness transfers leadership
-        // on request, but this node would miss the transfer if it were campaigning.
-        let leader_is_interim = leader.is_some() && leader != primary;
-        let primary = leader.or(primary).filter(|node_id| **node_id != self.node_id);
-        let sent_request = primary.is_some();
-        ready
-            .messages
-            .extend(primary.map(|node_id| {
-                (node_id.clone(), ClusterMessage::TransferLeadership { shard_id, member_id })
-            }));
-        if !self.groups.data().is_leader()
-            && !leader_is_interim
-            && (mode != FailoverMode::Graceful || !sent_request)
-        {
-            self.with_data_group(ready, |group, _| group.campaign());
-        }
-        if let FailoverMode::Takeover(proposal_id) = mode {
-            self.schedule_takeover(proposal_id, ready);
-        }
     }
 
     /// Proposes recording this node as its shard's primary, once per term.

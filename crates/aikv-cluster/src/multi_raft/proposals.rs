@@ -12,7 +12,7 @@ use crate::topology::{TopologyChange, TopologyError};
 /// Interval at which a pending proposal is resent.
 const PROPOSAL_RETRY_US: u64 = 200_000;
 /// Time after which a pending proposal fails with [`TopologyError::NoQuorum`].
-const PROPOSAL_TIMEOUT_US: u64 = 10_000_000;
+pub(super) const PROPOSAL_TIMEOUT_US: u64 = 10_000_000;
 /// How long a node that is alone in its cluster withholds proposals while it waits for the topology of the
 /// cluster that it is joining.
 const JOIN_TIMEOUT_US: u64 = 5_000_000;
@@ -111,6 +111,11 @@ impl Proposals {
     pub(super) fn complete(&mut self, seq: u64) -> Option<ProposalId> {
         let pos = self.in_flight.iter().position(|proposal| proposal.seq == seq)?;
         self.in_flight.swap_remove(pos).proposal_id
+    }
+
+    /// Fails all proposals, as if they had timed out.
+    pub(super) fn fail_all(&mut self, ready: &mut MultiRaftReady) {
+        self.expire(0, u64::MAX, ready);
     }
 
     /// Removes the proposals that have timed out and reports that their outcome is unknown. This includes the

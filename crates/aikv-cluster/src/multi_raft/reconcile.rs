@@ -3,9 +3,10 @@
 
 use super::groups::ShardGroup;
 use super::merge::MergeState;
+use super::proposals::PROPOSAL_TIMEOUT_US;
 use super::{ClusterEvent, MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId, ShardId, Term};
-use crate::raft_group::{DesiredMembership, GroupReady, MemberKind, MemberLog};
+use crate::raft_group::{DesiredMembership, GroupReady, MemberKind, MemberLog, RaftGroup};
 use crate::topology::{Shard, Topology, TopologyChange};
 use crate::version::PROTOCOL_VERSION;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,7 @@ impl MultiRaft {
             self.announced_term = Term::default();
             self.merge_state = MergeState::Idle;
             self.is_forgotten = false;
+            self.meta_replacement_us = None;
             ready.log_lines.push(format!("Joined a cluster of {} nodes", self.topology().nodes.len()));
         }
         if changed {
@@ -83,9 +85,12 @@ impl MultiRaft {
         {
             self.switch_shard(shard_id, member_id, ready);
         }
+        if topology_is_current && data_member.is_some_and(|(_, id)| id == self.data_member_id()) {
+            self.groups.demote_others();
+        }
         for (shard_id, member_id) in witness_roles.into_iter().filter(|_| topology_is_current) {
             if !self.groups.has_other(member_id) {
-                let group = self.create_member(member_id, MemberKind::Witness, MemberLog::default());
+                let group = self.create_empty_member(shard_id, member_id, MemberKind::Witness, ready);
                 self.groups.add_other(ShardGroup { shard_id, group });
             }
         }
@@ -107,10 +112,7 @@ impl MultiRaft {
         let mut group = match self.groups.take_other(member_id) {
             Some(group) => group,
             None if self.should_seed_shard(shard_id) => self.seed_shard(shard_id, member_id, ready),
-            None => {
-                let log = MemberLog::default();
-                self.create_persisted_member(shard_id.group_id(), member_id, MemberKind::Data, log, ready)
-            }
+            None => self.create_empty_member(shard_id, member_id, MemberKind::Data, ready),
         };
         group.reload_state_machine();
         ready.dropped_members.extend(self.groups.replace_data(ShardGroup { shard_id, group }));
@@ -127,6 +129,49 @@ impl MultiRaft {
         }
     }
 
+    /// Creates a member that the topology assigns to this node. On a restored node, the member may have run
+    /// and acknowledged entries after the copy was taken, so it starts as recovering.
+    fn create_empty_member(
+        &mut self,
+        shard_id: ShardId,
+        member_id: MemberId,
+        kind: MemberKind,
+        ready: &mut MultiRaftReady,
+    ) -> RaftGroup {
+        let mut log = MemberLog::default();
+        log.lost_tail = self.is_restored;
+        self.create_persisted_member(shard_id.group_id(), member_id, kind, log, ready)
+    }
+
+    /// Makes the shard's leader pass the term that the topology records. The topology would otherwise ignore
+    /// the primary of a shard that was restored from older copies than the topology.
+    pub(super) fn observe_recorded_term(&mut self, ready: &mut MultiRaftReady) {
+        if let Some(term) = self.topology().shards.get(&self.groups.shard_id()).map(|shard| shard.term) {
+            self.with_data_group(ready, |group, out| group.observe_term(term, out));
+        }
+    }
+
+    /// Proposes replacing the metadata member if its committed log conflicts with the leader's, because this
+    /// node's copy of the topology is newer than the one from which the cluster was restored.
+    pub(super) fn replace_conflicting_meta_member(&mut self, ready: &mut MultiRaftReady) {
+        let group = &self.groups.meta().group;
+        if group.has_log_conflict() && !self.is_replacing_meta_member() {
+            ready.log_lines.push(
+                "The cluster was restored with an older topology than this node has; fetching that topology"
+                    .to_owned(),
+            );
+            let (old_member_id, new_member_id) = (group.id(), MemberId::random(&mut self.rng));
+            // This member will apply none of its pending proposals, and they would delay this one.
+            self.proposals.fail_all(ready);
+            self.propose(None, &TopologyChange::ReplaceMetaMember { old_member_id, new_member_id });
+            self.meta_replacement_us = Some(self.now_us);
+        }
+    }
+
+    fn is_replacing_meta_member(&self) -> bool {
+        self.meta_replacement_us.is_some_and(|since_us| self.now_us < since_us + PROPOSAL_TIMEOUT_US)
+    }
+
     /// Proposes replacing each local member whose committed log conflicts with its leader's.
     pub(super) fn replace_conflicting_members(&mut self, ready: &mut MultiRaftReady) {
         let conflicting = self.groups.shards().filter(|local| local.group.has_log_conflict());
@@ -139,8 +184,8 @@ impl MultiRaft {
                 .is_some_and(|shard| shard.node_of(old_member_id).is_some());
             if is_listed && !self.proposals.has_background_proposal() {
                 ready.log_lines.push(format!(
-                    "A power failure made shard {shard_id:x} lose entries that this node had committed; \
-                     discarding the local copy and resynchronizing"
+                    "A power loss or a restore made shard {shard_id:x} lose entries that this node had \
+                     committed; discarding the local copy and resynchronizing"
                 ));
                 let new_member_id = MemberId::random(&mut self.rng);
                 self.propose(None, &TopologyChange::ReplaceMember { shard_id, old_member_id, new_member_id });

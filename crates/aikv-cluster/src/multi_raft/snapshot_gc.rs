@@ -9,6 +9,12 @@ use crate::raft_group::{ApplyResult, RaftGroup};
 use bytes::Bytes;
 
 impl MultiRaft {
+    /// Reports that the file of the snapshot with this `data` is missing or corrupt, so that a new snapshot
+    /// replaces it.
+    pub fn reject_snapshot(&mut self, data: &[u8]) {
+        self.groups.data_mut().reject_snapshot(data);
+    }
+
     pub(super) fn track_snapshot_file(&mut self, path: &Bytes) {
         if !path.is_empty() {
             self.unclaimed_files.push(path.clone());

@@ -125,6 +125,9 @@ impl TestNode {
                     source: SnapshotSource::Primary(self.raft.groups.data().term()),
                 });
             }
+            ClusterEvent::ApplyTask { task: ApplyTask::Apply { last_index, .. }, .. } => {
+                self.report(ApplyResult::Applied(last_index))
+            }
             ClusterEvent::WriteStall(stall) => self.write_stalls.push(stall),
             _ => {}
         }
@@ -186,7 +189,8 @@ fn sole_voter_is_reelected_only_after_log_is_persisted() {
     node.execute(Bytes::from_static(b"SET a 1"));
     node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
     (0..4).for_each(|_| drop(node.run()));
-    node.raft.start_failover(FailoverMode::Force, &mut MultiRaftReady::default());
+    let wait = FailoverWait { proposal_id: ProposalId(1), timeout_us: 1_000_000 };
+    node.raft.start_failover(FailoverMode::Elect(wait), &mut MultiRaftReady::default());
     assert!(!node.raft.groups.data().is_leader());
     node.disk_stalled = false;
     (0..2).for_each(|_| drop(node.run()));
@@ -273,4 +277,28 @@ fn writes_stall_while_too_much_is_unpersisted() {
     node.disk_stalled = false;
     node.run();
     assert_eq!(node.write_stalls, [true, false]);
+}
+
+#[test]
+fn former_data_member_becomes_a_witness_after_a_restart() {
+    let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
+    let log = MemberLog::bootstrap(&[MemberId(23), MemberId(25)]);
+    members.insert(
+        0,
+        RecoveredMember { group_id: GroupId(21), member_id: MemberId(23), kind: MemberKind::Data, log },
+    );
+    let mut node = TestNode::recover(members);
+    node.run();
+    let kinds: Vec<_> =
+        node.raft.groups.shards().map(|local| (local.group.id().0, local.group.kind())).collect();
+    assert_eq!(kinds, [(23, MemberKind::Witness), (13, MemberKind::Data)]);
+}
+
+#[test]
+fn primary_of_a_restored_shard_passes_the_recorded_term() {
+    let mut node = TestNode::new();
+    let (shard_id, member_id) = (ShardId::new(11), MemberId(13));
+    node.raft.propose(None, &TopologyChange::SetPrimary { shard_id, member_id, term: Term(9) });
+    (0..4).for_each(|_| drop(node.run()));
+    assert!(node.raft.groups.data().is_serving() && node.raft.groups.data().term() > Term(9));
 }

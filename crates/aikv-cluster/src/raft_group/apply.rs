@@ -32,7 +32,8 @@ const MAX_TRACKED_OFFSETS: usize = 4096;
 /// An instruction from the Raft thread to the state machine. Tasks must be processed in order.
 #[derive(Clone, Debug)]
 pub enum ApplyTask {
-    /// Apply these committed entries, the last of which has index `last_index`.
+    /// Apply these committed entries, the last of which has index `last_index`. A replica then reports
+    /// [`ApplyResult::Applied`].
     Apply { payloads: Vec<Bytes>, last_index: LogIndex },
     /// The primary's writes up to this replication offset are committed, so their replies can be sent.
     Committed(u64),
@@ -63,6 +64,8 @@ pub enum ApplyResult {
         /// The replication offset after these commands.
         end_offset: u64,
     },
+    /// A replica has applied the log up to this index.
+    Applied(LogIndex),
     /// The state machine is serving as primary.
     BecamePrimary(Term),
     /// Execution is paused, and all writes were reported.
@@ -115,6 +118,8 @@ pub struct ApplyState {
     phase: ApplyPhase,
     /// Last index that the state machine has executed or has been sent.
     applied_index: LogIndex,
+    /// Last index that the state machine is known to have executed. Not maintained on a primary.
+    executed_index: LogIndex,
     /// Last index up to which the state machine is known to match the committed log.
     verified_index: LogIndex,
     /// Term of the former primary's unverified entries after `verified_index`, if there are any.
@@ -150,6 +155,7 @@ impl ApplyState {
             kind,
             phase,
             applied_index: snapshot_index,
+            executed_index: LogIndex::ZERO,
             verified_index: snapshot_index,
             tail_term: None,
             diverged: false,
@@ -175,6 +181,20 @@ impl ApplyState {
     /// Returns true if the state machine matches the committed log up to `index`.
     pub fn has_applied(&self, index: LogIndex) -> bool {
         self.verified_index >= index
+    }
+
+    /// Returns the last index that the state machine has executed or has been sent.
+    pub fn sent_index(&self) -> LogIndex {
+        self.applied_index
+    }
+
+    /// Returns the index up to which reads on this replica reflect the committed log.
+    pub fn readable_index(&self) -> LogIndex {
+        if self.phase == ApplyPhase::Following {
+            self.executed_index.min(self.verified_index)
+        } else {
+            LogIndex::ZERO
+        }
     }
 
     /// Returns the replication offset after this primary's writes up to `index`. Returns 0 if `index`
@@ -258,6 +278,8 @@ impl ApplyState {
             && !*task_sent
         {
             *task_sent = true;
+            self.bytes_since_snapshot = 0;
+            self.executed_index = snapshot.last_included.index;
             self.applied_index = snapshot.last_included.index;
             self.verified_index = snapshot.last_included.index;
             out.apply_tasks.push(ApplyTask::LoadSnapshot(Arc::clone(snapshot)));
@@ -280,17 +302,31 @@ impl ApplyState {
         true
     }
 
-    /// Sends the committed entries after `applied_index` to the state machine.
-    fn send_committed(&mut self, log: &MemberLog, commit_index: LogIndex, out: &mut GroupReady) {
+    /// Sends the committed entries after `applied_index` to the state machine, until it has `max_queue_bytes`
+    /// to apply. The other entries wait in the log, where their payloads need no memory.
+    fn send_committed(
+        &mut self,
+        log: &MemberLog,
+        commit_index: LogIndex,
+        max_queue_bytes: u64,
+        out: &mut GroupReady,
+    ) {
+        let unexecuted_bytes = log.bytes_after(self.executed_index);
+        // The metadata group applies its tasks at once, on this thread.
+        let is_meta = self.kind == MemberKind::Meta;
+        let can_send_after = |index: LogIndex| {
+            let queued_bytes = unexecuted_bytes.saturating_sub(log.bytes_after(index));
+            index < commit_index && (is_meta || queued_bytes < max_queue_bytes)
+        };
         let (mut payloads, mut bytes) = (Vec::new(), 0);
-        while self.applied_index < commit_index {
+        while can_send_after(self.applied_index) {
             let entry = log.entry(self.applied_index + 1).expect("unapplied entries are never compacted");
             self.applied_index = self.applied_index + 1;
             if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
                 bytes += entry.data.len();
                 payloads.push(entry.data.clone());
             }
-            if bytes >= MAX_APPLY_BATCH_BYTES || self.applied_index == commit_index {
+            if bytes >= MAX_APPLY_BATCH_BYTES || !can_send_after(self.applied_index) {
                 self.bytes_since_snapshot += bytes as u64;
                 out.apply_tasks.push(ApplyTask::Apply {
                     payloads: std::mem::take(&mut payloads),
@@ -310,6 +346,12 @@ impl RaftGroup {
             ApplyResult::Executed { term, commands, end_offset } => {
                 self.propose_executed(term, commands, end_offset, out)
             }
+            ApplyResult::Applied(index) => {
+                // While a snapshot loads, the report refers to the data that the snapshot replaces.
+                if !matches!(self.apply_state.phase, ApplyPhase::Loading { .. }) {
+                    self.apply_state.executed_index = index;
+                }
+            }
             ApplyResult::BecamePrimary(result_term) => {
                 if let ApplyPhase::Leading { term, confirmed } = &mut self.apply_state.phase
                     && *term == result_term
@@ -321,6 +363,7 @@ impl RaftGroup {
             ApplyResult::SteppedDown(term) => {
                 if self.apply_state.phase == ApplyPhase::Stopping(term) {
                     self.apply_state.phase = ApplyPhase::Following;
+                    self.apply_state.executed_index = self.apply_state.applied_index;
                     if std::mem::take(&mut self.apply_state.diverged)
                         && self.rules.is_enabled(SafetyRule::UndoUncommitted)
                     {
@@ -424,11 +467,18 @@ impl RaftGroup {
                 out.apply_tasks.extend(end_offset.map(ApplyTask::Committed));
             }
             ApplyPhase::Following => {
+                let had_tail = self.apply_state.tail_term.is_some();
                 let tail_matches = self.apply_state.verify_tail(&self.raft.store().log, commit_index);
                 if !tail_matches && self.rules.is_enabled(SafetyRule::UndoUncommitted) {
                     self.apply_state.schedule_load(None);
                 } else if self.apply_state.applied_index < commit_index {
-                    self.apply_state.send_committed(&self.raft.store().log, commit_index, out);
+                    let (log, max_bytes) = (&self.raft.store().log, self.config.max_apply_queue_bytes);
+                    self.apply_state.send_committed(log, commit_index, max_bytes, out);
+                } else if had_tail && self.apply_state.tail_term.is_none() {
+                    // The state machine needs its position to take a snapshot, without which a member that
+                    // lost its log might never let this one commit again.
+                    let last_index = self.apply_state.applied_index;
+                    out.apply_tasks.push(ApplyTask::Apply { payloads: Vec::new(), last_index });
                 }
                 self.maybe_become_primary(out);
             }
@@ -461,8 +511,11 @@ impl RaftGroup {
     /// section 7).
     pub(super) fn maybe_snapshot(&mut self, out: &mut GroupReady) {
         self.maybe_adopt_snapshot(out);
+        let interval = self.snapshot_interval();
+        let entries = self.apply_state.verified_index.entries_since(self.log().snapshot.last_included.index);
         let needed = self.raft.store().snapshot_needed.get()
-            || self.apply_state.bytes_since_snapshot >= self.config.snapshot_threshold_bytes;
+            || self.apply_state.bytes_since_snapshot >= interval.bytes
+            || entries >= interval.entries;
         // Do not start another snapshot while one awaits commit. Without a quorum, the new one would wait
         // too.
         let can_start = matches!(self.apply_state.phase, ApplyPhase::Following | ApplyPhase::Leading { .. })
@@ -509,7 +562,9 @@ impl RaftGroup {
             return;
         }
         let Some((last_included, Some(data))) = self.apply_state.pending_snapshot.take() else { return };
-        if last_included.index <= self.log().snapshot.last_included.index {
+        let current = self.log().snapshot.last_included.index;
+        let replaces_corrupt = last_included.index == current && self.raft.store().is_snapshot_corrupt;
+        if last_included.index <= current && !replaces_corrupt {
             return;
         }
         let conf_state = if self.rules.is_enabled(SafetyRule::SnapshotMembership) {

@@ -5,10 +5,12 @@
 //!   obsolete by the time they could be sent. A primary with a stalled disk invites replicas to take over.
 //! - The primary stalls writes for a replica that is slow but making progress. A witness retains only a
 //!   bounded log, so a replica that lags further could not take over.
+//! - A replica whose state machine is far behind its log drops appends, so that it counts as slow too.
 //! - A replica whose data lags by several seconds stops serving reads.
 
+use super::compaction::LogSize;
 use super::leader::Successor;
-use super::{Follower, GroupReady, RaftGroup};
+use super::{Follower, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use std::mem::take;
@@ -148,6 +150,27 @@ impl RaftGroup {
     /// Returns true if this follower has so many unpersisted bytes that it must drop further appends.
     pub(super) fn is_wal_backlog_full(&self) -> bool {
         !self.is_leader() && self.log().bytes_after(self.persisted_index()) > self.config.max_pending_bytes
+    }
+
+    /// Returns the size of the committed entries that wait in the log for a follower's state machine.
+    fn apply_backlog(&self) -> LogSize {
+        let (log, committed) = (self.log(), self.commit_index());
+        let sent = if self.kind == MemberKind::Data { self.apply_state.sent_index() } else { committed };
+        let bytes = log.bytes_after(sent).saturating_sub(log.bytes_after(committed));
+        LogSize { bytes, entries: committed.entries_since(sent) }
+    }
+
+    /// Returns true if the state machine needs seconds to catch up with the log, as it may after a restart.
+    pub(super) fn is_replaying(&self) -> bool {
+        self.apply_backlog().bytes > self.config.max_pending_bytes
+    }
+
+    /// Returns true if this follower must drop further appends until its state machine has applied more. A
+    /// snapshot covers only applied entries, so the log would otherwise grow without limit. The limit exceeds
+    /// the snapshot interval, which is the backlog after a restart.
+    pub(super) fn is_apply_backlog_full(&self) -> bool {
+        let (backlog, interval) = (self.apply_backlog(), self.snapshot_interval());
+        self.is_replaying() && (backlog.bytes / 2 > interval.bytes || backlog.entries / 2 > interval.entries)
     }
 
     // ---- replica staleness ----

@@ -4,10 +4,10 @@
 //! entries.
 //!
 //! If a majority is recovering, no such proof is possible. A candidate then wins only after **all** voters
-//! have responded and none has a more up-to-date log.
+//! have responded and none has a more up-to-date log that the shard can use.
 
 use super::safety_rules::SafetyRule;
-use super::{GroupEvent, MemberKind, RaftGroup, SenderStatus};
+use super::{GroupEvent, LogId, MemberKind, RaftGroup, SenderStatus};
 use crate::ids::{MemberId, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -49,7 +49,24 @@ enum VoteResult {
     Lossy,
 }
 
+/// Returns true if a log that ends at `last_id` can be continued from a log that starts after `base`.
+fn reaches(last_id: LogId, base: LogId) -> bool {
+    last_id.index >= base.index && last_id.term >= base.term
+}
+
 impl RaftGroup {
+    /// Lets a recovering witness vote for a data member whose log ends before the witness's log starts, by
+    /// making the request look up to date. Several such witnesses would otherwise block every election. The
+    /// vote proves nothing, like any vote of a recovering member, and the candidate still compares the logs.
+    pub(super) fn waive_log_check(&self, request: &mut Message, candidate: SenderStatus) {
+        let is_recovering_witness = self.kind == MemberKind::Witness && self.log().lost_tail;
+        let is_cut_off = candidate.witness_base.is_none() && !reaches(candidate.last_id, self.log().base);
+        if is_recovering_witness && is_cut_off {
+            let LogId { term, index } = self.last_log_id();
+            (request.log_term, request.index) = (term.0, index.0);
+        }
+    }
+
     /// Tallies a vote response. A rejection is passed to `raft` immediately. A granted vote is withheld until
     /// it is safe to count.
     pub(super) fn on_vote_response(&mut self, message: Message, status: SenderStatus) {
@@ -125,18 +142,25 @@ impl RaftGroup {
             }
             result = VoteResult::Lossy;
         }
-        let last_id = self.last_log_id();
-        if result == VoteResult::Lossy {
-            let newer_log_exists = responses.values().any(|status| status.last_id > last_id);
-            // A witness cannot send a snapshot. It may therefore win only if another member can catch up from
-            // entries alone: that member's log must reach the start of the witness's log.
-            let can_catch_up_member =
-                responses.values().any(|status| status.last_id.index >= self.log().base.index);
-            if newer_log_exists || (self.kind == MemberKind::Witness && !can_catch_up_member) {
-                return VoteResult::Pending;
-            }
+        if result == VoteResult::Lossy && !self.has_best_usable_log() {
+            return VoteResult::Pending;
         }
         result
+    }
+
+    /// Returns true if this candidate's log is usable and no voter has a usable log that is more up to date.
+    ///
+    /// A witness cannot send a snapshot, so its log is usable only if the log of a data member reaches its
+    /// start. Copies of data directories that were taken at different times can leave a gap between the two.
+    fn has_best_usable_log(&self) -> bool {
+        let own = self.sender_status();
+        let voters = || self.tally.responses.values().chain([&own]);
+        let is_usable = |status: &SenderStatus| {
+            let Some(base) = status.witness_base else { return true };
+            let mut data_members = voters().filter(|other| other.witness_base.is_none());
+            data_members.any(|data| reaches(data.last_id, base))
+        };
+        is_usable(&own) && !voters().any(|other| other.last_id > own.last_id && is_usable(other))
     }
 
     /// Ends recovery for a newly elected leader and returns the election event.

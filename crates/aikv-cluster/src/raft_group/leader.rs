@@ -1,6 +1,7 @@
 //! Leader duties: checking for a quorum and transferring leadership.
 
 use super::backpressure::FailoverCandidate;
+use super::commit_notice::SentNotices;
 use super::fsync_barrier::Barriers;
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
@@ -23,8 +24,7 @@ pub struct LeaderState {
     pub lease_start_us: Option<u64>,
     /// Send time of the newest heartbeat round.
     pub round_sent_us: u64,
-    /// The commit index that was last broadcast on a tick.
-    broadcast_commit: LogIndex,
+    pub notices: SentNotices,
     /// The commit index at the latest heartbeat. `None` until an entry of this term is committed.
     latest_heartbeat_commit: Option<LogIndex>,
     /// The value of `latest_heartbeat_commit` one heartbeat earlier.
@@ -82,7 +82,7 @@ impl RaftGroup {
                 elected_tick: self.ticks,
                 lease_start_us: None,
                 round_sent_us: 0,
-                broadcast_commit: LogIndex::ZERO,
+                notices: SentNotices::default(),
                 latest_heartbeat_commit: None,
                 previous_heartbeat_commit: None,
                 transfer: None,
@@ -109,7 +109,7 @@ impl RaftGroup {
         }
         let committed = self.commit_index();
         let Some(leader_state) = &mut self.leader_state else { return };
-        if committed > std::mem::replace(&mut leader_state.broadcast_commit, committed) {
+        if leader_state.notices.start_tick(committed) {
             self.raft.ping();
         }
         if self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
@@ -161,10 +161,15 @@ impl RaftGroup {
     /// because the partition may be one-way. In that case this leader's heartbeats have kept the followers
     /// from starting an election.
     fn step_down_without_quorum(&mut self, out: &mut GroupReady) {
-        if let Some(successor) = self.successors().first() {
+        self.step_down_for(self.successors().first().map(|successor| successor.id), out);
+    }
+
+    /// Steps down and makes `successor` campaign at once. The lease ends before the message is sent.
+    fn step_down_for(&mut self, successor: Option<MemberId>, out: &mut GroupReady) {
+        if let Some(successor) = successor {
             let message = Message {
                 msg_type: MessageType::MsgTimeoutNow,
-                to: successor.id.0,
+                to: successor.0,
                 from: self.id.0,
                 term: self.term().0,
                 ..Message::default()
@@ -172,6 +177,15 @@ impl RaftGroup {
             out.messages.push(self.envelope(message));
         }
         self.step_down(out);
+    }
+
+    /// Makes a leader step down and adopt `term` if that is later than its own. A shard that was restored
+    /// from old copies needs this to pass the term that the topology records for it.
+    pub fn observe_term(&mut self, term: Term, out: &mut GroupReady) {
+        if self.is_leader() && term > self.term() {
+            self.raft.raft.become_follower(term.0, raft::INVALID_ID);
+            self.check_role_change(out);
+        }
     }
 
     /// Returns the other voters that may become primary, most up to date first.
@@ -247,12 +261,13 @@ impl RaftGroup {
     }
 
     fn check_transfer_timeout(&mut self, out: &mut GroupReady) {
-        let is_expired = |transfer: LeaderTransfer| self.ticks >= transfer.deadline_tick;
-        if self.leader_state.as_ref().and_then(|leader_state| leader_state.transfer).is_some_and(is_expired) {
+        let transfer = self.leader_state.as_ref().and_then(|leader_state| leader_state.transfer);
+        if let Some(transfer) = transfer.filter(|transfer| self.ticks >= transfer.deadline_tick) {
             // A delayed `MsgTimeoutNow` could still start an election at any time, so no lease is safe in
             // this term. Step down to get a new term.
             if self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
-                self.step_down(out)
+                // If the state machine is stuck and never paused, the target has no `MsgTimeoutNow` yet.
+                self.step_down_for((!transfer.paused).then_some(transfer.to), out)
             } else {
                 self.leader_state.as_mut().expect("this member is the leader").transfer = None;
                 self.apply_state.resume(out);
@@ -290,13 +305,14 @@ impl RaftGroup {
     /// and storing the log until the group removes it.
     pub fn demote_to_witness(&mut self) {
         self.kind = MemberKind::Witness;
+        self.raft.mut_store().kind = MemberKind::Witness;
         self.apply_state.demote_to_witness();
     }
 
     /// Starts an election now, if this member is a voter and is able to.
     pub fn campaign(&mut self) {
         // `raft` would let a member with an empty configuration win without any votes.
-        if self.is_voter() && !self.is_unpersisted_sole_voter() {
+        if self.is_voter() && !self.is_incomplete_sole_voter() {
             // If `raft` rejects the campaign, there is nothing else to do.
             let _ignored = self.raft.campaign();
         }

@@ -45,8 +45,8 @@ pub struct DesiredMembership {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follower {
     pub id: MemberId,
-    /// The replication offset that the member has acknowledged, or `None` if this primary has not written
-    /// anything.
+    /// The replication offset up to which the member has stored and applied the log, or `None` if this
+    /// primary has not written anything.
     pub acked_offset: Option<u64>,
     /// The member is a voter and nearly up to date, so it could take over.
     pub is_online: bool,
@@ -153,6 +153,11 @@ impl Membership {
             .collect()
     }
 
+    /// Returns all members that the group should have. The result is empty until the topology is known.
+    pub fn desired_ids(&self) -> BTreeSet<MemberId> {
+        self.desired.voters().union(&self.desired.learners).copied().collect()
+    }
+
     pub fn contains(&self, id: MemberId) -> bool {
         self.all_ids().contains(&id)
     }
@@ -251,7 +256,9 @@ impl RaftGroup {
             let last_seen = self.membership.last_seen.get(&id)?;
             let is_online = self.membership.is_voter(id) && is_up_to_date(matched);
             let idle_us = (self.ticks - last_seen) * self.config.tick_us;
-            Some(Follower { id, acked_offset: self.apply_state.offset_at(matched), is_online, idle_us })
+            let applied = self.membership.statuses.get(&id)?.applied_index;
+            let acked_offset = self.apply_state.offset_at(matched.min(applied));
+            Some(Follower { id, acked_offset, is_online, idle_us })
         };
         let others = self.membership.all_ids().into_iter().filter(|id| *id != self.id);
         others.filter(|id| !self.membership.is_witness(*id)).filter_map(follower).collect()

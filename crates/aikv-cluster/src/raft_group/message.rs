@@ -19,6 +19,10 @@ pub struct SenderStatus {
     pub snapshot_index: LogIndex,
     /// From a leader, the lowest snapshot index among the data members. Otherwise 0.
     pub min_snapshot_index: LogIndex,
+    /// Index up to which the sender's state machine has applied the log, so that clients can read it.
+    pub applied_index: LogIndex,
+    /// From a witness, its last compacted entry. `None` from any other member.
+    pub witness_base: Option<LogId>,
 }
 
 /// The content of a [`RaftMessage`].
@@ -37,8 +41,18 @@ pub enum MessageBody {
         /// The leader's last index. Recovery ends when the member has acknowledged it.
         last_index: LogIndex,
     },
+    /// The response to a recovery request from a member that does not vote.
+    NotVoter,
     /// The receiver was removed from the group and may delete its log.
     MemberRemoved,
+    /// The leader has committed this entry of its own term.
+    CommitNotice {
+        committed: LogId,
+        /// The receiver must send [`MessageBody::ApplyReport`] once it has applied the entry.
+        wants_report: bool,
+    },
+    /// Carries only the sender's status, whose applied index has advanced.
+    ApplyReport,
 }
 
 impl RaftMessage {

@@ -8,6 +8,8 @@
 //! - `storage`: the in-memory log and the batches that persist it.
 //! - `message`: messages between members.
 //! - `apply`: keeps the state machine, which runs on another thread, consistent with the log.
+//! - `compaction`: the snapshot interval and log retention.
+//! - `commit_notice`: prompt delivery of the commit index to replicas, and their reports for `WAIT`.
 //! - `leader`, `lease`: leader duties, leadership transfer and the read lease.
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
@@ -16,6 +18,8 @@
 
 mod apply;
 mod backpressure;
+mod commit_notice;
+mod compaction;
 mod election;
 mod fsync_barrier;
 mod leader;
@@ -33,6 +37,7 @@ use aikv_sys::util::rng::Rng;
 use apply::ApplyState;
 pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
 use backpressure::StalenessProbe;
+use commit_notice::ReceivedNotices;
 use election::VoteTally;
 pub use fsync_barrier::{FSYNC_BARRIER, FsyncedOffsets};
 use leader::LeaderState;
@@ -40,9 +45,10 @@ use membership::Membership;
 pub use membership::{DesiredMembership, Follower};
 pub use message::{MessageBody, RaftMessage, SenderStatus};
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, MessageType};
-use raft::{Config, Progress, ProgressState, RawNode, StateRole};
-use recovery::RecoveryState;
+use raft::{Config, RawNode, StateRole};
+use recovery::{RecoveryState, RequestBackoff};
 use safety_rules::{SafetyRule, SafetyRules};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 pub use storage::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
 
@@ -65,13 +71,15 @@ pub struct RaftConfig {
     /// Number of entries to keep before a snapshot's index, so that slightly lagging members need no
     /// snapshot. Their total size is limited to half of `snapshot_threshold_bytes`.
     pub retained_entries: u64,
-    /// Entry bytes since the last snapshot that trigger a new snapshot.
+    /// Minimum entry bytes between two snapshots. The interval grows with the size of the snapshot.
     pub snapshot_threshold_bytes: u64,
     /// Maximum log size that a witness retains for a lagging or absent data member. A member that lags
     /// further can catch up only from another data member.
     pub max_witness_log_bytes: u64,
     /// Maximum bytes that may be unpersisted or uncommitted before the primary stalls writes.
     pub max_pending_bytes: u64,
+    /// Maximum bytes that a replica's state machine has been sent but has not applied yet.
+    pub max_apply_queue_bytes: u64,
 }
 
 impl Default for RaftConfig {
@@ -88,6 +96,7 @@ impl Default for RaftConfig {
             snapshot_threshold_bytes: 64 << 20,
             max_witness_log_bytes: 256 << 20,
             max_pending_bytes: 256 << 20,
+            max_apply_queue_bytes: 8 << 20,
         }
     }
 }
@@ -169,6 +178,10 @@ pub struct RaftGroup {
     log_conflict: bool,
     /// ID of the latest recovery request.
     recovery_request_id: u64,
+    recovery_backoff: RequestBackoff,
+    /// `Some` if this member started from a copy: the members that have replied `NotVoter` since.
+    known_non_voters: Option<BTreeSet<MemberId>>,
+    notices: ReceivedNotices,
     tally: VoteTally,
     election_timeout: ElectionTimeout,
     /// The lowest snapshot index among the data members, as computed by the leader. A witness may compact its
@@ -218,10 +231,11 @@ impl RaftGroup {
             applied: snapshot.last_included.index.0,
             max_size_per_msg: config.max_message_bytes,
             max_inflight_msgs: config.max_inflight_messages,
+            max_committed_size_per_ready: config.max_apply_queue_bytes.max(config.max_message_bytes),
             check_quorum: true,
             pre_vote: true,
-            // In a shard, the next append or heartbeat carries the commit index. Topology changes should take
-            // effect on all nodes immediately.
+            // In a shard, the next append or a commit notice carries the commit index. Topology changes
+            // should take effect on all nodes immediately.
             skip_bcast_commit: kind != MemberKind::Meta,
             ..Config::default()
         };
@@ -247,6 +261,9 @@ impl RaftGroup {
             log_conflict: false,
             recovery: lost_tail.then(|| RecoveryState::new(recovery_request_id)),
             recovery_request_id,
+            recovery_backoff: RequestBackoff::default(),
+            known_non_voters: None,
+            notices: ReceivedNotices::default(),
             tally: VoteTally::default(),
             election_timeout: ElectionTimeout {
                 term: Term::default(),
@@ -431,11 +448,11 @@ impl RaftGroup {
     }
 
     /// Keeps a follower's election timer from firing if the member must not campaign: it has `no_failover`
-    /// set, it is a sole voter with unpersisted entries, or its disk is stalled and cannot persist a vote.
+    /// set, it is a sole voter with an incomplete log, or its disk is stalled and cannot persist a vote.
     /// The leader ID is still cleared, so that the member can vote for others.
     fn suppress_campaign(&mut self) {
         let suppress = self.membership.is_no_failover(self.id)
-            || self.is_unpersisted_sole_voter()
+            || self.is_incomplete_sole_voter()
             || self.is_disk_stalled();
         let (last_tick, raft) = (self.election_timeout_ticks().saturating_sub(1), &mut self.raft.raft);
         if suppress && raft.state == StateRole::Follower && raft.election_elapsed >= last_tick {
@@ -444,12 +461,13 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if this member is the sole voter and has unpersisted entries. Campaigning would make it
-    /// leader at once, and `raft` asserts that a new leader's log is fully persisted.
-    fn is_unpersisted_sole_voter(&self) -> bool {
+    /// Returns true if this member is the sole voter, which wins any election at once, but must not lead.
+    /// `raft` asserts that a new leader's log is fully persisted. A member that has lost part of its log
+    /// may be the sole voter only in an old configuration.
+    fn is_incomplete_sole_voter(&self) -> bool {
         let (members, log) = (self.membership.current(), &self.raft.raft.raft_log);
         let is_sole_voter = members.voters == [self.id.0] && members.voters_outgoing.is_empty();
-        is_sole_voter && log.persisted < log.last_index()
+        is_sole_voter && (log.persisted < log.last_index() || self.may_have_old_configuration())
     }
 
     /// Returns true if this follower could serve immediately after a leadership transfer.
@@ -460,7 +478,7 @@ impl RaftGroup {
     /// Returns true if this member could win an election but not serve: it is a witness, or its state machine
     /// is not ready.
     fn cannot_serve(&self) -> bool {
-        self.kind == MemberKind::Witness || self.apply_state.is_busy()
+        self.kind == MemberKind::Witness || self.apply_state.is_busy() || self.is_replaying()
     }
 
     /// Handles a message from another member.
@@ -473,6 +491,14 @@ impl RaftGroup {
                 self.on_recovery_response(from, request_id, term, last_index)
             }
             MessageBody::MemberRemoved => out.events.push(GroupEvent::Removed),
+            MessageBody::CommitNotice { committed, wants_report } => {
+                self.on_commit_notice(committed, wants_report)
+            }
+            MessageBody::ApplyReport if self.is_leader() => {
+                self.membership.record_status(from, status, self.ticks)
+            }
+            MessageBody::ApplyReport => {}
+            MessageBody::NotVoter => self.on_not_voter(from),
         }
     }
 
@@ -505,9 +531,13 @@ impl RaftGroup {
             // Sample only heartbeats. Appends use the bulk connection and may be arbitrarily old.
             self.sample_leader_index(term, status.last_id.index);
         }
-        if msg_type == MessageType::MsgAppend && self.is_wal_backlog_full() {
+        if msg_type == MessageType::MsgAppend && (self.is_wal_backlog_full() || self.is_apply_backlog_full())
+        {
             // Drop the append to bound memory use. The leader will resend it.
             return;
+        }
+        if is_vote_request {
+            self.waive_log_check(&mut message, status);
         }
         if matches!(msg_type, MsgRequestVoteResponse | MsgRequestPreVoteResponse) {
             self.on_vote_response(message, status);
@@ -529,9 +559,11 @@ impl RaftGroup {
             }
             _ => return false,
         };
-        let differs = |log_id: LogId| {
-            log_id.index <= self.commit_index()
-                && self.log().term_of(log_id.index).is_some_and(|local_term| local_term != log_id.term)
+        let (log, committed) = (self.log(), self.commit_index());
+        let differs = |log_id: LogId| match log.term_of(log_id.index) {
+            Some(local_term) => log_id.index <= committed && local_term != log_id.term,
+            // Terms never decrease along a log, which also reveals a conflict with a compacted entry.
+            None => log_id.index < log.base.index && log_id.term > log.base.term,
         };
         let entries = message.entries.iter().map(LogId::of);
         Term(message.term) >= self.term() && entries.chain([prev]).any(differs)
@@ -564,8 +596,8 @@ impl RaftGroup {
         self.raft.mut_store().log.offload(payloads);
     }
 
-    /// Records the size of the newest snapshot, which bounds the log retained for a member that is catching
-    /// up.
+    /// Records the size of the newest snapshot, which determines the snapshot interval and bounds the log
+    /// retained for a member that is catching up.
     pub fn set_snapshot_bytes(&mut self, bytes: u64) {
         self.snapshot_bytes = bytes;
     }
@@ -581,6 +613,7 @@ impl RaftGroup {
 
     /// Collects all pending work into `out`. Call this after each batch of inputs.
     pub fn handle_ready(&mut self, now_us: u64, out: &mut GroupReady) {
+        self.commit_noticed_entries();
         if self.is_disk_stalled() {
             self.drain_without_disk(now_us, out);
         }
@@ -591,6 +624,8 @@ impl RaftGroup {
         self.maybe_finish_leader_recovery(out);
         self.drive_state_machine(out);
         self.maybe_snapshot(out);
+        self.send_commit_notices(out);
+        self.send_apply_report(out);
         if self.is_leader() && !self.membership.contains(self.id) {
             self.step_down(out);
         }
@@ -668,7 +703,11 @@ impl RaftGroup {
     }
 
     fn envelope_to(&self, to: MemberId, body: MessageBody) -> RaftMessage {
-        let status = SenderStatus {
+        RaftMessage { from: self.id, to, status: self.sender_status(), body }
+    }
+
+    fn sender_status(&self) -> SenderStatus {
+        SenderStatus {
             last_id: self.last_log_id(),
             lost_tail: self.log().lost_tail,
             conf_index: self.membership.durable_conf_index,
@@ -680,8 +719,9 @@ impl RaftGroup {
                 self.durable_snapshot_index
             },
             min_snapshot_index: if self.is_leader() { self.min_snapshot_index } else { LogIndex::ZERO },
-        };
-        RaftMessage { from: self.id, to, status, body }
+            applied_index: self.apply_state.readable_index(),
+            witness_base: (self.kind == MemberKind::Witness).then_some(self.log().base),
+        }
     }
 
     /// Replaces the log with a snapshot from the leader. The state machine loads it after the batch
@@ -697,6 +737,7 @@ impl RaftGroup {
         self.membership.reset(last_included.index, conf_state.clone());
         let snapshot = Arc::new(GroupSnapshot { last_included, conf_state, data: received.data.clone() });
         self.raft.mut_store().log.install_snapshot(Arc::clone(&snapshot));
+        self.raft.mut_store().is_snapshot_corrupt = false;
         self.applied_index = last_included.index;
         self.apply_state.install_snapshot(last_included.index, ready_number);
         snapshot
@@ -718,79 +759,6 @@ impl RaftGroup {
         let Some(Ok(members)) = changed else { return false };
         self.membership.push_change(LogIndex(entry.index), members);
         true
-    }
-
-    /// Makes `snapshot` the current snapshot and compacts the log up to `index`, but not past the applied
-    /// index.
-    fn compact(&mut self, index: LogIndex, snapshot: Arc<GroupSnapshot>, out: &mut GroupReady) {
-        let compact_index = index.min(self.reported_applied_index());
-        let log = &mut self.raft.mut_store().log;
-        log.snapshot = Arc::clone(&snapshot);
-        log.compact(compact_index);
-        self.membership.compact(snapshot.last_included.index);
-        out.wal_batches.push(WalBatch { snapshot: Some(snapshot), compact_index, ..WalBatch::default() });
-    }
-
-    /// Returns the first index to retain when a snapshot covers the log up to `index`.
-    ///
-    /// Some entries are always kept for members that lag slightly. A leader also keeps the entries that
-    /// reachable members still need. In particular, it keeps the entries that follow a snapshot being
-    /// transferred, because that snapshot would otherwise be obsolete on arrival. These extra entries are
-    /// limited to the size of a snapshot or `max_witness_log_bytes`, whichever is larger.
-    fn first_retained_index(&self, index: LogIndex) -> LogIndex {
-        let baseline = index.saturating_sub(self.config.retained_entries) + 1;
-        let baseline =
-            baseline.max(self.log().first_index_within(index, self.config.snapshot_threshold_bytes / 2));
-        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
-        let next_needed = |(id, progress): (&u64, &Progress)| {
-            let id = MemberId(*id);
-            let is_reachable = id != self.id && self.membership.last_seen_tick(id) >= since;
-            let next = match progress.state {
-                ProgressState::Snapshot => progress.pending_snapshot + 1,
-                ProgressState::Probe => progress.next_idx,
-                ProgressState::Replicate => progress.matched + 1,
-            };
-            is_reachable.then_some(LogIndex(next))
-        };
-        let min_needed = self.raft.raft.prs().iter().filter_map(next_needed).min();
-        let limit =
-            self.log().first_index_within(index, self.config.max_witness_log_bytes.max(self.snapshot_bytes));
-        min_needed.filter(|_| self.is_leader()).map_or(baseline, |first| baseline.min(first.max(limit)))
-    }
-
-    /// Compacts a witness's log up to the index that every data member has in a snapshot, or further if the
-    /// log exceeds `max_witness_log_bytes`. A witness's snapshot holds only a log ID and the membership.
-    fn compact_witness_log(&mut self, out: &mut GroupReady) {
-        const MIN_COMPACTION_ENTRIES: u64 = 16;
-        if self.kind != MemberKind::Witness {
-            return;
-        }
-        let applied = self.reported_applied_index();
-        let index = if self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
-            // Each compaction starts a new WAL segment, so free an extra eighth to make it infrequent.
-            let max_bytes = self.config.max_witness_log_bytes;
-            let keep_bytes = if self.log().bytes_after(LogIndex::ZERO) > max_bytes {
-                max_bytes - max_bytes / 8
-            } else {
-                max_bytes
-            };
-            // Keep the last entries even if one of them alone exceeds the limit.
-            let too_old = self.log().first_index_within(applied, keep_bytes).saturating_sub(2);
-            (self.first_retained_index(self.min_snapshot_index) - 1).max(too_old).min(applied)
-        } else {
-            applied
-        };
-        if index <= self.log().base.index + MIN_COMPACTION_ENTRIES || applied != self.applied_index {
-            return;
-        }
-        let Some(term) = self.log().term_of(applied) else { return };
-        let last_included = LogId { term, index: applied };
-        let snapshot = GroupSnapshot {
-            last_included,
-            conf_state: self.membership.current().clone(),
-            data: bytes::Bytes::new(),
-        };
-        self.compact(index, Arc::new(snapshot), out);
     }
 }
 

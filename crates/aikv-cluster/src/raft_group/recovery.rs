@@ -8,6 +8,7 @@
 use super::{GroupReady, MessageBody, RaftGroup, WalBatch};
 use crate::ids::{LogIndex, MemberId, Term};
 use raft::eraftpb::{Message, MessageType};
+use std::collections::BTreeSet;
 
 /// The state of a member that may be missing entries that it acknowledged.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +31,13 @@ struct RecoveryTarget {
     last_index: LogIndex,
 }
 
+/// Spaces out recovery requests. The interval doubles up to the election timeout while no leader responds.
+#[derive(Default)]
+pub struct RequestBackoff {
+    next_tick: u64,
+    interval_ticks: u64,
+}
+
 impl RecoveryState {
     pub fn new(request_id: u64) -> RecoveryState {
         RecoveryState { request_id, leader_hint: None, target: None }
@@ -39,16 +47,45 @@ impl RecoveryState {
 impl RaftGroup {
     /// Sends a recovery request to all other members while this member is recovering and has no response yet.
     /// A removed member does the same, to learn when it may shut down.
-    pub(super) fn send_recovery_requests(&self, out: &mut GroupReady) {
+    pub(super) fn send_recovery_requests(&mut self, out: &mut GroupReady) {
         let (request_id, leader_hint) = match self.recovery {
             Some(RecoveryState { request_id, leader_hint, target: None }) => (request_id, leader_hint),
             None if self.was_removed() => (0, None),
             _ => return,
         };
+        let backoff = &mut self.recovery_backoff;
+        if self.ticks < backoff.next_tick {
+            return;
+        }
+        backoff.interval_ticks = (2 * backoff.interval_ticks).clamp(2, self.config.election_ticks as u64);
+        backoff.next_tick = self.ticks + backoff.interval_ticks;
         let mut others = self.membership.all_ids();
         others.extend(leader_hint);
+        others.extend(self.known_non_voters.iter().flat_map(|_| self.membership.desired_ids()));
         let others = others.into_iter().filter(|id| *id != self.id);
         out.messages.extend(others.map(|id| self.envelope_to(id, MessageBody::RecoveryRequest(request_id))));
+    }
+
+    /// Records that this member has started from a copy of its directory.
+    pub fn mark_restored(&mut self) {
+        self.known_non_voters = Some(BTreeSet::new());
+    }
+
+    pub(super) fn on_not_voter(&mut self, from: MemberId) {
+        if let Some(non_voters) = &mut self.known_non_voters {
+            non_voters.insert(from);
+        }
+    }
+
+    /// Returns true if the group may have gained voters that this member does not know. A restored member
+    /// can rule that out once every other member in the topology has replied that it does not vote.
+    pub(super) fn may_have_old_configuration(&self) -> bool {
+        let Some(non_voters) = self.known_non_voters.as_ref().filter(|_| self.recovery.is_some()) else {
+            return self.log().was_discarded;
+        };
+        let desired = self.membership.desired_ids();
+        let is_confirmed = desired.iter().all(|id| *id == self.id || non_voters.contains(id));
+        self.log().was_discarded || desired.is_empty() || !is_confirmed
     }
 
     fn was_removed(&self) -> bool {
@@ -59,6 +96,9 @@ impl RaftGroup {
     /// acknowledgments, and responds with the last index.
     pub(super) fn on_recovery_request(&mut self, from: MemberId, request_id: u64, out: &mut GroupReady) {
         if !self.is_leader() {
+            if !self.is_voter() {
+                out.messages.push(self.envelope_to(from, MessageBody::NotVoter));
+            }
             return;
         }
         if !self.membership.contains(from) {
@@ -111,6 +151,8 @@ impl RaftGroup {
             return true;
         }
         let Some(target) = recovery.target else {
+            // A leader exists, and it may need this member for its quorum.
+            self.recovery_backoff = RequestBackoff::default();
             recovery.leader_hint = Some(from);
             self.raft.raft.election_elapsed = 0;
             return false;
@@ -156,6 +198,7 @@ impl RaftGroup {
     fn finish_recovery(&mut self, batch: &mut WalBatch) {
         self.recovery = None;
         self.raft.mut_store().log.lost_tail = false;
+        self.raft.mut_store().log.was_discarded = false;
         batch.lost_tail = Some(false);
     }
 

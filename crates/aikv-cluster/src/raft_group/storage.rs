@@ -56,6 +56,8 @@ pub struct MemberLog {
     pub snapshot: Arc<GroupSnapshot>,
     /// Entries that this member acknowledged may be missing from the end of the log.
     pub lost_tail: bool,
+    /// The whole log was discarded as corrupt and has not been refetched completely. Implies `lost_tail`.
+    pub was_discarded: bool,
 }
 
 /// One update of a member's persistent state. Batches must be written in the order in which they are
@@ -124,6 +126,7 @@ impl MemberLog {
             hard_state: Some(self.hard_state.clone()),
             entries: self.entries.iter().cloned().collect(),
             install_snapshot: Some(Arc::clone(&self.snapshot)),
+            lost_tail: self.lost_tail.then_some(true),
             must_sync: true,
             ..WalBatch::default()
         }
@@ -244,6 +247,7 @@ impl MemberLog {
         }
         self.append(&batch.entries);
         self.lost_tail = batch.lost_tail.unwrap_or(self.lost_tail);
+        self.was_discarded &= self.lost_tail;
         if let Some(hard_state) = &batch.hard_state {
             self.hard_state = hard_state.clone();
         }
@@ -291,14 +295,16 @@ pub enum MemberKind {
 /// Implements `raft::Storage` on top of a [`MemberLog`].
 pub struct RaftStorage {
     pub log: MemberLog,
-    kind: MemberKind,
+    pub kind: MemberKind,
+    /// The file of the current snapshot cannot be read, so the snapshot must not be sent.
+    pub is_snapshot_corrupt: bool,
     /// A follower needs a snapshot, and the current one cannot be used for it.
     pub snapshot_needed: Cell<bool>,
 }
 
 impl RaftStorage {
     pub fn new(log: MemberLog, kind: MemberKind) -> RaftStorage {
-        RaftStorage { log, kind, snapshot_needed: Cell::new(false) }
+        RaftStorage { log, kind, is_snapshot_corrupt: false, snapshot_needed: Cell::new(false) }
     }
 }
 
@@ -320,9 +326,14 @@ impl Storage for RaftStorage {
         }
         assert!(high <= self.log.last_id().index.0 + 1, "requested entries must exist");
         let range = (low - base - 1) as usize..(high - base - 1) as usize;
-        let mut entries: Vec<Entry> = self.log.entries.range(range).cloned().collect();
-        raft::util::limit_size(&mut entries, max_size.into());
-        Ok(entries)
+        // Stop at the limit, because the range may have millions of entries. The first entry always fits.
+        let (max_bytes, mut bytes) = (max_size.into().unwrap_or(u64::MAX), 0);
+        let fits = |entry: &&Entry| {
+            let is_first = bytes == 0;
+            bytes += u64::from(protobuf::Message::compute_size(*entry));
+            is_first || bytes <= max_bytes
+        };
+        Ok(self.log.entries.range(range).take_while(fits).cloned().collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -350,7 +361,7 @@ impl Storage for RaftStorage {
         let is_old = index < LogIndex(request_index) || index < self.log.base.index;
         // A data member that was demoted to witness may have a snapshot without data, even after a restart.
         let is_empty = self.kind == MemberKind::Witness || (snapshot.data.is_empty() && index > LogIndex(1));
-        if is_empty || is_old || !includes_receiver {
+        if is_empty || is_old || self.is_snapshot_corrupt || !includes_receiver {
             self.snapshot_needed.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         }

@@ -1,7 +1,8 @@
 //! Fault injection for the simulated machines and network.
 
-use super::{MemberKind, Network, Sim, SimEvent};
+use super::{MemberKind, MemberLog, Network, Sim, SimEvent};
 use crate::ids::MemberId;
+use raft::eraftpb::HardState;
 use std::collections::BTreeSet;
 
 /// The kinds of faults that a run injects.
@@ -97,7 +98,7 @@ impl Sim {
         let random = self.pick(&used_machines);
         // Prefer the leader as the victim.
         let victim = if self.rng.below(2) == 0 { self.leader().unwrap_or(random) } else { random };
-        let kind = self.rng.below(24);
+        let kind = self.rng.below(25);
         self.log_trace(|| format!("fault {kind} for {victim}"));
         match kind {
             0..=2 => self.isolate(victim, Traffic::Both),
@@ -148,8 +149,22 @@ impl Sim {
                 };
             }
             20..=21 => self.transfer_leadership(victim),
+            22 if self.config.faults == FaultProfile::All => self.maybe_discard_log(victim),
             _ => self.maybe_replace_member(victim),
         }
+    }
+
+    /// Restarts a member with an empty log, as after corruption, unless another member is still recovering.
+    pub(super) fn maybe_discard_log(&mut self, idx: usize) {
+        if self.machines.iter().any(|machine| machine.disk.written.lost_tail) {
+            return;
+        }
+        self.kill_and_restart(idx, 50_000);
+        let disk = &mut self.machines[idx].disk;
+        let mut log = MemberLog::default();
+        log.hard_state = HardState { commit: 0, ..disk.written.hard_state.clone() };
+        (log.lost_tail, log.was_discarded) = (true, true);
+        (disk.written, disk.synced) = (log.clone(), log);
     }
 
     pub(super) fn transfer_leadership(&mut self, to: usize) {

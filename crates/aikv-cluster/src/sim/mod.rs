@@ -8,10 +8,12 @@
 //! - `state_machine`: the replicated data.
 //! - `faults`: fault injection.
 //! - `linearizability`, `check`: the final checks.
-//! - `tests`: the scenarios.
+//! - `tests`, `cost_tests`, `repair_tests`: the scenarios.
 
 mod check;
+mod cost_tests;
 mod faults;
+mod repair_tests;
 mod state_machine;
 mod tests;
 

@@ -87,6 +87,7 @@ impl TestStateMachine {
             ApplyTask::Apply { payloads, last_index } => {
                 payloads.iter().for_each(|commands| decode(commands, &mut self.lists));
                 self.applied = Some(last_index);
+                output.results.push(ApplyResult::Applied(last_index));
             }
             ApplyTask::Committed(offset) => self.committed_offset = offset,
             ApplyTask::BecomePrimary(term) => {

@@ -13,8 +13,9 @@ use raft::eraftpb::{Entry, Message};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Derives the group size and configuration from a seed.
-fn sim_config(seed: u64, faults: FaultProfile, disabled: Option<SafetyRule>) -> SimConfig {
-    let (data_members, witnesses) = [(3, 0), (2, 1), (5, 0)][(seed % 3) as usize];
+pub(super) fn sim_config(seed: u64, faults: FaultProfile, disabled: Option<SafetyRule>) -> SimConfig {
+    let sizes = [(3, 0), (2, 1), if seed % 2 == 1 { (5, 0) } else { (2, 3) }];
+    let (data_members, witnesses) = sizes[(seed % 3) as usize];
     let raft_config = RaftConfig {
         tick_us: 20_000,
         heartbeat_ticks: 2,
@@ -26,6 +27,7 @@ fn sim_config(seed: u64, faults: FaultProfile, disabled: Option<SafetyRule>) -> 
         snapshot_threshold_bytes: 300,
         max_witness_log_bytes: u64::MAX,
         max_pending_bytes: u64::MAX,
+        max_apply_queue_bytes: if seed % 7 < 3 { 300 } else { 1 << 20 },
     };
     let everysec = matches!(faults, FaultProfile::PowerLoss | FaultProfile::Membership)
         || (faults == FaultProfile::All && seed / 3 % 2 == 1);
@@ -143,7 +145,7 @@ fn failover_takes_less_than_a_second() {
 }
 
 /// Creates a single-member group with spare machines.
-fn single_member(seed: u64) -> Sim {
+pub(super) fn single_member(seed: u64) -> Sim {
     let raft_config = RaftConfig { snapshot_threshold_bytes: u64::MAX, ..RaftConfig::default() };
     let config =
         SimConfig { data_members: 1, witnesses: 0, raft_config, ..sim_config(1, FaultProfile::None, None) };
@@ -199,7 +201,7 @@ fn sole_voter_promotes_ready_members_without_missing_ones() {
 }
 
 /// Creates member 3 of a three-member group, as a witness.
-fn witness(raft_config: RaftConfig) -> RaftGroup {
+pub(super) fn witness(raft_config: RaftConfig) -> RaftGroup {
     let (kind, log, rules) = (
         MemberKind::Witness,
         MemberLog::bootstrap(&[MemberId(1), MemberId(2), MemberId(3)]),
@@ -217,7 +219,7 @@ fn witness(raft_config: RaftConfig) -> RaftGroup {
 }
 
 /// Builds an append from member 1 with one entry. The entry follows one of `prev_term`.
-fn append(term: u64, index: u64, prev_term: u64, commit: u64) -> Message {
+pub(super) fn append(term: u64, index: u64, prev_term: u64, commit: u64) -> Message {
     let mut message =
         Message { from: 1, to: 3, term, log_term: prev_term, index: index - 1, commit, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);
@@ -226,14 +228,14 @@ fn append(term: u64, index: u64, prev_term: u64, commit: u64) -> Message {
 }
 
 /// Builds a heartbeat from member 1 as leader of term 2.
-fn heartbeat() -> Message {
+pub(super) fn heartbeat() -> Message {
     let mut message = Message { from: 1, to: 3, term: 2, ..Message::default() };
     message.set_msg_type(MessageType::MsgHeartbeat);
     message
 }
 
 /// Delivers a message from member 1 and returns the resulting output.
-fn deliver(group: &mut RaftGroup, message: Message) -> GroupReady {
+pub(super) fn deliver(group: &mut RaftGroup, message: Message) -> GroupReady {
     let (mut out, to) = (GroupReady::default(), message.to);
     let (status, body) = (SenderStatus::default(), MessageBody::Raft(Box::new(message)));
     group.step(RaftMessage { from: MemberId(1), to: MemberId(to), status, body }, &mut out);
@@ -330,6 +332,9 @@ fn lagging_replica_is_not_caught_up() {
             if out.apply_tasks.iter().any(|order| matches!(order, ApplyTask::LoadSnapshot(_))) {
                 group.on_apply_result(ApplyResult::SnapshotLoaded, &mut out);
             }
+            if let Some(ApplyTask::Apply { last_index, .. }) = out.apply_tasks.pop() {
+                group.on_apply_result(ApplyResult::Applied(last_index), &mut out);
+            }
             unwritten.extend(out.wal_batches.iter().map(|batch| batch.ready_number));
             let written = unwritten.extract_if(.., |_| writes);
             written.for_each(|ready_number| group.on_persisted(ready_number, &mut GroupReady::default()));
@@ -401,7 +406,8 @@ fn slow_replica_can_take_over_when_primary_dies() {
 /// and whether it does in the next three.
 fn stalls_writes(fault: impl Fn(&mut Sim, usize)) -> (bool, bool) {
     let config = sim_config(1, FaultProfile::None, None);
-    let raft_config = RaftConfig { max_pending_bytes: 8_000, ..config.raft_config };
+    // The entries grow with the lists. Those that the clients have in flight must stay below the limit.
+    let raft_config = RaftConfig { max_pending_bytes: 12_000, ..config.raft_config };
     let mut sim = Sim::new(
         1,
         SimConfig { data_members: 2, witnesses: 1, raft_config, fault_duration_us: u64::MAX / 2, ..config },

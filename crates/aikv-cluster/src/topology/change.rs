@@ -62,12 +62,16 @@ pub enum TopologyChange {
     RemoveWitness { shard_id: ShardId, member_id: MemberId },
     /// Re-adds a replica or witness with a new ID and an empty log.
     ReplaceMember { shard_id: ShardId, old_member_id: MemberId, new_member_id: MemberId },
+    /// Re-adds a node to the metadata group with a new ID and an empty log.
+    ReplaceMetaMember { old_member_id: MemberId, new_member_id: MemberId },
     /// Sets or clears a node's `fail` flag.
     SetFailed { node_id: NodeId, failed: bool },
     /// Updates a node's address.
     SetAddress { node_id: NodeId, address: NodeAddress },
     /// Updates a node's `cluster-replica-no-failover` setting.
     SetNoFailover { node_id: NodeId, no_failover: bool },
+    /// Updates a node's `cluster-zone` setting.
+    SetZone { node_id: NodeId, zone: String },
     /// Starts atomic slot migrations, either all of them or none.
     StartMigrations(Vec<SlotMigration>),
     /// Records that the target starts importing. Its keys in these slots are from now on copies that may be
@@ -82,7 +86,8 @@ pub enum TopologyChange {
     },
     /// Invalidates all earlier cutover attempts.
     NewCutoverAttempt { migration_id: MigrationId, attempt: u64 },
-    /// Cancels migrations. Their slots stay with the source.
+    /// Cancels migrations. Their slots stay with the source. For one that has already failed, only records
+    /// the end time.
     CancelMigrations {
         migration_ids: Vec<MigrationId>,
         #[serde(with = "codec::unix_ms")]
@@ -169,9 +174,21 @@ pub enum TopologyError {
     /// A takeover was requested on a node that is already the primary.
     #[error("ERR You should send CLUSTER FAILOVER to a replica")]
     AlreadyPrimary,
-    /// A takeover was requested, but another member remains the leader.
+    /// A failover was requested, but another member remains the leader.
     #[error("ERR Failover rejected: the primary is reachable and did not transfer leadership")]
     PrimaryReachable,
+    #[error(
+        "ERR Failover failed: a majority of the shard is unreachable; restart its nodes, or run CLUSTER \
+         FAILOVER TAKEOVER if they are lost"
+    )]
+    NoShardQuorum,
+    #[error(
+        "ERR Failover failed: a majority of the metadata group is unreachable; restart its nodes, or run \
+         CLUSTER FAILOVER TAKEOVER if they are lost"
+    )]
+    NoMetaQuorum,
+    #[error("ERR Failover failed: this replica has not caught up with its shard; try again when it has")]
+    ReplicaNotReady,
     /// A takeover was requested on a replica with an empty log.
     #[error("ERR Failover rejected: this node has not received any data from its shard yet")]
     NoData,

@@ -5,6 +5,7 @@
 
 mod change;
 mod codec;
+mod failure_domain;
 pub mod merge;
 mod placement;
 pub mod slot_migration;
@@ -15,6 +16,7 @@ mod tests;
 use crate::ids::{MemberId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
+pub use failure_domain::{FailureDomain, FailureRisk};
 use serde::{Deserialize, Serialize};
 use slot_migration::SlotMigration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +58,9 @@ pub struct ClusterNode {
     pub failed: bool,
     /// The node becomes primary only on `CLUSTER FAILOVER` (`cluster-replica-no-failover`).
     pub no_failover: bool,
+    /// The node's `cluster-zone`, or empty.
+    #[serde(default)]
+    pub zone: String,
     /// The topology version at which the node joined.
     pub joined_version: u64,
     /// Sequence number of the node's last applied proposal, used to ignore retries.
@@ -311,11 +316,7 @@ impl Topology {
                 self.force_new_shard(version, node_id, *old_shard_id, *new_shard_id, *member_id)
             }
             TopologyChange::AddWitness { shard_id, node_id, member_id } => {
-                let known = self.nodes.contains_key(node_id);
-                let shard =
-                    self.shards.get_mut(shard_id).filter(|_| known).ok_or(TopologyError::UnknownShard)?;
-                shard.witnesses.insert(*member_id, node_id.clone());
-                Ok(())
+                self.add_witness(*shard_id, node_id, *member_id)
             }
             TopologyChange::RemoveWitness { shard_id, member_id } => {
                 if let Some(shard) = self.shards.get_mut(shard_id) {
@@ -326,6 +327,12 @@ impl Topology {
             TopologyChange::ReplaceMember { shard_id, old_member_id, new_member_id } => {
                 self.replace_member(*shard_id, *old_member_id, *new_member_id);
                 Ok(())
+            }
+            TopologyChange::ReplaceMetaMember { old_member_id, new_member_id } => {
+                self.replace_meta_member(*old_member_id, *new_member_id)
+            }
+            TopologyChange::SetZone { node_id, zone } => {
+                self.node_mut(node_id).map(|node| node.zone.clone_from(zone))
             }
             TopologyChange::SetFailed { node_id, failed } => {
                 self.node_mut(node_id).map(|node| node.failed = *failed)
@@ -366,6 +373,18 @@ impl Topology {
         }
     }
 
+    fn add_witness(&mut self, shard: ShardId, node_id: &NodeId, id: MemberId) -> Result<(), TopologyError> {
+        let known = self.nodes.contains_key(node_id);
+        let shard = self.shards.get_mut(&shard).filter(|_| known).ok_or(TopologyError::UnknownShard)?;
+        shard.witnesses.insert(id, node_id.clone());
+        Ok(())
+    }
+
+    fn replace_meta_member(&mut self, old: MemberId, new: MemberId) -> Result<(), TopologyError> {
+        let node = self.nodes.values_mut().find(|node| node.meta_member_id == old);
+        node.map(|node| node.meta_member_id = new).ok_or(TopologyError::NodeMoved)
+    }
+
     fn replace_member(&mut self, shard: ShardId, old: MemberId, new: MemberId) {
         let Some(shard) = self.shards.get_mut(&shard).filter(|shard| shard.primary != old) else { return };
         for members in [&mut shard.members, &mut shard.witnesses] {
@@ -398,6 +417,7 @@ impl Topology {
             shard_id: *shard_id,
             failed: false,
             no_failover: false,
+            zone: String::new(),
             joined_version: version,
             last_proposal_seq: 0,
             protocol_version: joining.protocol_version,

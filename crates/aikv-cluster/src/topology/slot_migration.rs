@@ -57,7 +57,7 @@ pub struct SlotMigration {
     pub state: MigrationState,
     #[serde(with = "codec::unix_ms")]
     pub start_time: UnixMs,
-    /// The time of the cutover or cancellation. Otherwise equal to `start_time`.
+    /// When the migration ended. Equal to `start_time` until that is known.
     #[serde(with = "codec::unix_ms")]
     pub end_time: UnixMs,
 }
@@ -108,6 +108,12 @@ pub fn ranges_contain(ranges: &[SlotRange], slot: u16) -> bool {
 impl SlotMigration {
     pub fn contains(&self, slot: u16) -> bool {
         ranges_contain(&self.slots, slot)
+    }
+
+    /// Returns true if the migration has failed and no end time is recorded yet. The change that makes a
+    /// migration fail carries no time, so a node must supply one afterward.
+    pub fn needs_end_time(&self) -> bool {
+        self.state == MigrationState::Failed && self.end_time == self.start_time
     }
 
     pub fn iter_slots(&self) -> impl Iterator<Item = u16> + '_ {
@@ -203,14 +209,14 @@ impl Topology {
         Ok(())
     }
 
-    /// Cancels the listed migrations that are still in progress.
+    /// Cancels the listed migrations that are still in progress, and records the end time of failed ones.
     pub(crate) fn cancel_migrations(&mut self, ids: &[MigrationId], time: UnixMs) {
-        for migration in
-            self.migrations.iter_mut().filter(|migration| migration.state == MigrationState::InProgress)
-        {
-            if ids.contains(&migration.id) {
+        for migration in self.migrations.iter_mut().filter(|migration| ids.contains(&migration.id)) {
+            if migration.state == MigrationState::InProgress {
                 migration.state = MigrationState::Cancelled;
                 migration.end_time = time;
+            } else if migration.needs_end_time() {
+                migration.end_time = time.max(UnixMs::from_ms(migration.start_time.as_ms() + 1));
             }
         }
     }

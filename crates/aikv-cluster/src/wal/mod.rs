@@ -2,7 +2,7 @@
 //! thread calls [`Wal`], so the Raft thread and the main thread never wait for its I/O.
 //!
 //! ```text
-//! cluster/<group>-<member>/state                   member kind, term, vote, lost-tail flag
+//! cluster/<group>-<member>/state                   member kind, term, vote and recovery flags
 //!                         /snapshot                log ID, membership, and the data or its RDB path
 //!                         /log.<n>.<index>.<term>  WAL segment n, which follows that log ID
 //! ```
@@ -11,8 +11,17 @@
 //! record for an index wins on replay. A segment is deleted once a snapshot covers all of its entries. Each
 //! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
 //! commands, so AOF tools can read a shard's segments.
+//!
+//! - `record`: the format of WAL records.
+//! - `member_files`: the formats of the state and snapshot files.
+//! - `replay`: reads one member and tells a torn tail from corruption.
+//! - `load`: reads all members at startup, and sets corrupt files aside if the shard can replace them.
 
 mod fsync_times;
+mod load;
+mod member_files;
+mod record;
+mod replay;
 #[cfg(test)]
 mod tests;
 
@@ -20,26 +29,26 @@ pub use fsync_times::take_fsync_times_us;
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
-use crate::node_file::{DiskIntegrity, LOCK_FILE, PORT_FILE, corruption_error, mark_possible_loss};
+use crate::node_file::{LOCK_FILE, PORT_FILE, mark_possible_loss};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
 use aikv_sys::log;
-use aikv_sys::util::checksum::crc64;
 use aikv_sys::{file, mmap};
 use bytes::Bytes;
-use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
+pub use load::load_members;
+pub use member_files::{FsyncPolicy, read_rdb_file};
+use member_files::{MemberState, encode_snapshot, read_snapshot};
+use record::RecordHeader;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, IoSlice, Write as _};
+use std::io::{self, IoSlice};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Record types in WAL header lines: a normal entry, a configuration change and a commit index update.
-const RECORD_NORMAL: &str = "did";
-const RECORD_CONF_CHANGE: &str = "members";
-const RECORD_COMMIT: &str = "commit";
+/// Size at which a new segment starts. Compaction frees disk space only in whole segments.
+const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Minimum number of WAL bytes to map at once when offloading entries. Each batch uses one memory mapping,
 /// and the kernel limits their number per process.
@@ -50,20 +59,6 @@ struct Segment {
     seq: u64,
     prev: LogId,
     path: PathBuf,
-}
-
-/// The contents of a member's state file, apart from its kind.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct MemberState {
-    term: Term,
-    vote: Option<MemberId>,
-    lost_tail: bool,
-}
-
-impl MemberState {
-    fn new(hard_state: &HardState, lost_tail: bool) -> MemberState {
-        MemberState { term: Term(hard_state.term), vote: MemberId::from_raw(hard_state.vote), lost_tail }
-    }
 }
 
 /// The position of an entry's payload in the active segment.
@@ -85,12 +80,15 @@ pub enum ResetMode {
 /// The write-ahead log of one Raft member, together with its state and snapshot files.
 pub struct Wal {
     member_dir: PathBuf,
-    kind: MemberKind,
     segments: Vec<Segment>,
     /// The active segment.
     file: Arc<File>,
     /// Valid bytes in the active segment.
     size: u64,
+    /// Bytes of the active segment that are known to be fsynced.
+    synced_size: u64,
+    /// `size` at the time of the last submission for a background fsync.
+    submitted_size: u64,
     /// A failed write left bytes beyond `size`.
     has_torn_write: bool,
     last: LogId,
@@ -111,38 +109,6 @@ pub struct Wal {
 
 fn member_dir_path(dir: &Path, group: GroupId, member: MemberId) -> PathBuf {
     dir.join(format!("{group:x}-{member:x}"))
-}
-
-fn kind_name(kind: MemberKind) -> &'static str {
-    match kind {
-        MemberKind::Data => "data",
-        MemberKind::Meta => "map",
-        MemberKind::Witness => "witness",
-    }
-}
-
-/// Loads all Raft members that are stored in the node directory.
-pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<RecoveredMember>> {
-    let mut members = Vec::new();
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(members),
-        entries => entries?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let number = |text: &str| u64::from_str_radix(text, 16).ok();
-        let Some((group_id, member_id)) =
-            name.split_once('-').and_then(|(g, m)| Some((GroupId(number(g)?), MemberId(number(m)?))))
-        else {
-            continue;
-        };
-        if entry.path().join("state").exists() {
-            let (kind, log) = read_member(&entry.path(), integrity)?;
-            members.push(RecoveredMember { group_id, member_id, kind, log });
-        }
-    }
-    Ok(members)
 }
 
 /// Removes RDB files that no member's snapshot refers to. A crash can leave such files.
@@ -226,69 +192,6 @@ fn remove_member_dir(member_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-// ---- reading ----
-
-fn read_member(member_dir: &Path, integrity: DiskIntegrity) -> io::Result<(MemberKind, MemberLog)> {
-    let path = member_dir.join("state");
-    let text = fs::read_to_string(&path)?;
-    let fields: Vec<&str> = text.split_whitespace().collect();
-    let number = |pos: usize| fields.get(pos).and_then(|field| field.parse::<u64>().ok());
-    let kind = match fields.first() {
-        Some(&"data") => MemberKind::Data,
-        Some(&"map") => MemberKind::Meta,
-        Some(&"witness") => MemberKind::Witness,
-        _ => return Err(corruption_error(&path, "invalid state file: unknown member kind")),
-    };
-    let (Some(term), Some(vote), Some(lost_tail)) = (number(1), number(2), number(3)) else {
-        return Err(corruption_error(&path, "invalid state file: term or vote is missing"));
-    };
-    let mut log = MemberLog::default();
-    // The metadata group fsyncs entries before it acknowledges them, so a power loss cannot lose any.
-    let always_syncs = kind == MemberKind::Meta;
-    log.lost_tail = lost_tail != 0
-        || integrity == DiskIntegrity::Copied
-        || (integrity == DiskIntegrity::PowerLoss && !always_syncs);
-    log.hard_state.term = term;
-    log.hard_state.vote = vote;
-    let mut snapshot = read_snapshot(&member_dir.join("snapshot"))?;
-    if kind == MemberKind::Data && !snapshot.data.is_empty() {
-        // The node directory may have been renamed since the snapshot was written.
-        snapshot.data =
-            resolve_rdb_path(member_dir, &snapshot.data).into_os_string().into_encoded_bytes().into();
-    }
-    log.snapshot = Arc::new(snapshot);
-    let segments = list_segments(member_dir)?;
-    log.base = segments.first().map_or(log.snapshot.last_included, |segment| segment.prev);
-    for segment in &segments {
-        if segment.prev.index > log.last_id().index.max(log.snapshot.last_included.index) {
-            log::error!(
-                "Raft WAL has a gap before {}; discarding that segment and all later ones",
-                segment.path.display()
-            );
-            log.lost_tail = true;
-            store_state(member_dir, kind, MemberState::new(&log.hard_state, true))?;
-            // Entries after a gap are unusable.
-            for later in segments.iter().filter(|later| later.seq >= segment.seq) {
-                file::remove(&later.path)?;
-            }
-            break;
-        }
-        if segment.prev.index > log.last_id().index {
-            // An installed snapshot replaced the earlier segments, and a crash prevented their removal.
-            log.install_snapshot(Arc::clone(&log.snapshot));
-            log.base = segment.prev;
-        }
-        let is_complete = replay_segment(&segment.path, &mut log)?;
-        // Only a truncation in the last segment sets the lost-tail flag. A previous start has already handled
-        // any truncation in an earlier segment, because every start persists the flag before it opens a new
-        // segment.
-        log.lost_tail |=
-            !is_complete && !always_syncs && segment.seq == segments.last().map_or(0, |last| last.seq);
-    }
-    log.recover(kind);
-    Ok((kind, log))
-}
-
 /// Returns the current path of a snapshot's RDB file: the recorded file name, in the node directory.
 fn resolve_rdb_path(member_dir: &Path, data: &[u8]) -> PathBuf {
     let path = snapshot_data_path(data);
@@ -317,102 +220,6 @@ fn list_segments(member_dir: &Path) -> io::Result<Vec<Segment>> {
     Ok(segments)
 }
 
-fn read_snapshot(path: &Path) -> io::Result<GroupSnapshot> {
-    let bytes = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(GroupSnapshot::default()),
-        bytes => bytes?,
-    };
-    let end = bytes
-        .iter()
-        .position(|byte| *byte == b'\n')
-        .ok_or_else(|| corruption_error(path, "snapshot file is truncated"))?;
-    let (line, data) = (String::from_utf8_lossy(&bytes[..end]).into_owned(), &bytes[end + 1..]);
-    let fields: Vec<&str> = line.split(' ').collect();
-    let ids = |field: &str| field.split(',').filter_map(|id| id.parse().ok()).collect::<Vec<u64>>();
-    let [index, term, voters, learners, outgoing, next, auto, crc] = fields[..] else {
-        return Err(corruption_error(path, "invalid snapshot header"));
-    };
-    if crc.parse() != Ok(crc64(data)) {
-        return Err(corruption_error(path, "snapshot checksum mismatch"));
-    }
-    let last_included =
-        LogId { term: term.parse().unwrap_or_default(), index: index.parse().unwrap_or_default() };
-    let conf_state = ConfState {
-        voters: ids(voters),
-        learners: ids(learners),
-        voters_outgoing: ids(outgoing),
-        learners_next: ids(next),
-        auto_leave: auto == "1",
-        ..ConfState::default()
-    };
-    Ok(GroupSnapshot { last_included, conf_state, data: data.to_vec().into() })
-}
-
-/// Returns the contents of a segment, and true if the segment was large enough to be memory-mapped.
-fn load_segment_bytes(path: &Path) -> io::Result<(Bytes, bool)> {
-    let file = File::open(path)?;
-    let length = file.metadata()?.len();
-    if length >= OFFLOAD_BATCH_BYTES
-        && let Ok(mapping) = mmap::map_range(&file, 0, length)
-    {
-        return Ok((mapping, true));
-    }
-    Ok((fs::read(path)?.into(), false))
-}
-
-/// Replays a segment into `log`. Returns false if replay stopped early at a truncated or corrupt record.
-fn replay_segment(path: &Path, log: &mut MemberLog) -> io::Result<bool> {
-    let (bytes, is_mapped) = load_segment_bytes(path)?;
-    let mut rest = &bytes[..];
-    while let Some((line, body)) = rest.iter().position(|b| *b == b'\n').map(|end| rest.split_at(end + 1)) {
-        let line = String::from_utf8_lossy(line);
-        let fields: Vec<&str> = line.trim_end().trim_start_matches("#RAFT:").split(' ').collect();
-        let number = |pos: usize| fields.get(pos).and_then(|field| field.parse::<u64>().ok());
-        let (Some(commit), Some(index), Some(term), Some(length), Some(crc)) =
-            (number(1), number(2), number(3), number(4), number(5))
-        else {
-            break;
-        };
-        let Some((data, after)) =
-            body.split_at_checked(length as usize).filter(|(data, _)| crc64(data) == crc)
-        else {
-            break;
-        };
-        log.hard_state.commit = log.hard_state.commit.max(commit);
-        if fields[0] != RECORD_COMMIT {
-            let data: Bytes = if is_mapped { bytes.slice_ref(data) } else { data.to_vec().into() };
-            let mut entry = Entry { index, term, data: data.clone(), ..Entry::default() };
-            if fields[0] == RECORD_CONF_CHANGE {
-                entry.set_entry_type(EntryType::EntryConfChangeV2);
-            }
-            let log_id = LogId::of(&entry);
-            if log_id.index > log.last_id().index + 1 {
-                return Err(corruption_error(
-                    path,
-                    &format!("WAL entry {index} does not follow entry {}", log.last_id().index),
-                ));
-            }
-            if log_id.index == log.base.index {
-                // This record overwrites the entry that the segment's file name refers to.
-                log.base.term = log_id.term;
-            }
-            log.append(&[entry]);
-            if is_mapped {
-                log.offload(vec![(log_id, data)]);
-            }
-        }
-        rest = after;
-    }
-    if !rest.is_empty() {
-        log::warn!(
-            "Raft WAL segment {}: ignoring {} truncated or corrupt bytes at the end",
-            path.display(),
-            rest.len()
-        );
-    }
-    Ok(rest.is_empty())
-}
-
 // ---- writing ----
 
 impl Wal {
@@ -433,25 +240,26 @@ impl Wal {
         if !has_state_file {
             fs::remove_dir_all(&member_dir)?;
             fs::create_dir(&member_dir)?;
+            file::fsync_dir(dir)?;
         }
         let segments = list_segments(&member_dir)?;
         for segment in &segments {
             file::fsync(&File::open(&segment.path)?)?;
         }
         let last = log.last_id();
-        let state = MemberState::new(&log.hard_state, log.lost_tail);
+        let state = MemberState::of(kind, log);
         if has_state_file {
-            // Persist the lost-tail flag first: once a newer segment exists, replay no longer reports a
-            // truncation in the previous one.
-            store_state(&member_dir, kind, state)?;
+            // The node file stops showing a power loss after this, so the member must record it.
+            state.store(&member_dir)?;
         }
         let (file, segment) = create_segment(&member_dir, &segments, last)?;
         let mut wal = Wal {
             member_dir,
-            kind,
             segments,
             file: Arc::new(file),
             size: 0,
+            synced_size: 0,
+            submitted_size: 0,
             last,
             commit: LogIndex(log.hard_state.commit),
             written_commit: LogIndex::ZERO,
@@ -482,6 +290,9 @@ impl Wal {
             self.write_snapshot(snapshot)?;
             self.start_segment(snapshot.last_included)?;
             self.remove_old_segments()?;
+        } else if self.size >= SEGMENT_BYTES {
+            self.sync();
+            self.start_segment(self.last)?;
         }
         if let Some(state) = &batch.hard_state {
             self.commit = LogIndex(state.commit);
@@ -490,19 +301,11 @@ impl Wal {
         if batch.must_sync {
             self.sync();
         }
-        let lost_tail = batch.lost_tail.unwrap_or(self.state.lost_tail);
-        let state = match &batch.hard_state {
-            Some(hard_state) => MemberState::new(hard_state, lost_tail),
-            None => MemberState { lost_tail, ..self.state },
-        };
-        if state != self.state || !self.has_state_file {
-            if (self.state.lost_tail && !lost_tail) || !self.has_state_file {
-                self.sync();
-            }
-            store_state(&self.member_dir, self.kind, state)?;
-            self.state = state;
-            self.has_state_file = true;
+        let state = self.state.after(batch);
+        if (self.state.lost_tail && !state.lost_tail) || !self.has_state_file {
+            self.sync();
         }
+        self.store_state(state)?;
         if let Some(snapshot) = &batch.snapshot {
             self.sync();
             self.write_snapshot(snapshot)?;
@@ -512,23 +315,34 @@ impl Wal {
         Ok(())
     }
 
-    fn append(&mut self, batch: &WalBatch) -> io::Result<()> {
-        let (mut lines, commit) = (Vec::new(), self.commit);
-        let mut line = |kind: &str, index: u64, term: u64, data| {
-            let (length, crc) = (<[u8]>::len(data), crc64(data));
-            lines.push((format!("#RAFT:{kind} {commit} {index} {term} {length} {crc}\r\n"), data));
-        };
-        for entry in &batch.entries {
-            let is_normal = entry.get_entry_type() == EntryType::EntryNormal;
-            line(
-                if is_normal { RECORD_NORMAL } else { RECORD_CONF_CHANGE },
-                entry.index,
-                entry.term,
-                &entry.data,
-            );
+    /// Makes the written batches as durable as `policy` demands. Call this before acknowledging them.
+    ///
+    /// The state file records the policy, so that the next start knows whether a power loss can have removed
+    /// acknowledged entries. It changes to [`FsyncPolicy::Always`] only after an fsync, and back before the
+    /// first acknowledgment that had none.
+    pub fn prepare_acks(&mut self, policy: FsyncPolicy) -> io::Result<()> {
+        if policy == FsyncPolicy::Always {
+            self.sync();
         }
+        if self.has_state_file { self.store_state(MemberState { policy, ..self.state }) } else { Ok(()) }
+    }
+
+    fn store_state(&mut self, state: MemberState) -> io::Result<()> {
+        if state != self.state || !self.has_state_file {
+            state.store(&self.member_dir)?;
+            self.state = state;
+            self.has_state_file = true;
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, batch: &WalBatch) -> io::Result<()> {
+        let (commit, synced_size) = (self.commit, self.synced_size);
+        let record = |entry| RecordHeader::new(entry, commit, synced_size).encode();
+        let mut lines: Vec<(String, &[u8])> =
+            batch.entries.iter().map(|entry| (record(Some(entry)), &entry.data[..])).collect();
         if batch.entries.is_empty() && batch.must_sync && commit > self.written_commit {
-            line(RECORD_COMMIT, commit.0, 0, &[]);
+            lines.push((record(None), &[]));
         }
         if lines.is_empty() {
             return Ok(());
@@ -599,6 +413,7 @@ impl Wal {
         if self.unsynced {
             sync_or_exit(&self.file, self.member_dir.parent().unwrap_or(&self.member_dir));
             self.unsynced = false;
+            self.synced_size = self.size;
             self.needs_background_sync = false;
         }
     }
@@ -608,9 +423,13 @@ impl Wal {
         self.needs_background_sync.then(|| Arc::clone(&self.file))
     }
 
-    /// Records that the data written so far was submitted for a background fsync.
+    /// Records that the data written so far was submitted for a background fsync. The previous background
+    /// fsync must have finished.
     pub fn mark_sync_submitted(&mut self) {
-        self.needs_background_sync = false;
+        if std::mem::take(&mut self.needs_background_sync) {
+            self.synced_size = self.synced_size.max(self.submitted_size);
+            self.submitted_size = self.size;
+        }
     }
 
     /// Deletes all segments except the active one, after a snapshot has replaced the whole log.
@@ -620,26 +439,10 @@ impl Wal {
     }
 
     fn write_snapshot(&self, snapshot: &GroupSnapshot) -> io::Result<()> {
-        let ids = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
-        let GroupSnapshot { last_included, conf_state, data } = snapshot;
-        let mut bytes = Vec::new();
-        writeln!(
-            bytes,
-            "{} {} {} {} {} {} {} {}",
-            last_included.index,
-            last_included.term,
-            ids(&conf_state.voters),
-            ids(&conf_state.learners),
-            ids(&conf_state.voters_outgoing),
-            ids(&conf_state.learners_next),
-            u8::from(conf_state.auto_leave),
-            crc64(data)
-        )?;
-        bytes.extend_from_slice(data);
         let path = self.member_dir.join("snapshot");
         let old = read_snapshot(&path).unwrap_or_default();
-        file::write_atomically(&path, &bytes)?;
-        if self.kind == MemberKind::Data && old.data != snapshot.data && !old.data.is_empty() {
+        file::write_atomically(&path, &encode_snapshot(snapshot))?;
+        if self.state.kind == MemberKind::Data && old.data != snapshot.data && !old.data.is_empty() {
             // The previous snapshot's RDB file is no longer referenced.
             remove_rdb_file(&resolve_rdb_path(&self.member_dir, &old.data));
         }
@@ -654,6 +457,8 @@ impl Wal {
         self.pending_offload.clear();
         self.file = Arc::new(file);
         self.size = 0;
+        self.synced_size = 0;
+        self.submitted_size = 0;
         self.last = prev;
         self.written_commit = LogIndex::ZERO;
         self.has_torn_write = false;
@@ -686,14 +491,6 @@ pub fn sync_or_exit(segment: &File, dir: &Path) {
         log::error!("Failed to fsync the Raft WAL: {error}. Exiting because the on-disk state is unknown");
         std::process::exit(1);
     }
-}
-
-/// Atomically writes a member's state file: kind, term, vote and lost-tail flag.
-fn store_state(member_dir: &Path, kind: MemberKind, state: MemberState) -> io::Result<()> {
-    let MemberState { term, vote, lost_tail } = state;
-    let vote = MemberId::to_raw(vote);
-    let text = format!("{} {term} {vote} {}\n", kind_name(kind), u8::from(lost_tail));
-    file::write_atomically(&member_dir.join("state"), text.as_bytes())
 }
 
 fn create_segment(member_dir: &Path, existing: &[Segment], prev: LogId) -> io::Result<(File, Segment)> {

@@ -1,7 +1,13 @@
 //! Tests of WAL replay, compaction and crash recovery.
 
 use super::*;
-use crate::ids::{GroupId, LogIndex, MemberId, Term};
+use crate::ids::{GroupId, LogIndex, MemberId, ShardId, Term};
+use crate::multi_raft::bootstrap_members;
+use crate::node_file::DiskIntegrity;
+use crate::topology::{JoiningNode, Topology};
+use aikv_sys::util::checksum::crc64;
+use raft::eraftpb::{Entry, HardState};
+use std::io::Write as _;
 
 #[test]
 fn shared_rdb_file_is_removed_with_last_member() {
@@ -148,7 +154,7 @@ fn torn_write_is_truncated_before_next_append() {
     let entry = |index| Entry { index, term: 1, data: vec![index as u8; 9].into(), ..Entry::default() };
     let write = |index| WalBatch { entries: vec![entry(index)], ..WalBatch::default() };
     wal.write(&write(2)).expect("write");
-    (&*wal.file).write_all(b"#RAFT:did").expect("write");
+    (&*wal.file).write_all(b"#RAFT:entry").expect("write");
     wal.has_torn_write = true;
     wal.write(&write(3)).expect("write");
     let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
@@ -180,4 +186,139 @@ fn crash_during_snapshot_install_is_completed_on_open() {
             "{old}"
         );
     }
+}
+
+// ---- corruption and power loss ----
+
+/// A node directory with a metadata member and a data member that has written entries 2 to 5.
+struct NodeDir {
+    dir: tempfile::TempDir,
+    wal: Wal,
+}
+
+impl NodeDir {
+    /// `data_members` is the size of the shard. `policy` applies to each of the entries.
+    fn new(data_members: u64, policy: FsyncPolicy) -> NodeDir {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let joining = JoiningNode { shard_id: ShardId::new(11), ..JoiningNode::example("a", 1, Vec::new()) };
+        let mut topology = Topology::single_node(joining);
+        let shard = topology.shards.values_mut().next().expect("one shard");
+        shard.members.extend((1..data_members).map(|n| (MemberId(100 + n), "b".into())));
+        let open = |RecoveredMember { group_id, member_id, kind, log }| {
+            let mut wal = Wal::open(dir.path(), group_id, member_id, kind, &log).expect("open WAL");
+            let hard_state = Some(HardState { term: 3, vote: 7, ..log.hard_state });
+            wal.write(&WalBatch { hard_state, ..WalBatch::default() }).expect("write");
+            wal
+        };
+        let mut wals: Vec<Wal> = bootstrap_members(&"a".into(), &topology).into_iter().map(open).collect();
+        let mut wal = wals.pop().expect("the data member");
+        for index in 2..6 {
+            let entry = Entry { index, term: 1, data: "payload".into(), ..Entry::default() };
+            wal.write(&WalBatch { entries: vec![entry], ..WalBatch::default() }).expect("write");
+            wal.prepare_acks(policy).expect("write");
+        }
+        NodeDir { dir, wal }
+    }
+
+    fn segment(&self) -> PathBuf {
+        self.wal.segments.last().expect("active segment").path.clone()
+    }
+
+    fn load(&self, integrity: DiskIntegrity) -> io::Result<MemberLog> {
+        let members = load_members(self.dir.path(), integrity)?;
+        Ok(members.into_iter().find(|member| member.kind == MemberKind::Data).expect("a data member").log)
+    }
+}
+
+fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(path).expect("read file");
+    change(&mut bytes);
+    fs::write(path, bytes).expect("write file");
+}
+
+#[test]
+fn any_flipped_bit_in_the_only_copy_stops_the_node() {
+    let node = NodeDir::new(1, FsyncPolicy::EverySecond);
+    let member_dir = &node.wal.member_dir;
+    for path in [node.segment(), member_dir.join("state"), member_dir.join("snapshot")] {
+        let original = fs::read(&path).expect("read file");
+        // Without its line break, the last header looks like an interrupted write.
+        let last_line_break = original.iter().rposition(|byte| *byte == b'\n');
+        for pos in (0..original.len()).filter(|pos| Some(*pos) != last_line_break) {
+            edit(&path, |bytes| bytes[pos] ^= 1);
+            let error = node.load(DiskIntegrity::Intact).expect_err(&format!("{path:?} at {pos}"));
+            assert!(error.to_string().starts_with(&path.display().to_string()), "{error}");
+            edit(&path, |bytes| bytes[pos] ^= 1);
+        }
+        assert_eq!(fs::read(&path).expect("read file"), original);
+    }
+    assert_eq!(node.load(DiskIntegrity::Intact).expect("intact files").last_id().index, LogIndex(5));
+}
+
+#[test]
+fn corrupt_log_is_set_aside_if_the_shard_has_another_data_member() {
+    let node = NodeDir::new(2, FsyncPolicy::EverySecond);
+    edit(&node.segment(), |bytes| bytes[10] ^= 1);
+    let damaged = fs::read(node.segment()).expect("read file");
+    // The second start must still know that the log is incomplete.
+    for _ in 0..2 {
+        let log = node.load(DiskIntegrity::Intact).expect("repairable");
+        assert!(log.lost_tail && log.was_discarded && log.last_id() == LogId::default());
+        assert_eq!((log.hard_state.term, log.hard_state.vote), (3, 7));
+    }
+    let kept = node.dir.path().join("corrupt.1").join(node.segment().file_name().expect("a file name"));
+    assert_eq!(fs::read(kept).expect("the segment is kept"), damaged);
+}
+
+#[test]
+fn damage_after_power_loss_is_a_torn_tail_only_if_it_was_not_fsynced() {
+    for (policy, is_torn) in [(FsyncPolicy::EverySecond, true), (FsyncPolicy::Always, false)] {
+        let node = NodeDir::new(1, policy);
+        edit(&node.segment(), |bytes| {
+            let middle = bytes.len() / 2 - 10;
+            bytes[middle..middle + 5].fill(0)
+        });
+        let loaded = node.load(DiskIntegrity::PowerLoss).map(|log| (log.last_id().index.0, log.lost_tail));
+        assert_eq!(loaded.ok(), is_torn.then_some((2, true)), "{policy:?}");
+    }
+}
+
+#[test]
+fn power_loss_under_fsync_always_loses_no_acknowledged_entry() {
+    let lost_tail = |node: &NodeDir| node.load(DiskIntegrity::PowerLoss).expect("load members").lost_tail;
+    let mut node = NodeDir::new(2, FsyncPolicy::Always);
+    assert!(!lost_tail(&node));
+    edit(&node.segment(), |bytes| bytes.extend(b"#RAFT:entry 1\0\0\0"));
+    assert!(!lost_tail(&node), "an interrupted write was not acknowledged");
+    node.wal.prepare_acks(FsyncPolicy::EverySecond).expect("write");
+    assert!(lost_tail(&node));
+}
+
+#[test]
+fn missing_segment_is_corruption() {
+    for missing in 0..2 {
+        let mut node = NodeDir::new(1, FsyncPolicy::EverySecond);
+        for index in 6..8 {
+            // Reaching the size limit starts a new segment.
+            node.wal.size = SEGMENT_BYTES;
+            node.wal.write(&entries(index..index + 1)).expect("write");
+        }
+        assert_eq!((node.wal.segments.len(), node.load(DiskIntegrity::Intact).is_ok()), (3, true));
+        fs::remove_file(&node.wal.segments[missing].path).expect("remove segment");
+        let error = node.load(DiskIntegrity::Intact).expect_err("a gap").to_string();
+        assert!(error.contains("before this segment are missing") && node.segment().exists(), "{error}");
+    }
+}
+
+#[test]
+fn rdb_file_is_verified_unless_it_has_no_checksum() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let path = dir.path().join("saved.rdb");
+    let is_valid = |parts: &[&[u8]]| {
+        fs::write(&path, parts.concat()).expect("write");
+        read_rdb_file(&path, |_| Ok(())).is_ok()
+    };
+    let checksum = crc64(b"REDIS0012\xff").to_le_bytes();
+    assert!(is_valid(&[b"REDIS0012\xff", &checksum]) && is_valid(&[b"REDIS0012\xff", &[0; 8]]));
+    assert!(!is_valid(&[b"REDIS0013\xff", &checksum]) && !is_valid(&[&[0; 100]]) && !is_valid(&[]));
 }

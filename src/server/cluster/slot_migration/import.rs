@@ -10,7 +10,10 @@ use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
-use aikv_sys::log;
+use aikv_sys::{alloc, log};
+
+/// The share of `maxmemory` up to which an import may fill this node.
+const IMPORT_MEMORY_PERCENT: usize = 95;
 
 /// The target side of an atomic slot migration.
 pub(super) struct SlotImport {
@@ -78,6 +81,9 @@ impl Server {
         }
         let Some(mut import) = self.slot_migrations.import.take() else { return };
         if chunk.offset == import.received_offset {
+            if !chunk.bytes.is_empty() && !self.check_import_memory(&chunk) {
+                return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
+            }
             let errors = self.stats.counters.unexpected_error_replies;
             import.received_offset += chunk.bytes.len() as u64;
             import.input.feed(&chunk.bytes);
@@ -98,6 +104,22 @@ impl Server {
         self.send_import_ack(from, &chunk, ImportStatus::Received(import.received_offset));
         self.slot_migrations.import = Some(import);
         self.maybe_propose_cutover();
+    }
+
+    /// Returns true if a chunk of an import fits within `maxmemory`, and logs the reason if not.
+    /// An import never evicts keys, and leaves some memory for the writes to this node's own slots.
+    fn check_import_memory(&self, chunk: &MigrationChunk) -> bool {
+        let maxmemory = self.config.maxmemory as usize;
+        let needed = (alloc::used_memory() + chunk.bytes.len()).saturating_sub(self.uncounted_bytes());
+        let fits = maxmemory == 0 || needed <= maxmemory / 100 * IMPORT_MEMORY_PERCENT;
+        if !fits {
+            log::error!(
+                "Rejecting slot migration {:040x}: the keys would fill more than {IMPORT_MEMORY_PERCENT}% of \
+                 maxmemory ({maxmemory} bytes). Raise maxmemory on this node or migrate fewer slots",
+                chunk.migration_id
+            );
+        }
+        fits
     }
 
     /// Proposes `BeginImport` and buffers chunks until it is applied. Imported keys are deleted if the

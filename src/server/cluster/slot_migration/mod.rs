@@ -25,6 +25,7 @@ use crate::keyspace::change_log::KeyspaceChange;
 use crate::resp::OwnedArgs;
 use crate::server::Server;
 use aikv_cluster::ids::{MigrationId, ProposalId};
+use aikv_cluster::topology::slot_migration::SlotMigration;
 use aikv_cluster::topology::{TopologyChange, TopologyError};
 use import::SlotImport;
 use state::SlotMigrationState;
@@ -60,6 +61,20 @@ impl Server {
         self.keyspace.set_invisible_slots(&cluster.invisible_slots());
         for (from, chunk) in std::mem::take(&mut self.slot_migrations.early_chunks) {
             self.handle_import_chunk(&from, chunk);
+        }
+    }
+
+    /// Proposes the end time of the migrations that have just failed, if this node is one of their primaries.
+    pub(super) fn record_failed_migrations(&mut self) {
+        let time = self.time.now.unix();
+        let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.is_primary()) else { return };
+        let is_local = |migration: &&SlotMigration| {
+            [&migration.source, &migration.target].iter().any(|end| Some(end.shard_id) == cluster.shard_id())
+        };
+        let failed = cluster.topology().migrations.iter().filter(|migration| migration.needs_end_time());
+        let migration_ids: Vec<MigrationId> = failed.filter(is_local).map(|migration| migration.id).collect();
+        if !migration_ids.is_empty() {
+            cluster.propose(TopologyChange::CancelMigrations { migration_ids, time });
         }
     }
 

@@ -144,6 +144,11 @@ impl ClusterState {
         self.topology.primary_of(self.shard_id?)
     }
 
+    /// Returns true if the recorded primary of this node's shard has the `fail` flag.
+    pub(crate) fn has_failed_primary(&self) -> bool {
+        self.recorded_primary().and_then(|id| self.topology.nodes.get(id)).is_some_and(|node| node.failed)
+    }
+
     /// Returns false if this node has lost contact with the metadata group.
     pub(crate) fn has_current_topology(&self) -> bool {
         !self.raft_status.is_topology_stale.load(Ordering::Relaxed)
@@ -196,6 +201,16 @@ impl ClusterState {
         }
         if no_failover != old_no_failover {
             self.propose(TopologyChange::SetNoFailover { node_id: self.my_id.clone(), no_failover });
+        }
+    }
+
+    /// Proposes this node's zone if it differs from the topology, in the way of [`ClusterState::announce`].
+    pub(super) fn announce_zone(&mut self, zone: &str) {
+        if self.topology.nodes.get(&self.my_id).is_some_and(|myself| myself.zone != zone)
+            && let Some(myself) = Arc::make_mut(&mut self.topology).nodes.get_mut(&self.my_id)
+        {
+            zone.clone_into(&mut myself.zone);
+            self.propose(TopologyChange::SetZone { node_id: self.my_id.clone(), zone: zone.to_owned() });
         }
     }
 
@@ -345,6 +360,14 @@ impl ClusterState {
     /// Queues a request for the Raft thread. The queue is flushed once per event loop iteration.
     pub fn send(&mut self, request: ClusterRequest) {
         self.outbox.push(request);
+    }
+
+    /// Asks the replicas to report their progress if a client has started to wait for them. Call this after
+    /// the client's writes have been submitted.
+    pub(super) fn request_replica_reports(&mut self) {
+        if self.shard.take_new_replica_wait() {
+            self.send(ClusterRequest::AwaitReplicas);
+        }
     }
 
     /// Takes all queued requests for the Raft thread.

@@ -28,6 +28,8 @@ pub struct ShardState {
     member_id: MemberId,
     role: ShardRole,
     has_uncommitted_writes: bool,
+    /// The primary stepped down before its last writes were committed, and their fate is still unknown.
+    has_unresolved_writes: bool,
     pending_promotion: Option<PendingPromotion>,
     leaderless_since: Option<MonoMs>,
     sink: Option<SinkId>,
@@ -36,6 +38,8 @@ pub struct ShardState {
     apply_queue: VecDeque<ApplyTask>,
     /// Index of the last applied Raft entry. `None` if the data has changed by other means since then.
     applied_index: Option<LogIndex>,
+    /// A client has blocked in WAIT or WAITAOF during this iteration.
+    has_new_replica_wait: bool,
 }
 
 impl ShardState {
@@ -45,12 +49,14 @@ impl ShardState {
             member_id,
             role: ShardRole::Replica,
             has_uncommitted_writes: false,
+            has_unresolved_writes: false,
             pending_promotion: None,
             leaderless_since: None,
             sink: None,
             term_start_offset: ReplOffset(0),
             apply_queue: VecDeque::new(),
             applied_index: None,
+            has_new_replica_wait: false,
         }
     }
 
@@ -115,6 +121,7 @@ impl ShardState {
         self.role = ShardRole::Primary { term };
         self.leaderless_since = None;
         self.has_uncommitted_writes = false;
+        self.has_unresolved_writes = false;
     }
 
     /// Stops serving while leadership is transferred.
@@ -147,6 +154,25 @@ impl ShardState {
     #[inline]
     pub(crate) fn has_uncommitted_writes(&self) -> bool {
         self.has_uncommitted_writes
+    }
+
+    pub(crate) fn mark_unresolved_writes(&mut self) {
+        self.has_unresolved_writes = true;
+    }
+
+    /// Returns true if this former primary is known to hold writes that may be undone. Unlike a read of a
+    /// key, a command such as KEYS or FUNCTION LIST cannot be redirected, so it is rejected in this case.
+    pub(crate) fn has_unresolved_writes(&self) -> bool {
+        self.has_unresolved_writes
+    }
+
+    /// Records that a client has blocked until replicas have applied its writes.
+    pub(crate) fn record_replica_wait(&mut self) {
+        self.has_new_replica_wait = true;
+    }
+
+    pub(super) fn take_new_replica_wait(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_replica_wait)
     }
 
     // ---- elections ----
@@ -185,6 +211,7 @@ impl ShardState {
     pub(crate) fn record_applied(&mut self, index: LogIndex) {
         self.applied_index = Some(index);
         self.has_uncommitted_writes = false;
+        self.has_unresolved_writes = false;
     }
 
     /// Returns the index of the last applied entry, or `None` if this node has executed writes since then.

@@ -11,7 +11,7 @@ use crate::config::PrimaryAddress;
 use crate::server::ServerCtx;
 use crate::server::environment::NetOp;
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
-use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode};
+use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverWait};
 use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
 use aikv_cluster::wal::ResetMode;
 use aikv_sys::util::num;
@@ -220,32 +220,37 @@ pub(super) fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     propose(ctx, TopologyChange::AddReplica { node_id: my_id, primary_id: primary, member_id })
 }
 
+/// CLUSTER FAILOVER: blocks the client until this node is the primary or the attempt has failed.
 pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let has_option = |option: &str| ctx.args.len() == 3 && is_keyword(ctx.args.get(2), option);
+    let (is_forced, is_takeover) = (has_option("force"), has_option("takeover"));
     let can_block = !ctx.server.unit.deny_blocking;
     let cluster = ctx.server.cluster.as_mut().ok_or(DISABLED)?;
-    let mode = match ctx.args.try_get(2) {
-        None => FailoverMode::Graceful,
-        Some(arg) if is_keyword(arg, "force") => FailoverMode::Force,
-        // TAKEOVER is also allowed on a primary, because the operator may need to run it there to restore the
-        // quorum of the metadata group.
-        Some(arg) if is_keyword(arg, "takeover") => {
-            if !can_block {
-                return Err(CmdError::new(
-                    "ERR CLUSTER FAILOVER TAKEOVER is not allowed inside a transaction",
-                ));
-            }
-            FailoverMode::Takeover(cluster.proposals.add(ctx.client.id))
-        }
-        Some(_) => return Err(error::SYNTAX),
-    };
-    if cluster.is_primary() && matches!(mode, FailoverMode::Graceful | FailoverMode::Force) {
-        return Err(CmdError::new("ERR You should send CLUSTER FAILOVER to a replica"));
+    if ctx.args.len() > 3 {
+        return Err(error::wrong_subcommand(&ctx.args));
     }
-    cluster.send(ClusterRequest::Failover(mode));
-    match mode {
-        FailoverMode::Takeover(_) => ctx.server.blocked.block(ctx.client, BlockReason::Cluster),
-        _ => ctx.client.reply.ok(),
+    if ctx.args.len() == 3 && !is_forced && !is_takeover {
+        return Err(error::SYNTAX);
     }
+    // TAKEOVER is also allowed on a primary, because the operator may need to run it there to restore the
+    // quorum of the metadata group.
+    if cluster.is_primary() && !is_takeover {
+        return Err(TopologyError::AlreadyPrimary.into());
+    }
+    if cluster.has_failed_primary() && !is_forced && !is_takeover {
+        return Err(CmdError::new("ERR Master is down or failed, please use CLUSTER FAILOVER FORCE"));
+    }
+    if !can_block {
+        return Err(CmdError::new("ERR CLUSTER FAILOVER is not allowed inside a transaction"));
+    }
+    let proposal_id = cluster.proposals.add(ctx.client.id);
+    let timeout_us = u64::from(ctx.server.config.cluster_manual_failover_timeout) * 1000;
+    cluster.send(ClusterRequest::Failover(if is_takeover {
+        FailoverMode::Takeover(proposal_id)
+    } else {
+        FailoverMode::Elect(FailoverWait { proposal_id, timeout_us })
+    }));
+    ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
 }
 

@@ -8,7 +8,7 @@ use crate::server::cluster::state::ClusterState;
 use crate::stats::histogram::Durations;
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, node_name};
 use aikv_cluster::ids::GroupId;
-use aikv_cluster::topology::Topology;
+use aikv_cluster::topology::{FailureRisk, Topology};
 use std::fmt::Display;
 use std::sync::atomic::Ordering;
 
@@ -54,6 +54,23 @@ fn member_line(topology: &Topology, member: &MemberHealth) -> String {
     format!("  {} {address} {kind} {state}{progress}\n", member.node_id)
 }
 
+/// Returns one line for each zone or host whose loss would stop a group, and one if zones are unknown.
+fn risk_lines(topology: &Topology) -> Vec<String> {
+    let line = |risk: FailureRisk| {
+        let meta = risk.stops_meta_group.then_some(GroupId::INITIAL_META);
+        let ids = meta.into_iter().chain(risk.shards.iter().map(|id| id.group_id()));
+        let labels: Vec<String> = ids.map(group_label).collect();
+        format!("risk: the loss of {} would stop {}\n", risk.domain, labels.join(", "))
+    };
+    let mut lines: Vec<String> = topology.failure_risks().into_iter().map(line).collect();
+    if let count @ 1.. = topology.nodes_without_zone() {
+        lines.push(format!(
+            "risk: cluster-zone is not set on {count} nodes, so zones are not checked for them\n"
+        ));
+    }
+    lines
+}
+
 pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let (topology, health) = (cluster.topology(), cluster.raft_status.health());
@@ -63,6 +80,7 @@ pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
         text.extend(group.waiting_for.iter().map(|cause| format!("  waiting for {cause}\n")));
         text.extend(group.members.iter().map(|member| member_line(topology, member)));
     }
+    text.extend(risk_lines(topology));
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
@@ -101,6 +119,8 @@ pub(crate) fn info_fields(cluster: &ClusterState, add: &mut dyn FnMut(&str, &dyn
     add("raft_commit_latency_usec", &percentiles(&stats.commits));
     add("raft_wal_fsync_usec", &percentiles(&stats.wal_fsyncs));
     add("raft_failed_nodes", &cluster.failed_node_count());
+    add("raft_critical_domains", &cluster.topology().failure_risks().len());
+    add("raft_nodes_without_zone", &cluster.topology().nodes_without_zone());
     for (index, (id, group)) in groups(&health).enumerate() {
         add(&format!("raft_group{index}"), &group_summary(cluster.topology(), id, group).join(","));
     }

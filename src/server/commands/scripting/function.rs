@@ -24,6 +24,9 @@ const LOAD_TIMEOUT_MS: u64 = 500;
 const SUBCOMMAND: Spec =
     Spec { flags: Flags::NOSCRIPT, acl: Acl::SCRIPTING, group: "scripting", since: "7.0.0", ..SPEC };
 
+/// Flags of the subcommands that return libraries. Their replies wait until those libraries are durable.
+const READS_LIBRARIES: Flags = Flags::NOSCRIPT.with(Flags::REVEALS_DATA);
+
 /// Base spec for subcommands that modify libraries.
 const WRITE_SUBCOMMAND: Spec =
     Spec { flags: Flags::NOSCRIPT.with(Flags::WRITE), tips: TO_ALL_SHARDS, ..SUBCOMMAND };
@@ -76,6 +79,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "function|dump",
             arity: 2,
+            flags: READS_LIBRARIES,
             summary: "Returns all libraries serialized for FUNCTION RESTORE.",
             complexity: "O(N) where N is the number of functions",
             ..SUBCOMMAND
@@ -118,6 +122,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "function|list",
             arity: -2,
+            flags: READS_LIBRARIES,
             summary: "Returns the libraries and their functions.",
             complexity: "O(N) where N is the number of functions",
             usage: "[LIBRARYNAME library-name-pattern] [WITHCODE]",

@@ -1,0 +1,111 @@
+//! Prompt delivery of a shard's commit index to its replicas, and their reports for `WAIT`.
+//!
+//! Under load, each append carries the commit index of the earlier ones. The last write of a burst has no
+//! such successor, so the leader sends a commit notice. The notice names the committed entry by term and
+//! index. A replica that has this entry also has all earlier ones (Raft paper, section 5.3), so the notice is
+//! valid whatever the replica has acknowledged. A lost notice or report is replaced by the next heartbeat.
+
+use super::{GroupReady, LogId, MemberKind, MessageBody, RaftGroup};
+use crate::ids::LogIndex;
+
+/// A shard that commits more often than this in one tick counts as loaded, and sends no notices.
+const MAX_IDLE_COMMITS_PER_TICK: u32 = 8;
+
+/// The leader's record of the notices in its term.
+#[derive(Default)]
+pub struct SentNotices {
+    /// The commit index when it was last checked.
+    seen_commit: LogIndex,
+    /// The commit index in the last notice or in the last heartbeat that replaced one.
+    announced_commit: LogIndex,
+    commits_this_tick: u32,
+    commits_last_tick: u32,
+    /// A client waits until replicas have applied the log up to this index.
+    awaited_index: LogIndex,
+    /// The commit index in the last notice that requested a report.
+    requested_index: LogIndex,
+}
+
+impl SentNotices {
+    /// Starts a new tick. Returns true if `committed` was not announced yet, so that a heartbeat must do it.
+    pub fn start_tick(&mut self, committed: LogIndex) -> bool {
+        self.commits_last_tick = std::mem::take(&mut self.commits_this_tick);
+        committed > std::mem::replace(&mut self.announced_commit, committed)
+    }
+}
+
+/// A replica's record of the notices that it has received.
+#[derive(Default)]
+pub struct ReceivedNotices {
+    /// The newest entry known to be committed. A notice can overtake the append that carries its entry.
+    committed: LogId,
+    /// The leader wants reports until the log is applied up to this index.
+    requested_index: LogIndex,
+    /// The applied index in the last report.
+    reported_index: LogIndex,
+}
+
+impl RaftGroup {
+    /// Makes the replicas report as soon as they have applied the entries that the log now has.
+    pub fn request_apply_reports(&mut self) {
+        let last_index = self.last_index();
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.notices.awaited_index = last_index;
+        }
+    }
+
+    /// Sends a notice to each replica if the shard has become idle or a client waits for the replicas.
+    pub(super) fn send_commit_notices(&mut self, out: &mut GroupReady) {
+        let (index, last_index) = (self.commit_index(), self.last_index());
+        let Some(leader_state) = &mut self.leader_state else { return };
+        if self.kind != MemberKind::Data || index < leader_state.first_index {
+            return;
+        }
+        let sent = &mut leader_state.notices;
+        sent.commits_this_tick += u32::from(index > std::mem::replace(&mut sent.seen_commit, index));
+        let is_loaded = sent.commits_this_tick.max(sent.commits_last_tick) > MAX_IDLE_COMMITS_PER_TICK;
+        let wants_report = sent.requested_index < sent.awaited_index.min(index);
+        if wants_report {
+            sent.requested_index = index;
+        } else if is_loaded || index < last_index || index <= sent.announced_commit {
+            return;
+        }
+        sent.announced_commit = index;
+        let committed = LogId { term: leader_state.term, index };
+        let others = self.membership.all_ids().into_iter().filter(|id| *id != self.id);
+        for id in others.filter(|id| !self.membership.is_witness(*id)) {
+            out.messages.push(self.envelope_to(id, MessageBody::CommitNotice { committed, wants_report }));
+        }
+    }
+
+    pub(super) fn on_commit_notice(&mut self, committed: LogId, wants_report: bool) {
+        if committed >= self.notices.committed {
+            self.notices.committed = committed;
+        }
+        if wants_report {
+            self.notices.requested_index = committed.index;
+            self.notices.reported_index = LogIndex::ZERO;
+        }
+    }
+
+    /// Advances the commit index to the noticed entry once the log has it. As with a heartbeat, only the
+    /// leader of the current term is trusted.
+    pub(super) fn commit_noticed_entries(&mut self) {
+        let LogId { term, index } = self.notices.committed;
+        if term == self.term() && !self.is_leader() && self.recovery.is_none() {
+            self.raft.raft.raft_log.maybe_commit(index.0, term.0);
+        }
+    }
+
+    /// Reports progress to the leader while it waits for this replica.
+    pub(super) fn send_apply_report(&mut self, out: &mut GroupReady) {
+        let ReceivedNotices { requested_index, reported_index, .. } = self.notices;
+        let applied = self.apply_state.readable_index();
+        if reported_index < requested_index.min(applied)
+            && let Some(leader) = self.leader_id().filter(|id| *id != self.id)
+        {
+            self.notices.reported_index = applied;
+            out.messages.push(self.envelope_to(leader, MessageBody::ApplyReport));
+        }
+    }
+}

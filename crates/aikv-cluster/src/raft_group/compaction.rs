@@ -1,0 +1,115 @@
+//! When a member takes a snapshot, and how much of its log it keeps afterward (Raft paper, section 7).
+
+use super::safety_rules::SafetyRule;
+use super::{GroupReady, GroupSnapshot, LogId, MemberKind, RaftGroup, WalBatch};
+use crate::ids::{LogIndex, MemberId};
+use raft::eraftpb::Entry;
+use raft::{Progress, ProgressState};
+use std::sync::Arc;
+
+/// The log grows to this multiple of the last snapshot's size before the next snapshot. Snapshots then add
+/// half a byte to each logged byte if the dataset keeps its size, and 1.5 bytes if every write enlarges it.
+const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
+
+/// The size of a run of log entries.
+#[derive(Clone, Copy)]
+pub(super) struct LogSize {
+    pub bytes: u64,
+    pub entries: u64,
+}
+
+impl RaftGroup {
+    /// Returns the amount of log that triggers a snapshot, by either measure.
+    ///
+    /// Payloads are offloaded to the WAL, but every entry keeps a descriptor in memory. The limit on entries
+    /// bounds that memory to half of the snapshot's size, or to `max_pending_bytes` if that is more.
+    pub(super) fn snapshot_interval(&self) -> LogSize {
+        let memory_bytes = (self.snapshot_bytes / 2).max(self.config.max_pending_bytes);
+        LogSize {
+            bytes: (LOG_TO_SNAPSHOT_RATIO * self.snapshot_bytes).max(self.config.snapshot_threshold_bytes),
+            entries: memory_bytes / size_of::<Entry>() as u64,
+        }
+    }
+
+    /// Stops sending the snapshot with this `data`, because its file is missing or corrupt. The next follower
+    /// that needs a snapshot triggers a new one.
+    pub fn reject_snapshot(&mut self, data: &[u8]) {
+        if self.log().snapshot.data == data {
+            self.raft.mut_store().is_snapshot_corrupt = true;
+        }
+    }
+
+    /// Makes `snapshot` the current snapshot and compacts the log up to `index`, but not past the applied
+    /// index.
+    pub(super) fn compact(&mut self, index: LogIndex, snapshot: Arc<GroupSnapshot>, out: &mut GroupReady) {
+        let compact_index = index.min(self.reported_applied_index());
+        self.raft.mut_store().is_snapshot_corrupt = false;
+        let log = &mut self.raft.mut_store().log;
+        log.snapshot = Arc::clone(&snapshot);
+        log.compact(compact_index);
+        self.membership.compact(snapshot.last_included.index);
+        out.wal_batches.push(WalBatch { snapshot: Some(snapshot), compact_index, ..WalBatch::default() });
+    }
+
+    /// Returns the first index to retain when a snapshot covers the log up to `index`.
+    ///
+    /// Some entries are always kept for members that lag slightly. A leader also keeps the entries that
+    /// reachable members still need. In particular, it keeps the entries that follow a snapshot being
+    /// transferred, because that snapshot would otherwise be obsolete on arrival. These extra entries are
+    /// limited to the size of a snapshot or `max_witness_log_bytes`, whichever is larger.
+    pub(super) fn first_retained_index(&self, index: LogIndex) -> LogIndex {
+        let baseline = index.saturating_sub(self.config.retained_entries) + 1;
+        let baseline =
+            baseline.max(self.log().first_index_within(index, self.config.snapshot_threshold_bytes / 2));
+        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
+        let next_needed = |(id, progress): (&u64, &Progress)| {
+            let id = MemberId(*id);
+            let is_reachable = id != self.id && self.membership.last_seen_tick(id) >= since;
+            let next = match progress.state {
+                ProgressState::Snapshot => progress.pending_snapshot + 1,
+                ProgressState::Probe => progress.next_idx,
+                ProgressState::Replicate => progress.matched + 1,
+            };
+            is_reachable.then_some(LogIndex(next))
+        };
+        let min_needed = self.raft.raft.prs().iter().filter_map(next_needed).min();
+        let limit =
+            self.log().first_index_within(index, self.config.max_witness_log_bytes.max(self.snapshot_bytes));
+        min_needed.filter(|_| self.is_leader()).map_or(baseline, |first| baseline.min(first.max(limit)))
+    }
+
+    /// Compacts a witness's log up to the index that every data member has in a snapshot, or further if the
+    /// log exceeds `max_witness_log_bytes`. A witness's snapshot holds only a log ID and the membership.
+    pub(super) fn compact_witness_log(&mut self, out: &mut GroupReady) {
+        const MIN_COMPACTION_ENTRIES: u64 = 16;
+        if self.kind != MemberKind::Witness {
+            return;
+        }
+        let applied = self.reported_applied_index();
+        let index = if self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
+            // Each compaction starts a new WAL segment, so free an extra eighth to make it infrequent.
+            let max_bytes = self.config.max_witness_log_bytes;
+            let keep_bytes = if self.log().bytes_after(LogIndex::ZERO) > max_bytes {
+                max_bytes - max_bytes / 8
+            } else {
+                max_bytes
+            };
+            // Keep the last entries even if one of them alone exceeds the limit.
+            let too_old = self.log().first_index_within(applied, keep_bytes).saturating_sub(2);
+            (self.first_retained_index(self.min_snapshot_index) - 1).max(too_old).min(applied)
+        } else {
+            applied
+        };
+        if index <= self.log().base.index + MIN_COMPACTION_ENTRIES || applied != self.applied_index {
+            return;
+        }
+        let Some(term) = self.log().term_of(applied) else { return };
+        let last_included = LogId { term, index: applied };
+        let snapshot = GroupSnapshot {
+            last_included,
+            conf_state: self.membership.current().clone(),
+            data: bytes::Bytes::new(),
+        };
+        self.compact(index, Arc::new(snapshot), out);
+    }
+}

@@ -1,0 +1,177 @@
+//! Tests of the limits on a member's snapshots, queues and messages.
+
+use super::tests::{append, deliver, single_member, witness};
+use crate::ids::{LogIndex, MemberId};
+use crate::raft_group::safety_rules::SafetyRules;
+use crate::raft_group::{
+    ApplyResult, ApplyTask, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, RaftConfig,
+    RaftGroup, RaftMessage,
+};
+
+/// A group whose members exchange messages, write and apply without delay. Member 1 is the primary.
+struct InstantGroup {
+    members: Vec<RaftGroup>,
+    end_offset: u64,
+    /// The number of commit notices and apply reports so far.
+    extra_messages: usize,
+    /// The last index that each state machine has applied.
+    applied: Vec<LogIndex>,
+    /// Member 2 is running a long command, and its reports wait here.
+    delayed: Option<Vec<ApplyResult>>,
+}
+
+fn data_member(id: u64, log: MemberLog, config: RaftConfig) -> RaftGroup {
+    let (id, kind, rules) = (MemberId(id), MemberKind::Data, SafetyRules::default());
+    RaftGroup::new(GroupParams { id, kind, log, incarnation: 1, config, rules, seed: 1 })
+}
+
+impl InstantGroup {
+    fn new() -> InstantGroup {
+        let log = MemberLog::bootstrap(&[MemberId(1), MemberId(2)]);
+        let members = [1, 2].map(|id| data_member(id, log.clone(), RaftConfig::default())).into();
+        let applied = vec![LogIndex::ZERO; 2];
+        let mut group = InstantGroup { members, end_offset: 0, extra_messages: 0, applied, delayed: None };
+        group.run(1, |_, _| {});
+        group.run(0, |member, _| member.campaign());
+        assert!(group.members[0].is_serving());
+        group
+    }
+
+    /// Runs `action` on a member, and then everything that follows from it.
+    fn run(&mut self, idx: usize, action: impl FnOnce(&mut RaftGroup, &mut GroupReady)) {
+        let mut out = GroupReady::default();
+        action(&mut self.members[idx], &mut out);
+        self.members[idx].handle_ready(0, &mut out);
+        self.dispatch(idx, out);
+    }
+
+    fn dispatch(&mut self, idx: usize, out: GroupReady) {
+        for batch in out.wal_batches {
+            self.run(idx, |member, out| member.on_persisted(batch.ready_number, out));
+            batch.messages.into_iter().for_each(|message| self.send(message));
+        }
+        out.messages.into_iter().for_each(|message| self.send(message));
+        for task in out.apply_tasks {
+            let result = match task {
+                ApplyTask::LoadSnapshot(_) => ApplyResult::SnapshotLoaded,
+                ApplyTask::BecomePrimary(term) => ApplyResult::BecamePrimary(term),
+                ApplyTask::Apply { last_index, .. } => {
+                    self.applied[idx] = self.applied[idx].max(last_index);
+                    ApplyResult::Applied(last_index)
+                }
+                _ => continue,
+            };
+            match self.delayed.as_mut().filter(|_| idx == 1) {
+                Some(delayed) => delayed.push(result),
+                None => self.run(idx, |member, out| member.on_apply_result(result, out)),
+            }
+        }
+    }
+
+    fn send(&mut self, message: RaftMessage) {
+        let is_extra = matches!(message.body, MessageBody::CommitNotice { .. } | MessageBody::ApplyReport);
+        self.extra_messages += usize::from(is_extra);
+        self.run(message.to.0 as usize - 1, |member, out| member.step(message, out));
+    }
+
+    fn write(&mut self) {
+        self.end_offset += 1;
+        let (term, end_offset) = (self.members[0].term(), self.end_offset);
+        let executed = ApplyResult::Executed { term, commands: "x".into(), end_offset };
+        self.run(0, |member, out| member.on_apply_result(executed, out));
+    }
+
+    fn tick(&mut self) {
+        self.run(0, |member, out| member.tick(0, out));
+    }
+
+    fn acked_offset(&self) -> Option<u64> {
+        self.members[0].followers()[0].acked_offset
+    }
+}
+
+#[test]
+fn replica_applies_without_a_tick_when_idle_and_gets_no_notices_under_load() {
+    let mut group = InstantGroup::new();
+    group.write();
+    assert_eq!(group.applied[1], group.members[0].commit_index());
+    (0..20).for_each(|_| group.write());
+    let before_load = group.extra_messages;
+    for _ in 0..10 {
+        group.tick();
+        (0..20).for_each(|_| group.write());
+    }
+    assert_eq!(group.extra_messages, before_load);
+}
+
+#[test]
+fn replica_counts_for_wait_only_after_it_has_applied_the_write() {
+    let mut group = InstantGroup::new();
+    (0..20).for_each(|_| group.write());
+    group.delayed = Some(Vec::new());
+    group.write();
+    group.run(0, |member, _| member.request_apply_reports());
+    assert!(group.acked_offset() < Some(21));
+    for result in group.delayed.take().unwrap_or_default() {
+        group.run(1, |member, out| member.on_apply_result(result, out));
+    }
+    assert_eq!(group.acked_offset(), Some(21), "the report needs no tick, even under load");
+}
+
+#[test]
+fn stuck_state_machine_has_a_bounded_queue_and_log() {
+    let config = RaftConfig {
+        max_apply_queue_bytes: 5_000,
+        max_pending_bytes: 20_000,
+        snapshot_threshold_bytes: 20_000,
+        ..RaftConfig::default()
+    };
+    let mut group = data_member(3, MemberLog::bootstrap(&[MemberId(1), MemberId(3)]), config);
+    group.handle_ready(0, &mut GroupReady::default());
+    group.on_apply_result(ApplyResult::SnapshotLoaded, &mut GroupReady::default());
+    let offer = |group: &mut RaftGroup| {
+        let last = group.log().last_id();
+        let mut message = append(2, last.index.0 + 1, last.term.0, last.index.0 + 1);
+        message.entries[0].data = vec![b'x'; 1_000].into();
+        let out = deliver(group, message);
+        out.wal_batches
+            .iter()
+            .for_each(|batch| group.on_persisted(batch.ready_number, &mut GroupReady::default()));
+        out.apply_tasks.len()
+    };
+    assert_eq!((0..200).map(|_| offer(&mut group)).sum::<usize>(), 5);
+    let last = group.log().last_id().index;
+    assert!((40..50).contains(&last.0) && !group.is_ready_to_lead(), "{last}");
+    group.on_apply_result(ApplyResult::Applied(LogIndex(6)), &mut GroupReady::default());
+    assert_eq!((offer(&mut group), offer(&mut group), group.log().last_id().index), (1, 0, last + 1));
+}
+
+/// Returns the number of snapshots in three seconds, if each snapshot has `snapshot_bytes`.
+fn snapshot_count(snapshot_bytes: u64, max_pending_bytes: u64) -> u64 {
+    let mut sim = single_member(1);
+    sim.config.raft_config =
+        RaftConfig { snapshot_threshold_bytes: 300, max_pending_bytes, ..RaftConfig::default() };
+    sim.kill(0);
+    sim.boot(0);
+    sim.machines[0].group.as_mut().expect("the member is running").set_snapshot_bytes(snapshot_bytes);
+    sim.run_for(3_000_000);
+    sim.stats.snapshots
+}
+
+#[test]
+fn snapshot_interval_grows_with_the_snapshot_unless_entries_use_too_much_memory() {
+    let counts = [(0, u64::MAX), (20_000, u64::MAX), (20_000, 10_000)].map(|(a, b)| snapshot_count(a, b));
+    let [small, large, short_of_memory] = counts;
+    assert!(large > 0 && small > 3 * large && short_of_memory > large, "{counts:?}");
+}
+
+#[test]
+fn recovery_requests_back_off_without_a_leader() {
+    let mut log = witness(RaftConfig::default()).log().clone();
+    log.lost_tail = true;
+    let (mut group, mut out) = (data_member(3, log, RaftConfig::default()), GroupReady::default());
+    (0..1_000).for_each(|_| group.tick(0, &mut out));
+    let is_request = |message: &&RaftMessage| matches!(message.body, MessageBody::RecoveryRequest(_));
+    let rounds = out.messages.iter().filter(is_request).count() / 2;
+    assert!((25..35).contains(&rounds), "{rounds} rounds in ten seconds");
+}

@@ -1,0 +1,150 @@
+//! Loads the members of a node at startup, and decides what happens to one whose files are corrupt.
+//!
+//! A shard member that is not the only holder of the data starts with an empty log and recovers from the
+//! shard. Its files are moved aside, not deleted. In every other case the node stops and changes nothing.
+
+use super::member_files::MemberState;
+use super::replay::{ReplayedLog, TornTail, replay_member};
+use super::{is_rdb_file, member_dir_path, snapshot_data_path};
+use crate::ids::{GroupId, MemberId};
+use crate::multi_raft::{GroupMember, RecoveredMember, recover_topology};
+use crate::node_file::DiskIntegrity;
+use crate::raft_group::MemberKind;
+use aikv_sys::{file, log};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+/// The next step after corruption that makes the node's identity unusable.
+const REPLACE_NODE: &str = "Restore the node from a backup, or replace it with a new node; see \"Corrupt \
+                            files on a cluster node\" in docs/TROUBLESHOOTING.md";
+/// The next step after corruption of the only copy of a shard's data.
+const RESTORE_DATA: &str = "No other node has this shard's data. Restore the node from a backup, or keep the \
+                            writes before the damage; see \"Corrupt files on a cluster node\" in \
+                            docs/TROUBLESHOOTING.md";
+
+/// A member whose snapshot or WAL is corrupt.
+struct CorruptMember {
+    member: GroupMember,
+    state: MemberState,
+    cause: io::Error,
+}
+
+/// Loads all Raft members that are stored in the node directory, and removes torn tails from their WALs.
+///
+/// # Errors
+/// Fails if a file cannot be read, or is corrupt and no other node can replace it.
+pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<RecoveredMember>> {
+    let (mut members, mut torn_tails, mut corrupt_members) = (Vec::new(), Vec::new(), Vec::new());
+    for member in list_members(dir)? {
+        let GroupMember { group_id, member_id } = member;
+        let member_dir = member_dir_path(dir, group_id, member_id);
+        let state = MemberState::read(&member_dir).map_err(|error| with_advice(&error, REPLACE_NODE))?;
+        match replay_member(&member_dir, state, integrity) {
+            Ok(ReplayedLog { log, torn_tail }) => {
+                let state = MemberState { lost_tail: log.lost_tail, ..state };
+                torn_tails.extend(torn_tail.map(|tail| (tail, state)));
+                members.push(RecoveredMember { group_id, member_id, kind: state.kind, log });
+            }
+            Err(cause) if cause.kind() == ErrorKind::InvalidData => {
+                corrupt_members.push(CorruptMember { member, state, cause })
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    // Report the metadata member first, because the other checks need its topology.
+    corrupt_members.sort_by_key(|corrupt| corrupt.state.kind != MemberKind::Meta);
+    corrupt_members.iter().try_for_each(|corrupt| corrupt.check_repairable(&members))?;
+    torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(tail, *state))?;
+    for corrupt in corrupt_members {
+        let empty = corrupt.set_aside(dir, &members)?;
+        members.push(empty);
+    }
+    Ok(members)
+}
+
+/// Returns the members that have a directory with a state file.
+fn list_members(dir: &Path) -> io::Result<Vec<GroupMember>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    let parse = |entry: &fs::DirEntry| {
+        let name = entry.file_name();
+        let (group, member) = name.to_str()?.split_once('-')?;
+        let [group, member] = [group, member].map(|text| u64::from_str_radix(text, 16).ok());
+        Some(GroupMember { group_id: GroupId(group?), member_id: MemberId(member?) })
+    };
+    Ok(entries.iter().filter(|entry| entry.path().join("state").exists()).filter_map(parse).collect())
+}
+
+fn with_advice(error: &io::Error, advice: &str) -> io::Error {
+    io::Error::new(error.kind(), format!("{error}. {advice}"))
+}
+
+/// Truncates a segment, so that any later damage in it is recognized as corruption. The lost-tail flag is
+/// persisted first, because the torn tail is the only other evidence of the loss.
+fn remove_torn_tail(tail: &TornTail, state: MemberState) -> io::Result<()> {
+    let TornTail { path, offset } = tail;
+    log::warn!("Removing an incomplete write at offset {offset} of the Raft WAL segment {}", path.display());
+    state.store(file::directory_of(path))?;
+    file::truncate(&File::options().write(true).open(path)?, *offset)
+}
+
+impl CorruptMember {
+    /// Fails unless other nodes can replace this member's log.
+    fn check_repairable(&self, intact: &[RecoveredMember]) -> io::Result<()> {
+        match self.state.kind {
+            // Without its topology, a node cannot find the others.
+            MemberKind::Meta => Err(with_advice(&self.cause, REPLACE_NODE)),
+            MemberKind::Data if !self.has_other_data_member(intact) => {
+                Err(with_advice(&self.cause, RESTORE_DATA))
+            }
+            MemberKind::Data | MemberKind::Witness => Ok(()),
+        }
+    }
+
+    fn has_other_data_member(&self, intact: &[RecoveredMember]) -> bool {
+        let mut metas: Vec<_> = intact.iter().filter(|member| member.group_id.is_meta()).cloned().collect();
+        // The commit index on disk lags, and the last entry may be the one that added a replica.
+        metas.iter_mut().for_each(|meta| meta.log.hard_state.commit = meta.log.last_id().index.0);
+        let Some(topology) = recover_topology(&metas) else { return false };
+        let shard = self.member.group_id.shard_id().and_then(|shard_id| topology.shards.get(&shard_id));
+        shard.is_some_and(|shard| shard.members.keys().any(|id| *id != self.member.member_id))
+    }
+
+    /// Moves the member's snapshot and WAL to a new directory, and returns the member with an empty log. The
+    /// valid start of the log is not kept, because it may end in an outdated configuration.
+    fn set_aside(self, dir: &Path, intact: &[RecoveredMember]) -> io::Result<RecoveredMember> {
+        let GroupMember { group_id, member_id } = self.member;
+        let member_dir = member_dir_path(dir, group_id, member_id);
+        let state = MemberState { lost_tail: true, was_discarded: true, ..self.state };
+        state.store(&member_dir)?;
+        let target = create_corrupt_dir(dir)?;
+        let is_in_use =
+            |path: &Path| intact.iter().any(|member| snapshot_data_path(&member.log.snapshot.data) == path);
+        for entry in fs::read_dir(&member_dir)?.chain(fs::read_dir(dir)?) {
+            let entry = entry?;
+            let path = entry.path();
+            let is_log_file = path.starts_with(&member_dir) && path != member_dir && !path.ends_with("state");
+            if is_log_file || (state.kind == MemberKind::Data && is_rdb_file(&path) && !is_in_use(&path)) {
+                file::rename(&path, &target.join(entry.file_name()))?;
+            }
+        }
+        [&target, &member_dir, dir].into_iter().try_for_each(file::fsync_dir)?;
+        log::error!(
+            "{}. Fetching the log of shard {group_id:x} from its other nodes. The old files are in {}; \
+             delete that directory once this node has caught up",
+            self.cause,
+            target.display()
+        );
+        Ok(RecoveredMember { group_id, member_id, kind: state.kind, log: state.to_empty_log() })
+    }
+}
+
+/// Creates the directory `corrupt.<n>` with the first unused number.
+fn create_corrupt_dir(dir: &Path) -> io::Result<PathBuf> {
+    let mut paths = (1u64..).map(|number| dir.join(format!("corrupt.{number}")));
+    let path = paths.find(|path| !path.exists()).expect("the numbers do not end");
+    fs::create_dir(&path).map(|()| path)
+}

@@ -1,0 +1,200 @@
+//! The formats of a member's state file and snapshot file, and the check of the RDB file that a shard's
+//! snapshot refers to. A function that finds corruption returns an error of the kind `InvalidData`.
+
+use crate::ids::{MemberId, Term};
+use crate::raft_group::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
+use aikv_sys::file;
+use aikv_sys::util::checksum::{Crc64, crc64};
+use raft::eraftpb::ConfState;
+use std::fmt::Display;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// Size of the chunks in which an RDB file is read.
+const RDB_CHUNK_BYTES: usize = 256 * 1024;
+/// The end of an RDB file that was written with `rdbchecksum no`: the EOF opcode and a checksum of 0.
+const UNCHECKED_RDB_END: [u8; 9] = [0xff, 0, 0, 0, 0, 0, 0, 0, 0];
+
+/// When a member fsyncs the entries that it acknowledges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FsyncPolicy {
+    /// Before the acknowledgment (`appendfsync always`).
+    Always,
+    /// About a second later.
+    EverySecond,
+}
+
+/// The contents of a member's state file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct MemberState {
+    pub kind: MemberKind,
+    pub term: Term,
+    pub vote: Option<MemberId>,
+    /// See [`MemberLog::lost_tail`].
+    pub lost_tail: bool,
+    /// See [`MemberLog::was_discarded`].
+    pub was_discarded: bool,
+    /// The policy that holds for all acknowledgments so far.
+    pub policy: FsyncPolicy,
+}
+
+impl MemberState {
+    /// Returns the state of a member whose whole `log` is fsynced.
+    pub fn of(kind: MemberKind, log: &MemberLog) -> MemberState {
+        MemberState {
+            kind,
+            term: Term(log.hard_state.term),
+            vote: MemberId::from_raw(log.hard_state.vote),
+            lost_tail: log.lost_tail,
+            was_discarded: log.was_discarded,
+            policy: FsyncPolicy::Always,
+        }
+    }
+
+    /// Returns the state after `batch`.
+    pub fn after(mut self, batch: &WalBatch) -> MemberState {
+        if let Some(hard_state) = &batch.hard_state {
+            self.term = Term(hard_state.term);
+            self.vote = MemberId::from_raw(hard_state.vote);
+        }
+        self.lost_tail = batch.lost_tail.unwrap_or(self.lost_tail);
+        self.was_discarded &= self.lost_tail;
+        self
+    }
+
+    /// Returns a log with this state and without entries.
+    pub fn to_empty_log(self) -> MemberLog {
+        let mut log = MemberLog::default();
+        log.hard_state.term = self.term.0;
+        log.hard_state.vote = MemberId::to_raw(self.vote);
+        log.lost_tail = self.lost_tail;
+        log.was_discarded = self.was_discarded;
+        log
+    }
+
+    /// Atomically writes the state file.
+    pub fn store(self, member_dir: &Path) -> io::Result<()> {
+        let (kind, term, vote) = (kind_name(self.kind), self.term, MemberId::to_raw(self.vote));
+        let [lost_tail, was_discarded, always] =
+            [self.lost_tail, self.was_discarded, self.policy == FsyncPolicy::Always].map(u8::from);
+        let line = add_checksum(format!("{kind} {term} {vote} {lost_tail} {was_discarded} {always}"));
+        file::write_atomically(&member_dir.join("state"), line.as_bytes())
+    }
+
+    pub fn read(member_dir: &Path) -> io::Result<MemberState> {
+        let path = member_dir.join("state");
+        MemberState::decode(&fs::read(&path)?).ok_or_else(|| corrupt(&path, "the state file is corrupt"))
+    }
+
+    fn decode(line: &[u8]) -> Option<MemberState> {
+        let fields: Vec<&str> = strip_checksum(line)?.split(' ').collect();
+        let [name, term, vote, lost_tail, was_discarded, always] = fields[..] else { return None };
+        let kinds = [MemberKind::Data, MemberKind::Meta, MemberKind::Witness];
+        Some(MemberState {
+            kind: kinds.into_iter().find(|kind| kind_name(*kind) == name)?,
+            term: term.parse().ok()?,
+            vote: MemberId::from_raw(vote.parse().ok()?),
+            lost_tail: lost_tail == "1",
+            was_discarded: was_discarded == "1",
+            policy: if always == "1" { FsyncPolicy::Always } else { FsyncPolicy::EverySecond },
+        })
+    }
+}
+
+fn kind_name(kind: MemberKind) -> &'static str {
+    match kind {
+        MemberKind::Data => "data",
+        MemberKind::Meta => "meta",
+        MemberKind::Witness => "witness",
+    }
+}
+
+/// Returns the error for a corrupt or missing file.
+pub(super) fn corrupt(path: &Path, reason: impl Display) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("{}: {reason}", path.display()))
+}
+
+/// Ends a line with 32 bits of its checksum and CRLF.
+pub(super) fn add_checksum(line: String) -> String {
+    let end = format!(" {:x}\r\n", crc64(line.as_bytes()) as u32);
+    line + &end
+}
+
+/// The inverse of [`add_checksum`]. Returns `None` if the checksum does not match.
+pub(super) fn strip_checksum(line: &[u8]) -> Option<&str> {
+    let (text, checksum) = std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?.rsplit_once(' ')?;
+    (u32::from_str_radix(checksum, 16) == Ok(crc64(text.as_bytes()) as u32)).then_some(text)
+}
+
+// ---- snapshots ----
+
+pub(super) fn encode_snapshot(snapshot: &GroupSnapshot) -> Vec<u8> {
+    let GroupSnapshot { last_included: LogId { term, index }, conf_state, data } = snapshot;
+    let lists =
+        [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing, &conf_state.learners_next];
+    let members = lists.map(|ids| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",")).join(" ");
+    let auto_leave = u8::from(conf_state.auto_leave);
+    let header = add_checksum(format!("{index} {term} {members} {auto_leave} {}", crc64(data)));
+    [header.as_bytes(), data].concat()
+}
+
+/// Reads a snapshot file. A member that has none has the empty snapshot at index 0.
+pub(super) fn read_snapshot(path: &Path) -> io::Result<GroupSnapshot> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(GroupSnapshot::default()),
+        bytes => decode_snapshot(&bytes?).ok_or_else(|| corrupt(path, "the snapshot file is corrupt")),
+    }
+}
+
+fn decode_snapshot(bytes: &[u8]) -> Option<GroupSnapshot> {
+    let (line, data) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n')? + 1);
+    let fields: Vec<&str> = strip_checksum(line)?.split(' ').collect();
+    let [index, term, voters, learners, outgoing, next, auto_leave, checksum] = fields[..] else {
+        return None;
+    };
+    let ids = |field: &str| field.split(',').filter_map(|id| id.parse().ok()).collect::<Vec<u64>>();
+    let conf_state = ConfState {
+        voters: ids(voters),
+        learners: ids(learners),
+        voters_outgoing: ids(outgoing),
+        learners_next: ids(next),
+        auto_leave: auto_leave == "1",
+        ..ConfState::default()
+    };
+    let last_included = LogId { term: term.parse().ok()?, index: index.parse().ok()? };
+    (checksum.parse() == Ok(crc64(data))).then(|| GroupSnapshot {
+        last_included,
+        conf_state,
+        data: data.to_vec().into(),
+    })
+}
+
+/// Passes the contents of a snapshot's RDB file to `consume`, and verifies the checksum at its end.
+///
+/// # Errors
+/// Fails with the kind `InvalidData` if the file is missing or corrupt.
+pub fn read_rdb_file(path: &Path, mut consume: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    let mut rdb = match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Err(corrupt(path, "the snapshot's data file is missing"));
+        }
+        rdb => rdb?,
+    };
+    let (mut chunk, mut checksum, mut size) = (vec![0; RDB_CHUNK_BYTES], Crc64::new(), 0);
+    while let length @ 1.. = rdb.read(&mut chunk)? {
+        checksum.update(&chunk[..length]);
+        consume(&chunk[..length])?;
+        size += length as u64;
+    }
+    let mut end = [0; UNCHECKED_RDB_END.len()];
+    if let Some(offset) = size.checked_sub(end.len() as u64) {
+        rdb.read_exact_at(&mut end, offset)?;
+    }
+    // The CRC of any data followed by its own CRC is 0.
+    if end == UNCHECKED_RDB_END || (end[0] == UNCHECKED_RDB_END[0] && checksum.value() == 0) {
+        return Ok(());
+    }
+    Err(corrupt(path, "the snapshot's data file is corrupt"))
+}

@@ -1,0 +1,133 @@
+//! The format of WAL records: a header line, followed by the payload of an entry.
+//!
+//! ```text
+//! #RAFT:<type> <commit index> <index> <term> <length> <fsynced size> <payload checksum> <line checksum>
+//! ```
+
+use super::member_files::{add_checksum, strip_checksum};
+use crate::ids::LogIndex;
+use crate::raft_group::LogId;
+use aikv_sys::util::checksum::crc64;
+use raft::eraftpb::{Entry, EntryType};
+
+const PREFIX: &str = "#RAFT:";
+/// Upper bound on the length of a header line.
+const MAX_HEADER_BYTES: usize = 256;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RecordType {
+    Normal,
+    ConfChange,
+    /// Only updates the commit index.
+    Commit,
+}
+
+impl RecordType {
+    fn name(self) -> &'static str {
+        match self {
+            RecordType::Normal => "entry",
+            RecordType::ConfChange => "members",
+            RecordType::Commit => "commit",
+        }
+    }
+}
+
+/// The reason why the bytes at some offset are not a record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RecordError {
+    /// The bytes end before the record does.
+    Truncated,
+    /// A checksum does not match.
+    Invalid,
+}
+
+pub(super) struct RecordHeader {
+    pub record_type: RecordType,
+    pub commit: LogIndex,
+    pub log_id: LogId,
+    /// The size up to which the segment had been fsynced when this record was written. A power loss cannot
+    /// have damaged those bytes.
+    pub synced_size: u64,
+    length: usize,
+    checksum: u64,
+}
+
+/// A valid record at the start of a buffer.
+pub(super) struct Record<'a> {
+    pub header: RecordHeader,
+    pub payload: &'a [u8],
+    /// The size of the header line and the payload.
+    pub size: usize,
+}
+
+impl RecordHeader {
+    /// Creates the header for an entry, or for a commit record if there is none.
+    pub fn new(entry: Option<&Entry>, commit: LogIndex, synced_size: u64) -> RecordHeader {
+        let record_type = match entry.map(Entry::get_entry_type) {
+            Some(EntryType::EntryNormal) => RecordType::Normal,
+            Some(_) => RecordType::ConfChange,
+            None => RecordType::Commit,
+        };
+        let payload = entry.map_or(&[][..], |entry| &entry.data);
+        let log_id = entry.map(LogId::of).unwrap_or_default();
+        RecordHeader {
+            record_type,
+            commit,
+            log_id,
+            synced_size,
+            length: payload.len(),
+            checksum: crc64(payload),
+        }
+    }
+
+    pub fn encode(&self) -> String {
+        let RecordHeader {
+            record_type,
+            commit,
+            log_id: LogId { term, index },
+            synced_size,
+            length,
+            checksum,
+        } = self;
+        let name = record_type.name();
+        add_checksum(format!("{PREFIX}{name} {commit} {index} {term} {length} {synced_size} {checksum:x}"))
+    }
+
+    fn decode(line: &[u8]) -> Option<RecordHeader> {
+        let mut fields = strip_checksum(line)?.strip_prefix(PREFIX)?.split(' ');
+        let name = fields.next()?;
+        let types = [RecordType::Normal, RecordType::ConfChange, RecordType::Commit];
+        Some(RecordHeader {
+            record_type: types.into_iter().find(|record_type| record_type.name() == name)?,
+            commit: fields.next()?.parse().ok()?,
+            log_id: LogId { index: fields.next()?.parse().ok()?, term: fields.next()?.parse().ok()? },
+            length: fields.next()?.parse().ok()?,
+            synced_size: fields.next()?.parse().ok()?,
+            checksum: u64::from_str_radix(fields.next()?, 16).ok()?,
+        })
+    }
+}
+
+/// Reads the record at the start of `bytes`.
+pub(super) fn read_record(bytes: &[u8]) -> Result<Record<'_>, RecordError> {
+    let Some(line_end) = bytes.iter().take(MAX_HEADER_BYTES).position(|byte| *byte == b'\n') else {
+        return Err(if bytes.len() < MAX_HEADER_BYTES {
+            RecordError::Truncated
+        } else {
+            RecordError::Invalid
+        });
+    };
+    let (line, rest) = bytes.split_at(line_end + 1);
+    let header = RecordHeader::decode(line).ok_or(RecordError::Invalid)?;
+    let payload = rest.get(..header.length).ok_or(RecordError::Truncated)?;
+    if crc64(payload) != header.checksum {
+        return Err(RecordError::Invalid);
+    }
+    Ok(Record { header, payload, size: line.len() + payload.len() })
+}
+
+/// Returns the valid records that start anywhere in `bytes`, which may be damaged in between.
+pub(super) fn scan_records(bytes: &[u8]) -> impl Iterator<Item = Record<'_>> {
+    let starts = (0..bytes.len()).filter(|start| bytes[*start..].starts_with(PREFIX.as_bytes()));
+    starts.filter_map(|start| read_record(&bytes[start..]).ok())
+}

@@ -1,0 +1,178 @@
+//! Reads the files of one member, without changing them, and tells a torn tail from corruption.
+//!
+//! A crash can cut off the last record of the last segment. A power loss can also damage any part of that
+//! segment that had not been fsynced. Damage anywhere else is corruption, because it hit durable entries.
+
+use super::member_files::{FsyncPolicy, MemberState, corrupt, read_rdb_file, read_snapshot};
+use super::record::{Record, RecordError, RecordType, read_record, scan_records};
+use super::{OFFLOAD_BATCH_BYTES, Segment, list_segments, resolve_rdb_path};
+use crate::node_file::DiskIntegrity;
+use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog};
+use aikv_sys::mmap;
+use bytes::Bytes;
+use raft::eraftpb::{Entry, EntryType};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The end of a segment that a crash or a power loss left incomplete.
+pub(super) struct TornTail {
+    pub path: PathBuf,
+    /// The size of the valid part of the segment.
+    pub offset: u64,
+}
+
+/// The result of reading a member's files.
+pub(super) struct ReplayedLog {
+    pub log: MemberLog,
+    pub torn_tail: Option<TornTail>,
+}
+
+/// The contents of a segment.
+struct SegmentData {
+    bytes: Bytes,
+    is_mapped: bool,
+}
+
+/// Reads a member's snapshot and replays its WAL.
+///
+/// # Errors
+/// Fails with the kind `InvalidData` if a file is corrupt or missing.
+pub(super) fn replay_member(
+    member_dir: &Path,
+    state: MemberState,
+    integrity: DiskIntegrity,
+) -> io::Result<ReplayedLog> {
+    let mut log = state.to_empty_log();
+    // The metadata group always fsyncs entries before it acknowledges them.
+    let syncs_acks = state.kind == MemberKind::Meta || state.policy == FsyncPolicy::Always;
+    log.lost_tail |= match integrity {
+        DiskIntegrity::Intact => false,
+        DiskIntegrity::PowerLoss => !syncs_acks,
+        DiskIntegrity::Copied => true,
+    };
+    log.install_snapshot(Arc::new(read_checked_snapshot(member_dir, state.kind)?));
+    let segments = list_segments(member_dir)?;
+    if segments.is_empty() && !state.was_discarded {
+        return Err(corrupt(member_dir, "the WAL segments are missing"));
+    }
+    let (mut torn_tail, mut has_predecessor) = (None, false);
+    for (pos, segment) in segments.iter().enumerate() {
+        if !has_predecessor || segment.prev.index > log.last_id().index {
+            restart_log_at(segment, &mut log)?;
+        }
+        let data = SegmentData::load(&segment.path)?;
+        let offset = data.replay(&segment.path, &mut log)?;
+        has_predecessor = offset == data.bytes.len();
+        match segments.get(pos + 1) {
+            _ if has_predecessor => {}
+            // The snapshot covers all entries of the damaged segment.
+            Some(next) if next.prev.index <= log.snapshot.last_included.index => {}
+            None if data.is_torn_at(offset, integrity) => {
+                // An interrupted write was never acknowledged, but other damage may have hit one that was.
+                let is_interrupted_write = data.is_cut_off_at(offset)
+                    && (state.kind == MemberKind::Meta || integrity == DiskIntegrity::PowerLoss);
+                log.lost_tail |= !is_interrupted_write;
+                torn_tail = Some(TornTail { path: segment.path.clone(), offset: offset as u64 });
+            }
+            _ => return Err(corrupt(&segment.path, format!("the WAL record at offset {offset} is corrupt"))),
+        }
+    }
+    log.recover(state.kind);
+    Ok(ReplayedLog { log, torn_tail })
+}
+
+fn read_checked_snapshot(member_dir: &Path, kind: MemberKind) -> io::Result<GroupSnapshot> {
+    let mut snapshot = read_snapshot(&member_dir.join("snapshot"))?;
+    if kind == MemberKind::Data && !snapshot.data.is_empty() {
+        // The node directory may have been renamed since the snapshot was written.
+        let path = resolve_rdb_path(member_dir, &snapshot.data);
+        read_rdb_file(&path, |_| Ok(()))?;
+        snapshot.data = path.into_os_string().into_encoded_bytes().into();
+    }
+    Ok(snapshot)
+}
+
+/// Drops the entries read so far and continues with `segment`. The snapshot must cover what precedes it.
+fn restart_log_at(segment: &Segment, log: &mut MemberLog) -> io::Result<()> {
+    if segment.prev.index > log.snapshot.last_included.index {
+        return Err(corrupt(&segment.path, "the WAL entries before this segment are missing"));
+    }
+    log.install_snapshot(Arc::clone(&log.snapshot));
+    log.base = segment.prev;
+    Ok(())
+}
+
+impl SegmentData {
+    /// Reads a small segment into memory, and maps a large one.
+    fn load(path: &Path) -> io::Result<SegmentData> {
+        let file = File::open(path)?;
+        let length = file.metadata()?.len();
+        if length >= OFFLOAD_BATCH_BYTES
+            && let Ok(bytes) = mmap::map_range(&file, 0, length)
+        {
+            return Ok(SegmentData { bytes, is_mapped: true });
+        }
+        Ok(SegmentData { bytes: fs::read(path)?.into(), is_mapped: false })
+    }
+
+    /// Replays the records into `log` up to the first invalid one. Returns the size of the valid records.
+    fn replay(&self, path: &Path, log: &mut MemberLog) -> io::Result<usize> {
+        let mut offset = 0;
+        while let Ok(record) = read_record(&self.bytes[offset..]) {
+            let (index, last) = (record.header.log_id.index, log.last_id().index);
+            if index > last + 1 {
+                return Err(corrupt(
+                    path,
+                    format!("WAL entry {index} at offset {offset} follows entry {last}"),
+                ));
+            }
+            log.hard_state.commit = log.hard_state.commit.max(record.header.commit.0);
+            if record.header.record_type != RecordType::Commit {
+                self.append_entry(&record, log);
+            }
+            offset += record.size;
+        }
+        Ok(offset)
+    }
+
+    fn append_entry(&self, record: &Record<'_>, log: &mut MemberLog) {
+        let log_id = record.header.log_id;
+        let data = if self.is_mapped {
+            self.bytes.slice_ref(record.payload)
+        } else {
+            record.payload.to_vec().into()
+        };
+        let mut entry =
+            Entry { index: log_id.index.0, term: log_id.term.0, data: data.clone(), ..Entry::default() };
+        if record.header.record_type == RecordType::ConfChange {
+            entry.set_entry_type(EntryType::EntryConfChangeV2);
+        }
+        if log_id.index == log.base.index {
+            // This record overwrites the entry that the segment's file name refers to.
+            log.base.term = log_id.term;
+        }
+        log.append(&[entry]);
+        if self.is_mapped {
+            log.offload(vec![(log_id, data)]);
+        }
+    }
+
+    /// Returns true if the segment ends within the record at `offset`. Zeros at the end do not count, because
+    /// a file system may persist the size of a file before its data.
+    fn is_cut_off_at(&self, offset: usize) -> bool {
+        let rest = &self.bytes[offset..];
+        let length = rest.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        read_record(&rest[..length]).err() == Some(RecordError::Truncated)
+    }
+
+    /// Returns true if a crash or a power loss explains the invalid record at `offset` of the last segment.
+    fn is_torn_at(&self, offset: usize, integrity: DiskIntegrity) -> bool {
+        let rest = &self.bytes[offset..];
+        if integrity == DiskIntegrity::Intact {
+            return read_record(rest).err() == Some(RecordError::Truncated);
+        }
+        !scan_records(rest).any(|later| later.header.synced_size > offset as u64)
+    }
+}

@@ -1,0 +1,199 @@
+//! Scenarios in which many nodes fail together: the loss of a zone, a power loss from which only a majority
+//! returns, and directories that are restored from copies.
+
+use super::checks::{append_to_all, call_key, check_convergence, final_check};
+use super::failures::main_scenario;
+use super::operator::{call, make_cluster};
+use super::{RECOVERY_TIMEOUT, ScenarioConfig, run_in_world};
+use crate::client::{KEYS, WORKERS, Worker};
+use crate::run_seeds;
+use crate::world::faults::Direction;
+use crate::world::{SimEvent, World, step_until, world};
+use aikv_cluster::multi_raft::MultiRaft;
+use std::time::Duration;
+
+fn layout(shards: usize, members: usize, everysec: bool) -> ScenarioConfig {
+    ScenarioConfig { merges: false, shards, members, everysec, fault_duration: Duration::ZERO }
+}
+
+fn random(below: usize) -> usize {
+    world(|world| world.rng.below(below as u64)) as usize
+}
+
+fn pause(max_ms: usize) {
+    step_until(Duration::from_millis(random(max_ms) as u64), || false);
+}
+
+/// Runs the clients for a moment. Their last operations are still in flight on return.
+fn run_workers() {
+    step_until(RECOVERY_TIMEOUT, || world(|world| world.workers.iter().all(Worker::is_idle)));
+    world(|world| {
+        world.healed = false;
+        (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker)));
+    });
+    pause(200);
+    world(|world| world.healed = true);
+}
+
+/// Waits until all groups have the voters that the topology plans for them.
+fn wait_for_placement() -> Result<(), String> {
+    let is_placed = |world: &mut World| {
+        let rafts = world.nodes.iter().map(|node| node.raft.as_ref());
+        !world.any_lost_tail() && rafts.into_iter().all(|raft| raft.is_some_and(MultiRaft::is_placement_done))
+    };
+    for _ in 0..RECOVERY_TIMEOUT.as_millis() / 100 {
+        step_until(Duration::from_millis(100), || false);
+        if world(is_placed) {
+            return Ok(());
+        }
+    }
+    Err(format!("the placement of voters does not finish\n{}", world(|world| world.describe())))
+}
+
+/// Writes to every key through a node that is not in `down`.
+fn append_without(down: &[usize]) -> Result<(), String> {
+    append_to_all((0..).find(|idx| !down.contains(idx)).unwrap_or(0))
+}
+
+#[test]
+fn cluster_serves_during_the_loss_of_a_zone() {
+    run_seeds(3, u64::MAX, |seed| {
+        // Node `n` is in shard `n % 3`. The last layout has two data members of a shard in one zone.
+        let (zones, is_named) = [("abccab", true), ("abcbca", false), ("abccab", false), ("abcacbbac", true)]
+            [(seed % 4) as usize];
+        run_in_world(seed, &layout(3, zones.len() / 3, seed / 4 % 2 == 0), &|config, size| {
+            let names = zones.chars().map(|zone| if is_named { zone.to_string() } else { String::new() });
+            world(|world| world.nodes.iter_mut().zip(names).for_each(|(node, name)| node.zone = name));
+            make_cluster(config, size)?;
+            for _ in 0..2 {
+                wait_for_placement()?;
+                run_workers();
+                let zone = ['a', 'b', 'c'][random(3)];
+                lose_zone(&zones.match_indices(zone).map(|(idx, _)| idx).collect::<Vec<_>>())?;
+            }
+            world(World::heal);
+            final_check(size)
+        })
+    });
+}
+
+/// Cuts the power or the network of some nodes, checks that all shards accept writes, and restores the nodes.
+fn lose_zone(nodes: &[usize]) -> Result<(), String> {
+    let has_power = random(2) == 0;
+    for &idx in nodes {
+        world(|world| if has_power { world.isolate(idx, Direction::Both) } else { world.cut_power(idx) });
+    }
+    append_without(nodes)?;
+    // The nodes may be marked as failed by then, which moves votes.
+    pause(2_500);
+    append_without(nodes)?;
+    world(|world| world.network.cut_links.clear());
+    nodes.iter().for_each(|idx| world(|world| world.boot(*idx)));
+    Ok(())
+}
+
+/// Without zones, each shard of such a cluster has three witnesses.
+#[test]
+fn history_is_linearizable_without_zones() {
+    run_seeds(1, u64::MAX, |seed| {
+        let config = ScenarioConfig { fault_duration: Duration::from_secs(4), ..layout(3, 2, seed % 2 == 0) };
+        run_in_world(seed, &config, &|config, size| {
+            world(|world| world.nodes.iter_mut().for_each(|node| node.zone.clear()));
+            main_scenario(config, size)
+        })
+    });
+}
+
+#[test]
+fn majority_recovers_from_power_loss_under_fsync_always() {
+    run_seeds(3, u64::MAX, |seed| {
+        let (shards, members) = [(3, 2), (2, 3), (2, 2)][(seed % 3) as usize];
+        run_in_world(seed, &layout(shards, members, false), &|config, size| {
+            make_cluster(config, size)?;
+            wait_for_placement()?;
+            run_workers();
+            (0..size).for_each(|idx| world(|world| world.cut_power(idx)));
+            let missing = random(size);
+            (0..size)
+                .filter(|idx| *idx != missing)
+                .for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
+            step_until(Duration::from_millis(600), || false);
+            append_without(&[missing])?;
+            world(World::heal);
+            final_check(size)
+        })
+    });
+}
+
+/// Makes the logs and the topology move on, by a random amount.
+fn make_progress(size: usize) -> Result<(), String> {
+    (0..random(3) * 15).try_for_each(|_| append_to_all(0))?;
+    if random(2) == 0 {
+        let _rejected_on_a_primary = call(random(size), &["CLUSTER", "FAILOVER"]);
+    }
+    pause(300);
+    Ok(())
+}
+
+fn read_lists() -> Result<Vec<Vec<u32>>, String> {
+    (0..KEYS.len() as u8)
+        .map(|key| call_key(key, None)?.numbers().ok_or_else(|| "no list".to_owned()))
+        .collect()
+}
+
+#[test]
+fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_least() {
+    run_seeds(3, u64::MAX, |seed| {
+        let (shards, members) = [(3, 2), (2, 2), (3, 2), (2, 3)][(seed % 4) as usize];
+        run_in_world(seed, &layout(shards, members, true), &|config, size| {
+            if seed % 4 == 2 {
+                world(|world| world.nodes.iter_mut().for_each(|node| node.zone.clear()));
+            }
+            make_cluster(config, size)?;
+            wait_for_placement()?;
+            append_to_all(0)?;
+            let oldest = read_lists()?;
+            let (mut remaining, mut copies) = (Vec::from_iter(0..size), Vec::new());
+            while !remaining.is_empty() {
+                let idx = remaining.swap_remove(random(remaining.len()));
+                make_progress(size)?;
+                copies.push((idx, world(|world| world.copy_disk(idx))));
+            }
+            copies.into_iter().for_each(|(idx, copy)| world(|world| world.restore_disk(idx, copy)));
+            (0..size).for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
+            step_until(Duration::from_millis(600), || false);
+            append_to_all(0)?;
+            let lists = read_lists()?;
+            if !lists.iter().zip(&oldest).all(|(list, oldest)| list.starts_with(oldest)) {
+                return Err(format!("{lists:?} lacks writes that every copy had: {oldest:?}"));
+            }
+            check_convergence(size, &lists)?;
+            wait_for_placement()
+        })
+    });
+}
+
+/// The copy may be older than the node's witnesses, or from a time when the node was its shard's only voter.
+#[test]
+fn one_restored_node_loses_no_write() {
+    run_seeds(3, u64::MAX, |seed| {
+        run_in_world(seed, &layout(3, 2, seed % 2 == 0), &|config, size| {
+            make_cluster(config, size)?;
+            pause(1_000);
+            run_workers();
+            let idx = random(size);
+            let copy = world(|world| world.copy_disk(idx));
+            wait_for_placement()?;
+            make_progress(size)?;
+            world(|world| world.restore_disk(idx, copy));
+            world(|world| world.boot(idx));
+            wait_for_placement()?;
+            // The restored node must be a full voter again.
+            let other = (idx + 1 + random(size - 1)) % size;
+            world(|world| world.kill(other));
+            append_without(&[other])?;
+            world(World::heal);
+            final_check(size)
+        })
+    });
+}

@@ -1,0 +1,113 @@
+//! Scenarios that check what a reply promises: `CLUSTER FAILOVER`, `WAIT` and reads of functions.
+
+use super::operator::{call, make_cluster, send_command, shard_primary_of, wait_for_reply};
+use super::{ScenarioConfig, run_in_world};
+use crate::client::{RespReply, request};
+use crate::run_seeds;
+use crate::world::faults::Direction;
+use crate::world::{SimStats, step_until, world};
+use std::time::Duration;
+
+/// Runs a scenario in a cluster with one shard, whose primary is node 0.
+fn run_in_shard(seed: u64, members: usize, scenario: fn() -> Result<(), String>) -> Result<SimStats, String> {
+    let config =
+        ScenarioConfig { merges: false, shards: 1, members, everysec: true, fault_duration: Duration::ZERO };
+    run_in_world(seed, &config, &|config, size| {
+        make_cluster(config, size)?;
+        step_until(Duration::from_secs(2), || false);
+        scenario()
+    })
+}
+
+fn expect_error(result: Result<RespReply, String>, part: &str) -> Result<(), String> {
+    match result {
+        Err(error) if error.contains(part) => Ok(()),
+        other => Err(format!("expected an error with {part:?}, got {other:?}")),
+    }
+}
+
+/// Sends two commands on one connection and returns the second reply.
+fn call_after(idx: usize, first: &[&str], second: &[&str]) -> Result<RespReply, String> {
+    let conn_id = send_command(idx, first);
+    let has_reply =
+        || world(|world| world.connections.get(&conn_id).is_some_and(|conn| !conn.input.is_empty()));
+    step_until(Duration::from_secs(1), has_reply);
+    world(|world| {
+        world.connections.entry(conn_id).and_modify(|conn| conn.input.clear());
+        world.send_request(conn_id, request(second));
+    });
+    wait_for_reply(conn_id, idx, second)
+}
+
+/// Checks that `idx` is the primary now and stays so.
+fn expect_primary(idx: usize) -> Result<(), String> {
+    call(idx, &["SET", "key", "new"])?;
+    step_until(Duration::from_secs(2), || false);
+    let primary = shard_primary_of(idx);
+    if primary == Some(idx) { Ok(()) } else { Err(format!("the primary is {primary:?}, not {idx}")) }
+}
+
+#[test]
+fn forced_failover_promotes_the_replica_that_received_it() {
+    run_seeds(6, 1000, |seed| {
+        run_in_shard(seed, 3, || {
+            let (replica, is_killed) =
+                world(|world| (1 + world.rng.below(2) as usize, world.rng.below(2) == 0));
+            world(|world| if is_killed { world.kill(0) } else { world.nodes[0].busy_until = u64::MAX / 2 });
+            call(replica, &["CLUSTER", "FAILOVER", "FORCE"])?;
+            expect_primary(replica)
+        })
+    });
+}
+
+#[test]
+fn failover_of_two_nodes_succeeds_or_returns_an_error() {
+    run_seeds(2, 1000, |seed| {
+        run_in_shard(seed, 2, || {
+            expect_error(call(1, &["CLUSTER", "FAILOVER", "FORCE", "NOW"]), "wrong number of arguments")?;
+            call(1, &["CLUSTER", "FAILOVER", "FORCE"])?;
+            expect_error(call(0, &["SET", "key", "old"]), "MOVED")?;
+            expect_primary(1)?;
+            call(0, &["CLUSTER", "FAILOVER"])?;
+            expect_error(call(1, &["SET", "key", "old"]), "MOVED")?;
+            world(|world| world.kill(0));
+            expect_error(call(1, &["CLUSTER", "FAILOVER", "FORCE"]), "majority")
+        })
+    });
+}
+
+#[test]
+fn write_is_readable_on_the_replicas_that_wait_counted() {
+    run_seeds(2, 1000, |seed| {
+        run_in_shard(seed, 3, || {
+            for value in 0..30 {
+                let value = value.to_string();
+                let count = call_after(0, &["SET", "key", &value], &["WAIT", "2", "20"])?;
+                let read = call_after(1, &["READONLY"], &["GET", "key"])?;
+                if count != RespReply::Int(2) || read.text() != value {
+                    return Err(format!("WAIT returned {count:?} for {value}, and the replica has {read:?}"));
+                }
+            }
+            world(|world| world.nodes[1].busy_until = world.now + 1_000_000);
+            match call_after(0, &["SET", "key", "last"], &["WAIT", "2", "300"])? {
+                RespReply::Int(1) => Ok(()),
+                count => Err(format!("WAIT returned {count:?} while a replica could not apply the write")),
+            }
+        })
+    });
+}
+
+#[test]
+fn uncommitted_library_is_never_listed() {
+    const LIBRARY: &str = "#!lua name=lib\nredis.register_function('f', function() end)";
+    run_seeds(1, 100, |seed| {
+        run_in_shard(seed, 3, || {
+            world(|world| world.isolate(0, Direction::Both));
+            send_command(0, &["FUNCTION", "LOAD", LIBRARY]);
+            step_until(Duration::from_millis(10), || false);
+            // The primary holds the reply, and closes the connection when it steps down.
+            expect_error(call(0, &["FUNCTION", "LIST"]), "did not reply")?;
+            expect_error(call(0, &["FUNCTION", "DUMP"]), "CLUSTERDOWN")
+        })
+    });
+}

@@ -1,0 +1,164 @@
+//! Corrupt files, power loss, zones and memory limits on cluster nodes.
+
+use super::harness::{Cluster, call, text};
+use crate::common::{AIKV, Reply, wait_until};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Returns the files in `dir` and its subdirectories.
+fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).expect("read the directory").flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
+}
+
+/// Changes one byte of the first file that contains `marker` and has a name with the given prefix.
+fn corrupt(dir: &Path, prefix: &str, marker: &[u8]) -> PathBuf {
+    let has_prefix =
+        |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix));
+    let damage = |path: &PathBuf| {
+        let mut bytes = std::fs::read(path).expect("read the file");
+        let pos = bytes.windows(marker.len()).position(|window| window == marker);
+        pos.inspect(|pos| bytes[*pos] ^= 1).is_some() && std::fs::write(path, bytes).is_ok()
+    };
+    files_in(dir).into_iter().filter(has_prefix).find(damage).expect("a file has the marker")
+}
+
+fn write_keys(cluster: &Cluster) {
+    (0..20).for_each(|number| cluster.run_ok(0, &format!("SET key:{number} value-{number}")));
+}
+
+fn has_keys(cluster: &Cluster, index: usize, count: i64) -> bool {
+    cluster.run(index, "DBSIZE") == Reply::Int(count)
+}
+
+#[test]
+fn corrupt_wal_of_the_only_copy_stops_the_node() {
+    let mut cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
+    cluster.assign_slots(1);
+    write_keys(&cluster);
+    cluster.nodes[0].shut_down(b"NOSAVE");
+    let segment = corrupt(cluster.dirs[0].path(), "log.", b"value-5");
+    let port = cluster.nodes[0].port.to_string();
+    let args = ["--cluster-enabled", "yes", "--port", &port, "--dir", "."];
+    let output =
+        Command::new(AIKV).args(args).current_dir(cluster.dirs[0].path()).output().expect("run aikv");
+    let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let name = segment.file_name().expect("a file name").to_string_lossy();
+    let report =
+        log.split_once(&format!("{name}: the WAL record at offset ")).filter(|_| !output.status.success());
+    let offset = report.and_then(|(_, rest)| rest.split(' ').next()?.parse().ok()).expect(&log);
+    // The procedure in docs/TROUBLESHOOTING.md that keeps the writes before the damage.
+    std::fs::File::options()
+        .write(true)
+        .open(&segment)
+        .and_then(|file| file.set_len(offset))
+        .expect("truncate");
+    cluster.restart(0);
+    wait_until("the first five keys", || has_keys(&cluster, 0, 5));
+}
+
+#[test]
+fn corrupt_snapshot_or_wal_is_repaired_from_the_shard() {
+    let mut cluster = Cluster::start(2, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(1);
+    write_keys(&cluster);
+    cluster.run_ok(1, &format!("CLUSTER REPLICATE {}", text(cluster.run(0, "CLUSTER MYID"))));
+    let is_online = |cluster: &Cluster| text(cluster.run(0, "INFO replication")).contains("state=online");
+    wait_until("the replica", || is_online(&cluster) && has_keys(&cluster, 1, 20));
+    // The primary's copy of the snapshot is corrupt too, so the primary must write a new one.
+    cluster.nodes[1].kill();
+    corrupt(cluster.dirs[1].path(), "received-", b"value-5");
+    corrupt(cluster.dirs[0].path(), "saved-", b"value-5");
+    cluster.restart(1);
+    wait_until("the repair of the replica", || is_online(&cluster) && has_keys(&cluster, 1, 20));
+    let ports = cluster.ports();
+    let run = |args: &[&[u8]]| call(&ports, &mut ports[0].clone(), args);
+    wait_until("a write", || run(&[b"SET", b"last", b"newest-value"]).is_some());
+    wait_until("the write to replicate", || (0..2).all(|index| has_keys(&cluster, index, 21)));
+    cluster.nodes[0].kill();
+    corrupt(cluster.dirs[0].path(), "log.", b"newest-value");
+    cluster.restart(0);
+    wait_until("the repair of the primary", || has_keys(&cluster, 0, 21));
+    assert_eq!(run(&[b"GET", b"key:5"]), Some(Reply::Text("value-5".into())));
+    assert!(cluster.dirs.iter().all(|dir| dir.path().join("cluster/corrupt.1/snapshot").exists()));
+}
+
+#[test]
+fn majority_serves_after_power_loss_under_fsync_always() {
+    const OPTIONS: [&str; 4] = ["--cluster-enabled", "yes", "--appendfsync", "always"];
+    let mut cluster = Cluster::start(3, &OPTIONS);
+    cluster.meet();
+    cluster.assign_slots(1);
+    let primary = text(cluster.run(0, "CLUSTER MYID"));
+    (1..3).for_each(|index| cluster.run_ok(index, &format!("CLUSTER REPLICATE {primary}")));
+    let online = || text(cluster.run(0, "INFO replication")).matches("state=online").count();
+    wait_until("two online replicas", || online() == 2);
+    write_keys(&cluster);
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("the boot ID");
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    for index in 0..2 {
+        let path = cluster.dirs[index].path().join("cluster/node");
+        let node_file = std::fs::read_to_string(&path).expect("read the node file");
+        assert!(node_file.contains(boot_id.trim()));
+        std::fs::write(&path, node_file.replace(boot_id.trim(), "earlier-boot"))
+            .expect("write the node file");
+        cluster.restart_with(index, &OPTIONS[2..]);
+    }
+    let ports = &cluster.ports()[..2];
+    wait_until("a read", || {
+        call(ports, &mut ports[0].clone(), &[b"GET", b"key:19"]) == Some(Reply::Text("value-19".into()))
+    });
+}
+
+#[test]
+fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--maxmemory-policy", "allkeys-lru"]);
+    cluster.meet();
+    cluster.assign_slots(2);
+    (0..8).for_each(|number| {
+        assert_eq!(cluster.run(0, &format!("SETRANGE {{alpha}}{number} 999999 x")), Reply::Int(1_000_000))
+    });
+    cluster.run_ok(1, "SET foo own");
+    let used: u64 = cluster.nodes[1].connect().info("used_memory").parse().expect("a number");
+    cluster.run_ok(1, &format!("CONFIG SET maxmemory {}", used + 5_000_000));
+    let migrate =
+        format!("CLUSTER MIGRATESLOTS SLOTSRANGE 865 865 NODE {}", text(cluster.run(1, "CLUSTER MYID")));
+    let has_state = |state| format!("{:?}", cluster.run(0, "CLUSTER GETSLOTMIGRATIONS")).contains(state);
+    cluster.run_ok(0, &migrate);
+    wait_until("the cancellation", || has_state("cancelled"));
+    assert!(cluster.nodes[1].log().contains("Raise maxmemory") && has_keys(&cluster, 0, 8));
+    assert_eq!(cluster.run(1, "GET foo"), Reply::Text("own".into()));
+    cluster.run_ok(1, "CONFIG SET maxmemory 100mb");
+    cluster.run_ok(0, &migrate);
+    wait_until("the second migration", || has_state("success"));
+}
+
+#[test]
+fn failed_migration_has_an_end_time() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(2);
+    let target = text(cluster.run(1, "CLUSTER MYID"));
+    cluster.nodes[1].signal(libc::SIGSTOP);
+    cluster.run_ok(0, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE 865 865 NODE {target}"));
+    cluster.run_ok(0, "CLUSTER DELSLOTS 865");
+    wait_until("the end time", || {
+        let Reply::Array(mut tasks) = cluster.run(0, "CLUSTER MIGRATION STATUS ALL") else { return false };
+        let Some(Reply::Array(fields)) = tasks.pop() else { return false };
+        let value = |name: &str| fields.iter().skip_while(|field| **field != Reply::Text(name.into())).nth(1);
+        value("state") == Some(&Reply::Text("failed".into())) && value("end_time") != value("start_time")
+    });
+}
+
+#[test]
+fn zone_reaches_all_nodes_and_its_risk_is_reported() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes"]);
+    cluster.run_ok(1, "CONFIG SET cluster-zone east");
+    cluster.meet();
+    cluster.assign_slots(2);
+    let reports = |part: &str| text(cluster.run(0, "CLUSTER RAFT")).contains(part);
+    wait_until("the zone", || reports("the loss of zone east would stop") && reports("not set on 1 nodes"));
+    cluster.run_ok(0, "CONFIG SET availability-zone west");
+    wait_until("the second zone", || reports("the loss of zone west would stop") && !reports("not set"));
+}
