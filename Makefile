@@ -3,7 +3,8 @@
 # make test       Check formatting, run Clippy and rustdoc, and run all tests. The Tcl suites need tclsh
 #                 and redis-cli.
 # make docs       Regenerate docs/config.md, docs/commands.md and the shell completions in packaging/.
-# make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files and 40,000 scripts.
+# make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
+#                 half a million commands whose results must survive replication and restarts.
 # make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
 # make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
@@ -98,7 +99,7 @@ dist:
 	@ls -lh $(TARGET)/dist/$(DIST).tar.gz
 
 fuzz:
-	$(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
+	$(CARGO) test --test fuzz_frames --test fuzz_rdb --test fuzz_persistence -- --ignored --nocapture
 	$(CARGO) test --test integration fuzz_scripts:: -- --ignored --nocapture
 
 SEEDS ?= 10000

@@ -38,11 +38,11 @@ fn text(rng: &mut Rng) -> Vec<u8> {
 
 /// Returns an entry of a random type.
 fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
-    let kind = VALUE_TYPES[rng.below(6) as usize];
+    let kind = VALUE_TYPES[rng.below(VALUE_TYPES.len() as u64) as usize];
     let max_len = if rng.below(4) == 0 { 40 } else { 5 };
     let count = 1 + rng.below(max_len);
-    let mut entry = empty_entry(kind);
     match kind {
+        ValueType::Json => return random_json(rng, key, limits),
         ValueType::String => {
             let text = text(rng);
             return Entry::new(key, kind as u8, string::payload(&text, None), None);
@@ -53,6 +53,7 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
         }
         _ => {}
     }
+    let mut entry = empty_entry(kind);
     for i in 0..count {
         let (text, other) = (text(rng), text(rng));
         match kind {
@@ -75,6 +76,32 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
     }
     let mut inline = Vec::new();
     Entry::new(key, kind as u8, entry.take_payload().into_new_payload(&mut inline), None)
+}
+
+/// The start of a JSON payload: the RDB type and the module ID, whose last byte is the encoding version.
+const JSON_HEADER: &[u8] = b"\x07\x81\x45\xe2\x52\x38\xdf\x91\x2c";
+
+/// Returns a `RESTORE` payload with a JSON document in one of the encodings of RedisJSON.
+fn json_payload(rng: &mut Rng) -> Vec<u8> {
+    let string = |bytes: &[u8]| [&[5][..], &(0x4000 | bytes.len() as u16).to_be_bytes(), bytes].concat();
+    let (version, fields) = match rng.below(4) {
+        // {"a":[7,null]}, with a module field for each type tag, count and value.
+        0 => {
+            (0, b"\x02\x20\x02\x01\x02\x40\x80\x05\x01a\x02\x40\x40\x02\x02\x02\x08\x02\x07\x02\x01".to_vec())
+        }
+        1 => (3, string(br#"{"a":[1,-2.5e3,null,true,"\u00e9"],"b":{"c":18446744073709551615}}"#)),
+        // CBOR with a typed array.
+        2 => (4, string(b"\xa2aa\x83\x01\xf9\x3e\x00\xf6ab\xd8\x48\x43\x01\xff\x80")),
+        // CBOR at the nesting limit.
+        _ => (4, string(&[&[0x81; 255][..], &[0x80]].concat())),
+    };
+    // The end marker is followed by the RDB version and the checksum, which `restore` does not verify.
+    [JSON_HEADER, &[version], &fields, &[0], &[10, 0], &[0; 8]].concat()
+}
+
+fn random_json(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
+    let restored = dump::restore(&json_payload(rng), key, None, limits).expect("the payload is valid");
+    restored.expect("a document is never empty")
 }
 
 fn random_stream(rng: &mut Rng, count: u64) -> Stream {
@@ -194,7 +221,10 @@ fn run(default_rounds: u64) {
     for round in 0..rounds {
         let (from, to) =
             if round % 2 == 0 { (&default_limits, &tight_limits) } else { (&tight_limits, &default_limits) };
-        let mut payload = dump::dump(&random_entry(&mut rng, b"k", from), Compression::Lzf);
+        let mut payload = match rng.below(8) {
+            0 => json_payload(&mut rng),
+            _ => dump::dump(&random_entry(&mut rng, b"k", from), Compression::Lzf),
+        };
         let end = payload.len() - 10;
         corrupt(&mut rng, &mut payload, end);
         match dump::restore(&payload, b"k", None, to) {

@@ -4,7 +4,7 @@
 use super::reader::ReplAnnotation;
 use super::writer::Annotator;
 use crate::keyspace::Keyspace;
-use crate::rdb::SaveObserver;
+use crate::rdb::{Compression, SaveObserver, dump};
 use crate::resp::{push_arg, push_header, push_request};
 use crate::value::stream::{ConsumerGroup, Stream, StreamId};
 use crate::value::{
@@ -94,6 +94,21 @@ fn with_bytes<R>(value: value::ListpackValue<'_>, f: impl FnOnce(&[u8]) -> R) ->
     f(value.bytes(&mut DigitBuffer::default()))
 }
 
+/// Returns true if XADD, XSETID, XGROUP and XCLAIM can recreate the stream. They cannot express a pending ID
+/// without an entry or an owner, or the state of idempotent producers. Such a stream is written as RESTORE.
+fn can_rebuild_with_commands(stream: &Stream) -> bool {
+    let can_claim_all = |group: &ConsumerGroup| {
+        group
+            .pending(StreamId::MIN)
+            .all(|(id, pending)| pending.consumer().is_some() && stream.get(id).is_some())
+    };
+    let meta = stream.meta();
+    stream.idmp.is_none()
+        && meta.max_deleted_id <= meta.last_id
+        && stream.get(StreamId::MIN).is_none()
+        && stream.groups().iter().all(can_claim_all)
+}
+
 impl CommandWriter {
     fn flush_pending(&mut self, options: &RewriteOptions) {
         self.annotator.update(&self.pending);
@@ -162,7 +177,10 @@ impl CommandWriter {
                 }
             }
             ValueType::Hash => self.hash(key, hash::view(entry, i64::MIN)),
-            ValueType::Stream => self.stream(key, stream::view(entry)),
+            ValueType::Stream if can_rebuild_with_commands(stream::view(entry)) => {
+                self.stream(key, stream::view(entry));
+            }
+            ValueType::Stream => self.command(&[b"RESTORE", key, b"0", &dump::dump(entry, Compression::Off)]),
             _ => {
                 let command = module_type::module_value(entry)
                     .map(|value| value.rewrite_command(key))
@@ -234,18 +252,6 @@ impl CommandWriter {
         for group in stream.groups() {
             self.group(key, group);
         }
-        if let Some(idmp) = &stream.idmp {
-            self.header(6);
-            self.args(&[b"XCFGSET", key, b"IDMP-DURATION"]);
-            self.number(idmp.retention.seconds as i64);
-            self.arg(b"IDMP-MAXSIZE");
-            self.number(idmp.retention.messages as i64);
-            for (producer, messages) in idmp.producers() {
-                for (id, message) in messages {
-                    self.command(&[b"XIDMPRECORD", key, producer, message, &id.text()]);
-                }
-            }
-        }
     }
 
     fn args(&mut self, args: &[&[u8]]) {
@@ -269,13 +275,6 @@ impl CommandWriter {
                 self.number(pending.deliveries as i64);
                 self.args(&[b"JUSTID", b"FORCE"]);
             }
-        }
-        for id in group.nacked_ids() {
-            let deliveries = group.get_pending(id).map_or(0, |pending| pending.deliveries);
-            self.header(10);
-            self.args(&[b"XNACK", key, group.name(), b"FAIL", b"IDS", b"1", &id.text(), b"RETRYCOUNT"]);
-            self.number(deliveries as i64);
-            self.arg(b"FORCE");
         }
     }
 }

@@ -304,6 +304,17 @@ pub enum ReplyMode {
     Replica,
 }
 
+impl ReplyMode {
+    /// Returns the mode for the next command.
+    pub(crate) fn after_command(self) -> ReplyMode {
+        match self {
+            ReplyMode::SkipNext => ReplyMode::Skip,
+            ReplyMode::Skip => ReplyMode::On,
+            other => other,
+        }
+    }
+}
+
 /// The Lua debugger mode set by SCRIPT DEBUG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum DebugMode {

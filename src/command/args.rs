@@ -44,17 +44,24 @@ pub(crate) fn is_keyword(bytes: &[u8], keyword: &str) -> bool {
 }
 
 /// Parses a blocking timeout in (possibly fractional) seconds and returns milliseconds. 0 means no timeout.
-pub(crate) fn timeout_ms(bytes: &[u8]) -> Result<i64, CmdError> {
+pub(crate) fn timeout_ms(bytes: &[u8], now_ms: i64) -> Result<i64, CmdError> {
     let seconds = num::parse_f64(bytes).ok_or(error::TIMEOUT_NOT_FLOAT)?;
-    // Rounding up turns a negative timeout of less than one millisecond into zero.
-    let ms = (seconds * 1000.0).ceil();
-    if ms < 0.0 {
+    // Rounding up turns a negative timeout of less than one millisecond into zero. The cast saturates.
+    check_timeout((seconds * 1000.0).ceil() as i64, now_ms)
+}
+
+/// Parses a blocking timeout that is given in whole milliseconds. 0 means no timeout.
+pub(crate) fn timeout_in_ms(bytes: &[u8], now_ms: i64) -> Result<i64, CmdError> {
+    const NOT_INTEGER: CmdError = CmdError::new("ERR timeout is not an integer or out of range");
+    check_timeout(num::parse_i64(bytes).ok_or(NOT_INTEGER)?, now_ms)
+}
+
+/// As in Redis, a timeout is in range if it ends at a Unix time in ms that fits an `i64`.
+fn check_timeout(ms: i64, now_ms: i64) -> Result<i64, CmdError> {
+    if ms < 0 {
         return Err(error::TIMEOUT_NEGATIVE);
     }
-    if ms > i64::MAX as f64 / 2.0 {
-        return Err(error::TIMEOUT_OUT_OF_RANGE);
-    }
-    Ok(ms as i64)
+    now_ms.checked_add(ms).map(|_| ms).ok_or(error::TIMEOUT_OUT_OF_RANGE)
 }
 
 /// A cursor that consumes the arguments of a command from left to right.

@@ -32,6 +32,8 @@ pub enum Propagate {
     Always,
     /// Propagate these commands instead, in order, if the command changed the dataset.
     As(Vec<OwnedArgs>),
+    /// Propagate these commands instead, even if the command did not increment the dirty counter.
+    AlwaysAs(Vec<OwnedArgs>),
     /// Do not propagate.
     Never,
 }
@@ -94,6 +96,15 @@ impl<'a> Ctx<'a> {
             budget,
             hash_hint: KeyHashHint::default(),
         }
+    }
+
+    /// Runs a handler with rearranged arguments, in which the keys must have kept their positions.
+    pub(crate) fn with_args(&mut self, args: Args<'_>, handler: super::DataFn) -> super::CmdResult {
+        let mut inner =
+            Ctx { ks: &mut *self.ks, reply: &mut *self.reply, args, propagate: Propagate::Verbatim, ..*self };
+        let result = handler(&mut inner);
+        self.propagate = inner.propagate;
+        result
     }
 
     /// Returns argument `i` as a key, reusing the hash from prefetching if there is one.

@@ -276,6 +276,10 @@ impl NotifyFlags {
     pub const SUBKEYSPACEITEM: NotifyFlags = NotifyFlags(1 << 16);
     /// `V`: channels `__subkeyspaceevent@<db>__:<event>|<key>`.
     pub const SUBKEYSPACEEVENT: NotifyFlags = NotifyFlags(1 << 17);
+    /// `o`: the value of a key was replaced.
+    pub const OVERWRITTEN: NotifyFlags = NotifyFlags(1 << 18);
+    /// `c`: the value of a key was replaced by one of another type.
+    pub const TYPE_CHANGED: NotifyFlags = NotifyFlags(1 << 19);
     /// `A`: `g$lshzxetd`.
     pub const ALL: NotifyFlags = NotifyFlags(0b1_0111_1111_1100);
 
@@ -293,6 +297,8 @@ impl NotifyFlags {
         (b't', NotifyFlags::STREAM),
         (b'd', NotifyFlags::MODULE),
         (b'n', NotifyFlags::NEW),
+        (b'o', NotifyFlags::OVERWRITTEN),
+        (b'c', NotifyFlags::TYPE_CHANGED),
         (b'K', NotifyFlags::KEYSPACE),
         (b'E', NotifyFlags::KEYEVENT),
         (b'm', NotifyFlags::KEY_MISS),
@@ -348,10 +354,11 @@ impl Setting<NotifyFlags> for EventClasses {
         _occurrence: Occurrence,
     ) -> Result<NotifyFlags, ValueError> {
         let mut flags = NotifyFlags::NONE;
-        for flag_char in single(args)? {
+        // `a` selects the events of arrays, which AiKv does not have.
+        for flag_char in single(args)?.iter().filter(|flag_char| **flag_char != b'a') {
             let found = NotifyFlags::FLAG_CHARS.iter().find(|(known, _)| known == flag_char);
             let (_, flag) = found.ok_or_else(|| {
-                ValueError::new("Invalid event class character. Use 'Ag$lshzxeKEtmdnSTIV'.")
+                ValueError::new("Invalid event class character. Use 'Ag$lshzxeKEtmdnocaSTIV'.")
             })?;
             flags = flags.with(*flag);
         }
@@ -372,7 +379,7 @@ impl Setting<NotifyFlags> for EventClasses {
 
     fn describe(&self) -> String {
         "flag characters: K (keyspace) and E (keyevent) channels; S T I V hash field channels; \
-         event classes g $ l s h z x e t d (A for all of these), m, n"
+         event classes g $ l s h z x e t d (A for all of these), m, n, o, c"
             .to_owned()
     }
 }

@@ -156,10 +156,10 @@ options_with_ignored! {
         "rdbcompression" rdbcompression: bool = true, YesNo, MODIFIABLE;
         /// Write a checksum at the end of RDB files and verify it when loading.
         "rdbchecksum" rdbchecksum: bool = true, YesNo, IMMUTABLE;
-        /// RDB format version to write: 0 for automatic, or a version from 10 up.
+        /// RDB format version to write: 0 for automatic, or a fixed version.
         /// Automatic uses the lowest version that can hold the data, so that older servers can load the file.
         /// With a fixed version, saving fails if the data needs a newer one.
-        "rdb-version" rdb_version: u16 = 0, int(0, 14), MODIFIABLE;
+        "rdb-version" rdb_version: u16 = 0, ZeroOr(int(10, 14)), MODIFIABLE;
         /// Reject writes while the most recent RDB snapshot has failed.
         "stop-writes-on-bgsave-error" stop_writes_on_bgsave_error: bool = true, YesNo, MODIFIABLE,
             apply: ApplyHook::Save;

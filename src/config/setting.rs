@@ -172,6 +172,27 @@ pub(super) const fn int(min: i128, max: i128) -> Int {
 /// A TCP port. 0 disables the listener.
 pub(super) const PORT: Int = Int { displayed_min: Some(1), ..int(0, 65535) };
 
+/// An integer in a range, or 0 for automatic.
+pub(super) struct ZeroOr(pub Int);
+
+impl Setting<u16> for ZeroOr {
+    fn parse(&self, args: &[&[u8]], old: &u16, occurrence: Occurrence) -> Result<u16, ValueError> {
+        if single(args)? == b"0" { Ok(0) } else { self.0.parse(args, old, occurrence) }
+    }
+
+    fn show(&self, value: &u16) -> String {
+        value.to_string()
+    }
+
+    fn literal(&self, value: &u16) -> TomlValue {
+        self.0.literal(value)
+    }
+
+    fn describe(&self) -> String {
+        format!("0, or an integer from {} to {}", self.0.min, self.0.max)
+    }
+}
+
 fn narrow<T: TryFrom<i128>>(value: i128) -> T {
     T::try_from(value).ok().expect("the option's bounds fit its field type")
 }

@@ -38,6 +38,10 @@ bitflags::bitflags! {
         const MODULE = NotifyFlags::MODULE.bits();
         /// `n`: a key was created.
         const NEW = NotifyFlags::NEW.bits();
+        /// `o`: a value was replaced.
+        const OVERWRITTEN = NotifyFlags::OVERWRITTEN.bits();
+        /// `c`: a value was replaced by one of another type.
+        const TYPE_CHANGED = NotifyFlags::TYPE_CHANGED.bits();
     }
 }
 
@@ -70,6 +74,9 @@ pub(crate) mod event {
     pub(crate) const EVICTED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EVICTED, "evicted");
     pub(crate) const KEY_MISS: KeyspaceEvent = KeyspaceEvent::new(EventClass::KEY_MISS, "keymiss");
     pub(crate) const NEW: KeyspaceEvent = KeyspaceEvent::new(EventClass::NEW, "new");
+    pub(crate) const OVERWRITTEN: KeyspaceEvent = KeyspaceEvent::new(EventClass::OVERWRITTEN, "overwritten");
+    pub(crate) const TYPE_CHANGED: KeyspaceEvent =
+        KeyspaceEvent::new(EventClass::TYPE_CHANGED, "type_changed");
     pub(crate) const FIELDS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpired");
     /// No event. Has no class, so it is never published.
     pub(crate) const NONE: KeyspaceEvent = KeyspaceEvent::new(EventClass::empty(), "");

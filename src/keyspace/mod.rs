@@ -330,6 +330,24 @@ impl Keyspace {
         payload: NewPayload<'_, Object>,
         ttl: TtlUpdate,
     ) -> bool {
+        let old_kind = self.update(db, key, new_kind, payload, ttl);
+        if old_kind.is_some() && self.has_overwrite_subscribers() {
+            self.record_overwrite(db, key, old_kind);
+        }
+        old_kind.is_some()
+    }
+
+    /// Like [`Keyspace::set`], for a command that modifies a value and therefore does not count as an
+    /// overwrite. Returns the type of the old value.
+    #[inline]
+    pub(crate) fn update(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        new_kind: ValueType,
+        payload: NewPayload<'_, Object>,
+        ttl: TtlUpdate,
+    ) -> Option<ValueType> {
         let (now_ms, cutoff_ms) = (self.now_ms, self.expiry_cutoff_ms());
         let mut payload = Some(payload);
         let mut take_payload = || payload.take().expect("payload must be used only once");
@@ -340,7 +358,8 @@ impl Keyspace {
             db::EntryLookup::Found(mut entry) => {
                 let clock = self.access.after_write(entry.clock(), &mut self.rng);
                 entry.set_clock(clock);
-                if new_kind == ValueType::String && entry_type(&entry) == ValueType::String {
+                let old_kind = entry_type(&entry);
+                if new_kind == ValueType::String && old_kind == ValueType::String {
                     crate::value::string::set(&mut entry, take_payload());
                 } else {
                     let is_big = free_effort_exceeds(&entry, LAZY_FREE_THRESHOLD);
@@ -359,7 +378,7 @@ impl Keyspace {
                     TtlUpdate::At(at) => entry.set_expiry(Some(at)),
                     TtlUpdate::Keep | TtlUpdate::Clear => {}
                 }
-                Some(old)
+                Some((old_kind, old))
             }
             db::EntryLookup::Expired(entry) => {
                 record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
@@ -368,14 +387,14 @@ impl Keyspace {
             }
             db::EntryLookup::Missing => None,
         };
-        if let Some(old) = found {
+        if let Some((old_kind, old)) = found {
             database.update_field_expiry(key.hash, field_expiry.0, field_expiry.1, now_ms);
             match ttl {
                 TtlUpdate::At(at) => database.update_key_expiry(key.hash, old, Some(at), now_ms),
                 TtlUpdate::Clear => database.update_key_expiry(key.hash, old, None, now_ms),
                 TtlUpdate::Keep => {}
             }
-            return true;
+            return Some(old_kind);
         }
         let expiry = match ttl {
             TtlUpdate::At(at) => Some(at),
@@ -383,7 +402,7 @@ impl Keyspace {
         };
         let payload = take_payload();
         self.insert(db, key, new_kind, payload, expiry);
-        false
+        None
     }
 
     /// Adds a key that must not exist yet.
@@ -487,6 +506,27 @@ impl Keyspace {
     /// Records an additional keyspace event for a write that was already recorded.
     pub(crate) fn record_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         self.changes.record(db, key, event, ChangeKind::EventOnly);
+    }
+
+    #[inline]
+    fn has_overwrite_subscribers(&self) -> bool {
+        let classes = change_log::EventClass::OVERWRITTEN | change_log::EventClass::TYPE_CHANGED;
+        self.changes.subscriptions.intersects(change_log::Subscribers::of_events(classes))
+    }
+
+    /// Returns the type of a key that is about to be replaced, for [`Keyspace::record_overwrite`]. Returns
+    /// `None` without a lookup if those events have no subscriber.
+    pub(crate) fn type_before_overwrite(&self, db: usize, key: HashedKey<'_>) -> Option<ValueType> {
+        self.has_overwrite_subscribers().then(|| self.peek(db, key)).flatten().map(|entry| entry_type(&entry))
+    }
+
+    /// Records the `overwritten` and `type_changed` events if the key has replaced a value of `old_kind`.
+    pub(crate) fn record_overwrite(&mut self, db: usize, key: HashedKey<'_>, old_kind: Option<ValueType>) {
+        let Some(old_kind) = old_kind else { return };
+        self.record_event(db, key.bytes, event::OVERWRITTEN);
+        if self.dbs[db].get(key).is_some_and(|entry| entry_type(&entry) != old_kind) {
+            self.record_event(db, key.bytes, event::TYPE_CHANGED);
+        }
     }
 
     /// Records an event for hash fields. Call this after recording the event for their key.

@@ -55,7 +55,7 @@ impl PendingCommands {
                 self.push_implicit_deletes(changes);
                 self.push(db, args);
             }
-            Propagate::As(commands) => {
+            Propagate::As(commands) | Propagate::AlwaysAs(commands) => {
                 self.push_implicit_deletes(changes);
                 commands.iter().for_each(|args| self.push(db, args.as_args()));
             }

@@ -15,8 +15,7 @@ use aikv_collections::listpack;
 use aikv_sys::util::num;
 use std::io::Read;
 
-/// The largest hash field expire time: 48 bits of Unix time in ms.
-const FIELD_EXPIRY_MAX: u64 = (1 << 48) - 1;
+const FIELD_EXPIRY_MAX: u64 = hash::EXPIRY_MAX as u64;
 
 /// A partly decoded value.
 pub(super) struct PartialValue {
@@ -334,7 +333,8 @@ impl PartialValue {
         let mut from = 0;
         let members = self.batch.iter().filter_map(|member| {
             let name = &self.strings[std::mem::replace(&mut from, member.value_end)..member.name_end];
-            if let MemberExtra::Score(score) = member.extra { Some((name, score)) } else { None }
+            // Adding 0 turns -0 into 0, as in `zset::set`.
+            if let MemberExtra::Score(score) = member.extra { Some((name, score + 0.0)) } else { None }
         });
         if zset::make_tree(&mut self.entry).load(members) {
             Ok(())
@@ -367,7 +367,11 @@ impl PartialValue {
             ElementLayout::Fields => MemberExtra::Ttl(hash::FieldTtl::Clear),
             ElementLayout::ValkeyExpiringFields => match input.fixed64()? {
                 u64::MAX => MemberExtra::Ttl(hash::FieldTtl::Clear),
-                at => MemberExtra::Ttl(validate_field_expiry(input, Some(at))?),
+                at => {
+                    // Valkey accepts any positive `i64`.
+                    let at = i64::try_from(at).ok().map(|_| at.min(FIELD_EXPIRY_MAX));
+                    MemberExtra::Ttl(validate_field_expiry(input, at)?)
+                }
             },
             _ => extra,
         };

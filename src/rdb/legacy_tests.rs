@@ -368,7 +368,9 @@ fn loads_valkey_files_and_payloads() {
     }
     // Redis' format assigns a different type to this number.
     assert!(dump::restore(&payload(12, [1, 1]), b"k", None, &limits()).is_err());
-    for wrong in [0, -2, 1 << 48] {
+    let distant = dump::restore(&payload(80, [1 << 48, -1]), b"k", None, &limits()).unwrap().unwrap();
+    assert_eq!(elements(&distant), ["f", "v", "281474976710655", "g", "w"]);
+    for wrong in [0, -2, i64::MIN] {
         let error = dump::restore(&payload(80, [wrong, -1]), b"k", None, &limits()).unwrap_err();
         assert_eq!(error.kind.to_string(), "Hash field has an invalid expire time");
     }

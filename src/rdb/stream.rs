@@ -6,7 +6,9 @@
 use super::format::kind as types;
 use super::input::{RdbInput, RdbResult};
 use super::output::RdbOutput;
-use crate::value::stream::{Consumer, ConsumerGroup, IdmpRetention, IdmpState, Stream, StreamId, StreamMeta};
+use crate::value::stream::{
+    Consumer, ConsumerGroup, IdmpRetention, IdmpState, Stream, StreamId, StreamMeta, record_idmp_or_xnack_use,
+};
 use std::io::{Read, Write};
 
 /// Encodes an unknown `entries-read` counter. Redis: `SCG_INVALID_ENTRIES_READ`.
@@ -163,7 +165,7 @@ pub(super) fn read_metadata<R: Read>(
     rdb_type: u8,
 ) -> RdbResult<()> {
     let (len, last_id) = (input.length()?, read_id(input)?);
-    let mut meta = StreamMeta { len, last_id, entries_added: len, ..StreamMeta::default() };
+    let mut meta = StreamMeta { len, last_id, ..StreamMeta::default() };
     if rdb_type != types::STREAM_LISTPACKS {
         meta.first_id = read_id(input)?;
         meta.max_deleted_id = read_id(input)?;
@@ -175,13 +177,24 @@ pub(super) fn read_metadata<R: Read>(
         read_group(input, stream, rdb_type)?;
     }
     if rdb_type >= types::STREAM_LISTPACKS_4 {
-        stream.idmp = read_idmp(input)?;
+        let idmp = read_idmp(input)?;
+        // Redis 8.8 writes type 5 for every stream. Dropping unused state keeps the stream readable for older
+        // servers.
+        if rdb_type == types::STREAM_LISTPACKS_4 || !is_unused(&idmp) {
+            record_idmp_or_xnack_use();
+            stream.idmp = Some(Box::new(idmp));
+        }
     }
     Ok(())
 }
 
-/// Reads the idempotency records. Returns `None` if the stream has never had an idempotent producer.
-fn read_idmp<R: Read>(input: &mut RdbInput<R>) -> RdbResult<Option<Box<IdmpState>>> {
+/// Returns true if the state has neither settings of its own nor any history.
+fn is_unused(idmp: &IdmpState) -> bool {
+    idmp.is_empty() && idmp.added == 0 && idmp.retention == IdmpRetention::default()
+}
+
+/// Reads the idempotency settings, records and counters.
+fn read_idmp<R: Read>(input: &mut RdbInput<R>) -> RdbResult<IdmpState> {
     let retention = IdmpRetention { seconds: input.length()?, messages: input.length()? };
     let mut idmp = IdmpState::new(retention);
     let (mut producer, mut message) = (Vec::new(), Vec::new());
@@ -195,7 +208,7 @@ fn read_idmp<R: Read>(input: &mut RdbInput<R>) -> RdbResult<Option<Box<IdmpState
     }
     idmp.added = input.length()?;
     idmp.duplicates = input.length()?;
-    Ok((!idmp.is_empty() || idmp.added > 0).then(|| Box::new(idmp)))
+    Ok(idmp)
 }
 
 fn read_id<R: Read>(input: &mut RdbInput<R>) -> RdbResult<StreamId> {

@@ -259,6 +259,17 @@ impl Functions {
         (Box::new(old), object_count)
     }
 
+    /// Replaces all libraries with those of a primary, to which no time or memory limit applies. On error,
+    /// the existing libraries are unchanged.
+    pub(crate) fn replace_all(&mut self, sources: &[Vec<u8>]) -> Result<(), CmdError> {
+        let mut fresh = Functions::new(self.limit, self.seed.wrapping_add(1));
+        for source in sources {
+            fresh.without_limit(|fresh| fresh.load(source, RestorePolicy::Append, || false))?;
+        }
+        *self = fresh;
+        Ok(())
+    }
+
     /// Returns the FUNCTION DUMP payload.
     pub fn dump(&self, compression: Compression) -> Vec<u8> {
         dump::dump_libraries(&self.sources(), compression)

@@ -434,11 +434,19 @@ mod tests {
     use aikv_sys::util::rng::Rng;
 
     #[test]
-    fn murmur_hash_is_deterministic() {
-        // Known values of the reference implementation with seed 0.
-        assert_eq!(murmur64a(b"", 0), 0);
-        assert_eq!(murmur64a(b"hello", 0x1234_5678), murmur64a(b"hello", 0x1234_5678));
-        assert_ne!(murmur64a(b"abcdefgh", 0), murmur64a(b"abcdefg", 0));
+    fn elements_select_same_registers_as_in_redis() {
+        // From Redis 8.8: the only nonzero register in PFDEBUG GETREG after adding the element.
+        let known = [
+            ("", 5938, 2),
+            ("a", 12711, 2),
+            ("abcdefg", 5634, 2),
+            ("abcdefgh", 1383, 1),
+            ("hello, world", 5834, 2),
+            ("0123456789abcdefX", 11257, 1),
+        ];
+        for (element, index, rank) in known {
+            assert_eq!(index_and_rank(element.as_bytes()), (index, rank), "{element}");
+        }
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Checks the command specs against reference data from Redis, and against rules that every spec must follow.
 //!
 //! `tests/fixtures/commands.tsv` lists the name, version, group, arity, flags, ACL categories and key specs
-//! of the core commands of Redis 8.10, plus the Redis 8.12 commands that AiKv supports. AiKv reports version
-//! 7.4, so [`LEVEL_7_4`] overrides the values that differ in 7.4.
+//! of the core commands of Redis 8.10, plus the Redis 8.12 commands that AiKv supports. AiKv follows Redis
+//! 8.8, so [`LEVEL_8_8`] overrides the values that differ in 8.8. `tests/fixtures/command-tips.tsv` has the tips
+//! that Redis 8.8 reports.
 //!
 //! `tests/fixtures/not-yet.txt` lists the Redis 7.4 commands that AiKv does not implement. The list may only
 //! shrink. `AIKV_UPDATE_DOCS=1` removes the commands that have been implemented.
@@ -17,18 +18,9 @@ use aikv::testing::server::command_table;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// Values that differ between Redis 7.4 and 8.10, as (command, column, value in 7.4).
-const LEVEL_7_4: &[(&str, &str, &str)] = &[
-    // Later versions remove `denyoom` from these.
-    ("HEXPIRE", "flags", "write,denyoom,fast"),
-    ("HEXPIREAT", "flags", "write,denyoom,fast"),
-    ("HPEXPIRE", "flags", "write,denyoom,fast"),
-    ("HPEXPIREAT", "flags", "write,denyoom,fast"),
-    // Later versions add `denyoom` to these.
-    ("PSUBSCRIBE", "flags", "pubsub,noscript,loading,stale"),
-    ("SSUBSCRIBE", "flags", "pubsub,noscript,loading,stale"),
-    ("SUBSCRIBE", "flags", "pubsub,noscript,loading,stale"),
-    // Redis 8 marks the key specs of these as incomplete.
+/// Values that differ between Redis 8.8 and 8.10, as (command, column, value in 8.8).
+const LEVEL_8_8: &[(&str, &str, &str)] = &[
+    // Redis 8.10 marks the key specs of these as incomplete.
     (
         "GEORADIUS",
         "key_specs",
@@ -111,7 +103,7 @@ fn fixtures() -> BTreeMap<String, BTreeMap<String, String>> {
             fields.map(|(column, value)| (column.to_string(), value.to_string())).collect();
         fixtures.insert(fields["name"].clone(), fields);
     }
-    for (name, column, value) in LEVEL_7_4.iter().chain(VALKEY_9_2) {
+    for (name, column, value) in LEVEL_8_8.iter().chain(VALKEY_9_2) {
         let fixture = fixtures
             .get_mut(*name)
             .and_then(|fields| fields.get_mut(*column))
@@ -204,7 +196,7 @@ fn specs_match_redis_reference_data() {
             ("key_specs", key_specs_of(spec)),
         ];
         for (column, value) in columns {
-            // In Redis 8, EVAL and related commands have the `script_runner` flag. In 7.4 they do not.
+            // In Redis 8.10, EVAL and related commands have the `script_runner` flag. In 8.8 they do not.
             let expected = fixture[column].replace(",script_runner", "");
             if sorted(&value) != sorted(&expected) {
                 mismatches.push(format!("{name}: {column} is\n    {value}, but Redis has\n    {expected}"));
@@ -212,6 +204,17 @@ fn specs_match_redis_reference_data() {
         }
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+}
+
+#[test]
+fn tips_match_redis_reference_data() {
+    let text = std::fs::read_to_string(file("command-tips.tsv")).expect("command-tips.tsv is readable");
+    let table = table();
+    let tips: BTreeMap<&str, String> =
+        table.commands().iter().map(|command| (command.spec.name, command.spec.tips.join(","))).collect();
+    for (name, expected) in text.lines().map(|line| line.split_once('\t').expect("two columns")) {
+        assert_eq!(tips[name], expected, "{name}");
+    }
 }
 
 #[test]
@@ -313,8 +316,8 @@ fn specs_are_internally_consistent() {
             "{name}: the summary must be a sentence"
         );
         assert!(!flags.has(Flags::WRITE | Flags::READONLY), "{name}: both write and readonly");
-        // HIMPORT PREPARE allocates memory in the client, not in the dataset.
-        let takes_memory = flags.has(Flags::WRITE) || name == "himport|prepare";
+        // Subscriptions and HIMPORT PREPARE allocate memory in the client, not in the dataset.
+        let takes_memory = flags.any(Flags::WRITE | Flags::PUSH_REPLY) || name == "himport|prepare";
         assert!(!flags.has(Flags::DENYOOM) || takes_memory, "{name}: denyoom without write");
         assert!(!flags.has(Flags::CONTAINER) || !command.subcommands.is_empty(), "{name}: no subcommands");
         let has_keys = spec.keys.iter().any(|key_spec| key_spec.access & access::NOT_KEY == 0);

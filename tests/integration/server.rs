@@ -177,6 +177,37 @@ fn sighup_reopens_rotated_log_file() {
     assert!(std::fs::read_to_string(&moved).expect("the old log").contains("Ready to accept connections"));
 }
 
+// ---- Connection modes ----
+
+#[test]
+fn client_reply_between_busy_scripts_takes_effect_after_exec() {
+    let server = start(&["--busy-reply-threshold", "1"]);
+    let script = "EVAL \"for i = 1, 3000000 do end return 7\" 0\r\n";
+    for mode in ["OFF", "SKIP"] {
+        let mut client = server.connect();
+        client.assert_reply(b"MULTI\r\n", "+OK\r\n");
+        let queued = format!("{script}CLIENT REPLY {mode}\r\n{script}");
+        client.assert_reply(queued.as_bytes(), &"+QUEUED\r\n".repeat(3));
+        // As in Redis, CLIENT REPLY OFF and SKIP add no element to the reply of EXEC.
+        client.assert_reply(b"EXEC\r\nECHO dropped\r\nCLIENT REPLY ON\r\n", "*3\r\n:7\r\n:7\r\n+OK\r\n");
+    }
+}
+
+#[test]
+fn sync_ends_monitoring() {
+    let server = start(&["--repl-diskless-sync", "no"]);
+    let (mut replica, mut writer) = (server.connect(), server.connect());
+    replica.assert_reply(b"MONITOR\r\n", "+OK\r\n");
+    let header = replica.request_line(b"SYNC\r\n");
+    replica.read_bytes(header.trim()[1..].parse().expect("the length of the RDB")).expect("the RDB");
+    writer.line("GET k");
+    writer.line("SET k v");
+    let mut commands = std::iter::repeat_with(|| replica.read().expect("the replication stream"));
+    let ping = Reply::Array(vec![Reply::Text("PING".into())]);
+    let first_write = commands.find(|command| *command != ping);
+    assert_eq!(first_write, Some(Reply::Array(vec![Reply::Text("SELECT".into()), Reply::Text("0".into())])));
+}
+
 // ---- Listeners ----
 
 #[test]

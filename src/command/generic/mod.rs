@@ -243,9 +243,11 @@ fn rename_key(ctx: &mut Ctx<'_>, if_exists: IfExists) -> Result<bool, CmdError> 
     if from.bytes == to.bytes || (if_exists == IfExists::Skip && ctx.ks.exists(db, to)) {
         return Ok(false);
     }
+    let old_kind = ctx.ks.type_before_overwrite(db, to);
     ctx.ks.move_key((db, from), (db, to));
     ctx.ks.record_write(db, from.bytes, RENAME_FROM);
     ctx.ks.record_related_write(db, to.bytes, RENAME_TO);
+    ctx.ks.record_overwrite(db, to, old_kind);
     Ok(true)
 }
 
@@ -274,6 +276,7 @@ fn copy_key(ctx: &mut Ctx<'_>, from: HashedKey<'_>, to_db: usize, to: HashedKey<
     if ctx.ks.read(ctx.db, from).is_none() {
         return false;
     }
+    let old_kind = ctx.ks.type_before_overwrite(to_db, to);
     if ctx.ks.exists(to_db, to) {
         if !replace {
             return false;
@@ -282,6 +285,7 @@ fn copy_key(ctx: &mut Ctx<'_>, from: HashedKey<'_>, to_db: usize, to: HashedKey<
     }
     ctx.ks.copy((ctx.db, from), (to_db, to));
     ctx.ks.record_write(to_db, to.bytes, COPY_TO);
+    ctx.ks.record_overwrite(to_db, to, old_kind);
     true
 }
 

@@ -10,12 +10,17 @@ const FREE_VERTICES: usize = 64;
 /// Vertices that are tested in one step of the request budget.
 const VERTICES_PER_STEP: usize = 4;
 
+/// An upper bound for the distance between any two points.
+const HALF_CIRCUMFERENCE_METERS: f64 = 20_038_000.0;
+
 /// A search area with at least three vertices.
 #[derive(Clone, Debug)]
 pub(crate) struct Polygon {
     vertices: Vec<Point>,
     /// The centroid of the vertices on the sphere.
     pub center: Point,
+    /// Halfway between the westernmost and the easternmost vertex.
+    middle_longitude: f64,
 }
 
 /// Shifts `longitude` by full turns to within 180 degrees of `other`.
@@ -28,9 +33,14 @@ impl Polygon {
     /// Creates a polygon from its vertices, in order.
     pub(crate) fn new(mut vertices: Vec<Point>) -> Polygon {
         let center = centroid(&vertices);
-        let first = vertices[0].longitude;
-        vertices.iter_mut().for_each(|vertex| vertex.longitude = unwrap_longitude(vertex.longitude, first));
-        Polygon { vertices, center }
+        // Each edge takes the short way around, but the whole polygon may be wider than 180 degrees.
+        let mut previous = vertices[0].longitude;
+        for vertex in &mut vertices {
+            vertex.longitude = unwrap_longitude(vertex.longitude, previous);
+            previous = vertex.longitude;
+        }
+        let (west, east) = spread(&vertices, |vertex| vertex.longitude);
+        Polygon { vertices, center, middle_longitude: (west + east) / 2.0 }
     }
 
     /// Returns the work to charge for each call of [`Polygon::contains`].
@@ -41,7 +51,7 @@ impl Polygon {
     /// Returns true if the point is inside. A point on an edge shared by two polygons is inside at most one
     /// of them.
     pub(crate) fn contains(&self, point: Point) -> bool {
-        let (x, y) = (unwrap_longitude(point.longitude, self.vertices[0].longitude), point.latitude);
+        let (x, y) = (unwrap_longitude(point.longitude, self.middle_longitude), point.latitude);
         let mut inside = false;
         let mut previous = &self.vertices[self.vertices.len() - 1];
         for vertex in &self.vertices {
@@ -57,12 +67,8 @@ impl Polygon {
 
     /// Returns a circle that encloses the polygon, and the center of that circle.
     pub(crate) fn bounding_circle(&self) -> (Shape, Point) {
-        let spread = |of: fn(&Point) -> f64| {
-            let values = self.vertices.iter().map(of);
-            values.fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)))
-        };
-        let ((west, east), (south, north)) =
-            (spread(|vertex| vertex.longitude), spread(|vertex| vertex.latitude));
+        let (west, east) = spread(&self.vertices, |vertex| vertex.longitude);
+        let (south, north) = spread(&self.vertices, |vertex| vertex.latitude);
         let middle =
             Point { longitude: unwrap_longitude((west + east) / 2.0, 0.0), latitude: (south + north) / 2.0 };
         // Find the point of the bounding box that is farthest from `middle`. The candidates are the corners,
@@ -73,8 +79,18 @@ impl Polygon {
             [west, east, (west + east) / 2.0].map(|longitude| Point { longitude, latitude })
         });
         let radius = far.map(|point| distance(middle, point)).fold(0.0, f64::max);
+        // More than 90 degrees away, an edge may be farthest between those points. Search the whole globe.
+        let radius = if east - west > 180.0 { HALF_CIRCUMFERENCE_METERS } else { radius };
         (Shape::Circle { radius }, middle)
     }
+}
+
+/// Returns the lowest and the highest value of one coordinate.
+fn spread(points: &[Point], coordinate: fn(&Point) -> f64) -> (f64, f64) {
+    points
+        .iter()
+        .map(coordinate)
+        .fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)))
 }
 
 /// Returns the spherical centroid: the direction of the sum of the points' unit vectors.

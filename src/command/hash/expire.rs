@@ -19,7 +19,7 @@ use crate::value::{self, Entry, ValueType};
 const HEXPIRE: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpire");
 const HPERSIST: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hpersist");
 
-/// The latest allowed expire time of a field, as Unix time in ms. Files store it in 46 bits.
+/// The latest expire time that a client may set, as Unix time in ms. The limit is that of Redis.
 const MAX_EXPIRE_TIME_MS: i64 = (1 << 46) - 1;
 
 /// Per-field reply: the field does not exist.
@@ -35,7 +35,7 @@ const REMOVED: i64 = 2;
 
 const SET_TTL: Spec = Spec {
     arity: -6,
-    flags: WRITE_DENYOOM_FAST,
+    flags: Flags::WRITE.with(Flags::FAST),
     keys: UPDATES,
     since: "7.4.0",
     complexity: "O(N) for N specified fields.",
@@ -50,6 +50,7 @@ const GET_TTL: Spec = Spec {
     usage: "key FIELDS numfields field [field ...]",
     ..HASH
 };
+const GET_REMAINING: Spec = Spec { tips: &["nondeterministic_output"], ..GET_TTL };
 const GET_AND_MODIFY: Spec = Spec {
     arity: -5,
     flags: Flags::WRITE.with(Flags::FAST),
@@ -67,7 +68,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
             ..SET_TTL
         },
-        |ctx| expire(ctx, SECONDS_FROM_NOW),
+        |ctx| with_options_first(ctx, 1, |ctx| expire(ctx, SECONDS_FROM_NOW)),
     ),
     (
         Spec {
@@ -76,7 +77,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
             ..SET_TTL
         },
-        |ctx| expire(ctx, MILLISECONDS_FROM_NOW),
+        |ctx| with_options_first(ctx, 1, |ctx| expire(ctx, MILLISECONDS_FROM_NOW)),
     ),
     (
         Spec {
@@ -85,7 +86,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
             ..SET_TTL
         },
-        |ctx| expire(ctx, UNIX_SECONDS),
+        |ctx| with_options_first(ctx, 1, |ctx| expire(ctx, UNIX_SECONDS)),
     ),
     (
         Spec {
@@ -94,13 +95,18 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
             ..SET_TTL
         },
-        |ctx| expire(ctx, UNIX_MILLISECONDS),
+        |ctx| with_options_first(ctx, 1, |ctx| expire(ctx, UNIX_MILLISECONDS)),
     ),
-    (Spec { name: "httl", summary: "Returns the time to live of fields in seconds.", ..GET_TTL }, |ctx| {
-        reply_ttls(ctx, SECONDS_FROM_NOW)
-    }),
     (
-        Spec { name: "hpttl", summary: "Returns the time to live of fields in milliseconds.", ..GET_TTL },
+        Spec { name: "httl", summary: "Returns the time to live of fields in seconds.", ..GET_REMAINING },
+        |ctx| reply_ttls(ctx, SECONDS_FROM_NOW),
+    ),
+    (
+        Spec {
+            name: "hpttl",
+            summary: "Returns the time to live of fields in milliseconds.",
+            ..GET_REMAINING
+        },
         |ctx| reply_ttls(ctx, MILLISECONDS_FROM_NOW),
     ),
     (
@@ -138,7 +144,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
                     PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field [field ...]",
             ..GET_AND_MODIFY
         },
-        hgetex,
+        |ctx| with_options_first(ctx, 1, hgetex),
     ),
     (
         Spec {
@@ -161,7 +167,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
                     PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields field value [field value ...]",
             ..GET_AND_MODIFY
         },
-        hsetex,
+        |ctx| with_options_first(ctx, 2, hsetex),
     ),
 ];
 
@@ -203,6 +209,11 @@ impl TimeFormat {
     /// Parses a time argument and returns the expire time as Unix time in ms.
     fn parse_expire_time(self, ctx: &Ctx<'_>, argument: &[u8]) -> Result<i64, CmdError> {
         let time = int(argument)?;
+        if ctx.is_applying {
+            // Valkey accepts later times than Redis.
+            let at = time.saturating_mul(self.unit_ms).saturating_add(self.base_ms(ctx));
+            return Ok(at.clamp(1, hash::EXPIRY_MAX));
+        }
         if time < 0 {
             return Err(NEGATIVE_TIME);
         }
@@ -223,6 +234,26 @@ fn parse_fields(args: Args<'_>, at: usize, bad_count: CmdError) -> Result<usize,
         return Err(COUNT_MISMATCH);
     }
     Ok(at + 2)
+}
+
+/// Runs a handler that expects its options before FIELDS. Redis 8.4 and later also accept options after the
+/// fields, and propagate them in that order. `width` is the number of arguments per field.
+fn with_options_first(ctx: &mut Ctx<'_>, width: usize, handler: DataFn) -> CmdResult {
+    let Some(args) = move_trailing_options(ctx.args, width) else { return handler(ctx) };
+    ctx.with_args(args.as_args(), handler)
+}
+
+/// Returns the arguments with the options moved before FIELDS, or `None` if no option follows the fields.
+fn move_trailing_options(args: Args<'_>, width: usize) -> Option<OwnedArgs> {
+    const OPTIONS: [&str; 12] =
+        ["nx", "xx", "gt", "lt", "ex", "px", "exat", "pxat", "persist", "keepttl", "fnx", "fxx"];
+    let start = (2..args.len()).find(|at| is_keyword(args.get(*at), "fields"))?;
+    let count = usize::try_from(int(args.try_get(start + 1)?).ok()?).ok()?;
+    let end = count.checked_mul(width)?.checked_add(start + 2)?;
+    args.try_get(end).filter(|arg| OPTIONS.iter().any(|option| is_keyword(arg, option)))?;
+    let mut moved = OwnedArgs::default();
+    (0..start).chain(end..args.len()).chain(start..end).for_each(|at| moved.push_from(&args, at));
+    Some(moved)
 }
 
 /// The NX, XX, GT or LT option of HEXPIRE.

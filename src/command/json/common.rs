@@ -2,6 +2,7 @@
 //! error texts of RedisJSON.
 
 use crate::budget::{Budget, Estimate, Exceeded};
+use crate::command::Ctx;
 use crate::command::args::is_keyword;
 use crate::command::error::CmdError;
 use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
@@ -120,9 +121,11 @@ pub(super) fn of_mut(entry: &mut Entry) -> Result<&mut Node, CmdError> {
     }
 }
 
-/// Parses an argument as JSON. The FORMAT option does not affect parsing.
-pub(super) fn value(bytes: &[u8]) -> Result<Node, CmdError> {
-    Ok(json::parse(text(bytes)?)?)
+/// Parses argument `at` as JSON. The FORMAT option does not affect parsing. An AOF rewrite stores a whole
+/// document in one argument, so the nesting limit for the arguments of clients does not apply to it.
+pub(super) fn value(ctx: &Ctx<'_>, at: usize) -> Result<Node, CmdError> {
+    let parse = if ctx.is_applying { json::parse::parse_stored } else { json::parse };
+    Ok(parse(text(ctx.args.get(at))?)?)
 }
 
 /// Validates the argument of the FORMAT option. BSON is not supported.

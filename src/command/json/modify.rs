@@ -250,7 +250,7 @@ fn add_pop(estimate: &mut Estimate<'_>, array: &Node, index: i64, earlier: usize
 /// Parses the JSON values from argument `from` on. Depth and size limits are checked later, when the targets
 /// are known.
 fn values(ctx: &Ctx<'_>, from: usize) -> Result<Vec<Node>, CmdError> {
-    (from..ctx.args.len()).map(|at| value(ctx.args.get(at))).collect()
+    (from..ctx.args.len()).map(|at| value(ctx, at)).collect()
 }
 
 /// Inserts values into every array that matches the path, before index `at` or, with `None`, at the end.

@@ -131,7 +131,7 @@ fn apply(
 ) -> Result<bool, CmdError> {
     if matches!(target, Target::Root) && (mode == WriteMode::Replace || !ctx.ks.exists(ctx.db, key)) {
         let new = NewPayload::Object(Box::new(Object::Json(value)));
-        ctx.ks.set(ctx.db, key, ValueType::Json, new, TtlUpdate::Keep);
+        ctx.ks.update(ctx.db, key, ValueType::Json, new, TtlUpdate::Keep);
         return Ok(true);
     }
     let Some(mut entry) = ctx.ks.write(ctx.db, key) else { return Ok(false) };
@@ -190,7 +190,7 @@ fn store(
     let entry = ctx.ks.write(ctx.db, key);
     entry.as_deref().map(common::of).transpose()?;
     drop(entry);
-    let value = value(ctx.args.get(3))?;
+    let value = value(ctx, 3)?;
     let target = target(ctx, key, path_arg, condition)?;
     let has_no_target = matches!(&target, Target::Existing(locations) if locations.is_empty());
     check(ctx, key, &target, &value, mode, &mut Estimate::new(ctx.budget))?;
@@ -252,7 +252,7 @@ pub(super) fn mset(ctx: &mut Ctx<'_>) -> CmdResult {
     for at in (1..argc).step_by(3) {
         let path_arg = PathArg::new(ctx.args.get(at + 1))?;
         let target = target(ctx, ctx.key(at), &path_arg, SetCondition::Always)?;
-        let value = value(ctx.args.get(at + 2))?;
+        let value = value(ctx, at + 2)?;
         check(ctx, ctx.key(at), &target, &value, WriteMode::Replace, &mut estimate)?;
         all.push((at, target, value));
     }

@@ -124,7 +124,7 @@ pub(crate) fn block_on_lists(ctx: &Ctx<'_>, keys: Range<usize>, timeout_ms: i64)
 
 fn blmove(ctx: &mut Ctx<'_>) -> CmdResult {
     let (from, to) = (parse_end(ctx.args.get(3))?, parse_end(ctx.args.get(4))?);
-    let timeout_ms = timeout_ms(ctx.args.get(5))?;
+    let timeout_ms = timeout_ms(ctx.args.get(5), ctx.now_ms())?;
     if !move_element(ctx, from, to)? {
         return block_on_lists(ctx, 1..2, timeout_ms);
     }
@@ -134,7 +134,7 @@ fn blmove(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn brpoplpush(ctx: &mut Ctx<'_>) -> CmdResult {
-    let timeout_ms = timeout_ms(ctx.args.get(3))?;
+    let timeout_ms = timeout_ms(ctx.args.get(3), ctx.now_ms())?;
     if !move_element(ctx, ListEnd::Back, ListEnd::Front)? {
         return block_on_lists(ctx, 1..2, timeout_ms);
     }
@@ -145,7 +145,7 @@ fn brpoplpush(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn blmpop(ctx: &mut Ctx<'_>) -> CmdResult {
     let MpopArgs { keys, end, count } = parse_mpop(ctx, 2)?;
-    let timeout_ms = timeout_ms(ctx.args.get(1))?;
+    let timeout_ms = timeout_ms(ctx.args.get(1), ctx.now_ms())?;
     if pop_first(ctx, keys.clone(), end, PopFormat::Array(count))? {
         return Ok(Outcome::Done);
     }
@@ -162,7 +162,7 @@ fn brpop(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn pop_or_block(ctx: &mut Ctx<'_>, end: ListEnd) -> CmdResult {
     let last = ctx.args.len() - 1;
-    let timeout_ms = timeout_ms(ctx.args.get(last))?;
+    let timeout_ms = timeout_ms(ctx.args.get(last), ctx.now_ms())?;
     if pop_first(ctx, 1..last, end, PopFormat::One)? {
         return Ok(Outcome::Done);
     }

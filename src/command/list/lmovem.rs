@@ -96,7 +96,7 @@ fn lmovem(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn blmovem(ctx: &mut Ctx<'_>) -> CmdResult {
     let request = MoveArgs::parse(ctx, 6)?;
-    let timeout_ms = timeout_ms(ctx.args.get(5))?;
+    let timeout_ms = timeout_ms(ctx.args.get(5), ctx.now_ms())?;
     if move_elements(ctx, &request)? { Ok(Outcome::Done) } else { block_on_lists(ctx, 1..2, timeout_ms) }
 }
 

@@ -363,31 +363,54 @@ fn xadd(ctx: &mut Ctx<'_>) -> CmdResult {
 /// Implements XADD with IDMP or IDMPAUTO. For a duplicate message, replies with the ID of the original entry
 /// and adds nothing.
 fn xadd_idempotent(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, message: IdmpOption<'_>) -> CmdResult {
-    let (key, config, now_ms) = (ctx.key(1), ctx.config, ctx.now_ms());
+    let (key, config) = (ctx.key(1), ctx.config);
     let name = message.idempotent_id(ctx.args, options.id_at + 1);
-    let mut is_first = true;
-    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)? {
-        let stream = stream::view_mut(&mut entry);
-        is_first = stream.idmp.is_none();
-        let idmp = idmp::idmp(stream, config);
-        idmp.expire(now_ms);
-        if let Some(id) = idmp.find(message.producer, &name) {
-            idmp.duplicates += 1;
-            id::reply(ctx.reply, id);
-            return Ok(Outcome::Done);
-        }
+    if let Some(id) = count_duplicate(ctx, options.id, message.producer, &name)? {
+        id::reply(ctx.reply, id);
+        ctx.ks.record_metadata_writes(ctx.db, key.bytes, 1);
+        ctx.propagate = Propagate::As(vec![idmp::duplicate_command(key.bytes, message.producer, &name, id)]);
+        return Ok(Outcome::Done);
     }
     let Some(mut added) = add_entry(ctx, options)? else { return finish_add(ctx, options, None) };
     let mut entry = ctx.ks.write(ctx.db, key).expect("an entry was just added");
+    let is_first = stream::view(&entry).idmp.is_none();
     let idmp = idmp::idmp(stream::view_mut(&mut entry), config);
     idmp.record(message.producer, &name, added.id);
-    idmp.added += 1;
+    idmp.added = idmp.added.saturating_add(1);
     let retention = idmp.retention;
     drop(entry);
     let extra_commands = added.extra_commands.get_or_insert_default();
     extra_commands.extend(is_first.then(|| idmp::retention_command(key.bytes, retention)));
     extra_commands.push(idmp::record_command(key.bytes, message.producer, &name, added.id));
     finish_add(ctx, options, Some(added))
+}
+
+/// If the message is a duplicate, counts it and returns the ID of the original entry.
+///
+/// The primary's decision is final, because records expire by each server's own clock. A replayed new entry
+/// has a new ID. A replayed duplicate has the ID of the original entry or, if it comes from Redis, `*`.
+fn count_duplicate(
+    ctx: &mut Ctx<'_>,
+    id: IdSpec,
+    producer: &[u8],
+    message: &[u8],
+) -> Result<Option<StreamId>, CmdError> {
+    let (key, now_ms, is_applying) = (ctx.key(1), ctx.now_ms(), ctx.is_applying);
+    let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?;
+    let Some(stream) = entry.as_deref_mut().map(stream::view_mut) else { return Ok(None) };
+    let last_id = stream.meta().last_id;
+    let Some(idmp) = &mut stream.idmp else { return Ok(None) };
+    if !is_applying {
+        idmp.expire(now_ms);
+    }
+    let recorded = idmp.find(producer, message);
+    let original = match id {
+        IdSpec::Explicit(id) => recorded.filter(|recorded| *recorded == id),
+        _ if is_applying => recorded.or(Some(last_id)),
+        _ => recorded,
+    };
+    idmp.duplicates = idmp.duplicates.saturating_add(u64::from(original.is_some()));
+    Ok(original)
 }
 
 /// Appends the entry and trims the stream. Returns `None` if the key is missing and NOMKSTREAM was given.

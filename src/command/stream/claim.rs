@@ -1,7 +1,7 @@
 //! XCLAIM and XAUTOCLAIM, which transfer pending entries to another consumer. Both are propagated as one
 //! XCLAIM per entry, in a form that does not depend on the current time.
 
-use super::group::{CREATE_CONSUMER, no_group, set_id_command};
+use super::group::{CREATE_CONSUMER, create_consumer_command, no_group, set_id_command};
 use super::id;
 use super::{NONDETERMINISTIC, STREAM, record_metadata_change, reply_entry};
 use crate::budget::{Budget, COPIES_OF_A_WRITE};
@@ -99,13 +99,27 @@ fn is_too_fresh(pending: &PendingEntry, min_idle_ms: i64, now_ms: i64) -> bool {
     min_idle_ms > 0 && pending.idle_ms(now_ms) < min_idle_ms
 }
 
-/// Records the changes of XCLAIM or XAUTOCLAIM and propagates the given commands instead of the original.
-fn finish_claim(ctx: &mut Ctx<'_>, new_consumer: bool, dirty: usize, commands: Vec<OwnedArgs>) {
-    if new_consumer {
-        record_metadata_change(ctx.ks, ctx.db, ctx.args.get(1), CREATE_CONSUMER);
+/// The effects of XCLAIM or XAUTOCLAIM.
+struct ClaimResult {
+    is_new_consumer: bool,
+    /// Number of entries that were assigned to the consumer.
+    claimed: usize,
+    dirty: usize,
+    commands: Vec<OwnedArgs>,
+}
+
+/// Records the changes of XCLAIM or XAUTOCLAIM and propagates their commands instead of the original.
+fn finish_claim(ctx: &mut Ctx<'_>, mut result: ClaimResult) {
+    let key = ctx.args.get(1);
+    if result.is_new_consumer {
+        record_metadata_change(ctx.ks, ctx.db, key, CREATE_CONSUMER);
+        // A propagated XCLAIM creates its consumer.
+        if result.claimed == 0 {
+            result.commands.push(create_consumer_command(key, ctx.args.get(2), ctx.args.get(3)));
+        }
     }
-    ctx.ks.record_metadata_writes(ctx.db, ctx.args.get(1), dirty);
-    ctx.propagate = Propagate::As(commands);
+    ctx.ks.record_metadata_writes(ctx.db, key, result.dirty);
+    ctx.propagate = Propagate::As(result.commands);
 }
 
 /// Returns a NOGROUP error unless both the key and the group exist.
@@ -172,7 +186,9 @@ impl ClaimArgs {
             None => DeliveryCountUpdate::Increment,
         };
         // Replace a negative or future time with now instead of failing, because client clocks may be skewed.
-        let delivered_ms = time.filter(|time| (0..=now_ms).contains(time)).unwrap_or(now_ms);
+        // The primary has already done that with its own clock.
+        let latest_ms = if ctx.is_applying { i64::MAX } else { now_ms };
+        let delivered_ms = time.filter(|time| (0..=latest_ms).contains(time)).unwrap_or(now_ms);
         Ok(ClaimArgs { min_idle_ms, ids, delivered_ms, deliveries, force, just_id, last_id })
     }
 }
@@ -247,7 +263,7 @@ fn xclaim(ctx: &mut Ctx<'_>) -> CmdResult {
         commands.push(set_id_command(key.bytes, group));
     }
     drop(entry);
-    finish_claim(ctx, is_new, dirty, commands);
+    finish_claim(ctx, ClaimResult { is_new_consumer: is_new, claimed, dirty, commands });
     Ok(Outcome::Done)
 }
 
@@ -341,6 +357,6 @@ fn xautoclaim(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.reply.array(deleted_ids.len());
     deleted_ids.into_iter().for_each(|id| id::reply(ctx.reply, id));
     drop(entry);
-    finish_claim(ctx, is_new, dirty, commands);
+    finish_claim(ctx, ClaimResult { is_new_consumer: is_new, claimed, dirty, commands });
     Ok(Outcome::Done)
 }

@@ -164,6 +164,11 @@ pub(crate) fn set_id_command(key: &[u8], group: &ConsumerGroup) -> OwnedArgs {
     ])
 }
 
+/// Builds the XGROUP CREATECONSUMER that replicates a consumer that a read or a claim created.
+pub(crate) fn create_consumer_command(key: &[u8], group: &[u8], consumer: &[u8]) -> OwnedArgs {
+    OwnedArgs::from_slices(&[b"XGROUP", b"CREATECONSUMER", key, group, consumer])
+}
+
 // ---- XGROUP ----
 
 const NO_KEY: CmdError = CmdError::new(
@@ -196,7 +201,6 @@ enum AllowedOptions {
 }
 
 /// Parses the options of CREATE and SETID. Returns whether MKSTREAM was given, and the ENTRIESREAD value.
-/// Callers clamp that value to the number of entries added, as Redis does since 8.2.2.
 fn create_options(ctx: &Ctx<'_>, allowed: AllowedOptions) -> Result<(bool, Option<u64>), CmdError> {
     let (mut mkstream, mut entries_read) = (false, None);
     if ctx.args.len() > allowed as usize {
@@ -225,11 +229,10 @@ fn create(ctx: &mut Ctx<'_>) -> CmdResult {
     if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)? {
         let stream = stream::view_mut(&mut entry);
         let id = parse(stream.meta().last_id)?;
-        let read = entries_read.map(|read| read.min(stream.meta().entries_added));
-        stream.create_group(name, id, read).ok_or(BUSY_GROUP)?;
+        stream.create_group(name, id, entries_read).ok_or(BUSY_GROUP)?;
     } else if mkstream {
         let mut stream = Stream::default();
-        stream.create_group(name, parse(StreamId::MIN)?, entries_read.map(|_| 0));
+        stream.create_group(name, parse(StreamId::MIN)?, entries_read);
         ctx.ks.insert(ctx.db, key, ValueType::Stream, stream::payload(stream), None);
         ctx.ks.record_silent_write(ctx.db, key.bytes);
     } else {

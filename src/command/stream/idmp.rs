@@ -8,7 +8,7 @@ use super::id;
 use crate::command::args::{ArgCursor, int};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, Spec, WRITES_FAST, access, key};
-use crate::command::{Ctx, DataFn, Outcome, check_type};
+use crate::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::config::Config;
 use crate::resp::{Args, OwnedArgs};
 use crate::value::ValueType;
@@ -126,6 +126,7 @@ pub(crate) fn default_retention(config: &Config) -> IdmpRetention {
 
 /// Returns the IDMP state of a stream, creating it on first use.
 pub(crate) fn idmp<'a>(stream: &'a mut Stream, config: &Config) -> &'a mut IdmpState {
+    stream::record_idmp_or_xnack_use();
     stream.idmp.get_or_insert_with(|| Box::new(IdmpState::new(default_retention(config))))
 }
 
@@ -146,6 +147,12 @@ pub(crate) fn retention_command(key: &[u8], retention: IdmpRetention) -> OwnedAr
 /// Builds the XIDMPRECORD that replicates one idempotent ID.
 pub(crate) fn record_command(key: &[u8], producer: &[u8], message: &[u8], id: StreamId) -> OwnedArgs {
     OwnedArgs::from_slices(&[b"XIDMPRECORD", key, producer, message, &id.text()])
+}
+
+/// Builds the XADD that makes a replica count a duplicate. `id` belongs to the original entry, so the command
+/// cannot add another one.
+pub(crate) fn duplicate_command(key: &[u8], producer: &[u8], message: &[u8], id: StreamId) -> OwnedArgs {
+    OwnedArgs::from_slices(&[b"XADD", key, b"NOMKSTREAM", b"IDMP", producer, message, &id.text(), b"", b""])
 }
 
 // ---- XCFGSET ----
@@ -187,7 +194,7 @@ fn xcfgset(ctx: &mut Ctx<'_>) -> CmdResult {
         seconds: seconds.map_or(old.seconds, |n| n as u64),
         messages: messages.map_or(old.messages, |n| n as u64),
     };
-    // Propagate even if the values equal our defaults, because a replica may have other defaults.
+    // Propagate both values, even if they equal our defaults, because a replica may have other defaults.
     let changes = new != old || stream.idmp.is_none();
     if changes {
         let idmp = idmp(stream, config);
@@ -196,6 +203,7 @@ fn xcfgset(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     drop(entry);
     ctx.ks.record_metadata_writes(ctx.db, ctx.args.get(1), usize::from(changes));
+    ctx.propagate = Propagate::As(vec![retention_command(key.bytes, new)]);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
@@ -225,20 +233,26 @@ fn xidmprecord(ctx: &mut Ctx<'_>) -> CmdResult {
     if !is_applying && stream.get(id).is_none() {
         return Err(NO_ENTRY);
     }
+    let is_first = stream.idmp.is_none();
     let idmp = idmp(stream, config);
-    if !is_applying {
+    // A replayed record was new when it first ran. An older record found here had expired by then.
+    let old = if is_applying {
+        None
+    } else {
         idmp.expire(now_ms);
-    }
-    let old = idmp.find(producer, message);
-    if old.is_some_and(|old| old != id) && !is_applying {
+        idmp.find(producer, message)
+    };
+    if old.is_some_and(|old| old != id) {
         return Err(OTHER_ENTRY);
     }
-    if old != Some(id) {
+    if old.is_none() {
         idmp.record(producer, message, id);
-        idmp.added += 1;
+        idmp.added = idmp.added.saturating_add(1);
     }
+    let retention = is_first.then(|| retention_command(key.bytes, idmp.retention));
     drop(entry);
-    ctx.ks.record_metadata_writes(ctx.db, key.bytes, usize::from(old != Some(id)));
+    ctx.ks.record_metadata_writes(ctx.db, key.bytes, usize::from(old.is_none()));
+    ctx.propagate = Propagate::As(retention.into_iter().chain([ctx.args.to_owned()]).collect());
     ctx.reply.ok();
     Ok(Outcome::Done)
 }

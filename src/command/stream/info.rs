@@ -272,8 +272,12 @@ fn consumers(ctx: &mut Ctx<'_>) -> CmdResult {
             reply.bulk_str("name");
             reply.bulk(consumer.name());
             field_int(reply, "pending", consumer.pending_len() as i64);
-            field_int(reply, "idle", (now_ms - consumer.seen_ms).max(0));
-            field_int(reply, "inactive", consumer.active_ms.map_or(-1, |active_ms| now_ms - active_ms));
+            field_int(reply, "idle", now_ms.saturating_sub(consumer.seen_ms).max(0));
+            field_int(
+                reply,
+                "inactive",
+                consumer.active_ms.map_or(-1, |active_ms| now_ms.saturating_sub(active_ms)),
+            );
         }
         Ok(())
     })

@@ -238,7 +238,7 @@ fn xsetid(ctx: &mut Ctx<'_>) -> CmdResult {
     if id < stream.meta().max_deleted_id {
         return Err(BELOW_DELETED);
     }
-    if stream.last_stored_id().is_some_and(|last| id < last) {
+    if stream.last_entry_id().is_some_and(|last| id < last) {
         return Err(BELOW_LAST);
     }
     if added.is_some_and(|added| stream.len() > added) {

@@ -3,10 +3,10 @@
 //! XREADGROUP advances the group and adds the delivered entries to the pending entries list. The command is
 //! propagated as equivalent XCLAIM and XGROUP commands.
 
-use super::group::{CREATE_CONSUMER, set_id_command};
+use super::group::{CREATE_CONSUMER, create_consumer_command, set_id_command};
 use super::{STREAM, record_metadata_change, reply_claimed, reply_entry};
 use super::{claim, id};
-use crate::command::args::{int, is_keyword};
+use crate::command::args::{int, is_keyword, timeout_in_ms};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{BeginSearch, FindKeys, Flags, KeySpec, OnTimeout, Spec, access};
 use crate::command::{BlockOn, Ctx, DataFn, Outcome, Propagate, check_type};
@@ -46,7 +46,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             ..STREAM
         },
         |ctx| {
-            let read = ReadArgs::parse(ctx.args, ctx.name, ReadCommand::Xread)?;
+            let read = ReadArgs::parse(ctx.args, ctx.name, ReadCommand::Xread, ctx.now_ms())?;
             xread(ctx, &read)
         },
     ),
@@ -67,13 +67,12 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             ..STREAM
         },
         |ctx| {
-            let read = ReadArgs::parse(ctx.args, ctx.name, ReadCommand::Xreadgroup)?;
+            let read = ReadArgs::parse(ctx.args, ctx.name, ReadCommand::Xreadgroup, ctx.now_ms())?;
             xreadgroup(ctx, &read)
         },
     ),
 ];
 
-const TIMEOUT_NOT_INTEGER: CmdError = CmdError::new("ERR timeout is not an integer or out of range");
 const GROUP_IN_XREAD: CmdError =
     CmdError::new("ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.");
 const NOACK_IN_XREAD: CmdError =
@@ -124,7 +123,12 @@ struct ReadArgs<'a> {
 }
 
 impl<'a> ReadArgs<'a> {
-    fn parse(args: Args<'a>, name: &str, command: ReadCommand) -> Result<ReadArgs<'a>, CmdError> {
+    fn parse(
+        args: Args<'a>,
+        name: &str,
+        command: ReadCommand,
+        now_ms: i64,
+    ) -> Result<ReadArgs<'a>, CmdError> {
         let mut read = ReadArgs {
             group: None,
             count: 0,
@@ -140,7 +144,7 @@ impl<'a> ReadArgs<'a> {
             let (arg, remaining) = (args.get(at), args.len() - 1 - at);
             if is_keyword(arg, "BLOCK") && remaining >= 1 {
                 at += 1;
-                read.block_ms = Some(block_ms(args.get(at))?);
+                read.block_ms = Some(timeout_in_ms(args.get(at), now_ms)?);
             } else if is_keyword(arg, "COUNT") && remaining >= 1 {
                 at += 1;
                 read.count = int(args.get(at))?.max(0) as usize;
@@ -255,15 +259,6 @@ fn claim_ms(bytes: &[u8], command: ReadCommand) -> Result<i64, CmdError> {
     int(bytes).map_err(|_| IDLE_NOT_INTEGER).and_then(|ms| if ms < 0 { Err(IDLE_NEGATIVE) } else { Ok(ms) })
 }
 
-fn block_ms(bytes: &[u8]) -> Result<i64, CmdError> {
-    match int(bytes) {
-        Err(_) => Err(TIMEOUT_NOT_INTEGER),
-        Ok(..0) => Err(error::TIMEOUT_NEGATIVE),
-        Ok(ms) if ms > i64::MAX / 2 => Err(error::TIMEOUT_OUT_OF_RANGE),
-        Ok(ms) => Ok(ms),
-    }
-}
-
 fn unbalanced(name: &str, command: ReadCommand) -> CmdError {
     let sign = if command == ReadCommand::Xreadgroup { '>' } else { '$' };
     CmdError::text(format!(
@@ -273,8 +268,8 @@ fn unbalanced(name: &str, command: ReadCommand) -> CmdError {
 
 /// Finds the keys by parsing the arguments. A keyword search would fail for a group named `STREAMS`.
 fn keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
-    let read = ReadArgs::parse(*args, "", ReadCommand::Xreadgroup).or_else(|error| match error {
-        error if error == NO_GROUP_OPTION => ReadArgs::parse(*args, "", ReadCommand::Xread),
+    let read = ReadArgs::parse(*args, "", ReadCommand::Xreadgroup, 0).or_else(|error| match error {
+        error if error == NO_GROUP_OPTION => ReadArgs::parse(*args, "", ReadCommand::Xread, 0),
         error => Err(error),
     });
     let Ok(read) = read else { return false };
@@ -426,7 +421,10 @@ fn xreadgroup(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
         served += usize::from(group_read.read_stream(ctx, key, read_from));
     }
     // Propagate only the collected commands, never XREADGROUP itself.
-    ctx.propagate = Propagate::As(group_read.commands.unwrap_or_default());
+    ctx.propagate = match group_read.commands {
+        Some(commands) if !commands.is_empty() => Propagate::AlwaysAs(commands),
+        _ => Propagate::Never,
+    };
     if served > 0 {
         ctx.reply.insert_header(mark, |reply| reply_streams(reply, served));
         return Ok(Outcome::Done);
@@ -494,10 +492,6 @@ impl GroupRead<'_> {
         let group = stream.group_mut(self.group).expect("the group was checked above");
         let has_new_entries = last.is_some_and(|last| last > group.last_id);
         let (consumer, is_new) = claim::touch_consumer(group, self.consumer, now_ms);
-        if let Some(commands) = self.commands.as_mut().filter(|_| is_new && self.read.noack) {
-            let argv: [&[u8]; 5] = [b"XGROUP", b"CREATECONSUMER", key.bytes, self.group, self.consumer];
-            commands.push(OwnedArgs::from_slices(&argv));
-        }
         let (mut claimed, mut delivered) = (0, 0);
         let mark = ctx.reply.mark();
         let served = match read_from {
@@ -518,10 +512,15 @@ impl GroupRead<'_> {
             ReadFrom::After(after) => {
                 reply_key(ctx.reply, key.bytes);
                 let start = after.next().expect("the maximum ID was mapped to a read of new entries");
-                self.reply_pending(ctx.reply, stream, consumer, start, now_ms);
+                self.reply_pending(ctx.reply, stream, key.bytes, consumer, start, now_ms);
                 true
             }
         };
+        // A propagated XCLAIM creates its consumer.
+        let has_claims = claimed > 0 || (delivered > 0 && !self.read.noack);
+        if let Some(commands) = self.commands.as_mut().filter(|_| is_new && !has_claims) {
+            commands.push(create_consumer_command(key.bytes, self.group, self.consumer));
+        }
         if let Some(commands) = self.commands.as_mut().filter(|_| delivered > 0) {
             let group = stream.group(self.group).expect("the group was checked above");
             commands.push(set_id_command(key.bytes, group));
@@ -530,7 +529,7 @@ impl GroupRead<'_> {
         if is_new {
             record_metadata_change(ctx.ks, ctx.db, key.bytes, CREATE_CONSUMER);
         }
-        // Rereading pending entries does not count as a change.
+        // As in Redis, rereading pending entries does not increment the dirty counter.
         ctx.ks.record_metadata_writes(ctx.db, key.bytes, usize::from(claimed + delivered > 0));
         served
     }
@@ -567,7 +566,7 @@ impl GroupRead<'_> {
                 commands.push(claim::claim_command(key, group, &id.text(), &new));
             }
             let item = stream.get(id).expect("an idle entry is in the stream");
-            let idle_ms = now_ms.saturating_sub(old.delivered_ms());
+            let idle_ms = now_ms.saturating_sub(old.delivered_ms()).max(0);
             reply_claimed(reply, &item, idle_ms, old.deliveries as i64);
             self.size.entries += 1;
             claimed += 1;
@@ -619,18 +618,23 @@ impl GroupRead<'_> {
         &mut self,
         reply: &mut Reply,
         stream: &mut Stream,
+        key: &[u8],
         consumer: ConsumerId,
         start: StreamId,
         now_ms: i64,
     ) {
         let mark = reply.mark();
         let (mut found, mut from) = (0, Some(start));
+        let mut redelivered = Vec::new();
         while let Some(start) = from.take().filter(|_| !self.size.is_full(reply)) {
             let batch_size = self.size.next_batch_size(self.read.count, found);
             let (before, count) = (found, if batch_size == usize::MAX { 0 } else { batch_size });
             stream.redeliver(self.group, consumer, start, count, now_ms, &mut |id, item| {
                 found += 1;
                 from = id.next();
+                if item.is_some() && self.commands.is_some() {
+                    redelivered.push(id);
+                }
                 match item {
                     Some(item) => reply_entry(reply, &item),
                     None => {
@@ -646,5 +650,11 @@ impl GroupRead<'_> {
             }
         }
         reply.insert_header(mark, |reply| reply.array(found));
+        // Consumers detect poison messages by the delivery count, so it must survive a restart or a failover.
+        if let (Some(commands), Some(group)) = (&mut self.commands, stream.group(self.group)) {
+            let claim =
+                |id: StreamId| Some(claim::claim_command(key, group, &id.text(), group.get_pending(id)?));
+            commands.extend(redelivered.into_iter().filter_map(claim));
+        }
     }
 }

@@ -284,8 +284,8 @@ fn xnack(ctx: &mut Ctx<'_>) -> CmdResult {
         group.nack(id, deliveries);
         nacked += 1;
         if propagating {
-            // Propagate the delivery count explicitly, because a replica may have a different count.
-            // Rereading a pending entry increments the count, and such reads are not propagated.
+            // Propagate the delivery count explicitly, because a replica that used to follow a Redis primary
+            // may have a different count. Redis does not propagate the rereading of pending entries.
             let mut count = itoa::Buffer::new();
             let count = count.format(deliveries.min(i64::MAX as u64)).as_bytes();
             let argv: [&[u8]; 9] =

@@ -94,7 +94,7 @@ fn delex(ctx: &mut Ctx<'_>) -> CmdResult {
 /// string.
 fn delete_if(ctx: &mut Ctx<'_>, compare: ValueCondition<'_>, wrong_type: CmdError) -> CmdResult {
     let key = ctx.key(1);
-    let condition_met = match ctx.ks.write(ctx.db, key) {
+    let condition_met = match ctx.ks.read(ctx.db, key) {
         None => false,
         Some(entry) if entry_type(&entry) != ValueType::String => return Err(wrong_type),
         Some(entry) => compare.is_met(&entry)?,

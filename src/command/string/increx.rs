@@ -136,11 +136,15 @@ fn increx(ctx: &mut Ctx<'_>) -> CmdResult {
         _ if options.persist => TtlUpdate::Clear,
         _ => TtlUpdate::Keep,
     };
+    if matches!(ttl, TtlUpdate::At(at) if ctx.ks.should_expire_now(at)) {
+        super::delete_as_expired(ctx, key);
+        return Ok(Outcome::Done);
+    }
     let (payload, event) = match &stored {
         Number::Int(n) => (NewPayload::Int(*n), INCRBY_EVENT),
         Number::Text(text) => (string::text_payload(text), INCRBYFLOAT_EVENT),
     };
-    ctx.ks.set(db, key, ValueType::String, payload, ttl);
+    ctx.ks.update(db, key, ValueType::String, payload, ttl);
     ctx.ks.record_write(db, key.bytes, event);
     match ttl {
         TtlUpdate::At(_) => ctx.ks.record_event(db, key.bytes, EXPIRE),

@@ -230,7 +230,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             complexity: PER_KEY_SET,
             usage: "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | \
                     EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
-            tips: &[MULTI_SHARD],
+            tips: &[MULTI_SHARD, "response_policy:all_succeeded"],
             ..STRING
         },
         msetex,
@@ -301,12 +301,7 @@ fn getex(ctx: &mut Ctx<'_>) -> CmdResult {
     drop(entry);
     let at = options.expire_time_ms(ctx)?;
     match at {
-        Some(at) if ctx.ks.should_expire_now(at) => {
-            ctx.ks.remove(ctx.db, key, DeleteReason::Expired);
-            ctx.ks.record_write(ctx.db, key.bytes, event::DEL);
-            let lazy = ctx.ks.lazy_free.expire;
-            ctx.propagate_as(&[if lazy { b"UNLINK" } else { b"DEL" }, key.bytes]);
-        }
+        Some(at) if ctx.ks.should_expire_now(at) => delete_as_expired(ctx, key),
         Some(at) => {
             ctx.ks.set_expiry(ctx.db, key, Some(at));
             ctx.ks.record_write(ctx.db, key.bytes, EXPIRE_EVENT);
@@ -320,6 +315,14 @@ fn getex(ctx: &mut Ctx<'_>) -> CmdResult {
         None => {}
     }
     Ok(Outcome::Done)
+}
+
+/// Handles an expire time that has already passed: deletes the key, if it exists, instead of writing it.
+fn delete_as_expired(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
+    if ctx.ks.remove(ctx.db, key, DeleteReason::Expired) {
+        ctx.ks.record_write(ctx.db, key.bytes, event::DEL);
+        ctx.propagate_as(&[ctx.ks.expire_command(), key.bytes]);
+    }
 }
 
 // ---- setting ----
@@ -372,6 +375,13 @@ fn set_with_options(ctx: &mut Ctx<'_>) -> CmdResult {
         }
         return Ok(Outcome::Done);
     }
+    if !options.get {
+        ctx.reply.ok();
+    }
+    if matches!(ttl, TtlUpdate::At(at) if ctx.ks.should_expire_now(at)) {
+        delete_as_expired(ctx, key);
+        return Ok(Outcome::Done);
+    }
     match found {
         Some(false) => store_new(ctx, key, 2, ttl),
         _ => store(ctx, key, 2, ttl),
@@ -385,9 +395,6 @@ fn set_with_options(ctx: &mut Ctx<'_>) -> CmdResult {
         propagate_set(ctx, key.bytes, 2, ttl);
     } else if options.get {
         propagate_without_get(ctx);
-    }
-    if !options.get {
-        ctx.reply.ok();
     }
     Ok(Outcome::Done)
 }
@@ -470,10 +477,13 @@ fn msetex(ctx: &mut Ctx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     ctx.for_each_key_in(2..end, 2, |ctx, at, key| {
+        let payload = string::payload(ctx.args.get(at + 1), ctx.args.blob(at + 1));
+        ctx.ks.set(ctx.db, key, ValueType::String, payload, ttl);
+        // Unlike SET, MSETEX publishes `expire` before `set` in Redis.
         if let TtlUpdate::At(_) = ttl {
             ctx.ks.record_event(ctx.db, key.bytes, EXPIRE_EVENT);
         }
-        store(ctx, key, at + 1, ttl);
+        ctx.ks.record_write(ctx.db, key.bytes, SET_EVENT);
         Ok(())
     })?;
     propagate_pairs(ctx, 2..end, ttl);

@@ -251,7 +251,7 @@ pub(crate) fn block_on_zsets(ctx: &Ctx<'_>, keys: std::ops::Range<usize>, timeou
 
 fn blocking_pop(ctx: &mut Ctx<'_>, end: &End) -> CmdResult {
     let last = ctx.args.len() - 1;
-    let timeout_ms = timeout_ms(ctx.args.get(last))?;
+    let timeout_ms = timeout_ms(ctx.args.get(last), ctx.now_ms())?;
     if pop_first(ctx, 1..last, end, 1, PopFormat::FlatWithKey)? {
         return Ok(Outcome::Done);
     }
@@ -293,7 +293,7 @@ fn zmpop(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn bzmpop(ctx: &mut Ctx<'_>) -> CmdResult {
     let (keys, end, count) = parse_mpop(ctx, 2)?;
-    let timeout_ms = timeout_ms(ctx.args.get(1))?;
+    let timeout_ms = timeout_ms(ctx.args.get(1), ctx.now_ms())?;
     if pop_first(ctx, keys.clone(), end, count, PopFormat::NestedWithKey)? {
         return Ok(Outcome::Done);
     }

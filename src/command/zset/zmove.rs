@@ -106,7 +106,7 @@ fn zmove(ctx: &mut Ctx<'_>) -> CmdResult {
 fn bzmove(ctx: &mut Ctx<'_>) -> CmdResult {
     let mut cursor = ArgCursor::new(ctx.args, 3);
     let mut selection = Selection::parse_end(&mut cursor)?;
-    let timeout_ms = timeout_ms(cursor.take()?)?;
+    let timeout_ms = timeout_ms(cursor.take()?, ctx.now_ms())?;
     selection.parse_count(&mut cursor)?;
     if move_selected(ctx, &selection)? {
         return Ok(Outcome::Done);

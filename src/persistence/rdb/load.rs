@@ -178,7 +178,7 @@ impl RdbLoad {
         self.stats.repl_position.clone()
     }
 
-    /// Returns the database selected at that offset (`repl-stream-db`).
+    /// Returns the database selected at that offset (`repl-stream-db`), which may not exist on this server.
     pub(crate) fn stream_db(&self) -> usize {
         self.stats.stream_db
     }
@@ -277,12 +277,15 @@ impl RdbVisitor for KeyspaceInserter<'_> {
             b"redis-ver" => log::info!("Loading RDB produced by version {text}"),
             b"valkey-ver" => log::info!("Loading RDB produced by Valkey version {text}"),
             b"ctime" => {
-                let age = self.now_s - text.parse().unwrap_or(self.now_s);
+                let age = self.now_s.saturating_sub(text.parse().unwrap_or(self.now_s));
                 log::info!("RDB age {} seconds", age.max(0));
             }
             b"repl-id" => self.stats.repl_position.replid = text.into_owned(),
             b"repl-stream-db" => self.stats.stream_db = text.parse().unwrap_or_default(),
-            b"repl-offset" => self.stats.repl_position.offset = text.parse().unwrap_or_default(),
+            // Offsets are signed in the protocol, which also leaves room for them to grow.
+            b"repl-offset" => {
+                self.stats.repl_position.offset = text.parse::<i64>().map_or(0, |n| n.max(0) as u64)
+            }
             b"used-mem" => {
                 self.stats.used_memory = text.parse().unwrap_or(0);
                 let megabytes = self.stats.used_memory as f64 / (1 << 20) as f64;

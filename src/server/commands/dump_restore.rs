@@ -145,6 +145,7 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     let mut entry = read_payload(server, ctx.client, payload, key.bytes, expiry)?;
     entry.set_clock(access_clock(server, &options));
+    let old_kind = server.keyspace.type_before_overwrite(db, key);
     let replaced = options.replace && server.keyspace.remove(db, key, DeleteReason::Server);
     if expiry.is_some_and(|at| server.keyspace.should_expire_now(at)) {
         // The key is already expired, so the only effect is to delete the value that it replaces.
@@ -159,6 +160,7 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
             ctx.propagate = Propagate::As(vec![with_absolute_ttl(&ctx.args, expiry)]);
         }
         server.keyspace.record_write(db, key.bytes, RESTORED);
+        server.keyspace.record_overwrite(db, key, old_kind);
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)

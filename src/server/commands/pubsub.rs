@@ -26,7 +26,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "subscribe",
             arity: -2,
-            flags: SUBSCRIBE_FLAGS,
+            flags: SUBSCRIBE_FLAGS.with(Flags::DENYOOM),
             channels: ChannelArgs::All,
             since: "2.0.0",
             summary: "Subscribes to channels.",
@@ -40,7 +40,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "psubscribe",
             arity: -2,
-            flags: SUBSCRIBE_FLAGS,
+            flags: SUBSCRIBE_FLAGS.with(Flags::DENYOOM),
             channels: ChannelArgs::Patterns,
             since: "2.0.0",
             summary: "Subscribes to channels that match patterns.",
@@ -54,7 +54,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "ssubscribe",
             arity: -2,
-            flags: SUBSCRIBE_FLAGS,
+            flags: SUBSCRIBE_FLAGS.with(Flags::DENYOOM),
             keys: SHARD_CHANNELS,
             channels: ChannelArgs::All,
             since: "7.0.0",

@@ -389,17 +389,10 @@ fn replconf_option(ctx: &mut ServerCtx<'_>, option: &[u8], value: &[u8]) -> Resu
 
 // ---- WAIT ----
 
-/// The error for a non-integer timeout of `WAIT` or `WAITAOF`.
-const INVALID_TIMEOUT: CmdError = CmdError::new("ERR timeout is not an integer or out of range");
-
 /// Converts the timeout of `WAIT` or `WAITAOF` to a deadline in monotonic milliseconds. A timeout of 0 yields
 /// `None`, which waits indefinitely.
 pub(super) fn parse_wait_deadline(timeout: &[u8], ctx: &ServerCtx<'_>) -> Result<Option<MonoMs>, CmdError> {
-    let ms = num::parse_i64(timeout).ok_or(INVALID_TIMEOUT)?;
-    if ms < 0 {
-        return Err(error::TIMEOUT_NEGATIVE);
-    }
-    ms.checked_add(ctx.server.time.now.wall_ms).ok_or(error::TIMEOUT_OUT_OF_RANGE)?;
+    let ms = args::timeout_in_ms(timeout, ctx.server.time.now.wall_ms)?;
     Ok(deadline_after(ctx.server.time.now.mono(), ms))
 }
 

@@ -131,7 +131,7 @@ impl Server {
                 .map_err(|error| Rejection::Error(error.into()))?;
         }
         let is_active = |check| self.active_checks.contains(check) && !self.is_already_admitted();
-        if self.has_stale_data() && !command.has_flag(Flags::STALE) {
+        if self.is_too_stale_for(command) {
             return Err(Rejection::Error(STALE_IN_SCRIPT));
         }
         if wrote || !command.has_flag(Flags::WRITE) {
@@ -148,6 +148,11 @@ impl Server {
     /// Returns true if this replica's data may be stale and `replica-serve-stale-data` forbids serving it.
     pub(crate) fn has_stale_data(&self) -> bool {
         self.active_checks.contains(AdmissionFlags::STALE) && !self.is_already_admitted()
+    }
+
+    /// Returns true if the command needs data that this replica must not serve.
+    pub(crate) fn is_too_stale_for(&self, command: &Command) -> bool {
+        self.has_stale_data() && !command.has_flag(Flags::STALE)
     }
 
     /// Returns true while commands come from a primary or the AOF. They were admitted when they first ran.

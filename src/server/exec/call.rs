@@ -36,7 +36,8 @@ impl Server {
         if client.flags.is_tracking {
             self.remember_reads(command, args);
         }
-        let changed = self.keyspace.changes.dirty != dirty || matches!(propagate, Propagate::Always);
+        let changed = self.keyspace.changes.dirty != dirty
+            || matches!(propagate, Propagate::Always | Propagate::AlwaysAs(_));
         if changed && self.is_propagating() && !self.unit.propagation_disabled {
             self.repl_stream.propagate(&mut self.keyspace.changes, client.db, command, args, propagate);
         } else if changed && self.is_writable_replica() && !self.lifecycle.is_applying() {

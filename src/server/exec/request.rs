@@ -261,11 +261,7 @@ impl Server {
             self.disconnect_replica_after_reply(client, mark);
         }
         client.reply.rewind(mark);
-        client.reply_mode = match client.reply_mode {
-            ReplyMode::SkipNext => ReplyMode::Skip,
-            ReplyMode::Skip => ReplyMode::On,
-            other => other,
-        };
+        client.reply_mode = client.reply_mode.after_command();
     }
 
     // ---- Transactions ----

@@ -271,9 +271,9 @@ mod tests {
     fn expired_key_deletions_keep_their_position_in_transaction() {
         let mut fixture = Fixture::new();
         fixture.propagated(&["SET other 1"]);
-        let commands = fixture.propagated(&["MULTI", "SET k 1 PXAT 1", "SET k 2 KEEPTTL", "EXEC"]);
+        let commands = fixture.propagated(&["MULTI", "MSETEX 1 k 1 PXAT 1", "SET k 2 KEEPTTL", "EXEC"]);
         assert_eq!(commands.join("; "), "MULTI; SET k 1 PXAT 1; DEL k; SET k 2 KEEPTTL; EXEC");
-        let commands = fixture.propagated(&["MULTI", "SET a 1 PXAT 1", "SET b 1", "GET a", "EXEC"]);
+        let commands = fixture.propagated(&["MULTI", "MSETEX 1 a 1 PXAT 1", "SET b 1", "GET a", "EXEC"]);
         assert_eq!(commands.join("; "), "MULTI; SET a 1 PXAT 1; SET b 1; DEL a; EXEC");
     }
 

@@ -131,6 +131,12 @@ impl Server {
             LoadInput::Aof(loader, client) => self.step_aof_replay(loader, client),
             LoadInput::Diskless(diskless) => self.step_diskless_load(diskless),
         };
+        let finished = match finished {
+            Ok(true) if matches!(load.requester, LoadRequester::FullResync) => {
+                self.accept_full_resync(&mut load.input).map(|()| true)
+            }
+            other => other,
+        };
         match finished {
             Ok(false) => self.load = Some(load),
             Ok(true) => self.finish_loading(load),
@@ -208,6 +214,10 @@ impl Server {
     ) {
         let StoredReplPosition { replid, offset } = position;
         if replid.is_empty() || self.repl_stream.has_sinks() {
+            return;
+        }
+        if db >= self.keyspace.databases() {
+            log::info!("Ignoring the stored replication offset: its database {db} does not exist here");
             return;
         }
         let (offset, is_replica) = (ReplOffset(offset), self.lifecycle.is_replica());

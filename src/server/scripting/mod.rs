@@ -363,7 +363,9 @@ impl Server {
         }
         let run = self.scripting.scripts.run.as_ref().expect("a script runs");
         let (wrote, allow_oom) = (run.wrote, run.allow_oom);
-        if run.read_only && command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE) {
+        // As in Redis, the error for a stale replica takes precedence.
+        let writes = command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE);
+        if run.read_only && writes && !self.is_too_stale_for(command) {
             return Err(READ_ONLY);
         }
         if let Err(Rejection::Error(error)) = self.admit_in_script(client, command, args, wrote) {
@@ -456,6 +458,7 @@ impl Server {
     /// Blocks `client` on its suspended script and keeps its execution unit open.
     #[cold]
     pub(super) fn suspend(&mut self, client: &mut Client) {
+        self.scripting.suspended_reply_mode = client.reply_mode;
         self.blocked.block(client, BlockReason::Script);
         self.unit.keep_open();
     }
@@ -487,6 +490,10 @@ impl Server {
         };
         let call_start = self.resume_command(&client);
         let ended = if self.drive(step, true) { self.finish_calls(&mut client) } else { None };
+        // The start of the reply was already sent or dropped, and the rest must be treated the same way. A
+        // CLIENT REPLY in the remaining transaction therefore takes effect only after EXEC.
+        let initial_mode = self.scripting.suspended_reply_mode;
+        let requested_mode = std::mem::replace(&mut client.reply_mode, initial_mode);
         match ended {
             Some(_) if client.role == ClientRole::Internal => {
                 self.leave_unit();
@@ -497,6 +504,9 @@ impl Server {
                 let start = call_start.output_offset;
                 self.blocked.unblock(&mut client);
                 self.finish_command(&mut client, call.command, Some(&call.args.as_args()), call_start);
+                if requested_mode != initial_mode {
+                    client.reply_mode = requested_mode.after_command();
+                }
                 self.hold_reply_without_lease(&mut client, start, std::iter::once(call.command));
                 self.clients.check_in(client);
             }
@@ -506,6 +516,7 @@ impl Server {
                 }
                 self.unit.client_id = call_start.outer_client_id;
                 self.defer_reply(&mut client, &call_start);
+                client.reply_mode = requested_mode;
                 self.scripting.suspended = Some(client);
             }
         }

@@ -1,7 +1,7 @@
 //! [`ScriptState`], the server's scripting state. The execution logic is in the parent module.
 
 use crate::client::multi::MultiQueue;
-use crate::client::{Client, ClientRole, Clients};
+use crate::client::{Client, ClientRole, Clients, ReplyMode};
 use crate::command::CmdError;
 use crate::command::table::Command;
 use crate::resp::{Args, OwnedArgs, ReplyMark};
@@ -26,6 +26,8 @@ pub struct ScriptState {
     /// The client whose script is suspended. It remains checked out of the client registry, as if it were
     /// still running.
     pub(crate) suspended: Option<Box<Client>>,
+    /// The reply mode of that client when its command was first suspended.
+    pub(crate) suspended_reply_mode: ReplyMode,
     /// The calls waiting for the suspended script, innermost first: the script command, then an enclosing
     /// EXEC.
     pub(crate) calls: Vec<SuspendedCall>,
@@ -78,6 +80,7 @@ impl ScriptState {
             client: Some(client),
             args: OwnedArgs::default(),
             suspended: None,
+            suspended_reply_mode: ReplyMode::On,
             calls: Vec::new(),
             queue: None,
             spare_queue: MultiQueue::default(),

@@ -1,15 +1,13 @@
 //! The `listpackex` encoding of Redis 7.4: a listpack of field, value and expire time triples, sorted by
 //! expire time. Fields without a TTL come last and store 0.
 
-use super::{FieldEntry, FieldTtl};
+use super::{EXPIRY_MAX, FieldEntry, FieldTtl};
 use crate::value::{CorruptValue, ListpackValue};
 use aikv_collections::listpack;
 
 const STRIDE: usize = 3;
 /// The stored expire time of a field without a TTL.
 const NO_TTL: i64 = 0;
-/// The largest valid expire time: 48 bits of Unix time in ms.
-const EXPIRY_MAX: i64 = (1 << 48) - 1;
 
 /// Decodes the third element of a triple.
 #[inline]

@@ -33,6 +33,8 @@ use shape::Shape;
 use shaped::ShapedBuilder;
 use std::collections::HashSet;
 
+/// The latest expire time of a field that an RDB file can hold: 48 bits of Unix time in ms (the year 10889).
+pub(crate) const EXPIRY_MAX: i64 = (1 << 48) - 1;
 /// Number of random picks that may hit expired fields before falling back to a linear scan.
 const RANDOM_TRIES: u32 = 100;
 

@@ -44,7 +44,8 @@ pub(super) fn from_v0_fields(
             match (type_tag, field) {
                 (0x02, ModuleField::String(text)) => Node::text(std::str::from_utf8(text).ok()?.as_bytes()),
                 (0x04, ModuleField::Double(n)) if n.is_finite() => Node::float(*n),
-                (0x08, ModuleField::Signed(n)) => Node::int(*n),
+                // Redis writes signed integers with the opcode for unsigned ones.
+                (0x08, ModuleField::Unsigned(n)) => Node::int(*n as i64),
                 (0x10, ModuleField::String(text)) => Node::bool(text.starts_with(b"1")),
                 _ => return None,
             }
@@ -100,10 +101,11 @@ impl<'b> CborReader<'b> {
     }
 
     fn value(&mut self, depth: usize) -> Option<Node> {
-        if depth > DEPTH_MAX {
+        let (kind, low, number) = self.head()?;
+        // The document is saved as text, so it must not be deeper than the text parser allows.
+        if depth >= DEPTH_MAX && matches!(kind, major::ARRAY | major::MAP | major::TAG) {
             return None;
         }
-        let (kind, low, number) = self.head()?;
         Some(match kind {
             major::UNSIGNED => Node::uint(number),
             major::NEGATIVE => Node::int(-1 - i64::try_from(number).ok()?),
@@ -236,7 +238,7 @@ mod tests {
             ModuleField::Unsigned(0x40),
             ModuleField::Unsigned(3),
             ModuleField::Unsigned(0x08),
-            ModuleField::Signed(-7),
+            ModuleField::Unsigned(-7i64 as u64),
             ModuleField::Unsigned(0x10),
             string("1"),
             ModuleField::Unsigned(0x01),

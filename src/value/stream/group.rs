@@ -4,6 +4,7 @@
 //!
 //! Pending entries refer to their owner by [`ConsumerId`].
 
+use super::COUNTER_MAX;
 use super::id::StreamId;
 use crate::value::CorruptValue;
 use aikv_collections::defrag::{defrag_slice, defrag_vec, rebuild_map, rebuild_set};
@@ -78,9 +79,6 @@ impl PendingEntry {
         }
     }
 }
-
-/// Maximum delivery count. Commands represent the count as a signed integer.
-const DELIVERIES_MAX: u64 = i64::MAX as u64;
 
 /// The effect of a claim on the delivery count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -300,7 +298,7 @@ impl ConsumerGroup {
                 id,
                 PendingEntry {
                     delivered_ms: now_ms,
-                    deliveries: old.deliveries.saturating_add(1).min(DELIVERIES_MAX),
+                    deliveries: old.deliveries.saturating_add(1).min(COUNTER_MAX),
                     ..old
                 },
             );
@@ -320,7 +318,7 @@ impl ConsumerGroup {
         let old = self.pending.get(&id).copied();
         let before = old.map_or(1, |old| old.deliveries);
         let deliveries = match deliveries {
-            DeliveryCountUpdate::Increment => before.saturating_add(1).min(DELIVERIES_MAX),
+            DeliveryCountUpdate::Increment => before.saturating_add(1).min(COUNTER_MAX),
             DeliveryCountUpdate::Keep => before,
             DeliveryCountUpdate::Set(n) => n,
         };
@@ -349,8 +347,8 @@ impl ConsumerGroup {
         delivered_ms: i64,
         deliveries: u64,
     ) -> Result<(), CorruptValue> {
-        let pending =
-            PendingEntry { consumer: ConsumerId::NO_OWNER, delivered_ms: delivered_ms.max(0), deliveries };
+        let (delivered_ms, deliveries) = (delivered_ms.max(0), deliveries.min(COUNTER_MAX));
+        let pending = PendingEntry { consumer: ConsumerId::NO_OWNER, delivered_ms, deliveries };
         self.pending.insert(id, pending).map_or(Ok(()), |_| Err(CorruptValue))
     }
 

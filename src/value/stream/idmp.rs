@@ -95,7 +95,6 @@ impl IdmpState {
             }
         };
         let records = self.producers.get_mut(&name).expect("the producer was just found or inserted");
-        super::record_idmp_or_xnack_use();
         let before = records.order.first().cloned();
         let message = Name::from(message);
         if let Some(old) = records.entries.insert(message.clone(), id) {

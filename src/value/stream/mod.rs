@@ -24,7 +24,7 @@ pub(crate) use node::StreamEntry;
 pub(crate) use nodes::EntryRange;
 pub(crate) use refs::{RefPolicy, RemovedIds};
 
-use super::{CorruptValue, Direction, Entry, Object};
+use super::{CorruptValue, DigitBuffer, Direction, Entry, ListpackValue, Object};
 use crate::config::Config;
 use aikv_collections::defrag::defrag_vec;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
@@ -36,6 +36,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum total size of an entry's fields and values, in bytes.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 30;
+/// Maximum value of the counters of a stream, which commands represent as signed integers.
+const COUNTER_MAX: u64 = i64::MAX as u64;
 /// Hard limit on the size of a node in bytes, regardless of the configuration.
 const NODE_BYTES_MAX: usize = 1 << 30;
 
@@ -79,7 +81,7 @@ pub(crate) struct StreamMeta {
     pub last_id: StreamId,
     /// The highest ID deleted by `XDEL`.
     pub max_deleted_id: StreamId,
-    /// Number of entries ever added.
+    /// Number of entries ever added. At least `len` and the `entries_read` of every group.
     pub entries_added: u64,
 }
 
@@ -130,7 +132,7 @@ impl StreamMeta {
     fn advance(&self, group: &mut ConsumerGroup, id: StreamId) {
         match &mut group.entries_read {
             Some(read) if group.last_id >= self.first_id && !self.has_tombstones_from(group.last_id) => {
-                *read += 1
+                *read = self.entries_added.min(*read + 1)
             }
             read if self.entries_added > 0 => *read = self.entries_up_to(id),
             _ => {}
@@ -206,13 +208,13 @@ pub(crate) fn were_streams_used() -> bool {
     FEATURES_USED[0].load(Ordering::Relaxed)
 }
 
-/// Returns true if any stream in this process has ever had idempotency records or nacked entries.
+/// Returns true if any stream in this process has ever had idempotency state or nacked entries.
 pub(crate) fn were_idmp_or_xnack_used() -> bool {
     FEATURES_USED[1].load(Ordering::Relaxed)
 }
 
 /// Records that a stream now has data that only newer RDB versions can represent.
-fn record_idmp_or_xnack_use() {
+pub(crate) fn record_idmp_or_xnack_use() {
     FEATURES_USED[1].store(true, Ordering::Relaxed);
 }
 
@@ -268,7 +270,7 @@ impl Stream {
             None => self.nodes.push(id, node::create(id, pairs, self.nodes.next_node_capacity())),
         }
         self.meta.len += 1;
-        self.meta.entries_added += 1;
+        self.meta.entries_added = COUNTER_MAX.min(self.meta.entries_added + 1);
         self.meta.last_id = id;
         if self.meta.len == 1 {
             self.meta.first_id = id;
@@ -296,7 +298,7 @@ impl Stream {
     }
 
     /// Returns the ID of the last stored entry, even if it is marked as deleted. New IDs must be greater.
-    pub(crate) fn last_stored_id(&self) -> Option<StreamId> {
+    fn last_stored_id(&self) -> Option<StreamId> {
         let (master, lp) = self.nodes.tail()?;
         node::NodeCursor::backward(lp, master).prev().map(|item| item.id)
     }
@@ -361,16 +363,39 @@ impl Stream {
         deleted
     }
 
-    /// Sets the last ID and, optionally, the other two counters (`XSETID`).
+    /// Sets the last ID and, optionally, the other two counters (`XSETID`). `last_id` must not be less than
+    /// the ID of the last live entry.
     pub(crate) fn set_id(
         &mut self,
         last_id: StreamId,
         entries_added: Option<u64>,
         max_deleted_id: Option<StreamId>,
     ) {
+        if self.last_stored_id().is_some_and(|stored| stored > last_id) {
+            self.compact_last_node();
+        }
+        let added = entries_added.unwrap_or(self.meta.entries_added);
         self.meta.last_id = last_id;
-        self.meta.entries_added = entries_added.unwrap_or(self.meta.entries_added);
+        self.meta.entries_added = added;
         self.meta.max_deleted_id = max_deleted_id.unwrap_or(self.meta.max_deleted_id);
+        for group in &mut self.groups {
+            group.entries_read = group.entries_read.map(|read| read.min(added));
+        }
+    }
+
+    /// Rebuilds the last node without its deleted entries, so that their IDs can be used again. Whether such
+    /// entries are still stored depends on the node size, which may differ on a replica.
+    fn compact_last_node(&mut self) {
+        let Some((master, _)) = self.nodes.tail() else { return };
+        let bytes = |value: ListpackValue<'_>| value.bytes(&mut DigitBuffer::default()).to_vec();
+        let mut scratch = Stream::default();
+        let unlimited = StreamLimits { node_max_bytes: 0, node_max_entries: 0 };
+        for item in self.nodes.range(master, StreamId::MAX, Direction::Forward) {
+            let pairs: Vec<_> = item.fields().map(|(field, value)| (bytes(field), bytes(value))).collect();
+            scratch.append(&unlimited, item.id, pairs.iter().map(|(field, value)| (&field[..], &value[..])));
+        }
+        self.nodes.remove(master);
+        scratch.nodes().for_each(|(master, lp)| self.nodes.push(master, lp.to_vec()));
     }
 
     // ---- groups ----
@@ -392,7 +417,8 @@ impl Stream {
         self.group_index(name).ok().map(|at| &mut self.groups[at])
     }
 
-    /// Creates a consumer group. Returns `None` if the name is already in use.
+    /// Creates a consumer group. Returns `None` if the name is already in use. As in Redis, `entries_read` is
+    /// capped at the number of entries added.
     pub fn create_group(
         &mut self,
         name: &[u8],
@@ -400,6 +426,7 @@ impl Stream {
         entries_read: Option<u64>,
     ) -> Option<&mut ConsumerGroup> {
         let at = self.group_index(name).err()?;
+        let entries_read = entries_read.map(|read| read.min(self.meta.entries_added));
         self.groups.insert(at, ConsumerGroup::new(name, last_id, entries_read));
         Some(&mut self.groups[at])
     }
@@ -521,17 +548,19 @@ impl Stream {
         Ok(())
     }
 
-    /// Sets the metadata from an RDB. The first ID is derived from the nodes instead.
+    /// Sets the metadata from an RDB. The first ID and the length are derived from the nodes instead. Old
+    /// Redis versions could store a length that is too high.
     ///
     /// # Errors
-    /// Fails if the length does not match the nodes, or if the last ID is less than that of the last entry.
+    /// Fails if the nodes are missing, have more entries than `meta.len`, or have an entry after the last ID.
     pub(crate) fn load_meta(&mut self, meta: StreamMeta) -> Result<(), CorruptValue> {
-        let fits = meta.len == self.meta.len && self.last_entry_id().is_none_or(|id| id <= meta.last_id);
+        let is_len_plausible = if self.is_empty() { meta.len == 0 } else { meta.len >= self.meta.len };
+        let fits = is_len_plausible && self.last_entry_id().is_none_or(|id| id <= meta.last_id);
         if !fits {
             return Err(CorruptValue);
         }
-        let last_id = self.last_stored_id().map_or(meta.last_id, |stored| stored.max(meta.last_id));
-        self.meta = StreamMeta { first_id: self.meta.first_id, last_id, ..meta };
+        let entries_added = meta.entries_added.clamp(self.meta.len, COUNTER_MAX);
+        self.set_id(meta.last_id, Some(entries_added), Some(meta.max_deleted_id));
         Ok(())
     }
 

@@ -41,8 +41,8 @@ impl Stream {
         removed.pending.extend(acknowledged);
     }
 
-    /// Like [`Stream::trim`], but applies a reference policy. An approximate trim stops at the first node
-    /// that has an entry that must be kept.
+    /// Like [`Stream::trim`], but applies a reference policy. Each entry must be checked anyway, so an
+    /// approximate trim removes as much as an exact one, but stops before a node that could exceed its limit.
     pub(crate) fn trim_with_policy(
         &mut self,
         strategy: TrimStrategy,
@@ -55,18 +55,12 @@ impl Stream {
             let Some((master, lp)) = self.nodes.iter(start).find(|(master, _)| *master >= start) else {
                 break;
             };
-            let (live, len) = (node::header(lp).live, self.meta.len);
+            let live = node::header(lp).live;
             let last = node::NodeCursor::backward(lp, master).prev().map_or(master, |item| item.id);
-            let whole_node = match strategy {
-                TrimStrategy::MaxLen(max) => len.saturating_sub(live) >= max,
-                TrimStrategy::MinId(id) => last < id,
-            };
-            let beyond = |limit: u64| limit != 0 && removed.entries.len() as u64 + live > limit;
-            let by_nodes = match precision {
-                TrimPrecision::Exact => false,
-                TrimPrecision::Approximate(limit) if !whole_node || beyond(limit) => break,
-                TrimPrecision::Approximate(_) => true,
-            };
+            let at_most = removed.entries.len() as u64 + live;
+            if matches!(precision, TrimPrecision::Approximate(limit) if limit != 0 && at_most > limit) {
+                break;
+            }
             let old = |id: &StreamId| {
                 matches!(strategy, TrimStrategy::MaxLen(_))
                     || matches!(strategy, TrimStrategy::MinId(min) if *id < min)
@@ -74,10 +68,6 @@ impl Stream {
             let items = self.range(master, last, Direction::Forward).map(|item| item.id);
             let ids: Vec<StreamId> = items.take_while(old).collect();
             let done = ids.len() < live as usize;
-            let must_keep = |id: &StreamId| policy == RefPolicy::Acked && self.is_referenced(*id);
-            if by_nodes && ids.iter().any(must_keep) {
-                break;
-            }
             for id in ids {
                 if matches!(strategy, TrimStrategy::MaxLen(max) if self.meta.len <= max) {
                     return self.finish_trim(removed);

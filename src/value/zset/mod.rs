@@ -208,6 +208,9 @@ pub(crate) fn prepare(entry: &mut Entry, limits: &ZsetLimits, adding: usize, lon
 
 /// Adds a member or updates its score, which must not be NaN. Returns the previous score, if any.
 pub fn set(entry: &mut Entry, limits: &ZsetLimits, member: &[u8], score: f64) -> Option<f64> {
+    // A listpack stores -0 as 0. Adding 0 does the same for a tree, so that replies do not depend on the
+    // encoding, which may differ on a replica or after a restart.
+    let score = score + 0.0;
     if let ZsetView::Listpack(bytes) = view(entry) {
         let found = pairs::find(bytes, member);
         if let Some(at) = found {

@@ -58,7 +58,13 @@ const ANY: usize = usize::MAX;
 const SUBCOMMANDS: &[Subcommand] = &[
     sub("AOF-FLUSH-SLEEP", 1..=1, aof_flush_sleep, "<microseconds>", "Sleep in each AOF flush."),
     sub("ASSERT", 0..=ANY, assert, "", "Crash with a failed assertion."),
-    sub("CHANGE-REPL-ID", 0..=0, reply_ok, "", "Accepted for compatibility; has no effect."),
+    sub(
+        "CHANGE-REPL-ID",
+        0..=0,
+        change_repl_id,
+        "",
+        "Assign a new replication ID, which forces full resyncs.",
+    ),
     sub("CLIENT-EVICTION", 0..=0, inspect::client_eviction, "", "Show the memory used by clients."),
     sub("CLIENT-ENFORCE-REPLY-LIST", 1..=1, reply_ok, "<0|1>", "No effect; a client has one output buffer."),
     sub(
@@ -193,6 +199,17 @@ fn switch_arg(ctx: &ServerCtx<'_>) -> bool {
 fn reply_ok(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.client.reply.ok();
     Ok(Outcome::Done)
+}
+
+fn change_repl_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if ctx.server.cluster.is_some() {
+        return Err(CmdError::new(
+            "ERR The nodes of a shard share their replication ID through the Raft log",
+        ));
+    }
+    log::info!("Changing replication IDs after receiving DEBUG change-repl-id");
+    ctx.server.change_repl_id();
+    reply_ok(ctx)
 }
 
 fn set_active_expire(ctx: &mut ServerCtx<'_>) -> CmdResult {

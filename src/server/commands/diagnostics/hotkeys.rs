@@ -18,7 +18,8 @@ const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 
 /// Builds the spec of a HOTKEYS subcommand.
 const fn spec(name: &'static str, arity: i32, usage: &'static str, summary: &'static str) -> Spec {
-    Spec { name, arity, flags: ADMIN, group: "server", since: "8.6.0", summary, usage, ..SPEC }
+    let tips = &["request_policy:special"];
+    Spec { name, arity, flags: ADMIN, group: "server", since: "8.6.0", summary, usage, tips, ..SPEC }
 }
 
 const START_USAGE: &str = "METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] \
@@ -26,17 +27,28 @@ const START_USAGE: &str = "METRICS count [CPU] [NET] [COUNT k] [DURATION seconds
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
-        Spec { flags: Flags::CONTAINER, ..spec("hotkeys", -2, "", "A container for hot-key commands.") },
+        Spec {
+            flags: Flags::CONTAINER,
+            tips: &[],
+            ..spec("hotkeys", -2, "", "A container for hot-key commands.")
+        },
         ServerHandler::Container,
     ),
     (spec("hotkeys|start", -2, START_USAGE, "Starts tracking hot keys."), ServerHandler::Server(start)),
     (spec("hotkeys|stop", 2, "", "Stops tracking and keeps the results."), ServerHandler::Server(stop)),
-    (spec("hotkeys|get", 2, "", "Returns the hottest keys."), ServerHandler::Server(get)),
+    (
+        Spec {
+            tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
+            ..spec("hotkeys|get", 2, "", "Returns the hottest keys.")
+        },
+        ServerHandler::Server(get),
+    ),
     (spec("hotkeys|reset", 2, "", "Discards the results."), ServerHandler::Server(reset)),
     (
         Spec {
             flags: Flags::LOADING.with(Flags::STALE),
             since: "8.6.1",
+            tips: &[],
             ..spec("hotkeys|help", 2, "", "Returns help for the subcommands.")
         },
         ServerHandler::Server(help),

@@ -127,6 +127,7 @@ impl Server {
     }
 
     fn make_replica(&mut self, client: &mut Client, state: ReplicaState) -> &mut Replica {
+        self.end_monitoring(client);
         self.end_subscriptions(client);
         self.end_tracking(client);
         self.blocked.unwatch(client.id);

@@ -9,6 +9,7 @@ use crate::command::Outcome;
 use crate::command::args::{db_index, is_keyword};
 use crate::command::error::DB_OUT_OF_RANGE;
 use crate::command::spec::Flags;
+use crate::command::table::Command;
 use crate::config::PropagationErrorBehavior;
 use crate::resp::request::RequestLimits;
 use crate::resp::{Args, QueryBuffer};
@@ -105,6 +106,11 @@ impl Server {
             self.report_unknown_command(ClientRole::Primary, &String::from_utf8_lossy(args.get(0)));
             return true;
         };
+        if self.replication.link.is_some() && !is_replicable(command, &args) {
+            log::error!("The primary sent '{}', which is never replicated; disconnecting", command.spec.name);
+            self.delay_reconnect();
+            return false;
+        }
         if let Some(multi) = &mut client.multi
             && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)
         {
@@ -148,6 +154,11 @@ impl Server {
     /// Logs that the primary selected a database that does not exist here, and delays the reconnect.
     fn on_missing_db(&mut self) {
         log::error!("The primary selected a database that does not exist here; raise `databases`");
+        self.delay_reconnect();
+    }
+
+    /// Backs off, because the primary will send the same input again.
+    fn delay_reconnect(&mut self) {
         if let Some(link) = &mut self.replication.link {
             link.back_off();
         }
@@ -182,6 +193,14 @@ impl Server {
             ));
         }
     }
+}
+
+/// Returns false for commands that would reconfigure this server or repurpose the link, such as `REPLICAOF`,
+/// `SYNC` and `SUBSCRIBE`.
+fn is_replicable(command: &Command, args: &Args<'_>) -> bool {
+    command.has_flag(Flags::WRITE)
+        || !command.spec.flags.any(Flags::ADMIN | Flags::PUSH_REPLY)
+        || is_keyword(args.get(0), "replconf")
 }
 
 /// Limit on the logged part of an error reply. A script can produce errors of any length.

@@ -14,7 +14,6 @@ use crate::propagation::{ReplId, ReplIds, ReplOffset};
 use crate::rdb::RdbLoadStatus;
 use crate::replication::primary_link::PrimaryLink;
 use crate::replication::rdb_receiver::{HeaderLine, RdbFraming, ReceiveProgress};
-use crate::scripting::functions::RestorePolicy as LibraryPolicy;
 use crate::server::Server;
 use crate::server::lifecycle::LoadSource;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
@@ -317,37 +316,50 @@ impl Server {
         self.refresh_derived_state();
     }
 
+    /// Validates the parts of a completely loaded RDB that the loader does not apply itself, and installs the
+    /// function libraries of a diskless load. On an error, the old libraries remain.
+    pub(crate) fn accept_full_resync(&mut self, input: &mut LoadInput) -> Result<(), String> {
+        let (stream_db, libraries) = match input {
+            LoadInput::Rdb(rdb_load) => (rdb_load.stream_db(), None),
+            LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) => {
+                (rdb_load.stream_db(), Some(rdb_load.take_libraries()))
+            }
+            LoadInput::Aof(..) => unreachable!("a full resync never loads an AOF"),
+        };
+        let databases = self.keyspace.databases();
+        if stream_db >= databases {
+            return Err(format!(
+                "The primary has selected database {stream_db}, but there are only {databases} here; raise \
+                 `databases`"
+            ));
+        }
+        let Some(libraries) = libraries else { return Ok(()) };
+        self.scripting.scripts.functions.replace_all(&libraries).map_err(|error| {
+            let error = String::from_utf8_lossy(error.as_bytes()).into_owned();
+            format!("Failed to load a function library from the primary: {error}")
+        })
+    }
+
     /// Completes a full resync: activates the loaded data, adopts the primary's replication ID and offset,
     /// and restarts the AOF.
     pub(crate) fn finish_full_resync(&mut self, input: LoadInput) {
-        let (stream_db, libraries) = match input {
+        let stream_db = match input {
             LoadInput::Rdb(rdb_load) => {
                 self.remove_sync_file();
                 if self.config.appendonly && self.persistence.rdb.own_files.is_own(&self.config.dbfilename) {
                     // Until the new AOF is complete, a restart must load the received file.
                     self.with_persistence(Persistence::archive_incomplete_aof);
                 }
-                (rdb_load.stream_db(), None)
+                rdb_load.stream_db()
             }
-            LoadInput::Diskless(DisklessLoadState { mut rdb_load, temp_keyspace }) => {
+            LoadInput::Diskless(DisklessLoadState { rdb_load, temp_keyspace }) => {
                 if let Some(temp_keyspace) = temp_keyspace {
                     self.swap_in_temp_keyspace(*temp_keyspace);
                 }
-                (rdb_load.stream_db(), Some(rdb_load.take_libraries()))
+                rdb_load.stream_db()
             }
             LoadInput::Aof(..) => unreachable!("a full resync never loads an AOF"),
         };
-        if let Some(libraries) = libraries {
-            drop(self.scripting.scripts.functions.flush());
-            for source in libraries {
-                let functions = &mut self.scripting.scripts.functions;
-                let loaded = functions.without_limit(|f| f.load(&source, LibraryPolicy::Append, || false));
-                if let Err(error) = loaded {
-                    let error = String::from_utf8_lossy(error.as_bytes()).into_owned();
-                    log::warn!("Failed to load a function library from the primary: {error}");
-                }
-            }
-        }
         let Some(link) = &mut self.replication.link else { return };
         let (id, offset) = link.finish_full_resync();
         let client = link.client.and_then(|id| self.clients.index_of(id));

@@ -1,0 +1,209 @@
+//! Tests of input that AiKv does not produce itself: files and payloads from other servers, and a primary that
+//! sends what this replica cannot apply.
+
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
+use crate::snapshot::{Value, call};
+use crate::{rewrite_aof, run_ok, start};
+use aikv_sys::util::checksum::Crc64;
+use std::net::TcpListener;
+
+const REPLID: &str = "0123456789012345678901234567890123456789";
+/// The start of a JSON value: the RDB type and the module ID, without its last byte, the encoding version.
+const JSON_HEADER: &[u8] = b"\x07\x81\x45\xe2\x52\x38\xdf\x91\x2c";
+
+/// Returns an RDB file without a checksum.
+fn rdb(body: &[u8]) -> Vec<u8> {
+    [b"REDIS0011", body, b"\xff\0\0\0\0\0\0\0\0"].concat()
+}
+
+fn aux_field(name: &str, value: &str) -> Vec<u8> {
+    [&[0xfa, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+}
+
+/// Runs RESTORE with an encoded value.
+fn restore(client: &mut Client, key: &str, value: &[u8]) -> Reply {
+    let body = [value, &[10, 0]].concat();
+    let mut checksum = Crc64::new();
+    checksum.update(&body);
+    client.call(&[b"RESTORE", key.as_bytes(), b"0", &[&body[..], &checksum.value().to_le_bytes()].concat()])
+}
+
+fn text(text: &str) -> Reply {
+    Reply::Text(text.to_owned())
+}
+
+/// A replica whose primary is played by the test.
+struct ScriptedPrimary {
+    replica: ServerProcess,
+    link: Client,
+}
+
+impl ScriptedPrimary {
+    /// Starts a replica and replies to its handshake with a full resync.
+    fn start(options: &str, rdb: &[u8]) -> ScriptedPrimary {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let port = listener.local_addr().expect("the listener has an address").port();
+        let replica = start(&format!("--replicaof 127.0.0.1 {port} {options}"));
+        let stream = listener.accept().expect("the replica connects").0;
+        stream.set_read_timeout(Some(crate::common::TEST_TIMEOUT)).expect("set a timeout");
+        let mut link = Client::new(stream);
+        let header = format!("+PONG\r\n+OK\r\n+OK\r\n+OK\r\n+FULLRESYNC {REPLID} 0\r\n${}\r\n", rdb.len());
+        link.send_raw(&[header.as_bytes(), rdb].concat());
+        ScriptedPrimary { replica, link }
+    }
+
+    /// Sends commands, and returns a connection to the replica once it has applied them.
+    fn replicate(&mut self, lines: &[&str]) -> Client {
+        self.send(&[lines, &["SET done 1"]].concat());
+        let mut client = self.replica.connect();
+        wait_until("the replica to apply the commands", || client.line("GET done") == text("1"));
+        assert_eq!(client.info("unexpected_error_replies"), "0", "{}", self.replica.log());
+        client
+    }
+
+    fn send(&mut self, lines: &[&str]) {
+        let encode = |line: &&str| encode_request(&line.split(' ').collect::<Vec<_>>());
+        self.link.send_raw(&lines.iter().flat_map(encode).collect::<Vec<u8>>());
+    }
+
+    /// Asserts that the replica disconnects, logs the reason and keeps running as a replica.
+    #[track_caller]
+    fn assert_disconnects(mut self, reason: &str) {
+        wait_until(reason, || self.replica.log().contains(reason));
+        self.link.read_until_closed();
+        let mut client = self.replica.connect();
+        assert_eq!(client.info("master_link_status"), "down");
+        assert_eq!(client.line("EXISTS late"), Reply::Int(0));
+    }
+}
+
+#[test]
+fn rdb_that_cannot_be_applied_breaks_link() {
+    let invalid_library = b"\xf5\x0f#!lua name=a\n)(";
+    for load in ["disabled", "swapdb"] {
+        let options = format!("--repl-diskless-load {load}");
+        ScriptedPrimary::start(&options, &rdb(&aux_field("repl-stream-db", "99")))
+            .assert_disconnects("The primary has selected database 99, but there are only 16");
+        ScriptedPrimary::start(&options, &rdb(b"\xfe\x3f\0\x04late\x011")).assert_disconnects("database 63");
+        ScriptedPrimary::start(&options, &rdb(invalid_library))
+            .assert_disconnects("Error compiling function");
+    }
+}
+
+#[test]
+fn command_that_cannot_be_applied_breaks_link() {
+    let cases = [
+        ("SELECT 16", "selected a database that does not exist"),
+        ("SWAPDB 0 16", "selected a database that does not exist"),
+        ("REPLICAOF NO ONE", "The primary sent 'replicaof'"),
+        ("SYNC", "The primary sent 'sync'"),
+        ("SUBSCRIBE a", "The primary sent 'subscribe'"),
+    ];
+    for (command, reason) in cases {
+        let mut primary = ScriptedPrimary::start("", &rdb(b""));
+        primary.replicate(&[]);
+        primary.send(&[command, "SET late 1"]);
+        primary.assert_disconnects(reason);
+    }
+}
+
+#[test]
+fn stored_offset_in_missing_database_is_ignored_at_startup() {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let fields = [
+        ("repl-stream-db", "99"),
+        ("repl-id", REPLID),
+        ("repl-offset", "5"),
+        ("ctime", "-9223372036854775808"),
+    ];
+    let fields: Vec<u8> = fields.iter().flat_map(|(name, value)| aux_field(name, value)).collect();
+    std::fs::write(dir.path().join("dump.rdb"), rdb(&[&fields[..], b"\0\x01k\x011"].concat()))
+        .expect("write the file");
+    let server = ServerProcess::start(AIKV, dir.path(), &["--save", ""], Readiness::Serving);
+    let mut client = server.connect();
+    assert_eq!(client.line("GET k"), text("1"));
+    assert_ne!(client.info("master_replid2"), REPLID);
+}
+
+#[test]
+fn limits_for_clients_do_not_apply_to_primary_or_aof() {
+    // A hash in Valkey's encoding, whose field expires at `i64::MAX`.
+    let valkey_hash = b"VALKEY080\x16\x01v\x01\x01a\x011\xff\xff\xff\xff\xff\xff\xff\x7f\xff\0\0\0\0\0\0\0\0";
+    let mut primary = ScriptedPrimary::start("", valkey_hash);
+    let mut client = primary.replicate(&[
+        "HSETEX h PXAT 253402300799000 FIELDS 1 a 1",
+        "HSETEX h FIELDS 1 b 1 PXAT 9223372036854775807",
+        "SETRANGE long 2000000 x",
+        "XADD x 1 f v",
+        "XGROUP CREATE x g 0",
+        // The primary's clock may be ahead.
+        "XCLAIM x g c 0 1 TIME 4000000000000 RETRYCOUNT 1 FORCE",
+    ]);
+    let latest = Reply::Int((1 << 48) - 1);
+    run_ok(&mut client, "REPLICAOF NO ONE");
+    run_ok(&mut client, "CONFIG SET aof-use-rdb-preamble no");
+    for _ in 0..2 {
+        let times = Reply::Array(vec![Reply::Int(253_402_300_799_000), latest.clone()]);
+        assert_eq!(client.line("HPEXPIRETIME h FIELDS 2 a b"), times);
+        assert_eq!(client.line("HPEXPIRETIME v FIELDS 1 a"), Reply::Array(vec![latest.clone()]));
+        assert_eq!(client.line("STRLEN long"), Reply::Int(2_000_001));
+        assert!(format!("{:?}", client.line("XINFO STREAM x FULL")).contains("4000000000000"));
+        rewrite_aof(&mut client);
+        run_ok(&mut client, "DEBUG LOADAOF");
+    }
+}
+
+#[test]
+fn primary_decides_which_messages_are_duplicates() {
+    let mut primary = ScriptedPrimary::start("", &rdb(b""));
+    let mut client = primary.replicate(&[
+        "XADD x IDMP p m 1-0 f v",
+        // Redis propagates a duplicate unchanged. By the replica's clock, its record has long expired.
+        "XADD x IDMP p m * f v",
+        // The record has expired on the primary too.
+        "XADD x IDMP p m 2-0 f v",
+    ]);
+    let entries = call(&mut client, &["XRANGE", "x", "-", "+"]);
+    let ids: Vec<&[u8]> = entries.items().iter().map(|entry| entry.items()[0].bytes()).collect();
+    assert_eq!(ids, [b"1-0", b"2-0"]);
+}
+
+#[test]
+fn restore_accepts_only_json_that_loads_again() {
+    let server = start("");
+    let mut client = server.connect();
+    let cbor = |levels: usize, innermost: &[u8]| {
+        let bytes = [&vec![0x81; levels - 1][..], innermost].concat();
+        [JSON_HEADER, &[4, 5], &(0x4000 | bytes.len() as u16).to_be_bytes(), &bytes, &[0]].concat()
+    };
+    // An array, an object and a typed array.
+    for (key, innermost) in [("a", &b"\x80"[..]), ("b", b"\xa1aa\x01"), ("c", b"\xd8\x48\x41\x01")] {
+        assert_eq!(
+            restore(&mut client, key, &cbor(257, innermost)),
+            Reply::Error("ERR Bad data format".into())
+        );
+        assert_eq!(restore(&mut client, key, &cbor(256, innermost)), text("OK"));
+    }
+    run_ok(&mut client, "DEBUG RELOAD");
+    assert_eq!(client.line("DBSIZE"), Reply::Int(3));
+}
+
+#[test]
+fn values_from_old_versions_load() {
+    let server = start("");
+    let mut client = server.connect();
+    // RedisJSON 1 stores integers with the opcode for unsigned numbers.
+    let minus_one = [JSON_HEADER, b"\0\x02\x08\x02\x81", &[0xff; 8], &[0]].concat();
+    assert_eq!(restore(&mut client, "j", &minus_one), text("OK"));
+    assert_eq!(client.line("JSON.GET j"), text("-1"));
+    // A Redis 5 stream with one entry and a stored length of 3.
+    run_ok(&mut client, "CONFIG SET rdbcompression no");
+    run_ok(&mut client, "XADD x 1-1 f v");
+    let Value::Bytes(payload) = call(&mut client, &["DUMP", "x"]) else { panic!("the key exists") };
+    let node_end = payload.iter().position(|byte| *byte == 0xff).expect("a listpack ends with 0xff");
+    assert_eq!(
+        restore(&mut client, "y", &[b"\x0f", &payload[1..=node_end], b"\x03\x01\x01\0"].concat()),
+        text("OK")
+    );
+    assert_eq!(client.line("XLEN y"), Reply::Int(1));
+}

@@ -1,0 +1,225 @@
+//! Reads everything that a server reports about its data, in a form that does not depend on encodings or on
+//! the time of reading.
+
+use crate::common::Client;
+use crate::generator::Request;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::SystemTime;
+
+/// Number of databases that the test uses.
+pub const DATABASES: usize = 2;
+
+/// A binary-safe RESP2 reply.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Value {
+    Bytes(Vec<u8>),
+    Error(String),
+    Int(i64),
+    Nil,
+    Array(Vec<Value>),
+}
+
+impl Value {
+    /// Parses the complete reply at the start of `input` and advances past it.
+    fn parse(input: &mut &[u8]) -> Value {
+        let end = input.windows(2).position(|pair| pair == b"\r\n").expect("a line has an end");
+        let (kind, line) = (input[0], String::from_utf8_lossy(&input[1..end]).into_owned());
+        *input = &input[end + 2..];
+        match (kind, line.parse::<i64>()) {
+            (b'-', _) => Value::Error(line),
+            (b':', Ok(number)) => Value::Int(number),
+            (b'$' | b'*', Ok(-1)) => Value::Nil,
+            (b'*', Ok(len)) => Value::Array((0..len).map(|_| Value::parse(input)).collect()),
+            (b'$', Ok(len)) => {
+                let (bytes, rest) = input.split_at(len as usize);
+                *input = &rest[2..];
+                Value::Bytes(bytes.to_vec())
+            }
+            _ => Value::Bytes(line.into_bytes()),
+        }
+    }
+
+    #[track_caller]
+    pub fn items(&self) -> &[Value] {
+        let Value::Array(items) = self else { panic!("expected an array, got {self:?}") };
+        items
+    }
+
+    #[track_caller]
+    pub fn bytes(&self) -> &[u8] {
+        let Value::Bytes(bytes) = self else { panic!("expected a string, got {self:?}") };
+        bytes
+    }
+
+    fn sorted(self) -> Value {
+        let mut items = self.items().to_vec();
+        items.sort();
+        Value::Array(items)
+    }
+
+    /// Removes the named fields and their values at any depth.
+    fn remove_fields(&mut self, names: &[&str]) {
+        let Value::Array(items) = self else { return };
+        let is_named = |item: &Value| matches!(item, Value::Bytes(text) if names.iter().any(|name| name.as_bytes() == text));
+        while let Some(at) = items.iter().position(is_named) {
+            items.drain(at..at + 2);
+        }
+        items.iter_mut().for_each(|item| item.remove_fields(names));
+    }
+}
+
+impl fmt::Debug for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Value::Bytes(bytes) => f.write_str(&abbreviate(bytes)),
+            Value::Error(error) => write!(f, "-{error}"),
+            Value::Int(number) => write!(f, ":{number}"),
+            Value::Nil => f.write_str("nil"),
+            Value::Array(items) => f.debug_list().entries(items).finish(),
+        }
+    }
+}
+
+fn abbreviate(bytes: &[u8]) -> String {
+    const SHOWN: usize = 60;
+    match bytes.len() {
+        0 => "\"\"".to_owned(),
+        1..=SHOWN => bytes.escape_ascii().to_string(),
+        len => format!("{}...({len} bytes)", bytes[..SHOWN / 2].escape_ascii()),
+    }
+}
+
+#[track_caller]
+pub fn call(client: &mut Client, args: &[impl AsRef<[u8]>]) -> Value {
+    match client.try_call_raw(args) {
+        Ok(reply) => Value::parse(&mut &reply[..]),
+        Err(error) => panic!("no reply to {}: {error}", format_request(args)),
+    }
+}
+
+fn format_request(args: &[impl AsRef<[u8]>]) -> String {
+    args.iter().map(|arg| abbreviate(arg.as_ref())).collect::<Vec<_>>().join(" ")
+}
+
+/// The location of a value in a snapshot.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Location {
+    /// The database index. `None` means the selected database, or no database for functions.
+    db: Option<usize>,
+    key: Vec<u8>,
+}
+
+pub type Snapshot = BTreeMap<Location, Value>;
+
+/// Whether a snapshot has the times at which stream consumers were last seen and active. Like the idle time of a
+/// key, they are not propagated, because every poll would then be a write. RDB files do store them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Activity {
+    Include,
+    Ignore,
+}
+
+/// Reads snapshots. Keys and fields that expire while the test may still be running count as deleted.
+pub struct Inspector {
+    /// Unix time in ms before which the test ends.
+    horizon_ms: i64,
+}
+
+impl Inspector {
+    pub fn new() -> Inspector {
+        const HORIZON_MS: i64 = 10 * 3600 * 1000;
+        let now = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set");
+        Inspector { horizon_ms: now.as_millis() as i64 + HORIZON_MS }
+    }
+
+    /// Reads the function libraries and all keys. Changes the selected database.
+    pub fn read_all(&self, client: &mut Client, activity: Activity) -> Snapshot {
+        let libraries = call(client, &["FUNCTION", "LIST", "WITHCODE"]).sorted();
+        let mut snapshot = Snapshot::from([(Location { db: None, key: b"function".to_vec() }, libraries)]);
+        for db in 0..DATABASES {
+            call(client, &["SELECT", &db.to_string()]);
+            for key in call(client, &["KEYS", "*"]).items() {
+                let location = Location { db: Some(db), key: key.bytes().to_vec() };
+                snapshot.extend(self.read_key(client, key.bytes(), activity).map(|value| (location, value)));
+            }
+        }
+        snapshot
+    }
+
+    /// Reads some keys of the selected database.
+    pub fn read_keys(&self, client: &mut Client, keys: &[Vec<u8>]) -> Snapshot {
+        let read = |key: &Vec<u8>| {
+            Some((Location { db: None, key: key.clone() }, self.read_key(client, key, Activity::Include)?))
+        };
+        keys.iter().filter_map(read).collect()
+    }
+
+    /// Returns true for a reply of PEXPIRETIME or HPEXPIRETIME that means "exists until the test ends".
+    fn is_lasting(&self, expire_time: &Value) -> bool {
+        matches!(expire_time, Value::Int(at) if *at == -1 || *at > self.horizon_ms)
+    }
+
+    fn read_key(&self, client: &mut Client, key: &[u8], activity: Activity) -> Option<Value> {
+        let mut read = |before: &str, after: &str| {
+            let words = |text: &str| text.split_whitespace().map(Vec::from).collect::<Request>();
+            call(client, &[words(before), vec![key.to_vec()], words(after)].concat())
+        };
+        let expire_time = Some(read("PEXPIRETIME", "")).filter(|at| self.is_lasting(at))?;
+        let kind = read("TYPE", "");
+        let content = match kind.bytes() {
+            b"none" => return None,
+            b"string" => read("GET", ""),
+            b"list" => read("LRANGE", "0 -1"),
+            b"set" => read("SMEMBERS", "").sorted(),
+            b"zset" => read("ZRANGE", "0 -1 WITHSCORES"),
+            b"hash" => self.read_hash(client, key)?,
+            b"ReJSON-RL" => read("JSON.GET", ""),
+            b"stream" => {
+                let mut info = read("XINFO STREAM", "FULL COUNT 0");
+                info.remove_fields(&["radix-tree-keys", "radix-tree-nodes"]);
+                if activity == Activity::Ignore {
+                    info.remove_fields(&["seen-time", "active-time"]);
+                }
+                info
+            }
+            _ => panic!("add the type {kind:?} to the snapshot"),
+        };
+        assert!(!matches!(content, Value::Error(_)), "reading a {kind:?}: {content:?}");
+        Some(Value::Array(vec![kind, expire_time, content]))
+    }
+
+    fn read_hash(&self, client: &mut Client, key: &[u8]) -> Option<Value> {
+        let all = call(client, &[b"HGETALL", key]);
+        let pairs = Some(all.items().chunks(2)).filter(|pairs| pairs.len() > 0)?;
+        let count = pairs.len().to_string();
+        let mut request = vec![&b"HPEXPIRETIME"[..], key, b"FIELDS", count.as_bytes()];
+        request.extend(pairs.clone().map(|pair| pair[0].bytes()));
+        let times = call(client, &request);
+        let lasting = pairs.zip(times.items()).filter(|(_, at)| self.is_lasting(at));
+        let fields: Vec<Value> = lasting
+            .map(|(pair, at)| Value::Array(vec![pair[0].clone(), pair[1].clone(), at.clone()]))
+            .collect();
+        (!fields.is_empty()).then(|| Value::Array(fields).sorted())
+    }
+}
+
+/// Panics at the first difference, and shows the latest requests that name its key.
+#[track_caller]
+pub fn assert_equal(after: &str, expected: &Snapshot, found: &Snapshot, history: &[Request]) {
+    const SHOWN_REQUESTS: usize = 25;
+    let differs = |location: &&Location| expected.get(location) != found.get(location);
+    let Some(location) = expected.keys().chain(found.keys()).find(differs) else { return };
+    let related = history.iter().rev().filter(|request| request.contains(&location.key));
+    let mut related: Vec<String> =
+        related.take(SHOWN_REQUESTS).map(|request| format_request(request)).collect();
+    related.reverse();
+    panic!(
+        "{} (database {:?}) differs after {after}\nexpected {:?}\n   found {:?}\n{}",
+        abbreviate(&location.key),
+        location.db,
+        expected.get(location),
+        found.get(location),
+        related.join("\n")
+    );
+}
