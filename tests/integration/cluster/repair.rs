@@ -287,7 +287,7 @@ fn transaction_returns_the_result_of_each_cluster_command() {
     assert!(text(test.cluster.run(0, "CLUSTER NODES")).contains(" 0-9999 12000\n"));
 
     // These cannot wait for their result, so they must not report success.
-    let takeover = error("ERR CLUSTER FAILOVER TAKEOVER is not allowed inside a transaction");
+    let takeover = error("ERR CLUSTER FAILOVER is not allowed inside a transaction");
     assert_eq!(exec(&["CLUSTER FAILOVER TAKEOVER"]), Reply::Array(vec![takeover]));
     let reply = test.cluster.run(0, "EVAL return(redis.call('cluster','addslots',1)) 0");
     assert!(matches!(&reply, Reply::Error(error) if error.contains("script")), "{reply:?}");
