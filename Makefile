@@ -1,4 +1,5 @@
 # make            Build a release binary and link it as ./aikv.
+# make cluster    Run a local cluster of three primaries and three replicas until Ctrl-C. Needs redis-cli.
 # make check      Check formatting, run Clippy, and run the tests that need no server process.
 # make test       Check formatting, run Clippy and rustdoc, and run all tests. The Tcl suites need tclsh
 #                 and redis-cli.
@@ -18,13 +19,13 @@ PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all profile check test lint rustdoc docs bench install deb dist fuzz sim clean
+.PHONY: all cluster profile check test lint rustdoc docs bench install deb dist fuzz sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
 IGNORE_STALE := -Cllvm-args=-no-pgo-warn-mismatch
 ifneq ($(wildcard $(PROFILE)/counts.profdata),)
-all install deb: export RUSTFLAGS := $(RUSTFLAGS) -Cprofile-use=$(PROFILE)/counts.profdata $(IGNORE_STALE)
+all cluster install deb: export RUSTFLAGS := $(RUSTFLAGS) -Cprofile-use=$(PROFILE)/counts.profdata $(IGNORE_STALE)
 bench: export AIKV_PROFILED := yes
 endif
 
@@ -32,6 +33,10 @@ endif
 all:
 	$(CARGO) build --release
 	ln -sf $(TARGET)/release/aikv aikv
+
+CLUSTER_PORT ?= 7000
+cluster: all
+	scripts/local-cluster ./aikv data/local-cluster $(CLUSTER_PORT)
 
 # `cargo bench` builds its own server with the `test-util` feature, which changes the symbol hashes, so a
 # profile of that binary would not match a release build. AIKV_PROGRAM therefore selects the binary of

@@ -96,10 +96,11 @@ pub mod server {
 
     pub mod cluster {
         pub use crate::server::cluster::NodeBootstrap;
+        pub use crate::server::cluster::meet::MeetId;
     }
 
     pub mod environment {
-        pub use crate::server::environment::{MeetRequest, NetOp};
+        pub use crate::server::environment::{MeetExchange, NetOp};
     }
 
     pub mod exec {

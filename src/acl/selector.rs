@@ -249,7 +249,7 @@ impl Selector {
     }
 
     fn allows_command(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
-        if self.allowed.get(id / 64).is_some_and(|word| word & (1 << (id % 64)) != 0) {
+        if self.has_command(id) {
             return true;
         }
         let first = args.try_get(if spec.container().is_some() { 2 } else { 1 });
@@ -257,6 +257,11 @@ impl Selector {
             first.is_some_and(|arg| args.iter().any(|allowed| arg.eq_ignore_ascii_case(allowed)))
         };
         self.first_args.get(&id).is_some_and(with_first)
+    }
+
+    /// Returns true if the command is allowed with any arguments.
+    pub(super) fn has_command(&self, id: CommandId) -> bool {
+        self.all_commands || self.allowed.get(id / 64).is_some_and(|word| word & (1 << (id % 64)) != 0)
     }
 
     fn allows_key(&self, key: &[u8], flags: u32) -> bool {

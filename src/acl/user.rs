@@ -62,6 +62,11 @@ impl User {
         self.selectors.iter().any(Selector::is_unrestricted)
     }
 
+    /// Returns true if a selector allows the command with any arguments.
+    pub(crate) fn has_command(&self, id: CommandId) -> bool {
+        self.selectors.iter().any(|selector| selector.has_command(id))
+    }
+
     /// Returns true if the user is enabled and `password` is valid. Hashes are compared in constant time.
     pub(crate) fn check_password(&self, password: &[u8]) -> bool {
         if !self.enabled {

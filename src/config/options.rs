@@ -542,7 +542,8 @@ options_with_ignored! {
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Cluster;
         /// Port for node-to-node traffic.
-        /// 0 uses the client port plus 43672, or plus 10000 if that would exceed 65535.
+        /// 0 uses the client port plus 43672, or plus 10000 if that would exceed 65535 or
+        /// `cluster-announce-bus-port` is set.
         "cluster-port" cluster_port: u16 = 0, int(0, 65535), IMMUTABLE;
         /// IP address that this node announces to the cluster. Empty detects it automatically.
         "cluster-announce-ip" cluster_announce_ip: String = String::new(),

@@ -265,7 +265,7 @@ fn resolve_bind_address(name: &str, port: u16) -> io::Result<SocketAddr> {
     }
 }
 
-fn open_tcp(address: SocketAddr, backlog: u32) -> io::Result<std::net::TcpListener> {
+pub(super) fn open_tcp(address: SocketAddr, backlog: u32) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;

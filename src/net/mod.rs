@@ -31,7 +31,7 @@ use aikv_sys::signals::{Signal, Signals};
 use aikv_sys::uring::UringBatch;
 use aikv_sys::util::text::io_error_text;
 pub(crate) use blocking_conn::dial;
-use cluster::{ClusterTls, RaftThreadHandle};
+use cluster::{ClusterListener, ClusterTls, MeetClient, MeetResult, PortChoice, RaftThreadHandle};
 use connection::{Connection, Connections, Stream};
 use http::MetricsHandle;
 use listener::Listeners;
@@ -40,7 +40,6 @@ use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use resolver::{Resolved, Resolver};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tls_handshake::TlsHandshakes;
 
@@ -94,6 +93,7 @@ pub(crate) struct Reactor {
     resolver: Resolver,
     /// `None` outside cluster mode.
     raft_thread: Option<RaftThreadHandle>,
+    meet_client: MeetClient,
     /// Handle to the HTTP thread. `None` if the metrics port is not open.
     metrics: Option<MetricsHandle>,
     /// TLS handshakes in progress.
@@ -118,6 +118,7 @@ impl Reactor {
         poll.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
         let resolver = Resolver::new(poll.registry(), WAKER)?;
         let mut reactor = Reactor {
+            meet_client: MeetClient::new(resolver.waker()),
             resolver,
             uring: open_uring(&server.config),
             batch_buffers: vec![0; read::BATCH_BUFFERS_BYTES],
@@ -142,6 +143,7 @@ impl Reactor {
         };
         reactor.describe_listeners();
         reactor.server.env.listen_check = listener::probe;
+        reactor.server.env.reserve_port = cluster::reserve_port;
         reactor.server.env.open_blocking_socket = Some(|fd| Box::new(BlockingSocket::new(fd)));
         reactor.server.env.shutdown_socket = process::shutdown_socket;
         reactor.server.env.dial = blocking_conn::dial;
@@ -495,9 +497,9 @@ impl Reactor {
                     }
                 }
                 NetOp::StartRaftThread(params) => self.start_raft_thread(*params),
-                NetOp::JoinCluster(joining) => {
+                NetOp::ConnectToNode(contact) => {
                     if let Some(raft_thread) = &self.raft_thread {
-                        raft_thread.send([cluster::RaftThreadMsg::Join(joining)].into_iter());
+                        raft_thread.send([cluster::RaftThreadMsg::Connect(contact)].into_iter());
                     }
                 }
                 NetOp::LeaveCluster { mode, proposal_id } => {
@@ -507,11 +509,9 @@ impl Reactor {
                     self.server.reset_cluster_state(mode, proposal_id);
                     self.process_net_requests();
                 }
-                NetOp::Meet(request) => {
-                    let tls = self.server.env.tls.as_ref().filter(|_| request.to.tls);
-                    if let Some(raft_thread) = &self.raft_thread {
-                        raft_thread.send_meet(request, tls.cloned());
-                    }
+                NetOp::Meet(exchange) => {
+                    let tls = self.server.env.tls.clone().filter(|_| exchange.to.tls);
+                    self.meet_client.start(*exchange, tls);
                 }
                 NetOp::Coalesce(index) => {
                     if let Some(connection) = self.connections.get(index) {
@@ -531,10 +531,10 @@ impl Reactor {
     // ---- cluster ----
 
     fn start_raft_thread(&mut self, params: RaftStartParams) {
-        let ip = self.server.config.bind.iter().find_map(|bind| bind.trim_start_matches('-').parse().ok());
-        let address = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), params.cluster_port);
-        let listener = cluster::listen(address, self.server.config.cluster_port == 0);
-        self.server.env.process.cluster_port = listener.address.port();
+        let choice =
+            if self.server.has_fixed_cluster_port() { PortChoice::Fixed } else { PortChoice::AnyIfInUse };
+        let listener = ClusterListener::bind(&self.server.env.process.addresses, params.cluster_port, choice);
+        self.server.env.process.cluster_port = listener.port();
         match RaftThreadHandle::start(params, listener, self.cluster_tls(), self.resolver.waker()) {
             Ok(raft_thread) => self.raft_thread = Some(raft_thread),
             Err(error) => self.exit = Some(Err(format!("Failed to start the cluster node: {error}"))),
@@ -547,8 +547,11 @@ impl Reactor {
         ClusterTls { context: self.server.env.tls.clone(), required: self.server.config.tls_cluster }
     }
 
-    /// Passes all pending events from the Raft thread to the server.
+    /// Passes all pending `CLUSTER MEET` results and events from the Raft thread to the server.
     fn receive_cluster_events(&mut self) {
+        while let Some(MeetResult { id, response }) = self.meet_client.take_result() {
+            self.server.on_meet_response(id, response);
+        }
         while let Some(event) =
             self.raft_thread.as_ref().and_then(|raft_thread| raft_thread.events.try_recv().ok())
         {

@@ -78,7 +78,7 @@ impl Resolver {
 }
 
 /// Starts a non-blocking connect, from the source address `from` if that is a valid IP address.
-fn start_connect(to: SocketAddr, from: &str) -> io::Result<TcpStream> {
+pub(super) fn start_connect(to: SocketAddr, from: &str) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
     if let Ok(from) = from.parse::<IpAddr>() {

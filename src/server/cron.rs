@@ -26,6 +26,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::replicas_cron),
     (100, Server::meet_cron),
     (100, Server::cluster_health_cron),
+    (100, Server::reset_cron),
     (100, Server::resume_postponed_clients),
     (1000, Server::replica_migration_cron),
     (1000, Server::stray_keys_cron),

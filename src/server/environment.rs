@@ -1,18 +1,20 @@
 //! The server's environment: information about the process, and the requests and callbacks through which the
 //! server uses the network layer. Tests replace the callbacks.
 
+use super::cluster::meet::MeetId;
 use super::migrate_conn::{Dial, MigrateConnCache, no_network};
 use crate::client_id::ClientIndex;
 use crate::config::Config;
 use crate::scripting::debugger::DebuggerConn;
 use crate::tls::{CertWatcher, TlsContext};
 use aikv_cluster::ids::ProposalId;
+use aikv_cluster::meet::auth::Initiator;
 use aikv_cluster::multi_raft::{MultiRaft, RecoveredMember, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
-use aikv_cluster::topology::JoinTarget;
+use aikv_cluster::topology::merge::NodeContact;
 use aikv_cluster::wal::ResetMode;
 use aikv_sys::clock::{MonoMs, UnixMs};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,9 +37,8 @@ pub enum NetOp {
     StartRaftThread(Box<RaftStartParams>),
     /// Apply changed certificates or TLS options to the cluster connections.
     ReloadClusterTls,
-    /// Adopt the cluster secret and connect to the given node, after joining another cluster or meeting a
-    /// node of this one.
-    JoinCluster(JoinTarget),
+    /// Connect to a node that took part in a `CLUSTER MEET` handshake.
+    ConnectToNode(NodeContact),
     /// Stop the Raft thread and complete `CLUSTER RESET`.
     LeaveCluster {
         mode: ResetMode,
@@ -45,22 +46,28 @@ pub enum NetOp {
         proposal_id: ProposalId,
     },
     /// Send a `CLUSTER MEET` handshake request to another server.
-    Meet(MeetRequest),
+    Meet(Box<MeetExchange>),
     /// Notify the server when this descriptor is readable. Used for the RDB pipe of a full resync.
     WatchFd(RawFd),
 }
 
-/// A `CLUSTER MEET` handshake request for another server's client port.
+/// One exchange of a `CLUSTER MEET` handshake with another server's client port.
 #[derive(Debug, PartialEq, Eq)]
-pub struct MeetRequest {
+pub struct MeetExchange {
     /// The response is reported under this ID.
-    pub proposal_id: ProposalId,
+    pub id: MeetId,
     pub to: RemoteAddress,
-    /// The arguments of AUTH. Empty if no authentication is needed.
-    pub auth_args: Vec<Vec<u8>>,
-    /// The `CLUSTER INVITE` command and its arguments.
-    pub args: Vec<Vec<u8>>,
+    pub initiator: Initiator,
 }
+
+/// Returns the address under which a peer at the loopback address `peer` should know a server that listens on
+/// `bound`. The kernel gives all such connections the source 127.0.0.1, even if the server uses 127.0.0.2.
+pub(crate) fn loopback_alias(mut bound: impl Iterator<Item = IpAddr>, peer: IpAddr) -> Option<IpAddr> {
+    bound.find(|ip| ip.is_loopback() && peer.is_loopback() && ip.is_ipv4() == peer.is_ipv4())
+}
+
+/// Keeps a port open until it is dropped.
+pub(crate) type PortReservation = Box<dyn Send>;
 
 /// The parameters for starting the Raft thread.
 pub struct RaftStartParams {
@@ -149,6 +156,8 @@ pub struct Environment {
     has_failed: bool,
     /// Lets CONFIG SET validate new listener addresses.
     pub listen_check: ListenCheck,
+    /// Opens a port on the IP addresses of the given listeners.
+    pub(crate) reserve_port: fn(&[SocketAddr], u16) -> std::io::Result<PortReservation>,
     /// `None` if clients have no real sockets, as in tests.
     pub open_blocking_socket: Option<OpenBlockingSocket>,
     /// Shuts down a connection by descriptor, so that the other side notices before the iteration ends.
@@ -172,6 +181,7 @@ impl Default for Environment {
             net_requests: Vec::new(),
             has_failed: false,
             listen_check: |_, _| Ok(()),
+            reserve_port: |_, _| Ok(Box::new(())),
             open_blocking_socket: None,
             shutdown_socket: |_| {},
             dial: no_network,

@@ -62,6 +62,7 @@ impl Server {
             persistence: Persistence::default(),
             replication: Replication::default(),
             cluster: None,
+            meets: super::cluster::meet::Meets::new(),
             slot_migrations: SlotMigrationState::default(),
             load: None,
             env: Environment::default(),

@@ -118,6 +118,8 @@ pub struct Server {
     pub replication: Replication,
     /// `None` unless the server is a cluster node.
     pub cluster: Option<Box<ClusterState>>,
+    /// The `CLUSTER MEET` handshakes in progress.
+    meets: cluster::meet::Meets,
     /// Atomic slot migrations to and from this shard.
     pub slot_migrations: SlotMigrationState,
     /// The dataset load in progress. Temporarily taken out while one of its steps runs.

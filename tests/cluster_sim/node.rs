@@ -6,14 +6,16 @@ use aikv::testing::client::{CloseMode, ConnInfo};
 use aikv::testing::client_id::ClientIndex;
 use aikv::testing::config::Config;
 use aikv::testing::server::Server;
-use aikv::testing::server::cluster::NodeBootstrap;
+use aikv::testing::server::cluster::{MeetId, NodeBootstrap};
 use aikv::testing::server::environment::NetOp;
 use aikv::testing::server::exec::request::BatchResult;
 use aikv::testing::server::migrate_conn::MigrateTransport;
 use aikv::testing::tls::TlsContext;
+use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
@@ -21,22 +23,42 @@ use std::time::Duration;
 /// The client port of every node. Each node has its own IP address.
 pub const PORT: u16 = 7000;
 
+thread_local! {
+    /// The nodes that have moved. This is not part of the world, so that [`host`] works while that is
+    /// borrowed.
+    static MOVED_HOSTS: RefCell<BTreeMap<usize, String>> = const { RefCell::new(BTreeMap::new()) };
+}
+
 /// Returns the IP address of a node.
 pub fn host(idx: usize) -> String {
-    format!("10.0.0.{}", idx + 1)
+    MOVED_HOSTS.with_borrow(|hosts| hosts.get(&idx).cloned()).unwrap_or_else(|| format!("10.0.0.{}", idx + 1))
+}
+
+/// Gives a stopped node another IP address.
+pub fn set_host(idx: usize, host: String) {
+    MOVED_HOSTS.with_borrow_mut(|hosts| hosts.insert(idx, host));
+}
+
+/// Moves all nodes back to their original addresses.
+pub fn reset_hosts() {
+    MOVED_HOSTS.take();
 }
 
 /// Everything that arrived for a server since its last iteration.
 #[derive(Default)]
 pub struct LoopInput {
     pub events: Vec<ClusterEvent>,
+    pub meet_responses: Vec<(MeetId, Result<MeetResponse, MeetError>)>,
     pub requests: Vec<(u64, Vec<u8>)>,
     pub disconnected: Vec<u64>,
 }
 
 impl LoopInput {
     pub fn is_empty(&self) -> bool {
-        self.events.is_empty() && self.requests.is_empty() && self.disconnected.is_empty()
+        self.events.is_empty()
+            && self.meet_responses.is_empty()
+            && self.requests.is_empty()
+            && self.disconnected.is_empty()
     }
 }
 
@@ -100,6 +122,9 @@ impl SimServer {
         self.server.begin_iteration();
         let start_ns = self.server.time.now.mono_ns;
         input.events.into_iter().for_each(|event| self.server.handle_cluster_event(event));
+        for (id, response) in input.meet_responses {
+            self.server.on_meet_response(id, response);
+        }
         for connection in input.disconnected {
             if let Some(index) = self.client_indexes.get(&connection) {
                 self.server.close_client(*index, CloseMode::Now);

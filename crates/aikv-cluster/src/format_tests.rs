@@ -1,12 +1,13 @@
 //! Pins the encodings that are stored on disk or sent to other nodes. A change that fails these tests breaks
 //! compatibility with existing node directories and with older nodes.
 
-use crate::ids::{GroupId, LogIndex, MemberId, MigrationId, NodeId, ShardId, SlotRange, Term};
+use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, SlotRange, Term};
 use crate::message::{ClusterMessage, MetaPosition};
 use crate::raft_group::{LogId, MessageBody, RaftMessage, SenderStatus};
+use crate::topology::merge::{MergeRank, NodeContact, NodeSecret, PendingMerge};
 use crate::topology::slot_migration::{Cutover, MigrationChunk, MigrationState, SlotMigration};
 use crate::topology::slot_migration::{ImportStatus, MigrationEndpoint};
-use crate::topology::{JoinTarget, JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
+use crate::topology::{JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
 use aikv_sys::clock::UnixMs;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -28,8 +29,10 @@ fn migration() -> SlotMigration {
     }
 }
 
-fn join_target() -> JoinTarget {
-    JoinTarget { cluster_secret: "key".to_owned(), node_id: node("x"), host: "h".to_owned(), cluster_port: 9 }
+fn pending_merge() -> PendingMerge {
+    let secret = NodeSecret { value: "key".to_owned(), incarnation: 4 };
+    let contact = NodeContact { node_id: node("x"), host: "h".to_owned(), cluster_port: 9, secret };
+    PendingMerge { id: MergeId(77), contact }
 }
 
 /// Checks that `text` still decodes to `change`. The current encoding may have additional fields.
@@ -57,12 +60,16 @@ fn membership_change_encodings_are_stable() {
         ),
     );
     assert_change(
-        TopologyChange::JoinCluster { target: join_target(), checksum: 77 },
+        TopologyChange::JoinCluster {
+            merge: pending_merge(),
+            target_rank: MergeRank { nodes: 2, first_member: MemberId(3) },
+        },
         concat!(
-            r#"{"join_cluster":{"checksum":77,"#,
-            r#""target":{"cluster_secret":"key","node_id":"x","host":"h","cluster_port":9}}}"#
+            r#"{"join_cluster":{"target_rank":{"nodes":2,"first_member":3},"merge":{"id":77,"contact":"#,
+            r#"{"node_id":"x","host":"h","cluster_port":9,"secret":{"value":"key","incarnation":4}}}}}"#
         ),
     );
+    assert_change(TopologyChange::AbortMerge(MergeId(77)), r#"{"abort_merge":77}"#);
     assert_change(TopologyChange::ForgetNode(node("a")), r#"{"forget_node":"a"}"#);
 }
 
@@ -211,12 +218,14 @@ fn topology_encoding_is_stable() {
     for change in changes {
         topology.apply(topology.version + 1, &change).expect("valid change");
     }
-    topology.merging_into = Some(join_target());
+    topology.merging_into = Some(pending_merge());
+    topology.decided_merges.push(MergeId(5));
+    topology.set_secret(&node("a"), NodeSecret { value: "s".to_owned(), incarnation: 2 });
     let text = r#"{"version":13,
         "nodes":{
           "a":{"address":{"host":"10.0.0.1","port":7000,"tls_port":0,"cluster_port":50672,"hostname":""},
             "meta_member_id":1,"shard_id":11,"failed":false,"no_failover":false,"joined_version":1,
-            "last_proposal_seq":0,"protocol_version":1},
+            "last_proposal_seq":0,"protocol_version":1,"secret":{"value":"s","incarnation":2}},
           "b":{"address":{"host":"10.0.0.1","port":7000,"tls_port":0,"cluster_port":50672,"hostname":""},
             "meta_member_id":2,"shard_id":20,"failed":true,"no_failover":true,"joined_version":2,
             "last_proposal_seq":0,"protocol_version":1}},
@@ -230,7 +239,9 @@ fn topology_encoding_is_stable() {
         "migrations":[{"id":7,"source":{"shard_id":11,"node_id":"a"},"target":{"shard_id":20,"node_id":"b"},
           "slots":[[0,1],[3,3]],"attempt":2,"state":"in_progress","start_time":5,"end_time":6}],
         "forgotten":["c"],
-        "merging_into":{"cluster_secret":"key","node_id":"x","host":"h","cluster_port":9},
+        "merging_into":{"id":77,
+          "contact":{"node_id":"x","host":"h","cluster_port":9,"secret":{"value":"key","incarnation":4}}},
+        "decided_merges":[5],
         "field_of_a_newer_release":1}"#;
     assert_eq!(Topology::decode(text), Some(topology));
 }
@@ -297,6 +308,13 @@ fn cluster_message_encodings_are_stable() {
     assert_message(offer, &[b"O", &u64s(&[2, 3, 4]), b"{}"]);
     assert_message(ClusterMessage::MetaLeaderAlive(GroupId(2)), &[b"L", &u64s(&[2])]);
     assert_message(ClusterMessage::ObservedAddress("::1".to_owned()), &[b"w::1"]);
+    let moved = vec![(node("a"), "10.0.0.1:9".parse().expect("an address"))];
+    assert_message(ClusterMessage::MovedNodes(moved), &[br#"M[["a","10.0.0.1:9"]]"#]);
+    assert_message(ClusterMessage::MergeRejected(MergeId(7)), &[b"N7"]);
+    assert_message(
+        ClusterMessage::MergeRequest(Box::default()),
+        &[b"J", Topology::default().encode().as_bytes()],
+    );
     let publish = ClusterMessage::Publish {
         channel: b"c".to_vec(),
         message: Bytes::from_static(b"text"),

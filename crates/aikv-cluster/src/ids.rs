@@ -80,6 +80,11 @@ integer_newtype! {
     ProtocolVersion(pub u32)
 }
 
+integer_newtype! {
+    /// Identifies one attempt to merge a cluster into another.
+    MergeId(pub u64)
+}
+
 impl LogIndex {
     /// The position before the first entry, which is the last index of an empty log.
     pub const ZERO: LogIndex = LogIndex(0);
@@ -173,6 +178,19 @@ impl MemberId {
     /// Draws a new ID. It is odd, and therefore never 0.
     pub fn random(rng: &mut Rng) -> MemberId {
         MemberId(rng.next_u64() | 1)
+    }
+
+    /// Returns the ID that replaces this metadata member when its cluster merges into another. A node thus
+    /// recognizes the group that has absorbed its own, even if it has missed the whole merge.
+    pub fn successor(self) -> MemberId {
+        MemberId(self.0.wrapping_add(2))
+    }
+
+    /// Returns true if this ID results from `earlier` by one or more merges.
+    pub fn succeeds(self, earlier: MemberId) -> bool {
+        /// A cluster merges only into one that is at least as large, so a node rarely sees more than a few.
+        const MAX_MERGES: u64 = 1 << 16;
+        (1..=2 * MAX_MERGES).contains(&self.0.wrapping_sub(earlier.0))
     }
 }
 

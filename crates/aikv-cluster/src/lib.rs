@@ -8,18 +8,22 @@
 //! - `topology`: nodes, shards and slot owners, with slot migration, cluster merge and the JSON encoding.
 //! - `raft_group`: this node's member of one Raft group.
 //! - `multi_raft`: all Raft groups of this node, reconciled with the topology.
+//! - `meet`: the `CLUSTER MEET` protocol.
+//! - `address_book`: finds nodes whose address has changed.
 //! - `message`: the node-to-node wire format.
 //! - `wal`, `node_file`: the persistent state.
 //! - `version`: the protocol and format versions.
 //! - `sim`: a deterministic simulator for `raft_group`, built only for tests.
 #![forbid(unsafe_code)]
 
+pub mod address_book;
 #[cfg(test)]
 mod format_tests;
 pub mod health;
 pub mod ids;
 #[cfg(any(test, feature = "test-util"))]
 pub mod linearizability;
+pub mod meet;
 pub mod message;
 pub mod multi_raft;
 pub mod node_file;

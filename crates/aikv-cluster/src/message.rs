@@ -2,14 +2,16 @@
 //! Decoding still treats the bytes as untrusted and rejects malformed input.
 
 use crate::health::NodeReport;
-use crate::ids::{GroupId, LogIndex, MemberId, MigrationId, NodeId, ShardId, Term};
+use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, Term};
 use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
 use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
+use crate::topology::Topology;
 use crate::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
 use bytes::Bytes;
 use protobuf::wire_format::WireTypeLengthDelimited;
 use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
+use std::net::SocketAddr;
 
 /// Maximum size of an encoded message. One Raft entry holds at least one complete execution unit.
 pub const MAX_MESSAGE_BYTES: usize = MAX_ENTRY_BYTES + (1 << 20);
@@ -49,6 +51,12 @@ pub enum ClusterMessage {
     ObservedAddress(String),
     /// The state of the sender's Raft members, for monitoring.
     NodeReport(NodeReport),
+    /// The nodes that the sender has found at an address other than the one in its topology.
+    MovedNodes(Vec<(NodeId, SocketAddr)>),
+    /// The sender's cluster has frozen this topology and asks to merge into the receiver's cluster.
+    MergeRequest(Box<Topology>),
+    /// The sender's cluster will never accept this merge.
+    MergeRejected(MergeId),
     /// A Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
     Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },
     /// Data of an atomic slot migration, from the source primary to the target primary.
@@ -123,6 +131,9 @@ impl ClusterMessage {
             | ClusterMessage::MetaLeaderAlive(_)
             | ClusterMessage::ObservedAddress(_)
             | ClusterMessage::NodeReport(_)
+            | ClusterMessage::MovedNodes(_)
+            | ClusterMessage::MergeRequest(_)
+            | ClusterMessage::MergeRejected(_)
             | ClusterMessage::MigrationAck { .. } => false,
         }
     }
@@ -198,6 +209,12 @@ fn push_log_id(bytes: &mut Vec<u8>, log_id: LogId) {
     push_u64s(bytes, &[log_id.term.0, log_id.index.0]);
 }
 
+/// Appends a message type and a payload that extends to the end of the message.
+fn push_json(bytes: &mut Vec<u8>, kind: u8, payload: &impl serde::Serialize) {
+    bytes.push(kind);
+    serde_json::to_writer(bytes, payload).expect("all map keys are strings or integers");
+}
+
 fn push_bytes(bytes: &mut Vec<u8>, value: &[u8]) {
     push_u64s(bytes, &[value.len() as u64]);
     bytes.extend_from_slice(value);
@@ -243,6 +260,9 @@ impl ClusterMessage {
                 bytes.push(b'w');
                 bytes.extend_from_slice(host.as_bytes());
             }
+            ClusterMessage::MovedNodes(addresses) => push_json(bytes, b'M', addresses),
+            ClusterMessage::MergeRequest(topology) => push_json(bytes, b'J', topology),
+            ClusterMessage::MergeRejected(id) => push_json(bytes, b'N', id),
             ClusterMessage::Publish { channel, message, is_sharded } => {
                 bytes.extend([b'p', u8::from(*is_sharded)]);
                 push_bytes(bytes, channel);
@@ -299,6 +319,9 @@ impl ClusterMessage {
             b'L' => ClusterMessage::MetaLeaderAlive(GroupId(reader.read_u64()?)),
             b'R' => ClusterMessage::NodeReport(serde_json::from_slice(reader.0).ok()?),
             b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
+            b'M' => ClusterMessage::MovedNodes(serde_json::from_slice(reader.0).ok()?),
+            b'J' => ClusterMessage::MergeRequest(serde_json::from_slice(reader.0).ok()?),
+            b'N' => ClusterMessage::MergeRejected(serde_json::from_slice(reader.0).ok()?),
             b'p' => {
                 let is_sharded = reader.read_u8()? != 0;
                 ClusterMessage::Publish {

@@ -21,6 +21,8 @@ const COPIED_MARKER: &str = "copied";
 pub(crate) const PORT_FILE: &str = "port";
 /// File that holds the cluster port on which the node last listened.
 const CLUSTER_PORT_FILE: &str = "link-port";
+/// The disk space that a new node needs, with a wide margin.
+const NEW_NODE_BYTES: usize = 1 << 20;
 
 /// Returns the port-specific node directory, used when the server cannot or may not use the default one.
 fn dir_for_port(port: u16) -> PathBuf {
@@ -56,10 +58,29 @@ pub fn find_node_dirs() -> Vec<FoundNodeDir> {
     fs::read_dir(".").into_iter().flatten().flatten().filter_map(inspect).collect()
 }
 
-/// Removes the node file after a failed attempt to become a cluster node, so that the next start is
-/// standalone.
-pub fn remove_node_file(dir: &Path) {
+/// Undoes a failed attempt to become a cluster node, so that the next start is standalone. The directory
+/// stays if it holds Raft members, which only an earlier node can have written.
+pub fn abandon_node_dir(dir: &Path) {
     file::remove_if_exists(&dir.join("node"));
+    let has_no_members = fs::read_dir(dir).is_ok_and(|entries| !entries.flatten().any(|e| e.path().is_dir()));
+    if has_no_members {
+        let _harmless = fs::remove_dir_all(dir);
+    }
+}
+
+/// Checks that the data directory has room for the files of a new node. A server that runs out of space
+/// halfway through its switch to cluster mode could neither continue nor go back.
+///
+/// # Errors
+/// Returns the error of a trial write.
+pub fn check_free_space() -> io::Result<()> {
+    let path = file::temp_path(Path::new(DEFAULT_DIR));
+    let written = file::create(&path).and_then(|trial| {
+        file::append(&trial, 0, &vec![1; NEW_NODE_BYTES]).1?;
+        file::fsync(&trial)
+    });
+    file::remove_if_exists(&path);
+    written
 }
 
 /// Chooses a node directory, locks it for the life of the process and returns its path.
@@ -121,7 +142,7 @@ pub fn save_cluster_port(dir: &Path, port: u16) -> io::Result<()> {
 pub struct NodeIdentity {
     /// 40 hexadecimal digits.
     pub node_id: NodeId,
-    /// Secret shared by all nodes of the cluster. It authenticates node-to-node connections.
+    /// Authenticates connections to this node. The other nodes find it in the topology.
     pub cluster_secret: String,
     /// 1 on the first start. Strictly increases with every later start.
     pub incarnation: u64,
@@ -150,6 +171,8 @@ impl NodeIdentity {
     ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
         fs::create_dir_all(dir)?;
         crate::version::claim_node_dir(dir)?;
+        // The metadata log contains the secrets of all nodes. Some volumes do not support permissions.
+        let _best_effort = fs::set_permissions(dir, Permissions::from_mode(0o700));
         let path = dir.join("node");
         let boot_id =
             fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();

@@ -2,11 +2,12 @@
 //! snapshots and probe addresses.
 
 use super::RaftThread;
-use super::connection::{Hello, auth_tag, new_nonce};
+use super::connection::{Hello, LINE_MAX, auth_tag, new_nonce};
 use crate::net::blocking_conn::dial;
 use crate::server::migrate_conn::MigrateTransport;
 use crate::tls::TlsContext;
 use aikv_cluster::ids::NodeId;
+use aikv_cluster::meet::auth::tags_match;
 use aikv_cluster::version::{check_greeting, greeting};
 use std::io::{self, BufRead, BufReader, Read};
 use std::net::SocketAddr;
@@ -48,12 +49,27 @@ impl Read for BlockingConn {
     }
 }
 
+/// Reads a line of at most `max_bytes`, and returns it without the line ending.
+pub(super) fn read_line(conn: &mut BufReader<BlockingConn>, max_bytes: u64) -> io::Result<String> {
+    let mut line = String::new();
+    let length = conn.take(max_bytes).read_line(&mut line)?;
+    if line.ends_with('\n') {
+        line.truncate(line.trim_end().len());
+        Ok(line)
+    } else if length as u64 == max_bytes {
+        Err(io::Error::other("the peer sent a line that is too long"))
+    } else {
+        Err(io::Error::other("the peer closed the connection"))
+    }
+}
+
 /// Everything needed to open an authenticated connection to a node.
 pub(super) struct DialParams {
     pub my_id: NodeId,
     /// ID of the node that is expected at `address`.
     pub node_id: NodeId,
     pub address: SocketAddr,
+    /// That node's secret. Random if it is unknown, so that the handshake fails.
     pub cluster_secret: String,
     /// `None` for a plaintext connection.
     pub tls: Option<TlsContext>,
@@ -66,16 +82,16 @@ pub(super) fn connect_authenticated(params: &DialParams, timeout: Duration) -> i
     let conn = BlockingConn::dial(&address.ip().to_string(), address.port(), timeout, tls.as_ref())?;
     let mut conn = BufReader::new(conn);
     conn.get_mut().send(format!("{} {my_id} {nonce} -\n", greeting()).as_bytes())?;
-    let mut line = String::new();
-    conn.read_line(&mut line)?;
-    let tokens: Vec<&str> = line.trim_end().split(' ').collect();
+    let line = read_line(&mut conn, LINE_MAX as u64)?;
+    let tokens: Vec<&str> = line.split(' ').collect();
     check_greeting(tokens[0])?;
     let [_, their_id, other_nonce, their_tag] = tokens[..] else {
         return Err(io::Error::other("the peer is not an AiKv cluster node"));
     };
     let dialer = Hello { node_id: my_id, nonce: &nonce };
     let acceptor = Hello { node_id, nonce: other_nonce };
-    if *their_id != **node_id || their_tag != auth_tag(cluster_secret, "accept", dialer, acceptor) {
+    if *their_id != **node_id || !tags_match(their_tag, &auth_tag(cluster_secret, "accept", dialer, acceptor))
+    {
         return Err(io::Error::other("authentication failed: the peer does not belong to this cluster"));
     }
     let mut conn = conn.into_inner();
@@ -95,7 +111,7 @@ impl RaftThread {
             my_id: self.my_id.clone(),
             node_id: node_id.clone(),
             address,
-            cluster_secret: self.identity.cluster_secret.clone(),
+            cluster_secret: self.secret_of(node_id).unwrap_or_else(new_nonce),
             tls: self.tls.outgoing().cloned(),
         }
     }

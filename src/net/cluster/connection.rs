@@ -1,5 +1,5 @@
 //! A non-blocking connection between two nodes. It starts with a challenge-response handshake in which both
-//! sides prove that they know the cluster secret:
+//! sides prove that they know the acceptor's secret, which the dialer takes from the topology:
 //!
 //! ```text
 //! dialer:   AIKV/<versions> <node ID> <nonce> <cluster port, or "-" for a one-way connection>
@@ -12,8 +12,10 @@
 
 use super::send_queue::SendQueue;
 use crate::net::connection::Stream;
+use crate::net::resolver::start_connect;
 use crate::tls::{TlsContext, describe_error};
 use aikv_cluster::ids::NodeId;
+use aikv_cluster::meet::auth::tags_match;
 use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};
 use aikv_cluster::version::{check_greeting, greeting};
 use aikv_sys::clock::boot_time_us;
@@ -22,11 +24,11 @@ use aikv_sys::util::digest::{hex, hmac_sha256_hex};
 use bytes::{Buf, Bytes, BytesMut};
 use mio::net::TcpStream;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// Maximum length of a handshake line in bytes.
-const LINE_MAX: usize = 1024;
+pub(super) const LINE_MAX: usize = 1024;
 /// Maximum bytes read from one connection per iteration.
 const READ_MAX: usize = 1 << 20;
 /// The TLS record type of a handshake, which is the first byte of every TLS connection.
@@ -94,11 +96,16 @@ pub(super) struct Hello<'a> {
     pub nonce: &'a str,
 }
 
-/// Computes the HMAC that proves knowledge of the cluster secret. The tag covers the role and both nonces and
-/// node IDs, so it cannot be replayed or reflected.
+/// Computes the HMAC that proves knowledge of the acceptor's secret. The tag covers the role and both nonces
+/// and node IDs, so it cannot be replayed or reflected.
 pub(super) fn auth_tag(cluster_secret: &str, role: &str, dialer: Hello<'_>, acceptor: Hello<'_>) -> String {
     let text = format!("{role} {} {} {} {}", dialer.nonce, acceptor.nonce, dialer.node_id, acceptor.node_id);
     hmac_sha256_hex(cluster_secret.as_bytes(), text.as_bytes())
+}
+
+/// Returns the node ID in an `AIKV` line, or an empty string.
+pub(super) fn sender_of_hello(line: &str) -> &str {
+    line.split(' ').nth(1).unwrap_or_default()
 }
 
 /// Returns 128 random bits from the OS, in hex.
@@ -114,9 +121,14 @@ impl NodeConn {
         NodeConn::new(Stream::Tcp(stream), ConnState::Accepted, NodeId::default())
     }
 
-    /// Starts a non-blocking connect to the node at `to`.
-    pub(crate) fn dial(to: SocketAddr, node_id: NodeId, tls: &ClusterTls) -> io::Result<NodeConn> {
-        let stream = Stream::Tcp(TcpStream::connect(to)?);
+    /// Starts a non-blocking connect to the node at `to`. Without a `source`, the kernel chooses one.
+    pub(crate) fn dial(
+        to: SocketAddr,
+        source: Option<IpAddr>,
+        node_id: NodeId,
+        tls: &ClusterTls,
+    ) -> io::Result<NodeConn> {
+        let stream = Stream::Tcp(start_connect(to, &source.map(|ip| ip.to_string()).unwrap_or_default())?);
         let stream = match tls.outgoing() {
             Some(context) => stream.into_tls(context, Some(&to.ip().to_string()))?,
             None => stream,
@@ -306,7 +318,8 @@ impl NodeConn {
         }
     }
 
-    fn take_line(&mut self) -> io::Result<Option<String>> {
+    /// Returns the next line of the node handshake, or `None` if it is incomplete.
+    pub(crate) fn take_line(&mut self) -> io::Result<Option<String>> {
         let Some(end) = self.input.iter().position(|byte| *byte == b'\n') else {
             let too_long = self.input.len() > LINE_MAX;
             return if too_long { Err(io::Error::other("the handshake line is too long")) } else { Ok(None) };
@@ -315,15 +328,21 @@ impl NodeConn {
         Ok(Some(String::from_utf8_lossy(&line[..end]).into_owned()))
     }
 
-    /// Processes one line of the node handshake. Returns false if no complete line has arrived.
-    pub(crate) fn advance_handshake(&mut self, my_id: &str, cluster_secret: &str) -> io::Result<bool> {
-        let Some(line) = self.take_line()? else { return Ok(false) };
+    /// Processes one line of the node handshake. `secret` is that of the acceptor, or `None` if it is
+    /// unknown.
+    pub(crate) fn advance_handshake(
+        &mut self,
+        line: &str,
+        my_id: &str,
+        secret: Option<&str>,
+    ) -> io::Result<()> {
         let tokens: Vec<&str> = line.split(' ').collect();
         if self.state == ConnState::AwaitingHello {
             check_greeting(tokens[0])?;
         }
         let auth_error =
             || io::Error::other("authentication failed: the peer does not belong to this cluster");
+        let cluster_secret = secret.ok_or_else(auth_error)?;
         match (&self.state, &tokens[..]) {
             (ConnState::AwaitingHello, [_, node_id, nonce, port]) if !self.dialed => {
                 self.listen_address = self.announced_address(port);
@@ -339,7 +358,7 @@ impl NodeConn {
             (ConnState::AwaitingHello, [_, node_id, nonce, their_tag]) if self.dialed => {
                 let dialer = Hello { node_id: my_id, nonce: &self.nonce };
                 let acceptor = Hello { node_id, nonce };
-                if *their_tag != auth_tag(cluster_secret, "accept", dialer, acceptor) {
+                if !tags_match(their_tag, &auth_tag(cluster_secret, "accept", dialer, acceptor)) {
                     return Err(auth_error());
                 }
                 if **node_id != *self.node_id {
@@ -351,12 +370,14 @@ impl NodeConn {
                 self.output.push_front(format!("{my_tag}\n").into_bytes());
                 self.state = ConnState::Open;
             }
-            (ConnState::AwaitingAuthTag(expected_tag), [their_tag]) if expected_tag == their_tag => {
+            (ConnState::AwaitingAuthTag(expected_tag), [their_tag])
+                if tags_match(expected_tag, their_tag) =>
+            {
                 self.state = ConnState::Open
             }
             _ => return Err(auth_error()),
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Returns the type and payload of the next frame, or `None` if it is incomplete.

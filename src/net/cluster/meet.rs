@@ -1,71 +1,104 @@
-//! Sends the `CLUSTER MEET` handshake request to another server's client port, on a helper thread.
+//! Runs one `CLUSTER MEET` exchange with another server's client port, on a helper thread.
 
-use super::RaftThreadHandle;
-use super::blocking::BlockingConn;
+use super::blocking::{BlockingConn, read_line};
 use crate::resp::push_request;
-use crate::server::environment::{MeetRequest, RemoteAddress};
+use crate::server::cluster::meet::MeetId;
+use crate::server::environment::{MeetExchange, RemoteAddress};
 use crate::tls::TlsContext;
-use aikv_cluster::multi_raft::ClusterEvent;
+use aikv_cluster::meet::auth::{Initiator, Progress};
+use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_sys::background;
-use std::io::{self, BufRead, BufReader};
+use aikv_sys::util::text::io_error_text;
+use mio::Waker;
+use std::io::{self, BufReader};
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// Timeout for each step of a `CLUSTER MEET` request.
-const MEET_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for each step of an exchange.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the test connection to the cluster port.
+const PORT_TEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl RaftThreadHandle {
-    /// Sends a handshake request on a helper thread. The response arrives as a [`ClusterEvent`] with the same
-    /// proposal ID.
-    pub(crate) fn send_meet(&self, meet: MeetRequest, tls: Option<TlsContext>) {
-        let MeetRequest { proposal_id, to, auth_args, args } = meet;
-        let event_tx = self.event_tx.clone();
-        let main_waker = Arc::clone(&self.main_waker);
-        let mut request = Vec::new();
-        if !auth_args.is_empty() {
-            let mut auth: Vec<&[u8]> = vec![b"AUTH"];
-            auth.extend(auth_args.iter().map(Vec::as_slice));
-            push_request(&mut request, auth.into_iter());
-        }
-        push_request(&mut request, args.iter().map(Vec::as_slice));
-        let replies = 1 + usize::from(!auth_args.is_empty());
-        let work = move || {
-            let response = send_meet_request(&to, tls.as_ref(), &request, replies);
-            drop(event_tx.send(ClusterEvent::MeetResponse { proposal_id, response }));
+/// The result of one exchange.
+pub(crate) struct MeetResult {
+    pub id: MeetId,
+    pub response: Result<MeetResponse, MeetError>,
+}
+
+/// Starts exchanges and collects their results. It also works outside cluster mode.
+pub(crate) struct MeetClient {
+    sender: Sender<MeetResult>,
+    results: Receiver<MeetResult>,
+    main_waker: Arc<Waker>,
+}
+
+impl MeetClient {
+    pub(crate) fn new(main_waker: Arc<Waker>) -> MeetClient {
+        let (sender, results) = channel();
+        MeetClient { sender, results, main_waker }
+    }
+
+    /// Starts an exchange. The main thread is woken when its result is available.
+    pub(crate) fn start(&self, exchange: MeetExchange, tls: Option<TlsContext>) {
+        let MeetExchange { id, to, initiator } = exchange;
+        let (sender, main_waker) = (self.sender.clone(), Arc::clone(&self.main_waker));
+        let report = move |response| {
+            // Both calls fail only if the event loop has exited.
+            let _gone = sender.send(MeetResult { id, response });
             let _gone = main_waker.wake();
         };
-        if let Err(error) = background::spawn_thread("aikv-meet", work) {
-            drop(
-                self.event_tx
-                    .send(ClusterEvent::MeetResponse { proposal_id, response: Err(error.to_string()) }),
+        let report_result = report.clone();
+        let work = move || {
+            let response = run_exchange(&to, tls.as_ref(), initiator);
+            report_result(
+                response.and_then(|response| test_cluster_port(&to.host, &response).map(|()| response)),
             );
-            let _gone = self.main_waker.wake();
+        };
+        if let Err(error) = background::spawn_thread("aikv-meet", work) {
+            report(Err(MeetError::NotReady(error.to_string())));
+        }
+    }
+
+    pub(crate) fn take_result(&self) -> Option<MeetResult> {
+        self.results.try_recv().ok()
+    }
+}
+
+fn run_exchange(
+    to: &RemoteAddress,
+    tls: Option<&TlsContext>,
+    mut initiator: Initiator,
+) -> Result<MeetResponse, MeetError> {
+    let disconnected = |error: io::Error| MeetError::Disconnected(io_error_text(&error));
+    let conn = BlockingConn::dial(&to.host, to.port, STEP_TIMEOUT, tls).map_err(disconnected)?;
+    let mut conn = BufReader::new(conn);
+    loop {
+        let mut request = Vec::new();
+        push_request(&mut request, initiator.command().iter().map(String::as_bytes));
+        conn.get_mut().send(&request).map_err(disconnected)?;
+        let line = read_line(&mut conn, initiator.reply_limit()).map_err(disconnected)?;
+        let reply = line.strip_prefix('-').map_or(Ok(line.trim_start_matches('+')), Err);
+        if let Progress::Finished(response) = initiator.on_reply(reply)? {
+            return Ok(response);
         }
     }
 }
 
-/// Sends a pipeline that produces `replies` single-line replies to a server's client port, and returns the
-/// last reply.
-///
-/// # Errors
-/// Returns the first error reply, or a description of the I/O error.
-fn send_meet_request(
-    to: &RemoteAddress,
-    tls: Option<&TlsContext>,
-    request: &[u8],
-    replies: usize,
-) -> Result<String, String> {
-    let describe = |error: io::Error| aikv_sys::util::text::io_error_text(&error);
-    let mut conn = BlockingConn::dial(&to.host, to.port, MEET_TIMEOUT, tls).map_err(describe)?;
-    conn.send(request).map_err(describe)?;
-    let mut lines = BufReader::new(conn).lines();
-    for left in (0..replies).rev() {
-        let line = lines.next().ok_or("the peer closed the connection")?.map_err(describe)?;
-        match (line.strip_prefix('-'), left) {
-            (Some(error), _) => return Err(error.to_owned()),
-            (None, 0) => return Ok(line.trim_start_matches('+').to_owned()),
-            (None, _) => {}
-        }
-    }
-    Err("no reply received".to_owned())
+/// Checks that the other server's cluster port is reachable, before either server changes anything.
+fn test_cluster_port(dialed_host: &str, response: &MeetResponse) -> Result<(), MeetError> {
+    let MeetResponse::Ready { announced_host, cluster_port: Some(port), .. } = response else {
+        return Ok(());
+    };
+    let connect = |host: &str| BlockingConn::dial(host, *port, PORT_TEST_TIMEOUT, None).map(drop);
+    let has_other_host = !announced_host.is_empty() && announced_host != dialed_host;
+    let connected = connect(dialed_host)
+        .or_else(|error| if has_other_host { connect(announced_host) } else { Err(error) });
+    connected.map_err(|error| {
+        MeetError::NotReady(format!(
+            "cannot connect to its cluster port {port}: {}; open or publish that port, or change it with \
+             cluster-port or cluster-announce-bus-port",
+            io_error_text(&error)
+        ))
+    })
 }

@@ -3,17 +3,19 @@
 //! other nodes and passes its WAL batches to the writer thread. The main thread communicates with it through
 //! channels.
 //!
-//! - `transport`: listens, dials, and sends and receives messages.
+//! - `listener`: the cluster port.
+//! - `transport`: accepts, dials, and sends and receives messages.
 //! - `connection`: one connection to another node, with authentication and framing.
 //! - `send_queue`: the output queue of a connection.
-//! - `address_book`: finds nodes whose address has changed.
+//! - `discovery`: the address and the secret with which to dial a node.
 //! - `wal_writer`: the threads that write and fsync the WAL.
 //! - `snapshot_transfer` and `meet`: blocking exchanges, each with its own thread and connection.
 //! - `blocking`: the connection type that those exchanges and the address probes use.
 
-mod address_book;
 mod blocking;
 mod connection;
+mod discovery;
+mod listener;
 mod meet;
 mod send_queue;
 mod snapshot_transfer;
@@ -21,23 +23,25 @@ mod transport;
 mod wal_writer;
 
 use crate::server::environment::RaftStartParams;
-use address_book::AddressBook;
+use aikv_cluster::address_book::{AddressChange, ProbeResult};
 use aikv_cluster::ids::{MemberId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{
     ClusterEvent, ClusterRequest, GroupMember, MemberBatch, MultiRaft, MultiRaftReady, SharedRaftStatus,
 };
 use aikv_cluster::node_file::{self, NodeIdentity};
-use aikv_cluster::topology::JoinTarget;
+use aikv_cluster::topology::merge::NodeContact;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, log};
 pub(super) use connection::ClusterTls;
 use connection::NodeConn;
-use mio::net::TcpListener;
-use mio::{Events, Interest, Poll, Token, Waker};
+use discovery::Discovery;
+pub(super) use listener::{ClusterListener, PortChoice, reserve_port};
+pub(super) use meet::{MeetClient, MeetResult};
+use mio::{Events, Poll, Token, Waker};
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -64,8 +68,8 @@ const FRAME_SNAPSHOT_END: u8 = b'E';
 pub(super) enum RaftThreadMsg {
     /// A request from the main thread.
     Request(ClusterRequest),
-    /// From the main thread: adopt the given cluster secret and connect to the given node.
-    Join(JoinTarget),
+    /// From the main thread: connect to the given node.
+    Connect(NodeContact),
     /// From the main thread: new TLS settings for node-to-node connections.
     SetTls(ClusterTls),
     /// From the WAL writer: these batches have been written.
@@ -78,8 +82,8 @@ pub(super) enum RaftThreadMsg {
     SnapshotReceived(Box<NodeConn>, ClusterMessage),
     /// The result of a DNS lookup, or `None` if it failed.
     HostResolved(String, Option<IpAddr>),
-    /// A node responded to a probe at `address`. The topology has `recorded` for it.
-    AddressProbed { node_id: NodeId, recorded: SocketAddr, address: SocketAddr },
+    /// A node responded to a probe.
+    AddressProbed(AddressChange, ProbeResult),
     /// Flush the WAL and exit.
     Shutdown,
 }
@@ -90,35 +94,7 @@ pub(super) struct RaftThreadHandle {
     waker: Arc<Waker>,
     /// Events from the Raft thread.
     pub events: Receiver<ClusterEvent>,
-    event_tx: Sender<ClusterEvent>,
-    main_waker: Arc<Waker>,
     thread: Option<JoinHandle<()>>,
-}
-
-/// The listening socket for node-to-node connections.
-pub(super) struct ClusterListener {
-    pub address: SocketAddr,
-    /// `None` if binding failed. The Raft thread keeps retrying.
-    listener: Option<TcpListener>,
-}
-
-/// Binds the cluster port. The kernel may have assigned that port to an outgoing connection. In that case, if
-/// `allow_fallback` is set, any free port is used instead; other nodes learn it from the topology.
-pub(super) fn listen(address: SocketAddr, allow_fallback: bool) -> ClusterListener {
-    let listener = TcpListener::bind(address);
-    if allow_fallback
-        && listener.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        && let Ok(other) = TcpListener::bind(SocketAddr::new(address.ip(), 0))
-        && let Ok(other_address) = other.local_addr()
-    {
-        log::warn!(
-            "Cluster port {} is in use; listening on {} instead. Set cluster-port to use a fixed port",
-            address.port(),
-            other_address.port()
-        );
-        return ClusterListener { address: other_address, listener: Some(other) };
-    }
-    ClusterListener { address, listener: listener.ok() }
 }
 
 impl RaftThreadHandle {
@@ -126,27 +102,24 @@ impl RaftThreadHandle {
     /// available.
     pub(super) fn start(
         params: RaftStartParams,
-        mut listening: ClusterListener,
+        mut listener: ClusterListener,
         tls: ClusterTls,
         main_waker: Arc<Waker>,
     ) -> io::Result<RaftThreadHandle> {
         let poll = Poll::new()?;
-        if let Some(listener) = &mut listening.listener {
-            poll.registry().register(listener, LISTENER, Interest::READABLE)?;
-            log::info!("Listening for cluster connections on {}", listening.address);
-        }
+        listener.register(poll.registry(), LISTENER)?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
         let (sender, inbox) = channel();
         let (event_tx, events) = channel();
         let thread_sender = RaftThreadSender { sender: sender.clone(), waker: Arc::clone(&waker) };
         let writer = wal_writer::start(&params, thread_sender.clone())?;
         params.identity.write(&params.dir)?;
-        node_file::save_cluster_port(&params.dir, listening.address.port())?;
+        node_file::save_cluster_port(&params.dir, listener.port())?;
         let mut thread = RaftThread {
             poll,
             inbox,
-            event_tx: event_tx.clone(),
-            main_waker: Arc::clone(&main_waker),
+            event_tx,
+            main_waker,
             thread_sender,
             writer: Some(writer),
             multi_raft: params.multi_raft,
@@ -154,22 +127,20 @@ impl RaftThreadHandle {
             identity: params.identity,
             tls,
             dir: params.dir,
-            listen_address: listening.address,
             raft_status: params.raft_status,
-            listener: listening.listener,
-            listen_retry_at_us: None,
+            listener,
             connections: HashMap::new(),
             pending_conns: Vec::new(),
             read_buffer: vec![0; READ_BUFFER_BYTES].into_boxed_slice(),
             pools: [ConnPool::default(), ConnPool::default()],
-            address_book: AddressBook::default(),
+            discovery: Discovery::default(),
             last_conn_warning_us: 0,
             last_snapshot_warning_us: 0,
             last_conn_id: 0,
             snapshots_received: 0,
         };
         let thread = std::thread::Builder::new().name("aikv-peers".to_owned()).spawn(move || thread.run())?;
-        Ok(RaftThreadHandle { sender, waker, events, event_tx, main_waker, thread: Some(thread) })
+        Ok(RaftThreadHandle { sender, waker, events, thread: Some(thread) })
     }
 
     /// Queues messages for the Raft thread and wakes it once.
@@ -241,11 +212,8 @@ struct RaftThread {
     identity: NodeIdentity,
     tls: ClusterTls,
     dir: PathBuf,
-    listen_address: SocketAddr,
     raft_status: Arc<SharedRaftStatus>,
-    listener: Option<TcpListener>,
-    /// When to bind the cluster port again. `None` until a retry has failed.
-    listen_retry_at_us: Option<u64>,
+    listener: ClusterListener,
     connections: HashMap<usize, NodeConn>,
     /// Connections to serve again in the next iteration without waiting for an event.
     pending_conns: Vec<usize>,
@@ -253,7 +221,7 @@ struct RaftThread {
     read_buffer: Box<[u8]>,
     /// The connections used for sending, indexed by [`CONTROL`] and [`BULK`].
     pools: [ConnPool; 2],
-    address_book: AddressBook,
+    discovery: Discovery,
     /// When the last warning about a failed connection was logged.
     last_conn_warning_us: u64,
     last_snapshot_warning_us: u64,
@@ -301,7 +269,7 @@ impl RaftThread {
             // After a stall, tick once instead of catching up on missed ticks.
             if now_us >= tick_us + TICK_INTERVAL_US {
                 tick_us = now_us;
-                self.maybe_retry_listen(now_us);
+                self.listener.maybe_retry(self.poll.registry(), LISTENER, now_us);
                 self.time_out_handshakes(now_us);
                 self.publish_connection_count();
                 self.reconcile_addresses(now_us);
@@ -333,7 +301,7 @@ impl RaftThread {
     fn handle_message(&mut self, message: RaftThreadMsg, output: &mut MultiRaftReady) {
         match message {
             RaftThreadMsg::Request(request) => self.multi_raft.handle_request(request, output),
-            RaftThreadMsg::Join(target) => self.join(target),
+            RaftThreadMsg::Connect(contact) => self.connect_to_node(contact),
             RaftThreadMsg::SetTls(tls) => self.set_tls(tls),
             RaftThreadMsg::WalWritten(results) => {
                 for WalCompletion { member_id, number, messages, offloaded } in results {
@@ -353,27 +321,9 @@ impl RaftThread {
                 self.multi_raft.handle_message(&conn.node_id, message, output)
             }
             RaftThreadMsg::HostResolved(host, ip) => self.on_host_resolved(host, ip),
-            RaftThreadMsg::AddressProbed { node_id, recorded, address } => {
-                self.on_address_probed(node_id, recorded, address)
-            }
+            RaftThreadMsg::AddressProbed(change, result) => self.on_address_probed(&change, result),
             RaftThreadMsg::Shutdown => {}
         }
-    }
-
-    /// Adopts the target's cluster secret and connects to it.
-    fn join(&mut self, target: JoinTarget) {
-        let JoinTarget { cluster_secret, node_id, host, cluster_port } = target;
-        if self.identity.cluster_secret != cluster_secret {
-            self.identity.cluster_secret = cluster_secret;
-            self.write_identity();
-        }
-        // Dial the other node instead of waiting for it to connect. If this node's cluster port was in use,
-        // the other node may be unable to reach this one.
-        let resolved = (host.as_str(), cluster_port).to_socket_addrs();
-        if let Some(address) = resolved.ok().and_then(|mut addresses| addresses.next()) {
-            self.record_observed_address(node_id.clone(), address);
-        }
-        self.connection_to(&node_id, CONTROL);
     }
 
     fn dispatch(&mut self, output: MultiRaftReady) {

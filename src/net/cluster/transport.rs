@@ -1,17 +1,17 @@
-//! The Raft thread's connections to other nodes: listening, dialing, choosing a connection for each message,
+//! The Raft thread's connections to other nodes: accepting, dialing, choosing a connection for each message,
 //! and receiving.
 
-use super::connection::{ConnState, NodeConn};
+use super::connection::{ConnState, NodeConn, sender_of_hello};
 use super::{
-    BULK, CONTROL, ClusterTls, FRAME_MESSAGE, FRAME_SNAPSHOT_CHUNK, LISTENER, RaftThread, RaftThreadMsg,
+    BULK, CONTROL, ClusterTls, FRAME_MESSAGE, FRAME_SNAPSHOT_CHUNK, RaftThread, RaftThreadMsg,
     WARNING_LOG_INTERVAL_US,
 };
+use crate::server::environment::loopback_alias;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::MultiRaftReady;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
-use mio::net::TcpListener;
 use mio::{Interest, Token};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -30,7 +30,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_millis(1500);
 const SEND_QUEUE_MAX: usize = 64 << 20;
 
 impl RaftThread {
-    // ---- listening and dialing ----
+    // ---- accepting and dialing ----
 
     /// Closes connections whose handshake has timed out. In a network partition, TCP alone would wait for
     /// minutes.
@@ -48,32 +48,8 @@ impl RaftThread {
         self.raft_status.connections.store(open as u64, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Retries binding the cluster port if it was in use. Outgoing connections work without it.
-    pub(super) fn maybe_retry_listen(&mut self, now_us: u64) {
-        if self.listener.is_some() || self.listen_retry_at_us.is_some_and(|at_us| now_us < at_us) {
-            return;
-        }
-        let bound = TcpListener::bind(self.listen_address).and_then(|mut listener| {
-            self.poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
-            Ok(listener)
-        });
-        match bound {
-            Ok(listener) => {
-                log::info!("Listening for cluster connections on {}", self.listen_address);
-                self.listener = Some(listener);
-            }
-            Err(error) => {
-                if self.listen_retry_at_us.is_none() {
-                    let address = self.listen_address;
-                    log::warn!("Cannot listen on cluster port {address}: {error}; retrying");
-                }
-                self.listen_retry_at_us = Some(now_us + 10 * REDIAL_INTERVAL_US);
-            }
-        }
-    }
-
     pub(super) fn accept(&mut self) {
-        while let Some(Ok((stream, _))) = self.listener.as_ref().map(TcpListener::accept) {
+        while let Some(stream) = self.listener.accept() {
             self.limit_unauthenticated();
             self.register(NodeConn::accepted(stream));
         }
@@ -131,7 +107,10 @@ impl RaftThread {
             return None;
         }
         dial_at_us.insert(node_id.clone(), now_us + REDIAL_INTERVAL_US);
-        let mut conn = NodeConn::dial(self.address_of(node_id)?, node_id.clone(), &self.tls).ok()?;
+        self.secret_of(node_id)?;
+        let address = self.address_of(node_id)?;
+        let source = loopback_alias(self.listener.ips().iter().copied(), address.ip());
+        let mut conn = NodeConn::dial(address, source, node_id.clone(), &self.tls).ok()?;
         conn.one_way = class == BULK;
         let id = self.register(conn)?;
         self.pools[class].connections.insert(node_id.clone(), id);
@@ -206,7 +185,7 @@ impl RaftThread {
         let _closed_anyway = self.poll.registry().deregister(conn.stream.source());
         self.pools.iter_mut().for_each(|pool| pool.connections.retain(|_, pooled| *pooled != id));
         if let Some((other, address)) = conn.unexpected_node.take().zip(conn.peer_addr()) {
-            self.record_observed_address(other, address);
+            self.discovery.addresses.observe(other, address);
         }
         if conn.one_way && conn.state != ConnState::Open {
             // The bulk connection never opened. Its queued messages and later ones use the control
@@ -248,7 +227,7 @@ impl RaftThread {
             self.detect_tls(id);
         }
         let Some(conn) = self.connections.get_mut(&id) else { return };
-        let (my_id, port) = (&self.my_id, self.listen_address.port());
+        let (my_id, port) = (&self.my_id, self.listener.port());
         let more = match conn.poll_connected() {
             Ok(false) => return,
             Ok(true) => conn.send_hello(my_id, port).and_then(|()| conn.read(&mut self.read_buffer)),
@@ -280,9 +259,15 @@ impl RaftThread {
     fn process_input(&mut self, id: usize, output: &mut MultiRaftReady) -> io::Result<()> {
         while let Some(conn) = self.connections.get_mut(&id) {
             if conn.state != ConnState::Open {
-                if !conn.advance_handshake(&self.my_id, &self.identity.cluster_secret)? {
-                    return Ok(());
-                }
+                let Some(line) = conn.take_line()? else { return Ok(()) };
+                let secret = if conn.dialed {
+                    // The node that answers may not be the one that was dialed.
+                    self.secret_of(sender_of_hello(&line))
+                } else {
+                    Some(self.identity.cluster_secret.clone())
+                };
+                let Some(conn) = self.connections.get_mut(&id) else { return Ok(()) };
+                conn.advance_handshake(&line, &self.my_id, secret.as_deref())?;
                 if conn.state == ConnState::Open {
                     // The first bidirectional connection becomes the control connection, whichever node
                     // dialed it.
@@ -294,7 +279,7 @@ impl RaftThread {
                     }
                     if let Some(address) = conn.listen_address {
                         let node_id = conn.node_id.clone();
-                        self.record_observed_address(node_id, address);
+                        self.discovery.addresses.observe(node_id, address);
                     }
                 }
                 continue;
@@ -304,6 +289,7 @@ impl RaftThread {
             match kind {
                 FRAME_MESSAGE => match ClusterMessage::decode(&bytes) {
                     Some(ClusterMessage::ObservedAddress(_)) if self.is_at_recorded_address() => {}
+                    Some(ClusterMessage::MovedNodes(moves)) => self.discovery.addresses.on_report(moves),
                     Some(message) => self.multi_raft.handle_message(&node_id, message, output),
                     None => {}
                 },

@@ -233,6 +233,11 @@ impl Persistence {
         started
     }
 
+    /// Writes the snapshot from which a new shard starts, on the main thread. The dataset has no keys.
+    pub(crate) fn save_first_raft_snapshot(ctx: &PersistCtx<'_>, path: &Path) -> io::Result<()> {
+        write_rdb_file(ctx, path, &path.with_extension("part.rdb"), &mut ()).map(drop)
+    }
+
     /// Forks a child that writes the shard's Raft snapshot to `path`.
     pub(crate) fn save_raft_snapshot(&mut self, ctx: &mut PersistCtx<'_>, path: &Path) -> io::Result<()> {
         // Keep the temporary file in the target directory, because a rename cannot cross file systems.

@@ -1,17 +1,19 @@
 //! Starts a cluster node: recovers its identity and Raft members from disk, chooses its cluster port and
 //! announces its address.
 
+use crate::persistence::Persistence;
 use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
 use crate::server::environment::{NetOp, RaftStartParams};
 use crate::server::lifecycle::PauseReason;
-use aikv_cluster::ids::{MemberId, ShardId};
+use aikv_cluster::ids::{MemberId, NodeId, ShardId};
 use aikv_cluster::multi_raft::{
     ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, bootstrap_members, recover_topology,
 };
 use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{self, RaftConfig};
+use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology};
 use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::{self, ResetMode};
@@ -28,12 +30,32 @@ const CLUSTER_PORT_OFFSET: u32 = 43_672;
 /// The offset of the cluster bus port in Redis.
 const REDIS_BUS_PORT_OFFSET: u32 = 10_000;
 
+/// The first Raft snapshot of a new node that has functions, in the node directory.
+const INITIAL_SNAPSHOT: &str = "initial.rdb";
+
+/// Returns `length` random bytes from the OS, in hex.
+pub(super) fn random_hex(length: usize) -> String {
+    let mut bytes = vec![0; length];
+    os_random(&mut bytes);
+    hex(&bytes)
+}
+
 /// Returns the default cluster port for a client port.
 pub(super) fn default_cluster_port(port: u16) -> u16 {
     let port = u32::from(port);
     let fits = |port: &u32| *port <= u32::from(u16::MAX);
     let first_fit = [port + CLUSTER_PORT_OFFSET, port + REDIS_BUS_PORT_OFFSET].into_iter().find(fits);
     first_fit.map_or(port.saturating_sub(REDIS_BUS_PORT_OFFSET) as u16, |port| port as u16)
+}
+
+/// Returns the members of a new node. Its shard starts from [`INITIAL_SNAPSHOT`] if that file exists.
+fn first_members(node_id: &NodeId, topology: &Topology, dir: &Path) -> Vec<RecoveredMember> {
+    let mut members = bootstrap_members(node_id, topology);
+    let path = dir.join(INITIAL_SNAPSHOT);
+    for member in members.iter_mut().filter(|member| !member.group_id.is_meta() && path.exists()) {
+        Arc::make_mut(&mut member.log.snapshot).data = path.as_os_str().as_encoded_bytes().to_vec().into();
+    }
+    members
 }
 
 /// Everything that a server needs to start as a cluster node.
@@ -87,7 +109,7 @@ impl Server {
         let dir = dir.map_err(|error| format!("{}: {error}", self.config.dir.display()))?;
         self.recover_node_bootstrap(dir.clone()).inspect_err(|_| {
             if !is_configured && !was_node {
-                node_file::remove_node_file(&dir);
+                node_file::abandon_node_dir(&dir);
             }
         })
     }
@@ -104,14 +126,10 @@ impl Server {
     /// Recovers the node identity and Raft members from `dir`. Creates a new identity if the directory has
     /// none.
     pub(super) fn recover_node_bootstrap(&mut self, dir: PathBuf) -> Result<NodeBootstrap, String> {
-        let describe = |error: std::io::Error| format!("{}: {error}", self.config.dir.join(&dir).display());
-        let random = |length: usize| {
-            let mut bytes = vec![0; length];
-            os_random(&mut bytes);
-            hex(&bytes)
-        };
-        let new_credentials = || (random(20).into(), random(32));
-        let (identity, integrity) =
+        let path = self.config.dir.join(&dir);
+        let describe = |error: std::io::Error| format!("{}: {error}", path.display());
+        let new_credentials = || (random_hex(20).into(), random_hex(32));
+        let (mut identity, integrity) =
             NodeIdentity::open(&dir, self.time.clock.wall_ms(), new_credentials).map_err(describe)?;
         let mut recovered = wal::load_members(&dir, integrity).map_err(describe)?;
         let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
@@ -128,6 +146,12 @@ impl Server {
                 from other nodes before it votes again"
             );
         }
+        if recovered.is_empty() {
+            // After a reset, the nodes of the former cluster must be unable to connect to this one.
+            identity.cluster_secret = random_hex(32);
+            identity.write(&dir).map_err(describe)?;
+            self.save_initial_snapshot(&dir).map_err(describe)?;
+        }
         Ok(NodeBootstrap {
             identity,
             recovered,
@@ -135,6 +159,17 @@ impl Server {
             raft_config: RaftConfig::default(),
             rules: SafetyRules::default(),
             seed: os_random_u64(),
+        })
+    }
+
+    /// Saves the functions of a server that becomes a new node. They would be lost otherwise, because a node
+    /// has only the data in its Raft snapshot and log.
+    fn save_initial_snapshot(&mut self, dir: &Path) -> std::io::Result<()> {
+        if self.scripting.scripts.functions.is_empty() {
+            return Ok(());
+        }
+        self.with_persistence(|_, ctx| {
+            Persistence::save_first_raft_snapshot(ctx, &dir.join(INITIAL_SNAPSHOT))
         })
     }
 
@@ -152,7 +187,7 @@ impl Server {
         );
         let cluster_port = self.cluster_port();
 
-        let single_node = Topology::single_node(JoiningNode {
+        let mut single_node = Topology::single_node(JoiningNode {
             node_id: my_id.clone(),
             address: self.my_address(),
             meta_member_id: MemberId::random(&mut rng),
@@ -161,7 +196,10 @@ impl Server {
             slots: Vec::new(),
             protocol_version: PROTOCOL_VERSION,
         });
-        let recovered = if recovered.is_empty() { bootstrap_members(my_id, &single_node) } else { recovered };
+        let secret = NodeSecret { value: identity.cluster_secret.clone(), incarnation: identity.incarnation };
+        single_node.set_secret(my_id, secret);
+        let recovered =
+            if recovered.is_empty() { first_members(my_id, &single_node, &dir) } else { recovered };
         let multi_raft = MultiRaft::new(MultiRaftParams {
             node_id: my_id.clone(),
             incarnation: identity.incarnation,
@@ -204,12 +242,26 @@ impl Server {
         if plain == 0 { tls } else { plain }
     }
 
-    fn cluster_port(&self) -> u16 {
+    /// Returns true if other nodes depend on this node listening on exactly [`Server::cluster_port`].
+    pub(crate) fn has_fixed_cluster_port(&self) -> bool {
+        self.config.cluster_port != 0 || self.config.cluster_announce_bus_port != 0
+    }
+
+    /// Returns the cluster port for a client port. A deployment that announces a bus port was written for
+    /// Redis, and forwards that port to the one on which Redis would listen.
+    fn derive_cluster_port(&self, port: u16) -> u16 {
+        let redis_port = u16::try_from(u32::from(port) + REDIS_BUS_PORT_OFFSET).ok();
+        redis_port
+            .filter(|_| self.config.cluster_announce_bus_port != 0)
+            .unwrap_or(default_cluster_port(port))
+    }
+
+    pub(super) fn cluster_port(&self) -> u16 {
         match (self.config.cluster_port, self.env.process.cluster_port) {
             (0, 0) => {
                 let ClientPorts { plain, tls } = self.client_ports();
                 let uses_tls_port = plain == 0 || (self.config.tls_cluster && tls > 0);
-                default_cluster_port(if uses_tls_port { tls } else { plain })
+                self.derive_cluster_port(if uses_tls_port { tls } else { plain })
             }
             (0, port) | (port, _) => port,
         }
@@ -225,7 +277,7 @@ impl Server {
         let last_port = node_file::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
         let ClientPorts { plain, tls } = self.client_ports();
         let is_derived = |candidate: &u16| {
-            [plain, tls].iter().any(|port| *port > 0 && default_cluster_port(*port) == *candidate)
+            [plain, tls].iter().any(|port| *port > 0 && self.derive_cluster_port(*port) == *candidate)
         };
         if let Some(port) = last_port.filter(is_derived) {
             self.env.process.cluster_port = port;
@@ -283,7 +335,6 @@ impl Server {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use aikv_cluster::ids::NodeId;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 

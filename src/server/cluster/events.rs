@@ -5,7 +5,6 @@ use crate::client_id::ClientId;
 use crate::command::error::CmdError;
 use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
-use crate::server::environment::NetOp;
 use crate::server::lifecycle::{Pause, PauseReason};
 use aikv_cluster::ids::{MemberId, ProposalId};
 use aikv_cluster::multi_raft::ClusterEvent;
@@ -24,13 +23,6 @@ impl Server {
             ClusterEvent::Topology(topology) => self.on_topology_change(topology),
             ClusterEvent::ProposalResult { proposal_id, result } => {
                 self.on_proposal_result(proposal_id, &result)
-            }
-            ClusterEvent::JoinCluster(target) => {
-                self.with_cluster(|cluster| cluster.set_cluster_secret(&target.cluster_secret));
-                self.env.request(NetOp::JoinCluster(target));
-            }
-            ClusterEvent::MeetResponse { proposal_id, response } => {
-                self.on_meet_response(proposal_id, response)
             }
             ClusterEvent::ObservedAddress(host) => self.announce_at(Some(host)),
             ClusterEvent::Publish { channel, message, is_sharded } => {
@@ -61,7 +53,7 @@ impl Server {
         self.announce();
         self.end_moved_subscriptions();
         self.redirect_blocked_clients();
-        self.complete_proposals(None, &Ok(()));
+        self.resume_meets();
         self.resume_postponed_clients();
     }
 
@@ -73,9 +65,9 @@ impl Server {
         }
         self.trim_migrated_slots(proposal_id, result.is_ok());
         self.on_migration_proposal_result(proposal_id, result);
-        if !self.complete_transaction(proposal_id, result) && !self.maybe_retry_meet(proposal_id, result) {
-            self.complete_proposals(Some(proposal_id), &result.clone().map_err(|error| error.to_string()));
-        }
+        if !self.complete_transaction(proposal_id, result) {
+        self.complete_proposal(proposal_id, &result.clone().map_err(|error| error.to_string()));
+}
     }
 
     fn on_apply_task(&mut self, member_id: MemberId, task: ApplyTask) {
@@ -97,15 +89,11 @@ impl Server {
         self.run_apply_tasks();
     }
 
-    /// Replies to the clients that were waiting for the given proposal. Also replies to the clients that were
-    /// waiting for a node to join, if that node is now in the topology.
-    pub(super) fn complete_proposals(
-        &mut self,
-        proposal_id: Option<ProposalId>,
-        result: &Result<(), String>,
-    ) {
-        let clients = self.cluster.as_mut().map_or(Vec::new(), |cluster| cluster.take_completed(proposal_id));
-        clients.into_iter().for_each(|id| self.reply_to_proposer(id, result));
+    /// Replies to the client that waits for the given proposal, if there is one.
+    pub(super) fn complete_proposal(&mut self, proposal_id: ProposalId, result: &Result<(), String>) {
+        if let Some(id) = self.cluster.as_mut().and_then(|cluster| cluster.proposals.take(proposal_id)) {
+            self.reply_to_proposer(id, result);
+        }
     }
 
     pub(super) fn reply_to_proposer(&mut self, id: ClientId, result: &Result<(), String>) {

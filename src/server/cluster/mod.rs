@@ -8,7 +8,9 @@
 //!   `submit_executed_writes` passes a primary's writes to the Raft log once per event loop iteration, and
 //!   `hold_reply_without_lease` keeps reads linearizable.
 //! - `routing`: `route` is the admission check for clients, and `route_in_script` is the one for scripts.
-//! - `meet`: `start_meet`, `handle_meet_request` and `meet_cron` run the `CLUSTER MEET` handshake.
+//! - `meet`: `start_meet`, the `invite_` functions and `meet_cron` run the `CLUSTER MEET` handshake.
+//! - `mode_switch`: `try_enable_cluster_mode` turns a standalone server into a node, and `begin_reset` resets
+//!   one.
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
@@ -23,6 +25,7 @@ mod data_files;
 mod events;
 mod health;
 pub(crate) mod meet;
+mod mode_switch;
 pub(crate) mod replica_migration;
 pub(crate) mod route_error;
 pub(crate) mod routing;

@@ -60,8 +60,7 @@ impl Server {
     /// `sunsubscribe` push, so that it can resubscribe there.
     pub(crate) fn end_moved_subscriptions(&mut self) {
         let Some(cluster) = &self.cluster else { return };
-        let has_moved =
-            |name: &&ChannelName| cluster.topology().owner_of(key_slot(name)) != cluster.shard_id();
+        let has_moved = |name: &&ChannelName| !cluster.owns_slot(key_slot(name));
         let moved = self.pubsub.active(SubscriptionKind::Shard).into_iter().filter(has_moved);
         for name in moved.cloned().collect::<Vec<_>>() {
             let subscribers = self.pubsub.get(SubscriptionKind::Shard, &name);

@@ -3,6 +3,7 @@
 mod checks;
 mod disasters;
 pub mod failures;
+mod forming;
 mod operator;
 mod promises;
 mod repair;

@@ -6,20 +6,24 @@
 
 pub mod disk;
 pub mod faults;
+mod links;
 mod network;
 mod process;
 
 use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
 use aikv::testing::keyspace::HashedKey;
+use aikv::testing::server::cluster::MeetId;
 use aikv::testing::value::{Direction, ListpackValue, list};
-use aikv_cluster::ids::{GroupId, MemberId, NodeId, ProposalId};
+use aikv_cluster::ids::{GroupId, MemberId, NodeId};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
 use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftMessage};
+use aikv_cluster::wal::ResetMode;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, random_hex};
+use links::Links;
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -72,6 +76,8 @@ pub enum SimEvent {
     },
     Fault,
     Boot(usize),
+    /// Completes `CLUSTER RESET`.
+    Reset(usize, ResetMode),
 }
 
 /// The result of a snapshot transfer between two members.
@@ -88,8 +94,8 @@ pub enum ConnOwner {
     /// A node that runs MIGRATE. Like the operator, it polls the connection for replies.
     Node(usize),
     Operator,
-    /// `(node, proposal_id)`: a node that runs the CLUSTER MEET handshake.
-    Meet(usize, ProposalId),
+    /// `(node, meet_id)`: a node that runs the CLUSTER MEET handshake.
+    Meet(usize, MeetId),
 }
 
 /// A simulated client connection to a server.
@@ -148,6 +154,7 @@ pub struct SimNode {
     pub raft: Option<MultiRaft>,
     status: Arc<SharedRaftStatus>,
     disk: Disk,
+    links: Links,
     input: LoopInput,
     inbox: Vec<(NodeId, ClusterMessage)>,
     cluster_requests: Vec<ClusterRequest>,
@@ -238,6 +245,7 @@ thread_local! {
 
 /// Installs the thread's world, or removes it.
 pub fn set_world(new: Option<World>) {
+    crate::node::reset_hosts();
     let old = WORLD.replace(new);
     drop(old);
 }
@@ -401,6 +409,7 @@ impl World {
             SimEvent::RaftThread(idx, _) => self.run_raft_thread(idx),
             SimEvent::Tick(idx, incarnation) => {
                 self.nodes[idx].tick_due = true;
+                self.reconcile_addresses(idx);
                 self.wake_raft_thread(idx, 0);
                 let after = TICK_US * 1000 / self.nodes[idx].clock_rate;
                 self.schedule(after, SimEvent::Tick(idx, incarnation));
@@ -419,7 +428,7 @@ impl World {
             }
             SimEvent::Deliver(to, from, message) => {
                 if self.nodes[to].up {
-                    self.nodes[to].inbox.push((from, *message));
+                    self.receive(to, from, *message);
                     let after = self.rng.below(60);
                     self.wake_raft_thread(to, after);
                 }
@@ -440,6 +449,7 @@ impl World {
             SimEvent::OpTimeout { worker, op } => self.on_op_timeout(worker, op),
             SimEvent::Fault => self.inject_fault(),
             SimEvent::Boot(idx) => self.boot(idx),
+            SimEvent::Reset(idx, mode) => self.reset(idx, mode),
             SimEvent::MainThread(..) => {}
         }
     }
@@ -460,6 +470,7 @@ impl SimNode {
             raft: None,
             status: Arc::default(),
             disk: Disk::default(),
+            links: Links::default(),
             input: LoopInput::default(),
             inbox: Vec::new(),
             cluster_requests: Vec::new(),

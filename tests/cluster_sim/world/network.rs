@@ -1,11 +1,10 @@
 //! The simulated network: messages between nodes, and client connections.
 
 use super::{ConnOwner, Connection, SimEvent, SnapshotReport, World};
-use crate::client::RespReply;
 use crate::node::host;
 use aikv_cluster::ids::NodeId;
+use aikv_cluster::meet::MeetError;
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::multi_raft::ClusterEvent;
 use std::path::PathBuf;
 
 impl World {
@@ -15,16 +14,13 @@ impl World {
     }
 
     pub(super) fn send(&mut self, idx: usize, node_id: &NodeId, mut message: ClusterMessage) {
-        let to =
-            self.nodes.iter().position(|node| node.node_id == *node_id).expect("message to a known node");
-        let same_cluster = self.nodes[idx].cluster_secret == self.nodes[to].cluster_secret;
-        let cut = self.network.cut_links.contains(&(idx, to)) || !same_cluster;
-        let lost = cut || !self.nodes[to].up || self.rng.below(1000) < self.network.loss_rate;
+        let to = self.link_to(idx, node_id).filter(|to| !self.network.cut_links.contains(&(idx, *to)));
+        let to = to.filter(|_| self.rng.below(1000) >= self.network.loss_rate);
         let mut after = 80 + self.rng.below(150);
         if let ClusterMessage::Raft { group_id, envelope } = &mut message
             && let Some(data) = envelope.snapshot_data()
         {
-            let mut succeeded = !lost;
+            let mut succeeded = to.is_some();
             if !group_id.is_meta() && !data.is_empty() {
                 let path = PathBuf::from(String::from_utf8_lossy(data).into_owned());
                 self.file_count += 1;
@@ -34,13 +30,13 @@ impl World {
                 after += 2_000 + self.rng.below(5_000);
             }
             let (group, incarnation) = (*group_id, self.nodes[idx].incarnation);
-            self.log_trace(|| format!("node {idx} sends a snapshot of {group:x} to node {to}: {succeeded}"));
+            self.log_trace(|| {
+                format!("node {idx} sends a snapshot of {group:x} to node {to:?}: {succeeded}")
+            });
             let report = SnapshotReport { from: envelope.from, to: envelope.to, succeeded };
             self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, report));
         }
-        if lost {
-            return;
-        }
+        let Some(to) = to else { return };
         if self.rng.below(1000) < self.network.delay_rate {
             let max_delay = [3_000, 40_000, 400_000][self.rng.below(3) as usize];
             after += self.rng.below(max_delay);
@@ -122,20 +118,7 @@ impl World {
         self.connections.get_mut(&conn_id).expect("the connection exists").input.extend_from_slice(bytes);
         match owner {
             ConnOwner::Worker(worker) => self.on_worker_input(worker, conn_id),
-            ConnOwner::Meet(idx, proposal_id) => {
-                let reply = RespReply::parse(&self.connections[&conn_id].input);
-                let Some((reply, _)) = reply else { return };
-                let reply = match reply {
-                    RespReply::Error(error) => Err(error),
-                    other => Ok(other.text()),
-                };
-                self.close_connection(conn_id);
-                self.nodes[idx]
-                    .input
-                    .events
-                    .push(ClusterEvent::MeetResponse { proposal_id, response: reply });
-                self.wake_main_thread(idx, 0);
-            }
+            ConnOwner::Meet(idx, id) => self.on_exchange_input(idx, id, conn_id),
             ConnOwner::Node(_) | ConnOwner::Operator => {}
         }
     }
@@ -146,13 +129,9 @@ impl World {
         connection.ended = true;
         match owner {
             ConnOwner::Worker(worker) if was_open => self.on_worker_disconnected(worker, conn_id),
-            ConnOwner::Meet(idx, proposal_id) if was_open => {
-                let error = Err("connection closed".to_owned());
-                self.nodes[idx]
-                    .input
-                    .events
-                    .push(ClusterEvent::MeetResponse { proposal_id, response: error });
-                self.wake_main_thread(idx, 0);
+            ConnOwner::Meet(idx, id) if was_open => {
+                let error = MeetError::Disconnected("connection closed".to_owned());
+                self.finish_exchange(idx, id, conn_id, Err(error));
             }
             _ => {}
         }

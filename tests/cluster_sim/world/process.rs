@@ -4,14 +4,15 @@ use super::{
     ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SnapshotReport, TICK_US,
     World, WrittenBatch,
 };
-use crate::client::request;
 use crate::node::{LoopInput, LoopOutput, SimServer};
 use aikv::testing::server::cluster::NodeBootstrap;
-use aikv::testing::server::environment::{MeetRequest, NetOp};
+use aikv::testing::server::environment::NetOp;
 use aikv_cluster::multi_raft::{MultiRaftReady, RecoveredMember};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
+use aikv_cluster::wal::ResetMode;
+use aikv_sys::util::rng::random_hex;
 
 impl World {
     /// Starts a node's process, unless it is running.
@@ -98,6 +99,7 @@ impl World {
         node.tick_due = false;
         node.paused_until = 0;
         node.busy_until = 0;
+        self.close_links(idx);
         let broken: Vec<u64> =
             self.connections.iter().filter(|(_, c)| c.to == idx).map(|(conn_id, _)| *conn_id).collect();
         broken.into_iter().for_each(|conn_id| self.schedule(100, SimEvent::ServerClosed(conn_id)));
@@ -105,6 +107,18 @@ impl World {
         let outgoing: Vec<u64> =
             self.connections.iter().filter(|(_, c)| is_outgoing(c)).map(|(conn_id, _)| *conn_id).collect();
         outgoing.into_iter().for_each(|conn_id| self.close_connection(conn_id));
+    }
+
+    /// Restarts a node with an empty disk and a new secret, and after a hard reset with a new node ID.
+    pub(super) fn reset(&mut self, idx: usize, mode: ResetMode) {
+        self.kill(idx);
+        let node = &mut self.nodes[idx];
+        node.disk.members.clear();
+        node.cluster_secret = random_hex(&mut self.rng, 64);
+        if mode == ResetMode::Hard {
+            node.node_id = random_hex(&mut self.rng, 40).into();
+        }
+        self.boot(idx);
     }
 
     /// Simulates a power loss: kills the process and discards everything that was not fsynced.
@@ -231,6 +245,7 @@ impl World {
             NetOp::StartRaftThread(params) => {
                 let node = &mut self.nodes[idx];
                 node.status = params.raft_status;
+                node.links.cluster_port = params.cluster_port;
                 for RecoveredMember { group_id, member_id, kind, log } in params.recovered {
                     let stored = MemberDisk { group_id, kind, written: log.clone(), synced: log };
                     node.disk.members.entry(member_id).or_insert(stored);
@@ -242,14 +257,9 @@ impl World {
                     self.schedule(50_000, SimEvent::Fsync(idx, incarnation));
                 }
             }
-            NetOp::JoinCluster(target) => self.nodes[idx].cluster_secret = target.cluster_secret,
-            NetOp::Meet(MeetRequest { proposal_id, to: address, args, .. }) => {
-                let to = self.node_at(&address.host).expect("meet with a known node");
-                let args: Vec<String> =
-                    args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();
-                let connection = self.connect(to, ConnOwner::Meet(idx, proposal_id));
-                self.send_request(connection, request(&args.iter().map(String::as_str).collect::<Vec<_>>()));
-            }
+            NetOp::ConnectToNode(contact) => self.connect_to_node(idx, contact),
+            NetOp::Meet(exchange) => self.start_exchange(idx, *exchange),
+            NetOp::LeaveCluster { mode, .. } => self.schedule(0, SimEvent::Reset(idx, mode)),
             NetOp::Fail(error) => drop(self.failure.get_or_insert(format!("node {idx} fails: {error}"))),
             _ => {}
         }

@@ -5,6 +5,7 @@
 mod commands;
 mod failover;
 mod format;
+mod forming;
 pub mod harness;
 mod health;
 mod import;

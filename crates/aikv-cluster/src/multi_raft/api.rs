@@ -6,7 +6,7 @@ use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId};
 use crate::message::ClusterMessage;
 use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
 use crate::topology::slot_migration::{ImportStatus, MigrationChunk};
-use crate::topology::{JoinTarget, Topology, TopologyChange, TopologyError};
+use crate::topology::{Topology, TopologyChange, TopologyError};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -36,9 +36,6 @@ pub enum ClusterRequest {
     ApplyResult { member_id: MemberId, result: ApplyResult },
     /// Proposes a topology change. If there is an ID, the result arrives as [`ClusterEvent::ProposalResult`].
     Propose { proposal_id: Option<ProposalId>, change: TopologyChange },
-    /// This node is alone in its cluster and has agreed to join another. Its proposals are withheld for a
-    /// while, because changes to its old topology would be lost.
-    JoinPending,
     /// A new `cluster-node-timeout`, in microseconds.
     SetNodeTimeout(u64),
     /// A client waits until replicas have applied the writes that were submitted before this request.
@@ -63,12 +60,8 @@ pub enum ClusterRequest {
 pub enum ClusterEvent {
     /// The topology has changed.
     Topology(Arc<Topology>),
-    /// The other server's response to `CLUSTER MEET`, or the error that prevented one.
-    MeetResponse { proposal_id: ProposalId, response: Result<String, String> },
     /// A task for the state machine of a member.
     ApplyTask { member_id: MemberId, task: ApplyTask },
-    /// This cluster is merging into another one, and this node must switch over now.
-    JoinCluster(JoinTarget),
     /// A proposal was applied, was rejected or timed out.
     ProposalResult { proposal_id: ProposalId, result: Result<(), TopologyError> },
     /// Another node reached this node at the given host, which differs from the one in the topology.

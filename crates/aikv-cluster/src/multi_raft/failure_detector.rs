@@ -50,10 +50,6 @@ impl FailureDetector {
         }
     }
 
-    pub fn node_timeout_us(&self) -> u64 {
-        self.node_timeout_us
-    }
-
     pub fn set_node_timeout(&mut self, node_timeout_us: u64) {
         self.node_timeout_us = node_timeout_us;
     }

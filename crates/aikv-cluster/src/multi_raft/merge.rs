@@ -1,60 +1,75 @@
-//! Coordinates the switch to another cluster during a merge, so that no healthy node is left behind.
+//! Carries a merge from the cluster that has committed to it to the cluster that decides it. The steps are
+//! described in [`crate::topology::merge`]. Both sides work from their topologies alone, so a merge continues
+//! after any restart.
 
-use super::MultiRaft;
-use crate::ids::{LogIndex, MemberId};
+use super::{MultiRaft, MultiRaftReady};
+use crate::ids::{MergeId, NodeId};
+use crate::message::ClusterMessage;
+use crate::topology::{Topology, TopologyChange};
 
-/// Delay before switching clusters in a merge, so that all nodes learn that the decision is committed.
-const MERGE_DELAY_US: u64 = 500_000;
-
-/// Progress of merging this cluster into another one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MergeState {
-    Idle,
-    /// The merge is committed, but all nodes must learn of it first: the two clusters use different secrets,
-    /// so a node that misses it would be left behind. The leader waits until every healthy node has the log
-    /// up to `index`, and the followers wait until the leader has left.
-    Waiting {
-        switch_at_us: u64,
-        leader: Option<MemberId>,
-        index: LogIndex,
-        /// The leader stops waiting for other nodes at this time, because a node with a full disk may never
-        /// catch up.
-        deadline_us: u64,
-    },
-    /// The main thread was notified, and this node accepts the other cluster's metadata group.
-    Switching,
-}
+/// Interval at which a frozen cluster repeats its merge request.
+const MERGE_RETRY_US: u64 = 250_000;
 
 impl MultiRaft {
-    /// Starts waiting for the other nodes if the topology has just committed this cluster to a merge.
-    pub(super) fn maybe_begin_merge_wait(&mut self) {
+    /// Sends the frozen topology to the contact node of a pending merge. Every node does so, because only
+    /// some may be able to reach the contact. A node without a leader does not, because its cluster may have
+    /// aborted the merge long ago.
+    pub(super) fn send_merge_request(&mut self, ready: &mut MultiRaftReady) {
         let meta = self.groups.meta();
-        if meta.topology().merging_into.is_some() && self.merge_state == MergeState::Idle {
-            self.merge_state = MergeState::Waiting {
-                switch_at_us: self.now_us + MERGE_DELAY_US,
-                leader: meta.group.live_leader_id(),
-                index: meta.applied_index(),
-                deadline_us: self.now_us + 2 * self.detector.node_timeout_us(),
-            };
+        if let Some(merge) = &meta.topology().merging_into
+            && meta.group.has_leader()
+            && self.now_us >= self.next_merge_request_us
+        {
+            self.next_merge_request_us = self.now_us + MERGE_RETRY_US;
+            let request = ClusterMessage::MergeRequest(Box::new(Topology::clone(meta.topology())));
+            ready.messages.push((merge.contact.node_id.clone(), request));
         }
     }
 
-    /// Returns true if this node should switch to the other cluster now. The leader switches once all healthy
-    /// nodes have the merge entry, and followers switch once the leader has left.
-    pub(super) fn should_switch_cluster(&mut self) -> bool {
-        let MergeState::Waiting { switch_at_us, leader, index, deadline_us } = &mut self.merge_state else {
-            return false;
+    /// Proposes a merge that another cluster requests, or reports that it was rejected. An accepted merge
+    /// needs no reply, because the metadata leader contacts the new nodes.
+    pub(super) fn on_merge_request(
+        &mut self,
+        from: &NodeId,
+        incoming: Box<Topology>,
+        ready: &mut MultiRaftReady,
+    ) {
+        let Some(id) = incoming.merging_into.as_ref().map(|merge| merge.id) else { return };
+        let topology = self.topology();
+        let is_same_merge = |change: &TopologyChange| match change {
+            TopologyChange::MergeIn(other) => other.merging_into == incoming.merging_into,
+            _ => false,
         };
-        let group = &self.groups.meta().group;
-        let same_leader = leader.is_some() && group.live_leader_id() == *leader;
-        if same_leader && !group.is_leader() {
-            return false;
+        if topology.has_same_node(&incoming, from) {
+            return;
         }
-        let mut healthy = self.groups.meta().topology().nodes.values().filter(|node| !node.failed);
-        let may_wait = same_leader && self.now_us < *deadline_us;
-        if may_wait && !healthy.all(|node| group.has_replicated(node.meta_member_id, *index)) {
-            *switch_at_us = self.now_us + MERGE_DELAY_US;
+        if topology.decided_merges.contains(&id) {
+            ready.messages.push((from.clone(), ClusterMessage::MergeRejected(id)));
+        } else if topology.merging_into.is_none() && !self.proposals.any(is_same_merge) {
+            self.propose(None, &TopologyChange::MergeIn(incoming));
         }
-        self.now_us >= *switch_at_us
+    }
+
+    pub(super) fn on_merge_rejected(&mut self, id: MergeId, ready: &mut MultiRaftReady) {
+        let abort = TopologyChange::AbortMerge(id);
+        if let Some(merge) = self.topology().merging_into.as_ref().filter(|merge| merge.id == id)
+            && !self.proposals.any(|change| *change == abort)
+        {
+            let contact = &merge.contact.node_id;
+            ready.log_lines.push(format!("The cluster of node {contact} rejected a merge with this cluster"));
+            self.propose(None, &abort);
+        }
+    }
+
+    /// Starts the node timeout of the nodes that have just joined.
+    pub(super) fn watch_joined_nodes(&mut self) {
+        let meta = self.groups.meta();
+        let topology = meta.topology();
+        if meta.group.is_serving() {
+            let joined = topology.nodes.iter().filter(|(_, node)| node.joined_version == topology.version);
+            for (node_id, _) in joined.filter(|(_, node)| !node.failed) {
+                self.detector.record_message(node_id, self.now_us);
+            }
+        }
     }
 }

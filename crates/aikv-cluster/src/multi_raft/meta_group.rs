@@ -27,6 +27,7 @@ pub(super) struct MetaGroup {
     pub id: GroupId,
     pub group: RaftGroup,
     topology: Arc<Topology>,
+    /// The index up to which the topology reflects the log.
     applied_index: LogIndex,
 }
 
@@ -46,11 +47,6 @@ impl MetaGroup {
 
     pub(super) fn topology(&self) -> &Arc<Topology> {
         &self.topology
-    }
-
-    /// Returns the index up to which the topology reflects the log.
-    pub(super) fn applied_index(&self) -> LogIndex {
-        self.applied_index
     }
 
     /// Returns the end of this member's log.
@@ -173,15 +169,17 @@ pub fn recover_topology(members: &[RecoveredMember]) -> Option<Topology> {
     replay_topology(current_meta_member(members)?)
 }
 
-/// Returns the current metadata member. A crash during a join or takeover can leave two. The member with the
-/// higher group ID is current. If the IDs are equal, the member whose topology has more nodes is current.
+/// Returns the current metadata member. A crash during a merge or takeover can leave several. A member
+/// without a topology has not replaced any other yet. Of the others, a merge successor is current, or else
+/// the member with the highest group ID.
 pub(super) fn current_meta_member(members: &[RecoveredMember]) -> Option<&RecoveredMember> {
-    let nodes =
-        |recovered: &RecoveredMember| replay_topology(recovered).map_or(0, |topology| topology.nodes.len());
-    members
-        .iter()
-        .filter(|recovered| recovered.group_id.is_meta())
-        .max_by_key(|recovered| (recovered.group_id, nodes(recovered)))
+    let metas = || members.iter().filter(|recovered| recovered.group_id.is_meta());
+    let has_topology = |recovered: &RecoveredMember| !recovered.log.snapshot.data.is_empty();
+    let is_merged =
+        |old: &RecoveredMember| metas().any(|new| new.member_id.succeeds(old.member_id) && has_topology(new));
+    metas()
+        .filter(|old| !is_merged(old))
+        .max_by_key(|recovered| (has_topology(recovered), recovered.group_id))
 }
 
 fn replay_topology(recovered: &RecoveredMember) -> Option<Topology> {

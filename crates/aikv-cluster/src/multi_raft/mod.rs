@@ -16,7 +16,7 @@
 //! - `failure_detector`: node liveness and the metadata leader's periodic checks.
 //! - `backpressure`: write stalls and failover from a slow disk.
 //! - `snapshot_gc`: removal of RDB files that no log adopted.
-//! - `merge`: when to switch to another cluster's metadata group.
+//! - `merge`: requests to merge into another cluster.
 
 mod api;
 mod backpressure;
@@ -50,7 +50,6 @@ use bytes::Bytes;
 use failover::PendingFailover;
 use failure_detector::FailureDetector;
 use groups::Groups;
-use merge::MergeState;
 use meta_group::MetaGroup;
 pub use meta_group::{bootstrap_members, recover_topology};
 use proposals::Proposals;
@@ -115,7 +114,8 @@ pub struct MultiRaft {
     unclaimed_files: Vec<Bytes>,
     /// The highest term for which this node has proposed itself as primary.
     announced_term: Term,
-    merge_state: MergeState,
+    /// When a pending merge may be requested again.
+    next_merge_request_us: u64,
     pending_failover: Option<PendingFailover>,
     pending_takeover: Option<PendingTakeover>,
     /// The node started from a copy of its directory, which may predate some of its members.
@@ -168,7 +168,7 @@ impl MultiRaft {
             routes: BTreeMap::new(),
             unclaimed_files: Vec::new(),
             announced_term: Term::default(),
-            merge_state: MergeState::Idle,
+            next_merge_request_us: 0,
             pending_failover: None,
             pending_takeover: None,
             is_restored,
@@ -236,12 +236,7 @@ impl MultiRaft {
         self.proposals.send(self.groups.meta_mut(), self.now_us, ready);
         let applied_seq = self.topology().nodes.get(&self.node_id).map_or(0, |node| node.last_proposal_seq);
         self.proposals.expire(applied_seq, now_us, ready);
-        if let Some(target) = self.groups.meta().topology().merging_into.clone()
-            && self.should_switch_cluster()
-        {
-            self.merge_state = MergeState::Switching;
-            ready.events.push(ClusterEvent::JoinCluster(target));
-        }
+        self.send_merge_request(ready);
         self.advance_failover(ready);
         self.advance_takeover(ready);
         self.send_leader_probe(ready);
@@ -297,6 +292,10 @@ impl MultiRaft {
             }
             ClusterMessage::MetaLeaderAlive(group_id) => self.on_meta_leader_alive(group_id),
             ClusterMessage::NodeReport(report) => self.on_node_report(from, report, ready),
+            ClusterMessage::MergeRequest(topology) => self.on_merge_request(from, topology, ready),
+            ClusterMessage::MergeRejected(id) => self.on_merge_rejected(id, ready),
+            // The transport passes this message to its address book.
+            ClusterMessage::MovedNodes(_) => {}
             ClusterMessage::ObservedAddress(host) => ready.events.push(ClusterEvent::ObservedAddress(host)),
             ClusterMessage::Publish { channel, message, is_sharded } => {
                 ready.events.push(ClusterEvent::Publish { channel, message, is_sharded });
@@ -326,7 +325,7 @@ impl MultiRaft {
 
     /// Returns the metadata member that receives a message, or `None` if the message must be ignored.
     ///
-    /// This node may not have that member yet, because it is joining a cluster or a takeover has replaced the
+    /// This node may not have that member yet, because a merge or a takeover has replaced the
     /// metadata group. In that case a new member is created. The new member replaces the old one once the new
     /// group's topology lists this node.
     fn meta_receiver(&mut self, to: GroupMember) -> Option<&mut RaftGroup> {
@@ -334,11 +333,11 @@ impl MultiRaft {
         if meta.member() == to {
             return Some(&mut self.groups.meta_mut().group);
         }
-        if meta.topology().nodes.len() > 1
-            && to.group_id <= meta.id
-            && self.merge_state != MergeState::Switching
-            && !meta.group.has_log_conflict()
-        {
+        let is_merged = to.member_id.succeeds(meta.group.id());
+        let is_taken_over = to.group_id > meta.id && !meta.group.id().succeeds(to.member_id);
+        let is_superseded =
+            self.groups.next_meta_mut().is_some_and(|next| next.group.id().succeeds(to.member_id));
+        if !(is_merged || is_taken_over) || is_superseded {
             return None;
         }
         if self.groups.next_meta_mut().is_none_or(|next_meta| next_meta.member() != to) {
@@ -364,7 +363,6 @@ impl MultiRaft {
                 self.propose(proposal_id, &change);
             }
             ClusterRequest::Send { to, message } => ready.messages.push((to, message)),
-            ClusterRequest::JoinPending => self.proposals.withhold_for_join(self.now_us),
             ClusterRequest::SetNodeTimeout(us) => self.detector.set_node_timeout(us),
             ClusterRequest::AwaitReplicas => self.groups.data_mut().request_apply_reports(),
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),

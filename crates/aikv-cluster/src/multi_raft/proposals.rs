@@ -13,9 +13,6 @@ use crate::topology::{TopologyChange, TopologyError};
 const PROPOSAL_RETRY_US: u64 = 200_000;
 /// Time after which a pending proposal fails with [`TopologyError::NoQuorum`].
 pub(super) const PROPOSAL_TIMEOUT_US: u64 = 10_000_000;
-/// How long a node that is alone in its cluster withholds proposals while it waits for the topology of the
-/// cluster that it is joining.
-const JOIN_TIMEOUT_US: u64 = 5_000_000;
 
 /// A topology proposal of this node that has not been applied yet.
 struct InFlightProposal {
@@ -23,6 +20,7 @@ struct InFlightProposal {
     seq: u64,
     /// The main thread's ID for the result, or `None` if no result is wanted.
     proposal_id: Option<ProposalId>,
+    change: TopologyChange,
     /// The encoded log entry.
     entry: String,
     created_us: u64,
@@ -35,13 +33,14 @@ struct InFlightProposal {
 pub(super) struct Proposals {
     in_flight: Vec<InFlightProposal>,
     last_seq: u64,
-    /// Proposals are withheld until this time while this node joins another cluster.
-    withheld_until_us: Option<u64>,
+    /// Proposals that were rejected because a merge had frozen the topology, each with that error. They are
+    /// proposed again after the merge.
+    deferred: Vec<(InFlightProposal, TopologyError)>,
 }
 
 impl Proposals {
     pub(super) fn new(incarnation: u64) -> Proposals {
-        Proposals { in_flight: Vec::new(), last_seq: request_id_base(incarnation), withheld_until_us: None }
+        Proposals { in_flight: Vec::new(), last_seq: request_id_base(incarnation), deferred: Vec::new() }
     }
 
     /// Queues a proposal of the local node `node_id`.
@@ -58,6 +57,7 @@ impl Proposals {
         self.in_flight.push(InFlightProposal {
             seq,
             proposal_id,
+            change: change.clone(),
             entry,
             created_us: now_us,
             sent_us: 0,
@@ -65,9 +65,16 @@ impl Proposals {
         });
     }
 
-    /// Withholds proposals until this node has joined another cluster, or the join times out.
-    pub(super) fn withhold_for_join(&mut self, now_us: u64) {
-        self.withheld_until_us = Some(now_us + JOIN_TIMEOUT_US);
+    /// Queues the deferred proposals again, with their original deadlines.
+    pub(super) fn resume_deferred(&mut self, node_id: &NodeId) {
+        for (proposal, _) in std::mem::take(&mut self.deferred) {
+            self.push(node_id, proposal.proposal_id, &proposal.change, proposal.created_us);
+        }
+    }
+
+    /// Returns true if a pending change satisfies `predicate`.
+    pub(super) fn any(&self, predicate: impl Fn(&TopologyChange) -> bool) -> bool {
+        self.in_flight.iter().any(|proposal| predicate(&proposal.change))
     }
 
     /// Returns true if a background proposal is pending, that is, one whose result is not reported. The
@@ -83,11 +90,6 @@ impl Proposals {
 
     /// Sends the oldest proposal to the metadata leader, unless it was recently sent to the same leader.
     pub(super) fn send(&mut self, meta: &mut MetaGroup, now_us: u64, ready: &mut MultiRaftReady) {
-        if meta.topology().nodes.len() == 1
-            && self.withheld_until_us.is_some_and(|until_us| now_us < until_us)
-        {
-            return;
-        }
         let leader_id = meta.group.leader_id();
         // Send one proposal at a time, in order. If a later proposal reached the log first, the earlier one
         // would be discarded as a duplicate.
@@ -107,10 +109,29 @@ impl Proposals {
         proposal.sent_to = leader_id;
     }
 
-    /// Removes an applied proposal. Returns the ID under which its result must be reported, if any.
-    pub(super) fn complete(&mut self, seq: u64) -> Option<ProposalId> {
-        let pos = self.in_flight.iter().position(|proposal| proposal.seq == seq)?;
-        self.in_flight.swap_remove(pos).proposal_id
+    /// Removes an applied proposal, and reports its result or defers it.
+    pub(super) fn complete(
+        &mut self,
+        seq: u64,
+        result: Result<(), TopologyError>,
+        ready: &mut MultiRaftReady,
+    ) {
+        let Some(pos) = self.in_flight.iter().position(|proposal| proposal.seq == seq) else { return };
+        let proposal = self.in_flight.swap_remove(pos);
+        match result {
+            Err(error @ TopologyError::Merging(_)) if proposal.proposal_id.is_some() => {
+                self.deferred.push((proposal, error));
+            }
+            result => proposal.report(result, ready),
+        }
+    }
+
+    /// Removes the proposals up to `seq` after this node has switched to another metadata group. The old
+    /// group applied them, but this node will never see their results.
+    pub(super) fn abandon_up_to(&mut self, seq: u64, ready: &mut MultiRaftReady) {
+        for proposal in self.in_flight.extract_if(.., |proposal| proposal.seq <= seq) {
+            proposal.report(Err(TopologyError::ChangedDuringMerge), ready);
+        }
     }
 
     /// Fails all proposals, as if they had timed out.
@@ -121,14 +142,19 @@ impl Proposals {
     /// Removes the proposals that have timed out and reports that their outcome is unknown. This includes the
     /// proposals up to `applied_seq`, which reached this node inside a snapshot and so have no result.
     pub(super) fn expire(&mut self, applied_seq: u64, now_us: u64, ready: &mut MultiRaftReady) {
-        let overdue = |proposal: &mut InFlightProposal| {
-            proposal.seq <= applied_seq || now_us > proposal.created_us + PROPOSAL_TIMEOUT_US
-        };
-        for proposal_id in self.in_flight.extract_if(.., overdue).filter_map(|proposal| proposal.proposal_id)
-        {
-            ready
-                .events
-                .push(ClusterEvent::ProposalResult { proposal_id, result: Err(TopologyError::NoQuorum) });
+        let is_overdue = |proposal: &InFlightProposal| now_us > proposal.created_us + PROPOSAL_TIMEOUT_US;
+        for proposal in self.in_flight.extract_if(.., |proposal| proposal.seq <= applied_seq || is_overdue(proposal)) {
+            proposal.report(Err(TopologyError::NoQuorum), ready);
         }
+        for (proposal, error) in self.deferred.extract_if(.., |(proposal, _)| is_overdue(proposal)) {
+            proposal.report(Err(error), ready);
+        }
+    }
+}
+
+impl InFlightProposal {
+    fn report(self, result: Result<(), TopologyError>, ready: &mut MultiRaftReady) {
+        let event = |proposal_id| ClusterEvent::ProposalResult { proposal_id, result };
+        ready.events.extend(self.proposal_id.map(event));
     }
 }

@@ -2,7 +2,6 @@
 //! have.
 
 use super::groups::ShardGroup;
-use super::merge::MergeState;
 use super::proposals::PROPOSAL_TIMEOUT_US;
 use super::{ClusterEvent, MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId, ShardId, Term};
@@ -21,6 +20,7 @@ impl MultiRaft {
         out: &mut GroupReady,
         ready: &mut MultiRaftReady,
     ) {
+        let old_topology = self.groups.next_meta_mut().is_some().then(|| Arc::clone(self.topology()));
         let next_meta = self.groups.next_meta_mut().filter(|next_meta| next_meta.group.id() == id);
         let is_next = next_meta.is_some();
         let meta = match next_meta {
@@ -31,26 +31,32 @@ impl MultiRaft {
         if is_next {
             let lists_this_node =
                 meta.topology().nodes.get(&self.node_id).is_some_and(|node| node.meta_member_id == id);
-            if !changed || !lists_this_node {
+            // A cluster that still lists this node from before a reset must not take it back.
+            let was_reset = old_topology.is_some_and(|old| {
+                old.nodes.contains_key(&self.node_id) && !old.has_same_node(meta.topology(), &self.node_id)
+            });
+            if !changed || !lists_this_node || was_reset {
                 return;
             }
             ready.dropped_members.push(self.groups.promote_next_meta());
             // The new topology does not yet record the term in which this node is primary.
             self.announced_term = Term::default();
-            self.merge_state = MergeState::Idle;
+            let last_seq = self.topology().nodes.get(&self.node_id).map_or(0, |node| node.last_proposal_seq);
+            self.proposals.abandon_up_to(last_seq, ready);
             self.is_forgotten = false;
             self.meta_replacement_us = None;
             ready.log_lines.push(format!("Joined a cluster of {} nodes", self.topology().nodes.len()));
         }
         if changed {
-            self.maybe_begin_merge_wait();
+            self.watch_joined_nodes();
             self.reconcile_with_topology(ready);
             ready.events.push(ClusterEvent::Topology(Arc::clone(self.topology())));
         }
         for outcome in outcomes.into_iter().filter(|outcome| outcome.node_id == self.node_id) {
-            if let Some(proposal_id) = self.proposals.complete(outcome.seq) {
-                ready.events.push(ClusterEvent::ProposalResult { proposal_id, result: outcome.result });
-            }
+            self.proposals.complete(outcome.seq, outcome.result, ready);
+        }
+        if self.topology().merging_into.is_none() {
+            self.proposals.resume_deferred(&self.node_id);
         }
     }
 

@@ -1,8 +1,9 @@
 //! The entries of the metadata Raft log, and the reasons for which one can be rejected.
 
+use super::merge::{MergeRank, PendingMerge};
 use super::slot_migration::{Cutover, SlotMigration};
-use super::{JoinTarget, JoiningNode, NodeAddress, Topology, codec};
-use crate::ids::{MemberId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
+use super::{JoiningNode, NodeAddress, Topology, codec};
+use crate::ids::{MemberId, MergeId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_sys::clock::UnixMs;
 use serde::{Deserialize, Serialize};
 
@@ -29,13 +30,14 @@ pub enum TopologyChange {
     Noop,
     /// The changes of one transaction, which take effect together.
     Batch(Vec<TopologyChange>),
-    /// Adds the only node of another cluster, with its shard and slots.
+    /// Adds a node with a shard of its own. Creates the topology of a new single-node cluster.
     AddNode(JoiningNode),
-    /// First step of a cluster merge: adds all nodes and shards of the incoming topology.
+    /// First step of a merge: freezes this topology, provided that its rank is still below `target_rank`.
+    JoinCluster { merge: PendingMerge, target_rank: MergeRank },
+    /// Second step of a merge: adds all nodes and shards of the frozen topology, or records a rejection.
     MergeIn(Box<Topology>),
-    /// Second step of a merge: commits this cluster to joining `target`. Rejected unless `checksum` still
-    /// matches this topology, which proves that the target has an up-to-date copy.
-    JoinCluster { target: JoinTarget, checksum: u64 },
+    /// Unfreezes this topology after the other cluster has rejected the merge.
+    AbortMerge(MergeId),
     /// Removes a node (`CLUSTER FORGET`).
     ForgetNode(NodeId),
     /// Assigns unassigned slots to a shard (`CLUSTER ADDSLOTS`).
@@ -162,15 +164,15 @@ pub enum TopologyError {
     CutoverAborted,
     #[error("ERR The primary of the source shard has changed")]
     SourcePrimaryChanged,
-    #[error("ERR Node {0} is unreachable; all nodes must be online to merge clusters")]
-    NodeUnreachable(NodeId),
-    #[error("TRYAGAIN The cluster is merging into another cluster")]
-    Merging,
-    #[error("TRYAGAIN The cluster topology changed during the merge")]
+    #[error("ERR Node {0} was removed from its cluster; run CLUSTER RESET on it first")]
+    NodeForgotten(NodeId),
+    #[error(
+        "TRYAGAIN This cluster is waiting to join the cluster of node {0}; if that node is gone for good, \
+         run CLUSTER FORGET {0}"
+    )]
+    Merging(NodeId),
+    #[error("TRYAGAIN The cluster has just merged with another one; check whether the change was applied")]
     ChangedDuringMerge,
-    /// The response to `CLUSTER MEET` while a join is in progress. The requesting node retries.
-    #[error("TRYAGAIN This node is just joining a cluster")]
-    JoinInProgress,
     /// A takeover was requested on a node that is already the primary.
     #[error("ERR You should send CLUSTER FAILOVER to a replica")]
     AlreadyPrimary,
@@ -200,13 +202,5 @@ impl TopologyError {
     /// Returns true if a part of the change took effect nevertheless.
     pub fn is_partial(&self) -> bool {
         matches!(self, TopologyError::InBatch(results) if results.iter().any(Result::is_ok))
-    }
-
-    /// Returns true for the `TRYAGAIN` errors, after which the same request may succeed.
-    pub fn is_retryable(&self) -> bool {
-        matches!(
-            self,
-            TopologyError::Merging | TopologyError::ChangedDuringMerge | TopologyError::JoinInProgress
-        )
     }
 }

@@ -5,7 +5,7 @@
 //! fields are ignored, and a new field needs `#[serde(default)]`. See [`crate::version`] for the rules that
 //! keep a rolling upgrade deterministic. Slot numbers are validated, because they index tables.
 
-use super::{JoiningNode, Topology, TopologyChange, slots_in, to_ranges};
+use super::{Topology, TopologyChange, slots_in, to_ranges};
 use crate::ids::{ShardId, SlotRange};
 use aikv_sys::clock::UnixMs;
 use aikv_sys::util::hash_slot::SLOTS;
@@ -29,7 +29,7 @@ macro_rules! json_codec {
     };
 }
 
-json_codec!(JoiningNode, Topology, TopologyChange);
+json_codec!(Topology, TopologyChange);
 
 fn check_slot<E: Error>(slot: u16) -> Result<u16, E> {
     if slot < SLOTS { Ok(slot) } else { Err(E::custom("invalid slot")) }

@@ -1,346 +1,257 @@
-//! Merging two multi-node clusters. The larger cluster adds the nodes and shards of the smaller one to its
-//! topology, and the smaller one then switches to the larger one's metadata group. Shard groups are not
-//! affected.
+//! Merging two clusters, which is also how a single node joins one. Shard groups are not affected.
+//!
+//! 1. The cluster with the lower [`MergeRank`] commits `JoinCluster`. This freezes its topology, so it takes
+//!    part in only one merge at a time, and ranks only grow, so clusters never wait for each other in a
+//!    cycle.
+//! 2. Its nodes send the frozen topology to a contact node of the other cluster, which commits `MergeIn`.
+//!    That entry decides the merge once and for all.
+//! 3. If the merge is accepted, the nodes follow the other metadata group as soon as its leader reaches them,
+//!    however late that is. If it is rejected, their cluster commits `AbortMerge`.
 
-use super::{JoinTarget, Shard, Topology, TopologyError};
-use crate::ids::{MemberId, NodeId, ShardId, Term};
-use aikv_sys::util::checksum::crc64;
-use aikv_sys::util::rng::Rng;
-use std::collections::BTreeMap;
+use super::{Topology, TopologyError};
+use crate::ids::{MemberId, MergeId, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// Number of decided merges to remember, so that a delayed copy of a request has no effect.
+const MAX_DECIDED_MERGES: usize = 100;
+
+/// The secret that other nodes must know to connect to a node. `CLUSTER RESET` replaces it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeSecret {
+    /// Empty if the node has the same secret as all other nodes of its cluster.
+    pub value: String,
+    /// The node's incarnation when it created its single-node cluster. Of two entries for one node ID, the
+    /// one with the lower incarnation dates from before a `CLUSTER RESET SOFT`.
+    pub incarnation: u64,
+}
+
+impl std::fmt::Debug for NodeSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "NodeSecret({})", self.incarnation)
+    }
+}
+
+/// Everything needed to connect to a node that may not be in the topology.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeContact {
+    pub node_id: NodeId,
+    pub host: String,
+    pub cluster_port: u16,
+    pub secret: NodeSecret,
+}
+
+/// A merge into another cluster that this cluster has committed to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingMerge {
+    pub id: MergeId,
+    /// A node of the other cluster.
+    pub contact: NodeContact,
+}
+
+/// Decides the direction of a merge: the cluster with the higher rank absorbs the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MergeRank {
+    pub nodes: usize,
+    /// A random number that breaks ties.
+    pub first_member: MemberId,
+}
 
 impl Topology {
-    /// Returns the key that decides the direction of a merge: the cluster with the higher rank absorbs the
-    /// other.
-    pub fn merge_rank(&self) -> (usize, Option<&NodeId>) {
-        (self.nodes.len(), self.nodes.keys().next())
+    pub fn merge_rank(&self) -> MergeRank {
+        let first_member = self.nodes.values().next().map(|node| node.meta_member_id).unwrap_or_default();
+        MergeRank { nodes: self.nodes.len(), first_member }
     }
 
-    /// Returns a copy of this topology in which every node has a new member ID for the absorbing cluster's
-    /// metadata group.
-    pub fn with_new_meta_ids(&self, rng: &mut Rng) -> Topology {
-        let mut topology = self.clone();
-        topology.nodes.values_mut().for_each(|node| node.meta_member_id = MemberId::random(rng));
-        topology
-    }
-
-    /// Returns a checksum of everything that the absorbing cluster must know. Volatile state such as
-    /// primaries and `fail` flags is excluded.
-    pub fn checksum(&self) -> u64 {
-        let mut topology = Topology { version: 0, merging_into: None, ..self.clone() };
-        for node in topology.nodes.values_mut() {
-            node.meta_member_id = MemberId::default();
-            node.failed = false;
-            node.last_proposal_seq = 0;
-            node.joined_version = 0;
+    /// Returns how to connect to a node of this cluster, or to the contact node of a pending merge.
+    pub fn contact(&self, node_id: &str) -> Option<NodeContact> {
+        if let Some(merge) = self.merging_into.as_ref().filter(|merge| *merge.contact.node_id == *node_id) {
+            return Some(merge.contact.clone());
         }
-        for shard in topology.shards.values_mut() {
-            shard.primary = MemberId::default();
-            shard.term = Term::default();
-            shard.epoch = 0;
-            // `Topology::includes` compares this field separately.
-            shard.migrated_slots.clear();
-        }
-        crc64(topology.encode().as_bytes())
+        let node = self.nodes.get(node_id)?;
+        let (host, cluster_port) = (node.address.host.clone(), node.address.cluster_port);
+        Some(NodeContact { node_id: node_id.into(), host, cluster_port, secret: node.secret.clone() })
     }
 
-    /// Returns true if this topology already includes the current state of `incoming`.
-    pub fn includes(&self, incoming: &Topology) -> bool {
-        // Keys in migrated slots may be deleted. The local copy of a shard must therefore list a slot as
-        // migrated only if `incoming` does too.
-        let is_safe = |(id, incoming_shard): (&ShardId, &Shard)| {
-            self.shards
-                .get(id)
-                .is_none_or(|local| local.migrated_slots.is_subset(&incoming_shard.migrated_slots))
-        };
-        let mut merged = self.clone();
-        incoming.shards.iter().all(is_safe)
-            && merged.merge_in(self.version, incoming).is_ok()
-            && merged.checksum() == self.checksum()
+    /// Returns true if both topologies list the node, and it was not reset in between.
+    pub fn has_same_node(&self, other: &Topology, node_id: &NodeId) -> bool {
+        let entries = self.nodes.get(node_id).zip(other.nodes.get(node_id));
+        entries.is_some_and(|(mine, theirs)| mine.secret == theirs.secret)
     }
 
-    /// Returns the shards that an earlier merge step copied from `incoming`.
-    fn previously_merged_shards(&self, incoming: &Topology) -> BTreeMap<ShardId, Shard> {
-        let is_incoming = |node_id: &NodeId| incoming.nodes.contains_key(node_id);
-        let merged_shards = self.shards.iter().filter(|(_, shard)| shard.members.values().all(is_incoming));
-        merged_shards.map(|(id, shard)| (*id, shard.clone())).collect()
+    /// Returns true if the two topologies have a node in common, and thus a common history.
+    pub fn shares_node_with(&self, other: &Topology) -> bool {
+        self.nodes.keys().any(|node_id| self.has_same_node(other, node_id))
     }
 
-    /// Checks that `incoming` can be merged into this topology.
+    /// Checks that the two clusters can merge, in either direction.
     ///
     /// # Errors
-    /// Fails if an incoming node is marked as failed, the cluster versions differ, or both clusters own the
-    /// same slot.
-    pub fn check_merge(&self, incoming: &Topology) -> Result<(), TopologyError> {
-        if let Some(node_id) = incoming.nodes.iter().find(|(_, node)| node.failed).map(|(node_id, _)| node_id)
+    /// Fails if the cluster versions differ, or both clusters own the same slot.
+    pub fn check_merge(&self, other: &Topology) -> Result<(), TopologyError> {
+        self.merged_with(other, self.version).map(drop)
+    }
+
+    /// Commits this cluster to a merge into a cluster that had the rank `target_rank`.
+    pub(super) fn join_cluster(
+        &mut self,
+        merge: &PendingMerge,
+        target_rank: MergeRank,
+    ) -> Result<(), TopologyError> {
+        let contact = self.nodes.get(&merge.contact.node_id);
+        if self.merge_rank() >= target_rank || contact.is_some_and(|node| node.secret == merge.contact.secret)
         {
-            return Err(TopologyError::NodeUnreachable(node_id.clone()));
+            return Err(TopologyError::ChangedDuringMerge);
+        }
+        self.merging_into = Some(merge.clone());
+        Ok(())
+    }
+
+    pub(super) fn abort_merge(&mut self, id: MergeId) -> Result<(), TopologyError> {
+        self.merging_into.take_if(|merge| merge.id == id).map(drop).ok_or(TopologyError::ChangedDuringMerge)
+    }
+
+    /// Decides the merge of the frozen topology `incoming`. A rejection is recorded too: the other cluster
+    /// unfreezes when it learns of it, so a delayed copy of the request must not succeed later.
+    pub(super) fn merge_in(&mut self, version: u64, incoming: &Topology) -> Result<(), TopologyError> {
+        let undecided =
+            incoming.merging_into.as_ref().filter(|merge| !self.decided_merges.contains(&merge.id));
+        let merge = undecided.ok_or(TopologyError::ChangedDuringMerge)?;
+        if let Ok(merged) = self.merged_with(incoming, version) {
+            *self = merged;
+        }
+        self.decided_merges.push(merge.id);
+        let surplus = self.decided_merges.len().saturating_sub(MAX_DECIDED_MERGES);
+        self.decided_merges.drain(..surplus);
+        Ok(())
+    }
+
+    fn merged_with(&self, incoming: &Topology, version: u64) -> Result<Topology, TopologyError> {
+        if self.shares_node_with(incoming) {
+            return Err(TopologyError::ChangedDuringMerge);
         }
         // Either cluster may already use the features of its version.
         self.cluster_version().map_or(Ok(()), |version| incoming.check_version(version))?;
         incoming.cluster_version().map_or(Ok(()), |version| self.check_version(version))?;
-        let owners = self.slot_owners.iter().zip(&incoming.slot_owners);
-        let merged_shards = self.previously_merged_shards(incoming);
-        let is_conflict = |owners: (&Option<ShardId>, &Option<ShardId>)| match owners {
-            (Some(local), Some(other)) => local != other && !merged_shards.contains_key(local),
-            _ => false,
-        };
-        match (0..).zip(owners).find(|(_, owners)| is_conflict(*owners)) {
-            Some((slot, _)) => Err(TopologyError::SlotInBothClusters(slot)),
-            None => Ok(()),
+        let mut merged = self.without_reset_nodes(incoming)?;
+        let incoming = incoming.without_reset_nodes(self)?;
+        for (slot, (local, other)) in (0..).zip(merged.slot_owners.iter_mut().zip(&incoming.slot_owners)) {
+            if local.is_some() && other.is_some() {
+                return Err(TopologyError::SlotInBothClusters(slot));
+            }
+            *local = local.or(*other);
         }
-    }
-
-    /// Commits this cluster to joining `target`, provided that the target's copy of this topology is current.
-    pub(crate) fn join_cluster(&mut self, target: &JoinTarget, checksum: u64) -> Result<(), TopologyError> {
-        if checksum != self.checksum() {
-            return Err(TopologyError::ChangedDuringMerge);
-        }
-        self.merging_into = Some(target.clone());
-        Ok(())
-    }
-
-    /// Adds the nodes and shards of `incoming`, or updates the copies that an earlier call added.
-    pub(crate) fn merge_in(&mut self, version: u64, incoming: &Topology) -> Result<(), TopologyError> {
-        self.check_merge(incoming)?;
-        let merged_shards = self.previously_merged_shards(incoming);
-        for (node_id, node) in &incoming.nodes {
-            let mut node = node.clone();
-            // On a repeated merge, keep the member ID that the node may already be using.
-            node.meta_member_id =
-                self.nodes.get(node_id).map_or(node.meta_member_id, |known| known.meta_member_id);
+        for (node_id, mut node) in incoming.nodes {
+            node.meta_member_id = node.meta_member_id.successor();
             node.joined_version = version;
-            self.nodes.insert(node_id.clone(), node);
+            merged.nodes.insert(node_id, node);
         }
-        let is_merged = |owner: Option<ShardId>| owner.is_some_and(|id| merged_shards.contains_key(&id));
-        self.migrating.retain(|slot, _| !is_merged(self.slot_owners[usize::from(*slot)]));
-        self.migrating.extend(incoming.migrating.clone());
-        self.migrations.retain(|known| incoming.migrations.iter().all(|other| other.id != known.id));
-        self.migrations.extend(incoming.migrations.clone());
-        let owners = self.slot_owners.iter_mut().zip(&incoming.slot_owners);
-        for (local, other) in owners.filter(|(local, other)| other.is_some() || is_merged(**local)) {
-            *local = *other;
+        for (shard_id, mut shard) in incoming.shards {
+            shard.epoch = version;
+            merged.shards.insert(shard_id, shard);
         }
-        self.shards.retain(|id, _| !merged_shards.contains_key(id));
-        let epoch_of = |id: &ShardId| merged_shards.get(id).map_or(version, |shard| shard.epoch);
-        let with_epoch =
-            |(id, shard): (&ShardId, &Shard)| (*id, Shard { epoch: epoch_of(id), ..shard.clone() });
-        self.shards.extend(incoming.shards.iter().map(with_epoch));
-        for (id, shard) in merged_shards {
-            // Keep a witness that this cluster assigned to a shard that had none.
-            let known = self.shards.get_mut(&id).filter(|known| known.witnesses.is_empty());
-            known.into_iter().for_each(|known| known.witnesses.clone_from(&shard.witnesses));
+        merged.migrating.extend(incoming.migrating);
+        merged.migrations.extend(incoming.migrations);
+        // A cluster that waits for one of the incoming nodes asks that node for the decision.
+        merged.decided_merges.extend(incoming.decided_merges);
+        merged.forgotten.retain(|node_id| !merged.nodes.contains_key(node_id));
+        Ok(merged)
+    }
+
+    /// Returns a copy without the nodes that were reset and now belong to `other`. Such a node has no data,
+    /// so the slots of which it held the only copy become unassigned.
+    fn without_reset_nodes(&self, other: &Topology) -> Result<Topology, TopologyError> {
+        let mut topology = self.clone();
+        for (node_id, node) in &self.nodes {
+            if other.nodes.get(node_id).is_none_or(|new| new.secret.incarnation < node.secret.incarnation) {
+                continue;
+            }
+            if topology.shard_of(node_id).is_some_and(|(_, shard)| shard.members.len() == 1) {
+                let slots = topology.slot_ranges(node.shard_id);
+                super::slots_in(&slots).for_each(|slot| topology.set_owner(slot, None));
+                topology.clear_slot_states(&slots);
+            }
+            topology.forget_node(node_id)?;
         }
-        self.forgotten.retain(|node_id| !incoming.nodes.contains_key(node_id));
-        Ok(())
+        Ok(topology)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::SlotRange;
-    use crate::topology::TopologyChange;
-    use crate::topology::{JoiningNode, SlotState};
+    use crate::ids::{ShardId, SlotRange};
+    use crate::topology::{JoiningNode, TopologyChange};
 
-    #[test]
-    fn merge_adds_incoming_shards_and_is_idempotent() {
-        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 100)]));
-        let mut other = Topology::single_node(JoiningNode::example("b", 2, vec![SlotRange::new(100, 200)]));
-        assert!(
-            topology.check_merge(&other).is_err_and(|error| error.to_string().starts_with("ERR Slot 100 "))
-        );
-        assert!(
-            other
-                .apply(
-                    2,
-                    &TopologyChange::DelSlots {
-                        shard_id: ShardId::new(20),
-                        slots: vec![SlotRange::new(100, 100)]
-                    }
-                )
-                .is_ok()
-        );
-        assert!(other.apply(3, &TopologyChange::AddNode(JoiningNode::example("c", 3, vec![]))).is_ok());
-        let checksum = other.checksum();
-        assert!(
-            other
-                .apply(
-                    4,
-                    &TopologyChange::SetPrimary {
-                        shard_id: ShardId::new(20),
-                        member_id: MemberId(200),
-                        term: Term(7)
-                    }
-                )
-                .is_ok()
-        );
-        assert_eq!(other.checksum(), checksum, "the primary does not affect the checksum");
-        let incoming = TopologyChange::MergeIn(Box::new(other.with_new_meta_ids(&mut Rng::from_seed(1))));
-        assert_eq!(TopologyChange::decode(&incoming.encode()).as_ref(), Some(&incoming));
-        assert!(!topology.includes(&other));
-        assert!(topology.apply(2, &incoming).is_ok());
-        assert!(topology.includes(&other));
-        let merged = topology.clone();
-        assert!(topology.apply(3, &incoming).is_ok(), "a repeated merge must succeed");
-        assert_eq!(
-            (
-                topology.nodes.len(),
-                topology.slot_ranges(ShardId::new(10)),
-                topology.slot_ranges(ShardId::new(20))
-            ),
-            (3, vec![SlotRange::new(0, 100)], vec![SlotRange::new(101, 200)])
-        );
-        assert_eq!((&topology.shards, &topology.slot_owners), (&merged.shards, &merged.slot_owners));
-        assert!(other.apply(5, &TopologyChange::ForgetNode(("c".to_owned()).into())).is_ok());
-        assert_ne!(other.checksum(), checksum);
+    fn single(name: &str, n: u64, slots: &[SlotRange]) -> Topology {
+        let mut topology = Topology::single_node(JoiningNode::example(name, n, slots.to_vec()));
+        topology.set_secret(&name.into(), NodeSecret { value: format!("secret {n}"), incarnation: n });
+        topology
+    }
+
+    fn apply(topology: &mut Topology, change: TopologyChange) -> Result<(), TopologyError> {
+        topology.apply(topology.version + 1, &change)
+    }
+
+    fn join(id: u64, target: &Topology) -> TopologyChange {
+        let contact = target.contact(target.nodes.keys().next().expect("a node")).expect("a contact");
+        let merge = PendingMerge { id: MergeId(id), contact };
+        TopologyChange::JoinCluster { merge, target_rank: target.merge_rank() }
+    }
+
+    /// Runs both steps of a merge, and returns the second.
+    fn merge(id: u64, source: &mut Topology, target: &mut Topology) -> TopologyChange {
+        assert_eq!(apply(source, join(id, target)), Ok(()));
+        let change = TopologyChange::MergeIn(Box::new(source.clone()));
+        assert_eq!(apply(target, change.clone()), Ok(()));
+        change
     }
 
     #[test]
-    fn repeated_merge_picks_up_incoming_changes() {
-        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 100)]));
-        let mut other = Topology::single_node(JoiningNode::example("b", 2, vec![SlotRange::new(101, 200)]));
-        assert!(other.apply(2, &TopologyChange::AddNode(JoiningNode::example("c", 3, vec![]))).is_ok());
-        assert!(topology.apply(2, &TopologyChange::MergeIn(Box::new(other.clone()))).is_ok());
-        assert!(
-            topology
-                .apply(
-                    3,
-                    &TopologyChange::AddWitness {
-                        shard_id: ShardId::new(20),
-                        node_id: ("a".to_owned()).into(),
-                        member_id: MemberId(99)
-                    }
-                )
-                .is_ok()
-        );
-        assert!(topology.includes(&other), "a witness added here does not outdate the copy");
-        assert!(
-            other
-                .apply(
-                    3,
-                    &TopologyChange::AddReplica {
-                        node_id: ("c".to_owned()).into(),
-                        primary_id: ("b".to_owned()).into(),
-                        member_id: MemberId(77)
-                    }
-                )
-                .is_ok()
-        );
-        assert!(
-            other
-                .apply(
-                    4,
-                    &TopologyChange::DelSlots {
-                        shard_id: ShardId::new(20),
-                        slots: vec![SlotRange::new(150, 200)]
-                    }
-                )
-                .is_ok()
-        );
-        assert!(!topology.includes(&other));
-        assert!(topology.apply(4, &TopologyChange::MergeIn(Box::new(other.clone()))).is_ok());
-        assert!(topology.includes(&other));
-        assert_eq!(topology.shards.keys().copied().collect::<Vec<_>>(), [10, 20].map(ShardId::new));
-        assert_eq!(topology.slot_ranges(ShardId::new(20)), [SlotRange::new(101, 149)]);
-        assert_eq!(topology.shards[&ShardId::new(20)].witnesses.len(), 1);
+    fn merge_adds_nodes_and_slots_once() {
+        let mut source = single("a", 1, &[SlotRange::new(0, 9)]);
+        let mut target = single("b", 2, &[SlotRange::new(10, 19)]);
+        source.version = 50;
+        let request = merge(7, &mut source, &mut target);
+        assert_eq!(target.slot_ranges(ShardId::new(10)), [SlotRange::new(0, 9)]);
+        assert!(target.nodes["a"].meta_member_id.succeeds(source.nodes["a"].meta_member_id));
+        assert!(target.version > source.version, "config epochs must not decrease");
+        target.slot_owners.fill(None);
+        assert_eq!(apply(&mut target, TopologyChange::ForgetNode("a".into())), Ok(()));
+        assert_eq!(apply(&mut target, request), Err(TopologyError::ChangedDuringMerge));
+        assert_eq!(target.nodes.len(), 1, "a delayed request must not add the node again");
     }
 
     #[test]
-    fn topology_is_frozen_after_committing_to_join() {
-        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 100)]));
-        let join =
-            TopologyChange::JoinCluster { target: JoinTarget::default(), checksum: topology.checksum() };
-        assert!(
-            topology
-                .apply(
-                    2,
-                    &TopologyChange::AddSlots {
-                        shard_id: ShardId::new(10),
-                        slots: vec![SlotRange::new(101, 101)]
-                    }
-                )
-                .is_ok()
-        );
-        assert!(topology.apply(3, &join).is_err_and(|error| error.to_string().starts_with("TRYAGAIN ")));
-        assert!(
-            topology
-                .apply(
-                    4,
-                    &TopologyChange::JoinCluster {
-                        target: JoinTarget::default(),
-                        checksum: topology.checksum()
-                    }
-                )
-                .is_ok()
-        );
-        assert!(
-            topology
-                .apply(
-                    5,
-                    &TopologyChange::AddSlots {
-                        shard_id: ShardId::new(10),
-                        slots: vec![SlotRange::new(102, 102)]
-                    }
-                )
-                .is_err()
-        );
-        assert!(
-            topology
-                .apply(
-                    6,
-                    &TopologyChange::SetPrimary {
-                        shard_id: ShardId::new(10),
-                        member_id: MemberId(100),
-                        term: Term(3)
-                    }
-                )
-                .is_ok()
-        );
+    fn cluster_commits_to_one_merge_toward_a_higher_rank() {
+        let (low, mut middle, high) = (single("a", 1, &[]), single("b", 2, &[]), single("c", 3, &[]));
+        assert_eq!(apply(&mut middle, join(1, &low)), Err(TopologyError::ChangedDuringMerge));
+        assert_eq!(apply(&mut middle, join(2, &high)), Ok(()));
+        let merging = Err(TopologyError::Merging("c".into()));
+        assert_eq!(apply(&mut middle, join(3, &single("d", 4, &[]))), merging);
+        assert!(apply(&mut middle, TopologyChange::AbortMerge(MergeId(1))).is_err());
+        assert_eq!(apply(&mut middle, TopologyChange::Noop), merging);
+        assert_eq!(apply(&mut middle, TopologyChange::ForgetNode("c".into())), Ok(()));
+        assert_eq!(middle.merging_into, None);
     }
 
-    /// A key-by-key import back to the previous owner is started and then aborted.
     #[test]
-    fn merge_updates_migrated_slots_after_aborted_import() {
-        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 100)]));
-        let mut other = Topology::single_node(JoiningNode::example("b", 2, vec![SlotRange::new(101, 200)]));
-        let name = |name: &str| NodeId::from(name);
-        assert!(other.apply(2, &TopologyChange::AddNode(JoiningNode::example("c", 3, vec![]))).is_ok());
-        assert!(
-            other
-                .apply(
-                    3,
-                    &TopologyChange::SetSlot {
-                        slot: 150,
-                        node_id: name("c"),
-                        state: SlotState::Owner(name("c"))
-                    }
-                )
-                .is_ok()
-        );
-        assert!(topology.apply(2, &TopologyChange::MergeIn(Box::new(other.clone()))).is_ok());
-        assert!(topology.includes(&other) && topology.can_trim_slot(150, ShardId::new(20)));
-        assert!(
-            other
-                .apply(
-                    4,
-                    &TopologyChange::SetSlot {
-                        slot: 150,
-                        node_id: name("b"),
-                        state: SlotState::Importing(name("c"))
-                    }
-                )
-                .is_ok()
-        );
-        assert!(
-            other
-                .apply(
-                    5,
-                    &TopologyChange::SetSlot { slot: 150, node_id: name("b"), state: SlotState::Stable }
-                )
-                .is_ok()
-        );
-        assert!(!topology.includes(&other));
-        assert!(topology.apply(3, &TopologyChange::MergeIn(Box::new(other.clone()))).is_ok());
-        assert!(topology.includes(&other) && !topology.can_trim_slot(150, ShardId::new(20)));
+    fn rejected_merge_stays_rejected() {
+        let slot = [SlotRange::new(5, 5)];
+        let (mut source, mut target) = (single("a", 1, &slot), single("b", 2, &slot));
+        assert_eq!(source.check_merge(&target), Err(TopologyError::SlotInBothClusters(5)));
+        let request = merge(7, &mut source, &mut target);
+        target.slot_owners.fill(None);
+        assert_eq!(apply(&mut target, request), Err(TopologyError::ChangedDuringMerge));
+        assert_eq!((target.nodes.len(), &target.decided_merges[..]), (1, &[MergeId(7)][..]));
+    }
+
+    #[test]
+    fn reset_node_replaces_its_old_entry() {
+        let mut target = single("b", 2, &[]);
+        merge(1, &mut single("a", 1, &[SlotRange::new(0, 9)]), &mut target);
+        merge(2, &mut single("a", 5, &[SlotRange::new(9, 9)]), &mut target);
+        assert_eq!(target.shards.keys().copied().collect::<Vec<_>>(), [20, 50].map(ShardId::new));
+        assert_eq!((target.owner_of(0), target.owner_of(9)), (None, Some(ShardId::new(50))));
+        assert!(target.forgotten.is_empty());
     }
 }

@@ -13,10 +13,11 @@ mod slots;
 #[cfg(test)]
 mod tests;
 
-use crate::ids::{MemberId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
+use crate::ids::{MemberId, MergeId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
 pub use failure_domain::{FailureDomain, FailureRisk};
+use merge::{NodeSecret, PendingMerge};
 use serde::{Deserialize, Serialize};
 use slot_migration::SlotMigration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +41,12 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
+    /// Replaces this address. The host stays if the node proposed `new` before it had learned its host.
+    fn update(&mut self, new: &NodeAddress) {
+        let host = if new.host.is_empty() { &self.host } else { &new.host };
+        *self = NodeAddress { host: host.clone(), ..new.clone() };
+    }
+
     /// Returns the TLS or the plaintext client port, falling back to the other if that one is disabled.
     pub fn port_for(&self, tls: bool) -> u16 {
         let (preferred, other) = if tls { (self.tls_port, self.port) } else { (self.port, self.tls_port) };
@@ -67,6 +74,8 @@ pub struct ClusterNode {
     pub last_proposal_seq: u64,
     /// The newest protocol version that the node has reported.
     pub protocol_version: ProtocolVersion,
+    #[serde(default)]
+    pub secret: NodeSecret,
 }
 
 /// A primary and its replicas. Each shard is one Raft group whose group ID is the shard ID.
@@ -120,7 +129,10 @@ pub struct Topology {
     /// Recently forgotten nodes, oldest first.
     pub forgotten: Vec<NodeId>,
     /// Set once this cluster has committed to merging into another one. The topology is then frozen.
-    pub merging_into: Option<JoinTarget>,
+    pub merging_into: Option<PendingMerge>,
+    /// The merges of other clusters into this one that were recently accepted or rejected, oldest first.
+    #[serde(default)]
+    pub decided_merges: Vec<MergeId>,
 }
 
 impl Default for Topology {
@@ -134,24 +146,12 @@ impl Default for Topology {
             migrations: Vec::new(),
             forgotten: Vec::new(),
             merging_into: None,
+            decided_merges: Vec::new(),
         }
     }
 }
 
-/// The secret and a contact node of a cluster that this node is about to join.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinTarget {
-    /// The shared secret of that cluster.
-    pub cluster_secret: String,
-    /// ID of the contact node.
-    pub node_id: NodeId,
-    /// Host of the contact node.
-    pub host: String,
-    /// Cluster port of the contact node.
-    pub cluster_port: u16,
-}
-
-/// The state that the only node of a cluster contributes when it joins another cluster.
+/// A new node and its shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoiningNode {
     pub node_id: NodeId,
@@ -174,6 +174,13 @@ impl Topology {
         let mut topology = Topology::default();
         topology.apply(1, &TopologyChange::AddNode(joining)).expect("an empty topology accepts any node");
         topology
+    }
+
+    /// Records the secret of a node in the topology with which it starts.
+    pub fn set_secret(&mut self, node_id: &NodeId, secret: NodeSecret) {
+        if let Some(node) = self.nodes.get_mut(node_id) {
+            node.secret = secret;
+        }
     }
 
     // ---- queries ----
@@ -281,11 +288,16 @@ impl Topology {
     /// Returns the error for the client if the change is rejected. The version advances even then, but the
     /// change has no effect.
     pub fn apply(&mut self, version: u64, change: &TopologyChange) -> Result<(), TopologyError> {
-        let result = if self.merging_into.is_some() && !is_allowed_while_merging(change) {
-            // The target cluster has already copied this topology and would miss the change.
-            Err(TopologyError::Merging)
-        } else {
-            self.apply_change(version, change)
+        let version = match change {
+            // The config epochs of the incoming shards must not decrease.
+            TopologyChange::MergeIn(incoming) => version.max(incoming.version.saturating_add(1)),
+            _ => version,
+        };
+        let result = match &self.merging_into {
+            Some(merge) if !is_allowed_while_merging(change) => {
+                self.apply_while_merging(merge.clone(), change)
+            }
+            _ => self.apply_change(version, change),
         };
         if !self.migrations.is_empty() {
             self.reconcile_migrations();
@@ -294,13 +306,27 @@ impl Topology {
         result
     }
 
+    /// Rejects a change, because the other cluster would miss it. Forgetting the contact node is the
+    /// operator's way to give up a merge whose decision will never arrive.
+    fn apply_while_merging(
+        &mut self,
+        merge: PendingMerge,
+        change: &TopologyChange,
+    ) -> Result<(), TopologyError> {
+        if !matches!(change, TopologyChange::ForgetNode(node_id) if *node_id == merge.contact.node_id) {
+            return Err(TopologyError::Merging(merge.contact.node_id));
+        }
+        self.abort_merge(merge.id)
+    }
+
     fn apply_change(&mut self, version: u64, change: &TopologyChange) -> Result<(), TopologyError> {
         match change {
             TopologyChange::Noop => Ok(()),
             TopologyChange::Batch(changes) => self.apply_batch(version, changes),
             TopologyChange::AddNode(joining) => self.add_node(version, joining),
+            TopologyChange::JoinCluster { merge, target_rank } => self.join_cluster(merge, *target_rank),
             TopologyChange::MergeIn(incoming) => self.merge_in(version, incoming),
-            TopologyChange::JoinCluster { target, checksum } => self.join_cluster(target, *checksum),
+            TopologyChange::AbortMerge(id) => self.abort_merge(*id),
             TopologyChange::ForgetNode(node_id) => self.forget_node(node_id),
             TopologyChange::AddSlots { shard_id, slots } => self.add_slots(*shard_id, slots, &[]),
             TopologyChange::DelSlots { shard_id, slots } => self.del_slots(*shard_id, slots),
@@ -338,8 +364,7 @@ impl Topology {
                 self.node_mut(node_id).map(|node| node.failed = *failed)
             }
             TopologyChange::SetAddress { node_id, address } => {
-                self.node_mut(node_id)?.address = address.clone();
-                Ok(())
+                self.node_mut(node_id).map(|node| node.address.update(address))
             }
             TopologyChange::SetNoFailover { node_id, no_failover } => {
                 self.node_mut(node_id).map(|node| node.no_failover = *no_failover)
@@ -421,6 +446,7 @@ impl Topology {
             joined_version: version,
             last_proposal_seq: 0,
             protocol_version: joining.protocol_version,
+            secret: NodeSecret::default(),
         };
         self.nodes.insert(node_id.clone(), node);
         let members = BTreeMap::from([(*member_id, node_id.clone())]);
@@ -543,9 +569,7 @@ impl Topology {
 fn is_allowed_while_merging(change: &TopologyChange) -> bool {
     matches!(
         change,
-        TopologyChange::JoinCluster { .. }
-            | TopologyChange::SetPrimary { .. }
-            | TopologyChange::SetFailed { .. }
+        TopologyChange::AbortMerge(_) | TopologyChange::SetPrimary { .. } | TopologyChange::SetFailed { .. }
     )
 }
 

@@ -121,7 +121,6 @@ fn changes_and_topologies_round_trip() {
     ] {
         assert_eq!(TopologyChange::decode(wrong), None, "{wrong}");
     }
-    // A client can supply this text through `CLUSTER INVITE`.
     for (field, value) in [
         ("migrating", r#"{"SLOT":"a"}"#),
         (

@@ -1,7 +1,6 @@
 //! The main thread's view of the cluster: the topology, this node's role in its shard, pending apply tasks
 //! and proposals, and the queue of requests for the Raft thread.
 
-mod meet;
 mod proposals;
 mod replica_migration;
 mod routing_cache;
@@ -10,13 +9,12 @@ mod slot_trim;
 mod snapshot;
 pub(super) mod transactions;
 
-use crate::client_id::ClientId;
+use crate::server::cluster::mode_switch::PendingReset;
 use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::{NodeAddress, Topology, TopologyChange};
 use aikv_sys::util::rng::Rng;
-use meet::MeetState;
 use proposals::PendingProposals;
 use replica_migration::ReplicaMigrationState;
 use routing_cache::RoutingCache;
@@ -34,7 +32,7 @@ pub struct ClusterState {
     pub shard: ShardState,
     pub proposals: PendingProposals,
     pub(crate) transactions: Transactions,
-    pub meet: MeetState,
+    pub(super) pending_reset: Option<PendingReset>,
     pub snapshots: SnapshotState,
     pub replica_migration: ReplicaMigrationState,
     /// Status published by the Raft thread.
@@ -45,7 +43,6 @@ pub struct ClusterState {
     pub(crate) stats: super::health::RaftStats,
     pub(super) wal_fsyncs: super::wal_fsync::WalFsyncs,
     my_id: NodeId,
-    cluster_secret: String,
     topology: Arc<Topology>,
     /// `None` after the cluster has forgotten this node.
     shard_id: Option<ShardId>,
@@ -71,7 +68,7 @@ impl ClusterState {
             shard: ShardState::new(member_id),
             proposals: PendingProposals::default(),
             transactions: Transactions::default(),
-            meet: MeetState::default(),
+            pending_reset: None,
             snapshots: SnapshotState::default(),
             replica_migration: ReplicaMigrationState::default(),
             raft_status: Arc::default(),
@@ -79,7 +76,6 @@ impl ClusterState {
             stats: Default::default(),
             wal_fsyncs: Default::default(),
             my_id: identity.node_id.clone(),
-            cluster_secret: identity.cluster_secret.clone(),
             shard_id: topology.nodes.get(&identity.node_id).map(|node| node.shard_id),
             topology: Arc::new(topology),
             trim: SlotTrim::default(),
@@ -93,15 +89,6 @@ impl ClusterState {
     #[inline]
     pub(crate) fn my_id(&self) -> &NodeId {
         &self.my_id
-    }
-
-    /// Returns the shared secret that authenticates node-to-node connections.
-    pub fn cluster_secret(&self) -> &str {
-        &self.cluster_secret
-    }
-
-    pub(super) fn set_cluster_secret(&mut self, secret: &str) {
-        secret.clone_into(&mut self.cluster_secret);
     }
 
     /// Returns the directory that holds this node's WAL and Raft snapshots.
@@ -214,11 +201,6 @@ impl ClusterState {
         }
     }
 
-    /// Returns this cluster's topology in the form that another cluster needs for a merge.
-    pub(super) fn topology_for_merge(&mut self) -> Topology {
-        self.topology.with_new_meta_ids(&mut self.rng)
-    }
-
     // ---- slots ----
 
     /// Returns true if this node is the primary for `slot` and the slot is not `MIGRATING`. This is the
@@ -228,9 +210,14 @@ impl ClusterState {
         self.routing.is_slot_stable(slot) && self.is_primary()
     }
 
+    /// Returns true if this shard owns `slot`. A forgotten node has no shard, and so owns nothing.
+    pub(crate) fn owns_slot(&self, slot: u16) -> bool {
+        self.shard_id.is_some() && self.topology.owner_of(slot) == self.shard_id
+    }
+
     /// Returns true if this shard owns `slot` or is `IMPORTING` it key by key.
     pub(crate) fn owns_or_imports(&self, slot: u16) -> bool {
-        self.topology.owner_of(slot) == self.shard_id || self.is_importing(slot)
+        self.owns_slot(slot) || self.is_importing(slot)
     }
 
     /// Returns true if this shard is `IMPORTING` the slot key by key.
@@ -385,11 +372,5 @@ impl ClusterState {
         let proposal_id = self.proposals.next_id();
         self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
         proposal_id
-    }
-
-    /// Removes the requests that are complete and returns their clients. See
-    /// [`PendingProposals::take_completed`].
-    pub(super) fn take_completed(&mut self, proposal_id: Option<ProposalId>) -> Vec<ClientId> {
-        self.proposals.take_completed(proposal_id, &self.topology)
     }
 }

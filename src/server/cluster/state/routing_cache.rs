@@ -40,7 +40,8 @@ impl RoutingCache {
 
     /// Recomputes everything that derives from the topology.
     pub(super) fn rebuild(&mut self, topology: &Topology, shard_id: Option<ShardId>) {
-        self.stable_slots = topology.slot_owners.iter().map(|owner| *owner == shard_id).collect();
+        self.stable_slots =
+            topology.slot_owners.iter().map(|owner| owner.is_some() && *owner == shard_id).collect();
         topology.migrating.keys().for_each(|slot| self.stable_slots[usize::from(*slot)] = false);
         self.has_full_coverage =
             topology.failed_slot_count() == 0 && topology.slot_owners.iter().all(Option::is_some);

@@ -9,7 +9,6 @@ use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::config::PrimaryAddress;
 use crate::server::ServerCtx;
-use crate::server::environment::NetOp;
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverWait};
 use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
@@ -165,7 +164,18 @@ pub(super) fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 // ---- nodes ----
 
+/// Returns Redis' error for a subcommand with too many arguments.
+fn unknown_arguments(ctx: &ServerCtx<'_>) -> CmdError {
+    let name = string_arg(ctx, 1);
+    CmdError::text(format!(
+        "ERR unknown subcommand or wrong number of arguments for '{name}'. Try CLUSTER HELP."
+    ))
+}
+
 pub(super) fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if ctx.args.len() > 5 {
+        return Err(unknown_arguments(ctx));
+    }
     let host = string_arg(ctx, 2);
     let port =
         num::parse_i64(ctx.args.get(3)).and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
@@ -173,14 +183,16 @@ pub(super) fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
         Some(arg) => num::parse_i64(arg).and_then(|port| u16::try_from(port).ok()),
         None => Some(0),
     };
-    let (Some(port), Some(_)) = (port, cluster_port) else {
+    let Some(port) = port else {
         return Err(CmdError::text(format!("ERR Invalid base port specified: {}", string_arg(ctx, 3))));
     };
+    if cluster_port.is_none() {
+        return Err(CmdError::text(format!("ERR Invalid bus port specified: {}", string_arg(ctx, 4))));
+    }
     if host.parse::<std::net::IpAddr>().is_err() {
         return Err(CmdError::text(format!("ERR Invalid node address specified: {host}:{port}")));
     }
-    ensure_cluster_mode(ctx)?;
-    ctx.server.start_meet(ctx.client, PrimaryAddress { host, port });
+    ctx.server.start_meet(ctx.client, PrimaryAddress { host, port }).map_err(CmdError::text)?;
     Ok(Outcome::Done)
 }
 
@@ -255,21 +267,22 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub(super) fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let cluster = cluster_state(ctx)?;
+    cluster_state(ctx)?;
+    if ctx.args.len() > 3 {
+        return Err(unknown_arguments(ctx));
+    }
     let mode = match ctx.args.try_get(2) {
         None => ResetMode::Soft,
         Some(arg) if is_keyword(arg, "soft") => ResetMode::Soft,
         Some(arg) if is_keyword(arg, "hard") => ResetMode::Hard,
         Some(_) => return Err(error::SYNTAX),
     };
-    if cluster.topology().is_primary(cluster.my_id()) && !ctx.server.keyspace.db(0).is_empty() {
-        return Err(CmdError::new("ERR CLUSTER RESET can't be called with master nodes containing keys"));
-    }
+    ctx.server.check_can_reset().map_err(CmdError::new)?;
     if ctx.server.unit.deny_blocking {
         return Err(CmdError::new("ERR CLUSTER RESET is not allowed inside a transaction"));
     }
     let proposal_id = ctx.server.cluster.as_mut().ok_or(DISABLED)?.proposals.add(ctx.client.id);
-    ctx.server.env.request(NetOp::LeaveCluster { mode, proposal_id });
+    ctx.server.begin_reset(mode, proposal_id);
     ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
 }
@@ -306,10 +319,14 @@ pub(super) fn bump_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// CLUSTER INVITE: the receiving side of the `CLUSTER MEET` handshake (see `server::cluster::meet`).
 pub(super) fn invite(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ensure_cluster_mode(ctx)?;
-    let args = [2, 3, 4].map(|index| string_arg(ctx, index));
-    let topology = (ctx.args.len() > 5).then(|| string_arg(ctx, 5));
-    let response = ctx.server.handle_meet_request(ctx.client, &args, topology).map_err(CmdError::text)?;
-    ctx.client.reply.simple(&response);
+    let args: Vec<String> = (2..ctx.args.len()).map(|index| string_arg(ctx, index)).collect();
+    let is_step = |name: &str| is_keyword(args[0].as_bytes(), name);
+    let reply = match &args[1..] {
+        [] if is_step("challenge") => Ok(ctx.server.invite_challenge(ctx.client)),
+        [nonce, proofs] if is_step("prove") => ctx.server.invite_prove(ctx.client, nonce, proofs),
+        [nonce, sealed] if is_step("request") => ctx.server.invite_request(ctx.client, nonce, sealed),
+        _ => return Err(error::SYNTAX),
+    };
+    ctx.client.reply.simple(&reply.map_err(CmdError::new)?);
     Ok(Outcome::Done)
 }

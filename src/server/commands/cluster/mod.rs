@@ -1,7 +1,7 @@
 //! The CLUSTER command, plus ASKING, READONLY and READWRITE. Outside cluster mode these commands return an
 //! error, which clients use to detect the mode. As in Redis, even CLUSTER HELP returns that error. The
-//! exceptions are CLUSTER MEET, INVITE, ADDSLOTS and ADDSLOTSRANGE, which switch an empty standalone server
-//! to cluster mode.
+//! exceptions are CLUSTER MEET, INVITE, ADDSLOTS and ADDSLOTSRANGE, which can switch an empty standalone
+//! server to cluster mode.
 //!
 //! - `info`: subcommands that report the cluster's state.
 //! - `admin`: subcommands that change the topology.
@@ -260,9 +260,13 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "cluster|invite",
-            arity: -5,
-            flags: TOPOLOGY_WRITE.with(Flags::SENSITIVE),
-            usage: "node key nodes [map]",
+            arity: -3,
+            flags: TOPOLOGY_WRITE
+                .with(Flags::SENSITIVE)
+                .with(Flags::NO_AUTH)
+                .with(Flags::NOSCRIPT)
+                .with(Flags::NO_MULTI),
+            usage: "<CHALLENGE | PROVE nonce proofs | REQUEST nonce request>",
             summary: "Internal command that nodes send to each other during CLUSTER MEET.",
             ..CLUSTER
         },

@@ -80,7 +80,7 @@ pub(super) fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn collect_rows(ctx: &ServerCtx<'_>, first: u16, last: u16) -> Vec<SlotRow> {
     let Some(cluster) = &ctx.server.cluster else { return Vec::new() };
     let (db, usage) = (ctx.server.keyspace.db(0), &ctx.server.stats.slots);
-    let owned = (first..=last).filter(|slot| cluster.topology().owner_of(*slot) == cluster.shard_id());
+    let owned = (first..=last).filter(|slot| cluster.owns_slot(*slot));
     owned.map(|slot| SlotRow { slot, key_count: db.slot_len(slot) as u64, usage: usage.get(slot) }).collect()
 }
 

@@ -1,0 +1,142 @@
+//! Finds nodes whose address has changed. The topology normally has each node's address, but any subset of
+//! the nodes may restart elsewhere, and then the metadata group may be unable to record the change.
+//!
+//! When a node is observed at another address, a probe checks that the node responds there and not at its
+//! recorded address. This node then dials the new address and reports it to the moved node, which proposes
+//! the topology change. Until that is applied, it also reports the address to all other nodes, which verify
+//! it in the same way. Any connected graph of nodes thus becomes fully connected.
+
+use crate::ids::NodeId;
+use crate::message::ClusterMessage;
+use crate::topology::Topology;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// Interval between comparisons of the observed addresses with the topology.
+const RECONCILE_INTERVAL_US: u64 = 1_000_000;
+/// Delay before a probe is repeated. If the node responded at its recorded address, [`PROBE_BACKOFF_US`] is
+/// added to the delay.
+const PROBE_RETRY_INTERVAL_US: u64 = 5_000_000;
+const PROBE_BACKOFF_US: u64 = 60_000_000;
+
+/// Node addresses learned from sources other than the topology.
+#[derive(Default)]
+pub struct AddressBook {
+    /// The latest address of each node according to node handshakes, `CLUSTER MEET` and probes.
+    observed: BTreeMap<NodeId, SocketAddr>,
+    /// Addresses that other nodes have reported since the last reconciliation.
+    reported: Vec<(NodeId, SocketAddr)>,
+    /// Recent probes, each with the time at which it may be repeated.
+    probes: BTreeMap<AddressChange, u64>,
+    /// Nodes that a probe confirmed as moved.
+    moved: BTreeMap<NodeId, AddressChange>,
+    reconcile_at_us: u64,
+}
+
+/// A node was observed at an address other than the one in the topology.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AddressChange {
+    pub node_id: NodeId,
+    pub recorded: SocketAddr,
+    pub observed: SocketAddr,
+}
+
+/// The address at which a node answered a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeResult {
+    AtRecorded,
+    /// The node answered only at the observed address.
+    AtObserved,
+}
+
+/// The work that a reconciliation produced.
+#[derive(Default)]
+pub struct AddressWork {
+    /// Changes to verify. Report each answer to [`AddressBook::on_probe_result`].
+    pub probes: Vec<AddressChange>,
+    pub messages: Vec<(NodeId, ClusterMessage)>,
+}
+
+/// Returns a node's address in the topology, unless its host is not an IP address.
+fn recorded_address(topology: &Topology, node_id: &NodeId) -> Option<SocketAddr> {
+    let contact = topology.contact(node_id)?;
+    Some(SocketAddr::new(contact.host.parse().ok()?, contact.cluster_port))
+}
+
+impl AddressBook {
+    /// Returns a node's address according to a confirmed move or else the topology.
+    pub fn known_address(&self, topology: &Topology, node_id: &NodeId) -> Option<SocketAddr> {
+        let recorded = recorded_address(topology, node_id)?;
+        let moved = self.moved.get(node_id).filter(|moved| moved.recorded == recorded);
+        Some(moved.map_or(recorded, |moved| moved.observed))
+    }
+
+    /// Returns the address at which a node was last observed, which may be unverified.
+    pub fn observed_address(&self, node_id: &NodeId) -> Option<SocketAddr> {
+        self.observed.get(node_id).copied()
+    }
+
+    /// Records an address at which a node may be listening.
+    pub fn observe(&mut self, node_id: NodeId, address: SocketAddr) {
+        if self.observed.insert(node_id, address) != Some(address) {
+            self.reconcile_at_us = 0;
+        }
+    }
+
+    /// Handles [`ClusterMessage::MovedNodes`].
+    pub fn on_report(&mut self, addresses: Vec<(NodeId, SocketAddr)>) {
+        let is_new = |(node_id, address): &(NodeId, SocketAddr)| self.observed.get(node_id) != Some(address);
+        self.reported.extend(addresses.into_iter().filter(is_new));
+    }
+
+    /// Compares the learned addresses with the topology, at most once per [`RECONCILE_INTERVAL_US`] unless
+    /// there is news.
+    pub fn reconcile(&mut self, topology: &Topology, my_id: &NodeId, now_us: u64) -> AddressWork {
+        let mut work = AddressWork::default();
+        if now_us < self.reconcile_at_us {
+            return work;
+        }
+        self.reconcile_at_us = now_us + RECONCILE_INTERVAL_US;
+        self.probes.retain(|_, retry_at_us| now_us < *retry_at_us);
+        self.moved.retain(|node_id, moved| {
+            recorded_address(topology, node_id) == Some(moved.recorded)
+                && self.observed.get(node_id) != Some(&moved.recorded)
+        });
+        let candidates = self.observed.clone().into_iter().chain(std::mem::take(&mut self.reported));
+        for (node_id, observed) in candidates.filter(|(node_id, _)| node_id != my_id) {
+            let Some(recorded) = recorded_address(topology, &node_id) else { continue };
+            let change = AddressChange { node_id, recorded, observed };
+            if recorded != observed && !self.probes.contains_key(&change) {
+                self.probes.insert(change.clone(), now_us + PROBE_RETRY_INTERVAL_US);
+                work.probes.push(change);
+            }
+        }
+        let moves: Vec<_> =
+            self.moved.values().map(|moved| (moved.node_id.clone(), moved.observed)).collect();
+        for (node_id, address) in &moves {
+            let host = address.ip().to_canonical().to_string();
+            work.messages.push((node_id.clone(), ClusterMessage::ObservedAddress(host)));
+        }
+        for node_id in topology.nodes.keys().filter(|node_id| *node_id != my_id && !moves.is_empty()) {
+            work.messages.push((node_id.clone(), ClusterMessage::MovedNodes(moves.clone())));
+        }
+        work
+    }
+
+    /// Handles the answer to a probe. Returns true if it confirms a move that was not known.
+    pub fn on_probe_result(&mut self, change: &AddressChange, result: ProbeResult) -> bool {
+        if result == ProbeResult::AtRecorded {
+            self.moved.remove(&change.node_id);
+            if let Some(retry_at_us) = self.probes.get_mut(change) {
+                *retry_at_us += PROBE_BACKOFF_US;
+            }
+            return false;
+        }
+        self.observed.insert(change.node_id.clone(), change.observed);
+        let is_new = self.moved.insert(change.node_id.clone(), change.clone()).as_ref() != Some(change);
+        if is_new {
+            self.reconcile_at_us = 0;
+        }
+        is_new
+    }
+}

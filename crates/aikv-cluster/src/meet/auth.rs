@@ -1,0 +1,276 @@
+//! Authenticates and encrypts one `CLUSTER MEET` request. Each server has a list of [`Credential`]s, and the
+//! two must have one in common. The exchange uses one connection to the client port:
+//!
+//! ```text
+//! CLUSTER INVITE CHALLENGE                   -> <protocol versions> <challenge>
+//! CLUSTER INVITE PROVE <nonce> <proof>,...   -> <proof>
+//! CLUSTER INVITE REQUEST <nonce> <request>   -> <response>
+//! ```
+//!
+//! A proof is an HMAC of the challenge and the nonce. The initiator proves first, so that a stranger gets
+//! nothing that depends on a password by connecting to a server. The request and the response contain node
+//! secrets. They are encrypted, so that a listener learns nothing by relaying the exchange to a real node.
+
+use super::{MeetError, MeetRequest, MeetResponse};
+use crate::version::{check_greeting, greeting};
+use aikv_sys::util::digest::{hex, hmac_sha256_hex};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use subtle::ConstantTimeEq;
+
+/// Maximum number of credentials that a server offers or accepts in one proof.
+const MAX_CREDENTIALS: usize = 64;
+/// Maximum length of a reply before the other server has authenticated.
+const MAX_UNAUTHENTICATED_REPLY_BYTES: u64 = 4096;
+/// Maximum length of an encrypted response, which contains a topology.
+const MAX_RESPONSE_BYTES: u64 = 64 << 20;
+/// Length of an HMAC-SHA256.
+const TAG_BYTES: usize = 32;
+
+/// The error reply to an initiator that has no credential in common with this server.
+pub const NO_COMMON_CREDENTIAL: &str = "WRONGPASS the two servers have no administrator password in common; \
+    set the same requirepass or masterauth on both";
+
+/// Compares two authentication tags in constant time.
+pub fn tags_match(left: &str, right: &str) -> bool {
+    left.as_bytes().ct_eq(right.as_bytes()).into()
+}
+
+/// A secret whose knowledge allows a server to form a cluster with this one.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Credential(String);
+
+impl Credential {
+    pub fn new(secret: String) -> Credential {
+        Credential(secret)
+    }
+}
+
+/// The key of one exchange.
+#[derive(PartialEq, Eq)]
+struct SessionKey(String);
+
+impl SessionKey {
+    fn derive_all(credentials: &[Credential], challenge: &str, nonce: &str) -> Vec<SessionKey> {
+        let text = format!("meet {challenge} {nonce}");
+        let derive = |credential: &Credential| hmac_sha256_hex(credential.0.as_bytes(), text.as_bytes());
+        credentials.iter().take(MAX_CREDENTIALS).map(derive).map(SessionKey).collect()
+    }
+
+    fn tag(&self, purpose: &str, data: &[u8]) -> String {
+        hmac_sha256_hex(self.0.as_bytes(), &[purpose.as_bytes(), b" ", data].concat())
+    }
+
+    /// Encrypts a message with the SIV construction (Rogaway and Shrimpton, 2006): the tag of the plaintext
+    /// is also the IV of a counter mode. HMAC-SHA256 is the pseudorandom function for both.
+    fn seal(&self, purpose: &str, message: &impl Serialize) -> String {
+        let mut data = serde_json::to_vec(message).expect("all map keys are strings or integers");
+        let tag = self.tag(purpose, &data);
+        self.apply_keystream(&tag, &mut data);
+        tag + &hex(&data)
+    }
+
+    /// Reverses [`SessionKey::seal`]. Returns `None` if the text was sealed with another key or modified.
+    fn open<T: DeserializeOwned>(&self, purpose: &str, text: &str) -> Option<T> {
+        let (tag, data) = text.split_at_checked(2 * TAG_BYTES)?;
+        let mut data = from_hex(data)?;
+        self.apply_keystream(tag, &mut data);
+        tags_match(tag, &self.tag(purpose, &data)).then(|| serde_json::from_slice(&data).ok())?
+    }
+
+    fn apply_keystream(&self, iv: &str, data: &mut [u8]) {
+        for (counter, block) in data.chunks_mut(TAG_BYTES).enumerate() {
+            let stream = self.tag("stream", format!("{iv} {counter}").as_bytes());
+            let stream = from_hex(&stream).expect("a tag is hexadecimal");
+            block.iter_mut().zip(stream).for_each(|(byte, mask)| *byte ^= mask);
+        }
+    }
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let byte = |pair: &[u8]| Some((digit(pair.first()?)? * 16 + digit(pair.get(1)?)?) as u8);
+    text.as_bytes().chunks(2).map(byte).collect()
+}
+
+/// The initiator's side of one exchange. It does no I/O.
+#[derive(PartialEq, Eq)]
+pub struct Initiator {
+    credentials: Vec<Credential>,
+    nonce: String,
+    request: MeetRequest,
+    state: Awaiting,
+}
+
+impl std::fmt::Debug for Initiator {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Initiator").field("request", &self.request).finish_non_exhaustive()
+    }
+}
+
+#[derive(PartialEq, Eq)]
+enum Awaiting {
+    Challenge,
+    /// Holds one key for each credential.
+    Proof(Vec<SessionKey>),
+    Response(SessionKey),
+}
+
+/// The result of one reply.
+pub enum Progress {
+    /// Send [`Initiator::command`] again.
+    Continue,
+    Finished(MeetResponse),
+}
+
+impl Initiator {
+    /// `nonce` must be random and contain no spaces.
+    pub fn new(credentials: Vec<Credential>, nonce: String, request: MeetRequest) -> Initiator {
+        Initiator { credentials, nonce, request, state: Awaiting::Challenge }
+    }
+
+    /// Returns the command to send now.
+    pub fn command(&self) -> Vec<String> {
+        let args = match &self.state {
+            Awaiting::Challenge => vec!["CHALLENGE".to_owned()],
+            Awaiting::Proof(keys) => {
+                let proofs: Vec<String> = keys.iter().map(|key| key.tag("initiator", b"")).collect();
+                vec!["PROVE".to_owned(), self.nonce.clone(), proofs.join(",")]
+            }
+            Awaiting::Response(key) => {
+                vec!["REQUEST".to_owned(), self.nonce.clone(), key.seal("request", &self.request)]
+            }
+        };
+        ["CLUSTER".to_owned(), "INVITE".to_owned()].into_iter().chain(args).collect()
+    }
+
+    /// Returns how many bytes the caller may read for the next reply.
+    pub fn reply_limit(&self) -> u64 {
+        match self.state {
+            Awaiting::Response(_) => MAX_RESPONSE_BYTES,
+            _ => MAX_UNAUTHENTICATED_REPLY_BYTES,
+        }
+    }
+
+    /// Handles the reply to the last command: a simple string, or the text of an error reply.
+    ///
+    /// # Errors
+    /// Fails if the other server is incompatible, busy or cannot be authenticated.
+    pub fn on_reply(&mut self, reply: Result<&str, &str>) -> Result<Progress, MeetError> {
+        let reply = reply.map_err(|error| self.explain(error))?;
+        let forged = || MeetError::Rejected("the other server failed to authenticate".to_owned());
+        self.state = match &mut self.state {
+            Awaiting::Challenge => {
+                let (greeting, challenge) = reply.split_once(' ').unwrap_or((reply, ""));
+                check_greeting(greeting).map_err(|error| MeetError::rejected(&error))?;
+                let keys = SessionKey::derive_all(&self.credentials, challenge, &self.nonce);
+                Awaiting::Proof(keys)
+            }
+            Awaiting::Proof(keys) => {
+                let key = keys.drain(..).find(|key| tags_match(reply, &key.tag("responder", b"")));
+                Awaiting::Response(key.ok_or_else(forged)?)
+            }
+            Awaiting::Response(key) => {
+                return match key.open("response", reply).ok_or_else(forged)? {
+                    MeetResponse::Failed(error) => Err(error),
+                    response => Ok(Progress::Finished(response)),
+                };
+            }
+        };
+        Ok(Progress::Continue)
+    }
+
+    fn explain(&self, error: &str) -> MeetError {
+        match error.split_once(' ') {
+            Some(("LOADING" | "BUSY", _)) => MeetError::NotReady(error.to_owned()),
+            Some(("WRONGPASS", reason)) => MeetError::Rejected(reason.to_owned()),
+            Some(("ERR" | "NOAUTH", _)) if matches!(self.state, Awaiting::Challenge) => {
+                MeetError::Rejected(format!("the other server does not reply like an AiKv server: {error}"))
+            }
+            _ => MeetError::rejected(&error),
+        }
+    }
+}
+
+/// Returns the reply to `CLUSTER INVITE CHALLENGE`. `challenge` must differ for each connection.
+pub fn challenge_reply(challenge: &str) -> String {
+    format!("{} {challenge}", greeting())
+}
+
+/// The other server's side of an exchange. It keeps no state between commands.
+pub struct Responder(Vec<SessionKey>);
+
+/// Encrypts the response to one request.
+pub struct ResponseKey(SessionKey);
+
+impl Responder {
+    pub fn new(credentials: &[Credential], challenge: &str, nonce: &str) -> Responder {
+        Responder(SessionKey::derive_all(credentials, challenge, nonce))
+    }
+
+    /// Returns the reply to `CLUSTER INVITE PROVE`, or `None` if no proof is valid.
+    pub fn prove(&self, proofs: &str) -> Option<String> {
+        let is_proven = |key: &&SessionKey| {
+            let expected = key.tag("initiator", b"");
+            proofs.split(',').take(MAX_CREDENTIALS).any(|proof| tags_match(proof, &expected))
+        };
+        self.0.iter().find(is_proven).map(|key| key.tag("responder", b""))
+    }
+
+    /// Decrypts the argument of `CLUSTER INVITE REQUEST`. Returns `None` if no credential fits.
+    pub fn open(self, text: &str) -> Option<(MeetRequest, ResponseKey)> {
+        self.0.into_iter().find_map(|key| Some((key.open("request", text)?, ResponseKey(key))))
+    }
+}
+
+impl ResponseKey {
+    pub fn seal(&self, response: &MeetResponse) -> String {
+        self.0.seal("response", response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn credentials(secrets: &[&str]) -> Vec<Credential> {
+        secrets.iter().map(|secret| Credential::new((*secret).to_owned())).collect()
+    }
+
+    fn request() -> MeetRequest {
+        MeetRequest::Check { process_id: "confidential".to_owned(), is_node: true }
+    }
+
+    /// Returns an initiator that has received the challenge `c`.
+    fn challenged(secrets: &[&str]) -> Initiator {
+        let mut initiator = Initiator::new(credentials(secrets), "n".to_owned(), request());
+        assert!(initiator.on_reply(Ok(&challenge_reply("c"))).is_ok());
+        initiator
+    }
+
+    #[test]
+    fn one_common_credential_encrypts_the_exchange() {
+        let mut initiator = challenged(&["a", "b"]);
+        let responder = |challenge| Responder::new(&credentials(&["c", "b"]), challenge, "n");
+        let proof = responder("c").prove(&initiator.command()[4]).expect("a common credential");
+        assert!(initiator.on_reply(Ok(&proof)).is_ok());
+        let sealed = initiator.command().remove(4);
+        assert!(!sealed.contains(&hex(b"confidential")));
+        assert!(responder("other connection").open(&sealed).is_none(), "a replay must fail");
+        let flipped = if sealed.ends_with('0') { '1' } else { '0' };
+        assert!(responder("c").open(&format!("{}{flipped}", &sealed[..sealed.len() - 1])).is_none());
+        let (received, key) = responder("c").open(&sealed).expect("a valid request");
+        assert_eq!(received, request());
+        assert!(initiator.on_reply(Ok(&sealed)).is_err(), "a reflected request is no response");
+        let progress = initiator.on_reply(Ok(&key.seal(&MeetResponse::Myself)));
+        assert!(matches!(progress, Ok(Progress::Finished(MeetResponse::Myself))));
+    }
+
+    #[test]
+    fn stranger_gets_neither_a_proof_nor_the_request() {
+        let mut initiator = challenged(&["a"]);
+        let proofs = initiator.command().remove(4);
+        assert_eq!(Responder::new(&credentials(&["b"]), "c", "n").prove(&proofs), None);
+        assert!(initiator.on_reply(Ok(&proofs)).is_err(), "a reflected proof must fail");
+    }
+}

@@ -1,0 +1,150 @@
+//! The `CLUSTER MEET` protocol. The server that receives the command, the initiator, sends requests to the
+//! client port of the other server, because a standalone server has no cluster port yet.
+//!
+//! 1. [`MeetRequest::Check`] changes nothing. It finds the mistakes that an operator can make.
+//! 2. [`MeetRequest::Join`] exchanges topologies, and both sides evaluate [`Introduction::next_step`]. The
+//!    initiator repeats it until each node lists the other.
+//!
+//! The handshake only starts a merge. The two metadata groups decide it; see [`crate::topology::merge`].
+//! [`auth`] authenticates and encrypts each request.
+
+pub mod auth;
+
+use crate::ids::NodeId;
+use crate::topology::{Topology, TopologyError};
+use serde::{Deserialize, Serialize};
+
+/// A request from the initiator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MeetRequest {
+    Check {
+        /// Identifies the initiator's process, so that a server detects a MEET with itself.
+        process_id: String,
+        /// False for a standalone server.
+        is_node: bool,
+    },
+    /// A standalone receiver switches to cluster mode.
+    Join(Box<Introduction>),
+}
+
+/// The answer to a [`MeetRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MeetResponse {
+    /// The receiver is the initiator itself.
+    Myself,
+    /// The check has passed.
+    Ready {
+        /// False for a standalone server.
+        is_node: bool,
+        /// The value of `cluster-announce-ip`, which may be empty.
+        announced_host: String,
+        /// The port that the initiator must be able to reach. `None` if it has not been chosen yet.
+        cluster_port: Option<u16>,
+    },
+    Joining(Box<Introduction>),
+    Failed(MeetError),
+}
+
+/// The reason why a request did not succeed. The texts continue the sentence "CLUSTER MEET failed:".
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum MeetError {
+    /// The obstacle may go away, so the initiator retries until its deadline.
+    #[error("{0}")]
+    NotReady(String),
+    /// The connection to the client port failed.
+    #[error("{0}")]
+    Disconnected(String),
+    #[error("{0}")]
+    Rejected(String),
+}
+
+impl MeetError {
+    /// Converts the text of an error reply, with or without the code `ERR`.
+    pub fn rejected(error: &impl ToString) -> MeetError {
+        MeetError::Rejected(error.to_string().trim_start_matches("ERR ").to_owned())
+    }
+}
+
+/// A node's view of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Introduction {
+    pub node_id: NodeId,
+    pub topology: Topology,
+    /// The node is in contact with a leader of its metadata group.
+    pub has_quorum: bool,
+    /// The IP address at which the node sees the receiver.
+    pub receiver_host: String,
+}
+
+/// What a node does after it has received the other node's [`Introduction`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MeetStep {
+    /// Each node lists the other.
+    Done,
+    /// This node proposes that its cluster merge into the other one.
+    StartMerge,
+    /// A merge is in progress, or the other node must start one.
+    Wait,
+}
+
+impl Introduction {
+    /// Decides how this node continues a handshake with `other`.
+    ///
+    /// # Errors
+    /// Fails if the two clusters cannot merge.
+    pub fn next_step(&self, other: &Introduction) -> Result<MeetStep, MeetError> {
+        if self.lists(other) && other.lists(self) {
+            return Ok(MeetStep::Done);
+        }
+        let (mine, theirs) = (&self.topology, &other.topology);
+        if mine.shares_node_with(theirs) {
+            // These are two versions of one topology.
+            let is_forgotten = |id: &&NodeId| mine.forgotten.contains(id) || theirs.forgotten.contains(id);
+            let is_merging = mine.merging_into.is_some() || theirs.merging_into.is_some();
+            return match [&self.node_id, &other.node_id].into_iter().find(is_forgotten) {
+                Some(node_id) if !is_merging => {
+                    Err(MeetError::rejected(&TopologyError::NodeForgotten(node_id.clone())))
+                }
+                _ => Ok(MeetStep::Wait),
+            };
+        }
+        for side in [self, other] {
+            side.check_can_merge()?;
+        }
+        mine.check_merge(theirs).map_err(|error| MeetError::rejected(&error))?;
+        Ok(if mine.merge_rank() < theirs.merge_rank() { MeetStep::StartMerge } else { MeetStep::Wait })
+    }
+
+    /// Checks that this node's cluster can start a merge now.
+    ///
+    /// # Errors
+    /// Fails if the cluster has forgotten the node, is merging already or has no quorum.
+    pub fn check_can_merge(&self) -> Result<(), MeetError> {
+        let node_id = &self.node_id;
+        if !self.topology.nodes.contains_key(node_id) {
+            return Err(MeetError::rejected(&TopologyError::NodeForgotten(node_id.clone())));
+        }
+        if let Some(merge) = &self.topology.merging_into {
+            let contact = &merge.contact.node_id;
+            return Err(MeetError::NotReady(format!(
+                "node {node_id} is waiting to join the cluster of node {contact}; if that node is gone for \
+                 good, run CLUSTER FORGET {contact} on the waiting node"
+            )));
+        }
+        if !self.has_quorum {
+            return Err(MeetError::NotReady(format!(
+                "node {node_id} cannot reach a majority of its cluster; start the missing nodes, or run \
+                 CLUSTER RESET on it if it has left that cluster"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns true if this topology lists the other node, and the node has not been reset since.
+    fn lists(&self, other: &Introduction) -> bool {
+        self.topology.has_same_node(&other.topology, &other.node_id)
+    }
+}

@@ -1,0 +1,126 @@
+//! Finds out where and with which secret to dial a node. This is the I/O for [`AddressBook`]: DNS lookups and
+//! probes, each on a helper thread.
+
+use super::{CONTROL, RaftThread, RaftThreadMsg, blocking};
+use aikv_cluster::address_book::{AddressBook, AddressChange, ProbeResult};
+use aikv_cluster::ids::NodeId;
+use aikv_cluster::topology::merge::{NodeContact, NodeSecret};
+use aikv_sys::log;
+use aikv_sys::{background, interfaces};
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+
+/// Addresses and secrets of other nodes from sources other than the topology.
+#[derive(Default)]
+pub(super) struct Discovery {
+    pub addresses: AddressBook,
+    /// The secrets of the nodes that took part in a `CLUSTER MEET` with this one.
+    introduced: HashMap<NodeId, NodeSecret>,
+    dns_cache: HashMap<String, DnsEntry>,
+}
+
+#[derive(Default)]
+struct DnsEntry {
+    /// The result of the last successful lookup.
+    ip: Option<IpAddr>,
+    is_resolving: bool,
+}
+
+impl RaftThread {
+    /// Returns the secret that a node expects from those that dial it.
+    pub(super) fn secret_of(&self, node_id: &str) -> Option<String> {
+        let listed = self.multi_raft.topology().contact(node_id).map(|contact| contact.secret);
+        let secret = listed.or_else(|| self.discovery.introduced.get(node_id).cloned())?.value;
+        Some(if secret.is_empty() { self.identity.cluster_secret.clone() } else { secret })
+    }
+
+    /// Dials a node that took part in a `CLUSTER MEET`, instead of waiting for it to connect.
+    pub(super) fn connect_to_node(&mut self, contact: NodeContact) {
+        let NodeContact { node_id, host, cluster_port, secret } = contact;
+        if let Ok(ip) = host.parse() {
+            self.discovery.addresses.observe(node_id.clone(), SocketAddr::new(ip, cluster_port));
+        }
+        self.discovery.introduced.insert(node_id.clone(), secret);
+        self.connection_to(&node_id, CONTROL);
+    }
+
+    /// Returns the address at which to dial a node. An unverified address is the last resort.
+    pub(super) fn address_of(&mut self, node_id: &NodeId) -> Option<SocketAddr> {
+        let known = self.discovery.addresses.known_address(self.multi_raft.topology(), node_id);
+        let observed = self.discovery.addresses.observed_address(node_id);
+        known.or_else(|| self.resolved_address(node_id)).or(observed)
+    }
+
+    fn resolved_address(&mut self, node_id: &NodeId) -> Option<SocketAddr> {
+        let NodeContact { host, cluster_port, .. } = self.multi_raft.topology().contact(node_id)?;
+        Some(SocketAddr::new(self.resolve_host(host)?, cluster_port))
+    }
+
+    /// Returns the cached address of `host` and starts a refresh on a separate thread, because a DNS lookup
+    /// can take seconds.
+    fn resolve_host(&mut self, host: String) -> Option<IpAddr> {
+        if host.is_empty() {
+            return None;
+        }
+        let entry = self.discovery.dns_cache.entry(host.clone()).or_default();
+        let thread_sender = self.thread_sender.clone();
+        let work = move || {
+            let resolved = (host.as_str(), 0).to_socket_addrs().ok().and_then(|mut all| all.next());
+            thread_sender.send(RaftThreadMsg::HostResolved(host, resolved.map(|address| address.ip())));
+        };
+        if !entry.is_resolving {
+            entry.is_resolving = background::spawn_thread("aikv-host", work).is_ok();
+        }
+        entry.ip
+    }
+
+    /// Stores the result of a DNS lookup. A failed lookup keeps the previous address.
+    pub(super) fn on_host_resolved(&mut self, host: String, ip: Option<IpAddr>) {
+        let entry = self.discovery.dns_cache.entry(host).or_default();
+        entry.ip = ip.or(entry.ip);
+        entry.is_resolving = false;
+    }
+
+    /// Probes the nodes that may have moved, and reports those that have.
+    pub(super) fn reconcile_addresses(&mut self, now_us: u64) {
+        let work = self.discovery.addresses.reconcile(self.multi_raft.topology(), &self.my_id, now_us);
+        work.probes.into_iter().for_each(|change| self.probe_node(change));
+        work.messages.into_iter().for_each(|(node_id, message)| self.send(&node_id, message));
+    }
+
+    fn probe_node(&self, change: AddressChange) {
+        let old_target = self.dial_params(&change.node_id, change.recorded);
+        let new_target = self.dial_params(&change.node_id, change.observed);
+        let thread_sender = self.thread_sender.clone();
+        let work = move || {
+            if blocking::probe(&old_target) {
+                thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtRecorded));
+            } else if blocking::probe(&new_target) && !blocking::probe(&old_target) {
+                // The recorded address is probed twice. The node may have just started, and clients may be
+                // able to reach it only there.
+                thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtObserved));
+            }
+        };
+        // If the thread cannot start, the probe is repeated later.
+        let _later = background::spawn_thread("aikv-look", work);
+    }
+
+    pub(super) fn on_address_probed(&mut self, change: &AddressChange, result: ProbeResult) {
+        if self.discovery.addresses.on_probe_result(change, result) {
+            log::info!("Node {} moved from {} to {}", change.node_id, change.recorded, change.observed);
+        }
+    }
+
+    /// Returns true if this node listens on the IP address that the topology has for it. In that case, a peer
+    /// that cannot reach this node at that address has a network problem, and the peer's `ObservedAddress`
+    /// message is ignored.
+    pub(super) fn is_at_recorded_address(&self) -> bool {
+        let my_ip =
+            self.multi_raft.topology().nodes.get(&self.my_id).and_then(|node| node.address.host.parse().ok());
+        my_ip.is_some_and(|my_ip: IpAddr| {
+            let covers =
+                |ip: &IpAddr| if ip.is_unspecified() { interfaces::is_local_ip(my_ip) } else { my_ip == *ip };
+            self.listener.ips().iter().any(covers)
+        })
+    }
+}

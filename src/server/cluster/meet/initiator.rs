@@ -1,0 +1,210 @@
+//! Runs the handshake on the server that received `CLUSTER MEET`, and replies to the client.
+
+use super::MEET_TIMEOUT_MS;
+use crate::client::{BlockReason, Client, Clients};
+use crate::client_id::ClientId;
+use crate::config::PrimaryAddress;
+use crate::server::Server;
+use crate::server::cluster::bootstrap::random_hex;
+use crate::server::environment::{MeetExchange, NetOp, RemoteAddress};
+use aikv_cluster::meet::auth::Initiator;
+use aikv_cluster::meet::{MeetError, MeetRequest, MeetResponse, MeetStep};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+
+/// Maximum number of handshakes in progress. Each can occupy a thread.
+const MAX_PENDING_MEETS: usize = 1024;
+
+/// Matches a response to its handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MeetId(u64);
+
+/// A `CLUSTER MEET` command in progress.
+pub(super) struct PendingMeet {
+    id: MeetId,
+    /// The blocked client, or `None` if the command has already replied.
+    client: Option<ClientId>,
+    to: PrimaryAddress,
+    phase: Phase,
+    /// A request is on its way.
+    is_in_flight: bool,
+    deadline: MonoMs,
+    /// The reason in the error reply if the deadline passes.
+    obstacle: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Neither server has changed.
+    Checking,
+    Joining,
+}
+
+/// The state of a handshake after a response.
+enum Outcome {
+    Done,
+    /// The check has passed.
+    Checked,
+    /// The check has passed, and this server has switched to cluster mode. The next request must wait until
+    /// the Raft thread has started, because only then is the cluster port final.
+    Converted,
+    Waiting,
+}
+
+impl Server {
+    /// Starts a handshake with the server at `to` and blocks the client until it completes. Inside a
+    /// transaction or script, replies OK at once.
+    ///
+    /// # Errors
+    /// Returns the error reply if this server cannot take part in a handshake.
+    pub(crate) fn start_meet(&mut self, client: &mut Client, to: PrimaryAddress) -> Result<(), String> {
+        self.check_can_become_node()?;
+        if self.meets.pending.len() >= MAX_PENDING_MEETS {
+            return Err("TRYAGAIN Too many CLUSTER MEET commands are in progress".to_owned());
+        }
+        let can_block = !self.unit.deny_blocking;
+        self.meets.last_id += 1;
+        let id = MeetId(self.meets.last_id);
+        self.meets.pending.push(PendingMeet {
+            id,
+            client: can_block.then_some(client.id),
+            to,
+            phase: Phase::Checking,
+            is_in_flight: false,
+            deadline: self.time.now.mono().plus_ms(MEET_TIMEOUT_MS),
+            obstacle: "the other server does not reply".to_owned(),
+        });
+        if can_block {
+            self.blocked.block(client, BlockReason::Cluster);
+        } else {
+            client.reply.ok();
+        }
+        self.send_meet_request(id);
+        Ok(())
+    }
+
+    fn pending_meet(&mut self, id: MeetId) -> Option<&mut PendingMeet> {
+        self.meets.pending.iter_mut().find(|meet| meet.id == id)
+    }
+
+    /// Sends the next request of every handshake that has none in flight.
+    pub(crate) fn resume_meets(&mut self) {
+        let waiting = self.meets.pending.iter().filter(|meet| !meet.is_in_flight);
+        for id in waiting.map(|meet| meet.id).collect::<Vec<_>>() {
+            self.send_meet_request(id);
+        }
+    }
+
+    fn send_meet_request(&mut self, id: MeetId) {
+        let Some(meet) = self.pending_meet(id) else { return };
+        meet.is_in_flight = true;
+        let (PrimaryAddress { host, port }, phase) = (meet.to.clone(), meet.phase);
+        let request = match self.introduction(&host).filter(|_| phase == Phase::Joining) {
+            Some(introduction) => MeetRequest::Join(Box::new(introduction)),
+            None => {
+                let process_id = self.meets.process_id.clone();
+                MeetRequest::Check { process_id, is_node: self.cluster.is_some() }
+            }
+        };
+        let initiator = Initiator::new(self.meet_credentials(), random_hex(16), request);
+        let source_addr = self.config.bind_source_addr.clone();
+        let to = RemoteAddress { host, port, source_addr, tls: self.config.tls_cluster };
+        self.env.request(NetOp::Meet(Box::new(MeetExchange { id, to, initiator })));
+    }
+
+    /// Handles the result of a [`NetOp::Meet`].
+    pub fn on_meet_response(&mut self, id: MeetId, response: Result<MeetResponse, MeetError>) {
+        let Some(meet) = self.pending_meet(id) else { return };
+        let (host, client) = (meet.to.host.clone(), meet.client);
+        let outcome = response.and_then(|response| self.handle_meet_response(response, &host, client));
+        let Some(meet) = self.pending_meet(id) else { return };
+        meet.is_in_flight = false;
+        match outcome {
+            Ok(Outcome::Done) => self.finish_meet(id, Ok(())),
+            Ok(Outcome::Checked) => {
+                meet.phase = Phase::Joining;
+                self.send_meet_request(id);
+            }
+            Ok(Outcome::Converted) => meet.phase = Phase::Joining,
+            Ok(Outcome::Waiting) => {
+                "the merge has started and may still complete; check that all nodes can reach each other's \
+                 cluster ports"
+                    .clone_into(&mut meet.obstacle);
+            }
+            Err(MeetError::NotReady(reason)) => meet.obstacle = reason,
+            Err(MeetError::Disconnected(reason)) if meet.phase == Phase::Joining => meet.obstacle = reason,
+            Err(error) => self.finish_meet(id, Err(error.to_string())),
+        }
+    }
+
+    fn handle_meet_response(
+        &mut self,
+        response: MeetResponse,
+        host: &str,
+        client: Option<ClientId>,
+    ) -> Result<Outcome, MeetError> {
+        match response {
+            MeetResponse::Myself => Ok(Outcome::Done),
+            MeetResponse::Failed(error) => Err(error),
+            MeetResponse::Ready { is_node, .. } => {
+                match self.introduction(host) {
+                    // The other server must not leave standalone mode for a cluster that cannot take it.
+                    Some(mine) if !is_node => mine.check_can_merge()?,
+                    Some(_) => {}
+                    None => return self.become_node_for(client).map(|()| Outcome::Converted),
+                }
+                Ok(Outcome::Checked)
+            }
+            MeetResponse::Joining(other) => match self.advance_handshake(&other, host)? {
+                MeetStep::Done => Ok(Outcome::Done),
+                MeetStep::StartMerge | MeetStep::Wait => Ok(Outcome::Waiting),
+            },
+        }
+    }
+
+    /// Switches to cluster mode on behalf of a blocked client, which may have disconnected.
+    fn become_node_for(&mut self, client_id: Option<ClientId>) -> Result<(), MeetError> {
+        if self.scripting.is_suspended() || self.lifecycle.is_loading() {
+            return Err(MeetError::NotReady("this server is running a script or loading data".to_owned()));
+        }
+        let result = match client_id.and_then(|id| self.clients.check_out_by_id(id)) {
+            Some(mut client) => {
+                let result = self.try_enable_cluster_mode(&mut client);
+                self.clients.check_in(client);
+                result
+            }
+            None => self.try_enable_cluster_mode(&mut Clients::internal(self.time.now.mono())),
+        };
+        result.map_err(|error| MeetError::rejected(&error))
+    }
+
+    pub(super) fn time_out_meets(&mut self) {
+        let now = self.time.now.mono();
+        self.fail_meets(|meet| (meet.deadline <= now).then(|| meet.obstacle.clone()));
+    }
+
+    /// Fails all handshakes, because they concern a cluster that this node has left.
+    pub(crate) fn cancel_meets(&mut self) {
+        self.fail_meets(|_| Some("this node has been reset".to_owned()));
+    }
+
+    fn fail_meets(&mut self, reason_of: impl Fn(&PendingMeet) -> Option<String>) {
+        let failed = self.meets.pending.iter().filter_map(|meet| Some((meet.id, reason_of(meet)?)));
+        for (id, reason) in failed.collect::<Vec<_>>() {
+            self.finish_meet(id, Err(reason));
+        }
+    }
+
+    fn finish_meet(&mut self, id: MeetId, result: Result<(), String>) {
+        let Some(index) = self.meets.pending.iter().position(|meet| meet.id == id) else { return };
+        let PendingMeet { client, to: PrimaryAddress { host, port }, .. } = self.meets.pending.remove(index);
+        let result = result.map_err(|reason| format!("CLUSTER MEET with {host}:{port} failed: {reason}"));
+        match (client, result) {
+            (Some(client), result) => {
+                self.reply_to_proposer(client, &result.map_err(|error| format!("ERR {error}")));
+            }
+            (None, Err(error)) => log::warn!("{error}"),
+            (None, Ok(())) => {}
+        }
+    }
+}

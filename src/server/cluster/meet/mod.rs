@@ -1,0 +1,110 @@
+//! The server's side of `CLUSTER MEET`. The protocol is in [`aikv_cluster::meet`].
+//!
+//! - `initiator`: runs the handshake for the client that sent the command.
+//! - `responder`: answers `CLUSTER INVITE`, and decides which credentials count.
+
+mod initiator;
+mod responder;
+
+pub use initiator::MeetId;
+
+use crate::server::Server;
+use crate::server::cluster::bootstrap::random_hex;
+use crate::server::environment::{NetOp, PortReservation, loopback_alias};
+use aikv_cluster::ids::MergeId;
+use aikv_cluster::meet::{Introduction, MeetError, MeetStep};
+use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::topology::merge::PendingMerge;
+use aikv_sys::clock::MonoMs;
+use initiator::PendingMeet;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+
+/// How long `CLUSTER MEET` tries before it fails.
+const MEET_TIMEOUT_MS: u64 = 10_000;
+
+/// The handshakes of this server. They exist outside cluster mode too, because a standalone server switches
+/// only when the other server has passed all checks.
+pub(crate) struct Meets {
+    /// Random, and different for each process.
+    process_id: String,
+    pending: Vec<PendingMeet>,
+    last_id: u64,
+    /// The future cluster port of a standalone server, which stays open until the given time so that an
+    /// initiator can test it.
+    reserved_port: Option<(PortReservation, MonoMs)>,
+}
+
+impl Meets {
+    pub(crate) fn new() -> Meets {
+        Meets { process_id: random_hex(16), pending: Vec::new(), last_id: 0, reserved_port: None }
+    }
+
+    /// Closes the reserved cluster port, so that the Raft thread can open it.
+    pub(super) fn release_port(&mut self) {
+        self.reserved_port = None;
+    }
+}
+
+impl Server {
+    /// Repeats the handshakes that are waiting, and fails those that have timed out.
+    pub(crate) fn meet_cron(&mut self) {
+        let now = self.time.now.mono();
+        self.meets.reserved_port.take_if(|(_, until)| *until <= now);
+        self.time_out_meets();
+        self.resume_meets();
+    }
+
+    /// Describes this node to a server that it sees at `receiver_host`. Returns `None` outside cluster mode.
+    fn introduction(&self, receiver_host: &str) -> Option<Introduction> {
+        let cluster = self.cluster.as_ref()?;
+        let mut topology = cluster.topology().as_ref().clone();
+        if cluster.raft_status.is_forgotten.load(Ordering::Relaxed) {
+            // A removed node may never receive the entry that removed it.
+            topology.nodes.remove(cluster.my_id());
+            topology.forgotten.push(cluster.my_id().clone());
+        }
+        Some(Introduction {
+            node_id: cluster.my_id().clone(),
+            topology,
+            has_quorum: !cluster.raft_status.is_topology_stale.load(Ordering::Relaxed),
+            receiver_host: receiver_host.to_owned(),
+        })
+    }
+
+    /// Takes this node's next step in a handshake with the node `other`, which this node sees at `host`.
+    fn advance_handshake(&mut self, other: &Introduction, host: &str) -> Result<MeetStep, MeetError> {
+        let Some(mine) = self.introduction(host) else { return Ok(MeetStep::Wait) };
+        if other.node_id == mine.node_id {
+            return Err(MeetError::Rejected(format!(
+                "both servers have the node ID {}; run CLUSTER RESET HARD on the one with the copied data \
+                 directory",
+                mine.node_id
+            )));
+        }
+        let step = mine.next_step(other);
+        if matches!(step, Err(MeetError::Rejected(_))) {
+            return step;
+        }
+        let Some(mut contact) = other.topology.contact(&other.node_id) else { return step };
+        let announced_host = std::mem::replace(&mut contact.host, host.to_owned());
+        // The other node may have moved, or may be unable to dial this one.
+        self.env.request(NetOp::ConnectToNode(contact.clone()));
+        if mine.topology.nodes.get(&mine.node_id).is_some_and(|myself| myself.address.host.is_empty()) {
+            let bound = self.env.process.addresses.iter().map(SocketAddr::ip);
+            let alias = other.receiver_host.parse().ok().and_then(|ip| loopback_alias(bound, ip));
+            self.announce_at(Some(alias.map_or_else(|| other.receiver_host.clone(), |ip| ip.to_string())));
+        }
+        if step == Ok(MeetStep::StartMerge) {
+            if !announced_host.is_empty() {
+                contact.host = announced_host;
+            }
+            self.with_cluster(|cluster| {
+                let merge = PendingMerge { id: MergeId(cluster.random_id()), contact };
+                cluster
+                    .propose(TopologyChange::JoinCluster { merge, target_rank: other.topology.merge_rank() });
+            });
+        }
+        step
+    }
+}

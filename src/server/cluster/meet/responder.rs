@@ -1,0 +1,142 @@
+//! Handles `CLUSTER INVITE`, the command that carries the handshake. The command needs no AUTH, because it
+//! has its own challenge and response; see [`aikv_cluster::meet::auth`].
+
+use super::MEET_TIMEOUT_MS;
+use crate::acl::{RuleContext, User};
+use crate::client::Client;
+use crate::server::Server;
+use aikv_cluster::meet::auth::{Credential, NO_COMMON_CREDENTIAL, Responder, challenge_reply};
+use aikv_cluster::meet::{Introduction, MeetError, MeetRequest, MeetResponse};
+use aikv_sys::util::digest::sha256_hex;
+use std::sync::Arc;
+
+/// The command that makes an ACL user an administrator. A user with this command can set `masterauth`, and so
+/// could choose a credential anyway.
+const ADMIN_COMMAND: &str = "config|set";
+/// The user name that `CLIENT LIST` shows for the connection of an authenticated initiator.
+const INITIATOR_USER: &[u8] = b"(cluster-meet)";
+
+impl Server {
+    /// Returns the secrets that let another server form a cluster with this one: the hash of `masterauth`,
+    /// and the password hashes of the administrators. For an administrator without a password, the user name
+    /// is all that a client needs, and so it is all that a server needs. Those come last, because they
+    /// encrypt nothing.
+    pub(super) fn meet_credentials(&self) -> Vec<Credential> {
+        let command = self.table.commands().iter().find(|command| command.spec.name == ADMIN_COMMAND);
+        let is_admin = |user: &&Arc<User>| user.enabled && command.is_some_and(|c| user.has_command(c.id));
+        let admins = || self.acl.users().values().filter(is_admin);
+        let masterauth = Some(self.config.masterauth.as_bytes()).filter(|text| !text.is_empty());
+        let hashes = admins().flat_map(|user| user.passwords().iter().cloned());
+        let names =
+            admins().filter(|user| user.nopass).map(|user| format!("nopass {}", sha256_hex(&user.name)));
+        masterauth.map(sha256_hex).into_iter().chain(hashes).chain(names).map(Credential::new).collect()
+    }
+
+    /// Returns a challenge that no other connection gets, so that a recorded exchange cannot be replayed.
+    fn meet_challenge(&self, client: &Client) -> String {
+        sha256_hex(format!("{} {:?}", self.meets.process_id, client.id).as_bytes())
+    }
+
+    /// Handles `CLUSTER INVITE CHALLENGE`.
+    pub(crate) fn invite_challenge(&self, client: &Client) -> String {
+        challenge_reply(&self.meet_challenge(client))
+    }
+
+    /// Handles `CLUSTER INVITE PROVE`.
+    pub(crate) fn invite_prove(
+        &mut self,
+        client: &mut Client,
+        nonce: &str,
+        proofs: &str,
+    ) -> Result<String, &'static str> {
+        let responder = Responder::new(&self.meet_credentials(), &self.meet_challenge(client), nonce);
+        let proof = responder.prove(proofs).ok_or(NO_COMMON_CREDENTIAL)?;
+        if !client.is_authenticated() {
+            // A topology exceeds the request size limit of an unauthenticated client. This user lifts the
+            // limit and grants no command.
+            let rules = RuleContext { catalog: self.acl.catalog(), all_channels: false };
+            client.set_user(Arc::new(User::new(INITIATOR_USER, rules)));
+            client.set_authenticated(true);
+        }
+        Ok(proof)
+    }
+
+    /// Handles `CLUSTER INVITE REQUEST`.
+    pub(crate) fn invite_request(
+        &mut self,
+        client: &mut Client,
+        nonce: &str,
+        sealed: &str,
+    ) -> Result<String, &'static str> {
+        let responder = Responder::new(&self.meet_credentials(), &self.meet_challenge(client), nonce);
+        let (request, key) = responder.open(sealed).ok_or(NO_COMMON_CREDENTIAL)?;
+        let response = match request {
+            MeetRequest::Check { process_id, .. } if process_id == self.meets.process_id => {
+                Ok(MeetResponse::Myself)
+            }
+            MeetRequest::Check { is_node, .. } => self.handle_meet_check(is_node),
+            MeetRequest::Join(other) => self.handle_meet_join(client, &other),
+        };
+        Ok(key.seal(&response.unwrap_or_else(MeetResponse::Failed)))
+    }
+
+    fn handle_meet_check(&mut self, initiator_is_node: bool) -> Result<MeetResponse, MeetError> {
+        self.check_can_become_node().map_err(|error| other_server_refuses(&error))?;
+        let is_listening = match self.introduction("") {
+            // The initiator must not leave standalone mode for a cluster that cannot take it.
+            Some(mine) if !initiator_is_node => mine.check_can_merge().map(|()| true)?,
+            Some(_) => true,
+            None => self.reserve_cluster_port()?,
+        };
+        let address = self.my_address();
+        Ok(MeetResponse::Ready {
+            is_node: self.cluster.is_some(),
+            announced_host: address.host,
+            cluster_port: is_listening.then_some(address.cluster_port),
+        })
+    }
+
+    /// Opens the future cluster port of this standalone server for a while. Returns false if the port is in
+    /// use and the node would choose another one.
+    fn reserve_cluster_port(&mut self) -> Result<bool, MeetError> {
+        let port = self.cluster_port();
+        let held = self.meets.reserved_port.take().map(|(reservation, _)| Ok(reservation));
+        match held.unwrap_or_else(|| (self.env.reserve_port)(&self.env.process.addresses, port)) {
+            Ok(reservation) => {
+                self.meets.reserved_port = Some((reservation, self.time.now.mono().plus_ms(MEET_TIMEOUT_MS)));
+                Ok(true)
+            }
+            Err(_) if !self.has_fixed_cluster_port() => Ok(false),
+            Err(error) => Err(MeetError::NotReady(format!(
+                "the other server cannot listen on its cluster port {port}: {error}; free the port or change \
+                 cluster-port"
+            ))),
+        }
+    }
+
+    fn handle_meet_join(
+        &mut self,
+        client: &mut Client,
+        other: &Introduction,
+    ) -> Result<MeetResponse, MeetError> {
+        if self.cluster.is_none() {
+            self.try_enable_cluster_mode(client).map_err(|error| other_server_refuses(&error))?;
+            // The cluster port is final only when the Raft thread has started.
+            return Err(MeetError::NotReady("the other server is switching to cluster mode".to_owned()));
+        }
+        let host = host_of(&client.conn.addr);
+        self.advance_handshake(other, host)?;
+        let mine = self.introduction(host).expect("the server is in cluster mode");
+        Ok(MeetResponse::Joining(Box::new(mine)))
+    }
+}
+
+/// Words an error reply of this server for the initiator's client.
+fn other_server_refuses(error: &str) -> MeetError {
+    MeetError::Rejected(format!("the other server replied: {}", MeetError::rejected(&error)))
+}
+
+/// Returns the host of a `host:port` address, without the brackets of an IPv6 address.
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']'])
+}

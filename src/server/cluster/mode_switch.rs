@@ -1,0 +1,171 @@
+//! Switches a standalone server to cluster mode at run time, and resets a node (`CLUSTER RESET`).
+
+use crate::client::blocked::WatchedKeys;
+use crate::client::{Client, CloseMode};
+use crate::client_id::ClientIndex;
+use crate::memory::big_keys::BigKeys;
+use crate::server::Server;
+use crate::server::cluster::ClusterModeSource;
+use crate::server::environment::NetOp;
+use aikv_cluster::ids::ProposalId;
+use aikv_cluster::node_file;
+use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::wal::{self, ResetMode};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::util::text::io_error_text;
+
+/// How long the node of a two-node cluster keeps voting after it has proposed its own removal.
+const LEAVE_GRACE_MS: u64 = 1_000;
+
+/// A `CLUSTER RESET` that waits for the other node to take over this node's votes.
+pub(crate) struct PendingReset {
+    mode: ResetMode,
+    proposal_id: ProposalId,
+    due: MonoMs,
+}
+
+impl Server {
+    /// Checks that this server is a cluster node or could become one now.
+    ///
+    /// # Errors
+    /// Fails if the server has keys, because cluster mode stores keys by slot. Also fails inside a
+    /// transaction, on a replica, during FAILOVER, or if the disk is full.
+    pub(super) fn check_can_become_node(&self) -> Result<(), String> {
+        if self.cluster.is_some() {
+            return Ok(());
+        }
+        let has_keys = (0..self.keyspace.databases()).any(|db| !self.keyspace.db(db).is_empty());
+        let reasons: [(bool, &str); 4] = [
+            (self.unit.deny_blocking, "ERR Cannot switch to cluster mode inside a transaction"),
+            (self.config.replicaof.is_some(), "ERR This server is a replica; run REPLICAOF NO ONE first"),
+            (self.replication.failover.is_some(), "ERR FAILOVER in progress."),
+            (
+                has_keys,
+                "ERR Cannot switch to cluster mode: this server has keys. Start an empty server with \
+                'cluster-enabled yes' and move the keys with 'aikv --import'",
+            ),
+        ];
+        if let Some((_, reason)) = reasons.iter().find(|(applies, _)| *applies) {
+            return Err((*reason).to_owned());
+        }
+        node_file::check_free_space().map_err(|error| {
+            let (dir, reason) = (self.config.dir.display(), io_error_text(&error));
+            format!("ERR Cannot switch to cluster mode: cannot write to {dir}: {reason}")
+        })
+    }
+
+    /// Switches a standalone server to cluster mode on behalf of `client`. Does nothing in cluster mode.
+    ///
+    /// # Errors
+    /// See [`Server::check_can_become_node`]. Also fails if the cluster directory cannot be set up. The
+    /// server is unchanged after an error.
+    pub(crate) fn try_enable_cluster_mode(&mut self, client: &mut Client) -> Result<(), String> {
+        if self.cluster.is_some() {
+            return Ok(());
+        }
+        self.check_can_become_node()?;
+        let bootstrap = self
+            .prepare_node_bootstrap(ClusterModeSource::Command)
+            .map_err(|error| format!("ERR {error}"))?;
+        self.disconnect_other_databases(client);
+        self.meets.release_port();
+        self.enable_cluster_mode(bootstrap);
+        Ok(())
+    }
+
+    /// Disconnects the clients that use or watch a database other than 0, because cluster mode has only
+    /// database 0. They get an error if they reconnect and select another database. The calling client is
+    /// switched to database 0 instead.
+    fn disconnect_other_databases(&mut self, client: &mut Client) {
+        let watches_others = |watching: &WatchedKeys| watching.databases().any(|db| db != 0);
+        let uses_others =
+            |other: &&Client| other.db != 0 || self.blocked.watching(other.id).is_some_and(watches_others);
+        let indexes: Vec<ClientIndex> =
+            self.clients.iter().filter(uses_others).map(|other| other.index).collect();
+        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
+        client.db = 0;
+        self.blocked.unwatch(client.id);
+        self.memory.big_keys = BigKeys::default();
+    }
+
+    /// Switches the keyspace to one database with a table per hash slot.
+    pub fn partition_keyspace_by_slot(&mut self) {
+        aikv_collections::hash::enable_slot_hashes();
+        self.config.cluster_enabled = true;
+        self.keyspace.set_databases(1);
+        self.keyspace.use_slot_tables();
+        self.set_process_title();
+    }
+
+    /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
+    ///
+    /// The other node of a two-node cluster would lose its quorum, so a node that serves no slots first
+    /// removes itself. In a larger cluster, the remaining nodes can replace this one by themselves.
+    pub(crate) fn begin_reset(&mut self, mode: ResetMode, proposal_id: ProposalId) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let topology = cluster.topology();
+        let serves_slots = topology.is_primary(cluster.my_id())
+            && cluster.shard_id().is_some_and(|shard_id| !topology.is_idle(shard_id));
+        if topology.nodes.len() != 2 || serves_slots || cluster.pending_reset.is_some() {
+            return self.env.request(NetOp::LeaveCluster { mode, proposal_id });
+        }
+        cluster.propose(TopologyChange::ForgetNode(cluster.my_id().clone()));
+        let due = self.time.now.mono().plus_ms(LEAVE_GRACE_MS);
+        cluster.pending_reset = Some(PendingReset { mode, proposal_id, due });
+    }
+
+    /// Continues a `CLUSTER RESET` whose grace period has ended.
+    pub(crate) fn reset_cron(&mut self) {
+        let now = self.time.now.mono();
+        let Some(cluster) = &mut self.cluster else { return };
+        let Some(PendingReset { mode, proposal_id, .. }) =
+            cluster.pending_reset.take_if(|reset| reset.due <= now)
+        else {
+            return;
+        };
+        match self.check_can_reset() {
+            Ok(()) => self.env.request(NetOp::LeaveCluster { mode, proposal_id }),
+            Err(error) => self.complete_proposal(proposal_id, &Err(error.to_owned())),
+        }
+    }
+
+    /// Checks that `CLUSTER RESET` would not delete the keys of a primary.
+    pub(crate) fn check_can_reset(&self) -> Result<(), &'static str> {
+        if self.is_recorded_primary() && !self.keyspace.db(0).is_empty() {
+            return Err("ERR CLUSTER RESET can't be called with master nodes containing keys");
+        }
+        Ok(())
+    }
+
+    fn is_recorded_primary(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.topology().is_primary(cluster.my_id()))
+    }
+
+    /// Completes `CLUSTER RESET`: deletes this node's cluster state and restarts it as a single-node cluster,
+    /// with a new node ID after a hard reset. As in Redis, a replica loses its data, and a primary keeps its
+    /// functions. The Raft thread must have exited.
+    ///
+    /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
+    /// error.
+    pub(crate) fn reset_cluster_state(&mut self, mode: ResetMode, proposal_id: ProposalId) {
+        let was_primary = self.is_recorded_primary();
+        self.step_down(None);
+        self.resume_postponed_clients();
+        let Some(cluster) = self.cluster.take() else { return };
+        if !was_primary {
+            self.empty_for_full_resync();
+        }
+        let removed = wal::reset_cluster_state(cluster.dir(), mode).map_err(|error| error.to_string());
+        match removed.and_then(|()| self.recover_node_bootstrap(cluster.dir().to_owned())) {
+            Ok(bootstrap) => self.start_cluster_node(bootstrap),
+            Err(error) => self.exit_with_error(format!("CLUSTER RESET failed: {error}")),
+        }
+        self.end_moved_subscriptions();
+        self.cancel_meets();
+        for (pending_id, client_id) in cluster.proposals.blocked_clients() {
+            let left = "ERR The node has left its cluster";
+            let result = if pending_id == proposal_id { Ok(()) } else { Err(left.to_owned()) };
+            self.reply_to_proposer(client_id, &result);
+        }
+    }
+}

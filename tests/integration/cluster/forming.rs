@@ -1,0 +1,247 @@
+//! CLUSTER MEET: concurrent commands, failures, passwords and ports.
+
+use super::harness::{Cluster, text};
+use crate::common::port::free_port;
+use crate::common::{Reply, ServerProcess, wait_until};
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+
+const ENABLED: [&str; 2] = ["--cluster-enabled", "yes"];
+
+fn ok() -> Reply {
+    Reply::Text("OK".into())
+}
+
+fn meet_line(port: u16) -> String {
+    format!("CLUSTER MEET 127.0.0.1 {port}")
+}
+
+#[track_caller]
+fn assert_error(reply: Reply, expected: &str) {
+    assert!(matches!(&reply, Reply::Error(error) if error.contains(expected)), "{reply:?}");
+}
+
+impl Cluster {
+    fn known_nodes(&self, index: usize) -> usize {
+        text(self.run(index, "CLUSTER NODES")).lines().count()
+    }
+
+    #[track_caller]
+    fn assert_standalone(&self, index: usize) {
+        assert_eq!(self.nodes[index].connect().info("cluster_enabled"), "0");
+        let mut files = std::fs::read_dir(self.dirs[index].path()).unwrap().flatten();
+        assert!(!files.any(|file| file.file_name().to_string_lossy().contains("cluster")));
+    }
+}
+
+#[test]
+fn concurrent_meets_of_standalone_servers_form_one_cluster() {
+    let cluster = Cluster::start(4, &[]);
+    let meet = |(from, to): (usize, usize)| {
+        let (mut client, line) = (cluster.nodes[from].connect(), meet_line(cluster.nodes[to].port));
+        std::thread::spawn(move || client.line(&line))
+    };
+    for reply in [(0, 1), (0, 2), (0, 3), (1, 0), (2, 3), (3, 3)].map(meet) {
+        assert_eq!(reply.join().unwrap(), ok());
+    }
+    wait_until("one cluster", || (0..4).all(|index| cluster.known_nodes(index) == 4));
+}
+
+#[test]
+fn failed_meet_leaves_both_servers_standalone() {
+    let cluster = Cluster::start(2, &[]);
+    assert_error(cluster.run(0, &meet_line(free_port())), "Connection refused");
+    assert_error(cluster.run(0, "CLUSTER INVITE x y 1"), "syntax error");
+    assert_error(cluster.run(0, "CLUSTER INVITE REQUEST y 1"), "WRONGPASS");
+    assert_error(cluster.run(0, "CLUSTER MEET 127.0.0.1 1 2 3"), "wrong number of arguments");
+    cluster.run_ok(0, &meet_line(cluster.nodes[0].port));
+    cluster.run_ok(1, "SET key value");
+    assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "has keys");
+    assert_error(cluster.run(1, &meet_line(cluster.nodes[0].port)), "has keys");
+    (0..2).for_each(|index| cluster.assert_standalone(index));
+    cluster.run_ok(0, "SET key value");
+}
+
+#[test]
+fn unreachable_cluster_port_fails_meet_before_any_change() {
+    let cluster = Cluster::start(2, &["--cluster-announce-bus-port", "1"]);
+    assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "cannot connect to its cluster port 1:");
+    (0..2).for_each(|index| cluster.assert_standalone(index));
+}
+
+#[test]
+fn conflicting_slots_fail_meet_and_both_clusters_keep_working() {
+    let cluster = Cluster::start(2, &ENABLED);
+    (0..2).for_each(|index| cluster.run_ok(index, "CLUSTER ADDSLOTS 7"));
+    assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "Slot 7 is assigned in both clusters");
+    assert_eq!([0, 1].map(|index| cluster.known_nodes(index)), [1, 1]);
+    cluster.run_ok(1, "CLUSTER DELSLOTS 7");
+    cluster.meet();
+}
+
+#[test]
+fn functions_survive_the_switch_to_cluster_mode_and_a_reset() {
+    let mut cluster = Cluster::start(2, &[]);
+    let library = b"#!lua name=lib\nredis.register_function{function_name='one', flags={'no-writes'}, \
+                    callback=function() return 1 end}";
+    let loaded = cluster.nodes[0].connect().try_call(&[b"FUNCTION", b"LOAD", library]);
+    assert_eq!(loaded, Some(Reply::Text("lib".into())));
+    let has_function = |cluster: &Cluster, index| cluster.run(index, "FCALL_RO one 0") == Reply::Int(1);
+    cluster.run_ok(0, "CLUSTER ADDSLOTS 1");
+    cluster.run_ok(0, "CLUSTER RESET");
+    cluster.meet();
+    cluster.assign_slots(1);
+    cluster.nodes[0].kill();
+    cluster.restart(0);
+    wait_until("the function after a restart", || has_function(&cluster, 0));
+    cluster.run_ok(1, &format!("CLUSTER REPLICATE {}", text(cluster.run(0, "CLUSTER MYID"))));
+    let lists_library = || format!("{:?}", cluster.run(1, "FUNCTION LIST")).contains("\"one\"");
+    wait_until("the function on the replica", lists_library);
+}
+
+#[test]
+fn replica_of_two_node_cluster_rejoins_after_reset() {
+    let cluster = Cluster::with_replicas(1);
+    cluster.run_ok(0, "SET key value");
+    assert_error(cluster.run(1, "CLUSTER RESET SOFT now"), "wrong number of arguments");
+    cluster.run_ok(1, "CLUSTER RESET SOFT");
+    assert_eq!(cluster.known_nodes(1), 1);
+    cluster.meet();
+    cluster.run_ok(1, &format!("CLUSTER REPLICATE {}", text(cluster.run(0, "CLUSTER MYID"))));
+    cluster.run_ok(0, "SET other value");
+    wait_until("the data on the replica", || cluster.run(1, "DBSIZE") == Reply::Int(2));
+}
+
+#[test]
+fn forgotten_node_owns_no_slots_and_needs_a_reset() {
+    let cluster = Cluster::start(2, &ENABLED);
+    cluster.meet();
+    cluster.run_ok(0, &format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID"))));
+    wait_until("the removal", || cluster.run(1, "CLUSTER MYSHARDID") == Reply::Text("0".repeat(40)));
+    assert_eq!(cluster.run(1, "CLUSTER SLOT-STATS SLOTSRANGE 0 9"), Reply::Array(Vec::new()));
+    assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "run CLUSTER RESET on it");
+}
+
+#[test]
+fn meet_works_with_common_password_settings() {
+    let operator = "ACL SETUSER operator on >secret +@all";
+    let settings: [(&[&str], &str); 4] = [
+        (&["CONFIG SET requirepass secret"], "AUTH secret"),
+        (&["ACL SETUSER r on >r +psync +replconf +ping", "CONFIG SET masteruser r masterauth r"], "PING"),
+        (&["CONFIG SET masterauth secret"], "PING"),
+        (&[operator, "ACL SETUSER default off"], "AUTH operator secret"),
+    ];
+    for (commands, login) in settings {
+        let cluster = Cluster::start(2, &[]);
+        for node in &cluster.nodes {
+            let mut client = node.connect();
+            commands.iter().for_each(|line| assert_eq!(client.line(line), ok(), "{line}"));
+        }
+        let mut client = cluster.nodes[0].connect();
+        client.line(login);
+        assert_eq!(client.line(&meet_line(cluster.nodes[1].port)), ok(), "{commands:?}");
+    }
+}
+
+/// Starts servers with a password, and with a user `app` who may run all CLUSTER commands.
+fn protected_servers(size: usize) -> Cluster {
+    let cluster = Cluster::start(size, &ENABLED);
+    for index in 0..size {
+        cluster.run_ok(index, "ACL SETUSER app on >app-password +cluster");
+        cluster.run_ok(index, "CONFIG SET masterauth replica-password requirepass admin-password");
+    }
+    cluster
+}
+
+#[test]
+fn server_with_password_does_not_join_a_stranger() {
+    let (protected, stranger) = (protected_servers(1), Cluster::start(1, &ENABLED));
+    let mut app = protected.nodes[0].connect();
+    assert_eq!(app.line("AUTH app app-password"), ok());
+    for password in ["\"\"", "app-password"] {
+        stranger.run_ok(0, &format!("CONFIG SET masterauth {password}"));
+        assert_error(stranger.run(0, &meet_line(protected.nodes[0].port)), "no administrator password");
+        assert_error(app.line(&meet_line(stranger.nodes[0].port)), "no administrator password");
+    }
+    assert_eq!(text(app.line("CLUSTER NODES")).lines().count(), 1);
+    stranger.run_ok(0, "CONFIG SET masterauth replica-password");
+    stranger.run_ok(0, &meet_line(protected.nodes[0].port));
+}
+
+/// Copies `from` to `to`, and reports all bytes to `seen` before it passes them on.
+fn forward(mut from: TcpStream, mut to: TcpStream, seen: std::sync::mpsc::Sender<Vec<u8>>) {
+    std::thread::spawn(move || {
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(length @ 1..) = from.read(&mut buffer) {
+            let _ended = seen.send(buffer[..length].to_vec());
+            let _ended = to.write_all(&buffer[..length]);
+        }
+        let _ended = to.shutdown(Shutdown::Write);
+    });
+}
+
+#[test]
+fn listener_that_relays_a_meet_learns_no_secret() {
+    let cluster = protected_servers(2);
+    let (listener, target) = (TcpListener::bind("127.0.0.1:0").unwrap(), cluster.nodes[1].port);
+    let (relay_port, (sender, seen)) = (listener.local_addr().unwrap().port(), std::sync::mpsc::channel());
+    std::thread::spawn(move || {
+        for initiator in listener.incoming().flatten() {
+            let responder = TcpStream::connect(("127.0.0.1", target)).unwrap();
+            forward(initiator.try_clone().unwrap(), responder.try_clone().unwrap(), sender.clone());
+            forward(responder, initiator, sender.clone());
+        }
+    });
+    let mut app = cluster.nodes[0].connect();
+    assert_eq!(app.line("AUTH app app-password"), ok());
+    assert_eq!(app.line(&meet_line(relay_port)), ok());
+    let seen = String::from_utf8(seen.try_iter().flatten().collect()).unwrap();
+    let node_secret = |dir: &tempfile::TempDir| {
+        let file = std::fs::read_to_string(dir.path().join("cluster/node")).unwrap();
+        file.split(' ').nth(1).unwrap().to_owned()
+    };
+    let passwords = ["admin-password", "replica-password"].map(str::to_owned);
+    assert!(seen.contains("REQUEST"));
+    for secret in cluster.dirs.iter().map(node_secret).chain(passwords) {
+        assert!(!seen.contains(&secret) && !seen.contains(&aikv_sys::util::digest::hex(secret.as_bytes())));
+    }
+}
+
+#[test]
+fn meet_stops_reading_an_endless_reply() {
+    let cluster = Cluster::start(1, &[]);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || std::io::copy(&mut std::io::repeat(b'x'), &mut listener.accept().unwrap().0));
+    assert_error(cluster.run(0, &meet_line(port)), "too long");
+}
+
+#[test]
+fn announced_bus_port_selects_the_listening_port_of_redis() {
+    // Below 21864, the default cluster port differs from that of Redis.
+    let is_free = |port: u16| TcpListener::bind(("0.0.0.0", port)).is_ok();
+    let port = (7000..8000).find(|port| is_free(*port) && is_free(port + 10_000)).unwrap();
+    let (dir, bus_port) = (tempfile::tempdir().unwrap(), (port + 10_000).to_string());
+    let options = ["--port", &port.to_string(), "--cluster-announce-bus-port", &bus_port];
+    let _node = ServerProcess::aikv(dir.path(), &[&ENABLED[..], &options].concat());
+    let other = Cluster::start(1, &ENABLED);
+    other.run_ok(0, &meet_line(port));
+}
+
+#[test]
+fn node_on_a_loopback_alias_announces_that_address() {
+    let cluster = Cluster::start(2, &["--bind", "127.0.0.2 127.0.0.1"]);
+    cluster.run_ok(0, &format!("CLUSTER MEET 127.0.0.2 {}", cluster.nodes[1].port));
+    cluster.assign_slots(2);
+    cluster.wait_until_discovered("127.0.0.2");
+}
+
+#[test]
+fn cluster_port_listens_on_the_addresses_of_the_client_port() {
+    let is_open = |cluster: &Cluster, ip: &str| {
+        cluster.run_ok(0, "CLUSTER ADDSLOTS 1");
+        TcpStream::connect(format!("{ip}:{}", cluster.cluster_ports[0])).is_ok()
+    };
+    assert!(!is_open(&Cluster::start(1, &["--bind", "localhost"]), "127.0.0.2"));
+    assert!(is_open(&Cluster::start(1, &["--bind", "127.0.0.1 127.0.0.2"]), "127.0.0.2"));
+}
