@@ -252,10 +252,7 @@ impl ClusterMessage {
                 bytes.push(b'L');
                 push_u64s(bytes, &[group_id.0]);
             }
-            ClusterMessage::NodeReport(report) => {
-                bytes.push(b'R');
-                serde_json::to_writer(bytes, report).expect("a report has no map keys that could fail");
-            }
+            ClusterMessage::NodeReport(report) => push_json(bytes, b'R', report),
             ClusterMessage::ObservedAddress(host) => {
                 bytes.push(b'w');
                 bytes.extend_from_slice(host.as_bytes());

@@ -62,7 +62,7 @@ impl Server {
     ) -> bool {
         let Some(cluster) = &mut self.cluster else { return false };
         let Some(reply) = cluster.transactions.take_deferred(proposal_id) else { return false };
-        cluster.take_completed(Some(proposal_id));
+        cluster.proposals.take(proposal_id);
         if reply.data_access.is_some_and(|access| access.term != cluster.shard.term()) {
             // As with a held reply, it is unknown whether the transaction's writes have committed.
             if let Some(index) = self.clients.index_of(reply.client_id) {

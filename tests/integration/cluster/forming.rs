@@ -76,6 +76,10 @@ fn conflicting_slots_fail_meet_and_both_clusters_keep_working() {
     assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "Slot 7 is assigned in both clusters");
     assert_eq!([0, 1].map(|index| cluster.known_nodes(index)), [1, 1]);
     cluster.run_ok(1, "CLUSTER DELSLOTS 7");
+    let mut client = cluster.nodes[0].connect();
+    client.line("MULTI");
+    client.line(&meet_line(cluster.nodes[1].port));
+    assert!(format!("{:?}", client.line("EXEC")).contains("not allowed inside a transaction"));
     cluster.meet();
 }
 

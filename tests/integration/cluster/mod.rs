@@ -6,6 +6,7 @@ mod commands;
 mod failover;
 mod format;
 mod forming;
+mod guide;
 pub mod harness;
 mod health;
 mod import;

@@ -166,7 +166,7 @@ impl MultiRaft {
                 "The cluster was restored with an older topology than this node has; fetching that topology"
                     .to_owned(),
             );
-            let (old_member_id, new_member_id) = (group.id(), MemberId::random(&mut self.rng));
+            let (old_member_id, new_member_id) = (group.id(), group.id().successor());
             // This member will apply none of its pending proposals, and they would delay this one.
             self.proposals.fail_all(ready);
             self.propose(None, &TopologyChange::ReplaceMetaMember { old_member_id, new_member_id });

@@ -165,11 +165,7 @@ impl Topology {
             if other.nodes.get(node_id).is_none_or(|new| new.secret.incarnation < node.secret.incarnation) {
                 continue;
             }
-            if topology.shard_of(node_id).is_some_and(|(_, shard)| shard.members.len() == 1) {
-                let slots = topology.slot_ranges(node.shard_id);
-                super::slots_in(&slots).for_each(|slot| topology.set_owner(slot, None));
-                topology.clear_slot_states(&slots);
-            }
+            topology.node_mut(node_id)?.failed = true;
             topology.forget_node(node_id)?;
         }
         Ok(topology)

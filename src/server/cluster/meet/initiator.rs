@@ -10,7 +10,6 @@ use crate::server::environment::{MeetExchange, NetOp, RemoteAddress};
 use aikv_cluster::meet::auth::Initiator;
 use aikv_cluster::meet::{MeetError, MeetRequest, MeetResponse, MeetStep};
 use aikv_sys::clock::MonoMs;
-use aikv_sys::log;
 
 /// Maximum number of handshakes in progress. Each can occupy a thread.
 const MAX_PENDING_MEETS: usize = 1024;
@@ -22,8 +21,7 @@ pub struct MeetId(u64);
 /// A `CLUSTER MEET` command in progress.
 pub(super) struct PendingMeet {
     id: MeetId,
-    /// The blocked client, or `None` if the command has already replied.
-    client: Option<ClientId>,
+    client: ClientId,
     to: PrimaryAddress,
     phase: Phase,
     /// A request is on its way.
@@ -52,8 +50,7 @@ enum Outcome {
 }
 
 impl Server {
-    /// Starts a handshake with the server at `to` and blocks the client until it completes. Inside a
-    /// transaction or script, replies OK at once.
+    /// Starts a handshake with the server at `to` and blocks the client until it completes.
     ///
     /// # Errors
     /// Returns the error reply if this server cannot take part in a handshake.
@@ -62,23 +59,21 @@ impl Server {
         if self.meets.pending.len() >= MAX_PENDING_MEETS {
             return Err("TRYAGAIN Too many CLUSTER MEET commands are in progress".to_owned());
         }
-        let can_block = !self.unit.deny_blocking;
+        if self.unit.deny_blocking {
+            return Err("ERR CLUSTER MEET is not allowed inside a transaction or script".to_owned());
+        }
         self.meets.last_id += 1;
         let id = MeetId(self.meets.last_id);
         self.meets.pending.push(PendingMeet {
             id,
-            client: can_block.then_some(client.id),
+            client: client.id,
             to,
             phase: Phase::Checking,
             is_in_flight: false,
             deadline: self.time.now.mono().plus_ms(MEET_TIMEOUT_MS),
             obstacle: "the other server does not reply".to_owned(),
         });
-        if can_block {
-            self.blocked.block(client, BlockReason::Cluster);
-        } else {
-            client.reply.ok();
-        }
+        self.blocked.block(client, BlockReason::Cluster);
         self.send_meet_request(id);
         Ok(())
     }
@@ -141,7 +136,7 @@ impl Server {
         &mut self,
         response: MeetResponse,
         host: &str,
-        client: Option<ClientId>,
+        client: ClientId,
     ) -> Result<Outcome, MeetError> {
         match response {
             MeetResponse::Myself => Ok(Outcome::Done),
@@ -163,11 +158,11 @@ impl Server {
     }
 
     /// Switches to cluster mode on behalf of a blocked client, which may have disconnected.
-    fn become_node_for(&mut self, client_id: Option<ClientId>) -> Result<(), MeetError> {
+    fn become_node_for(&mut self, client_id: ClientId) -> Result<(), MeetError> {
         if self.scripting.is_suspended() || self.lifecycle.is_loading() {
             return Err(MeetError::NotReady("this server is running a script or loading data".to_owned()));
         }
-        let result = match client_id.and_then(|id| self.clients.check_out_by_id(id)) {
+        let result = match self.clients.check_out_by_id(client_id) {
             Some(mut client) => {
                 let result = self.try_enable_cluster_mode(&mut client);
                 self.clients.check_in(client);
@@ -198,13 +193,7 @@ impl Server {
     fn finish_meet(&mut self, id: MeetId, result: Result<(), String>) {
         let Some(index) = self.meets.pending.iter().position(|meet| meet.id == id) else { return };
         let PendingMeet { client, to: PrimaryAddress { host, port }, .. } = self.meets.pending.remove(index);
-        let result = result.map_err(|reason| format!("CLUSTER MEET with {host}:{port} failed: {reason}"));
-        match (client, result) {
-            (Some(client), result) => {
-                self.reply_to_proposer(client, &result.map_err(|error| format!("ERR {error}")));
-            }
-            (None, Err(error)) => log::warn!("{error}"),
-            (None, Ok(())) => {}
-        }
+        let result = result.map_err(|reason| format!("ERR CLUSTER MEET with {host}:{port} failed: {reason}"));
+        self.reply_to_proposer(client, &result);
     }
 }

@@ -1,0 +1,265 @@
+//! Runs every `bash` block of `docs/cluster.md`, in order, against the cluster of its quick start. Before a
+//! runbook, the test causes the failure that the runbook repairs. Commands that a test cannot run are in `sh`
+//! blocks. Also runs the script behind `make cluster`.
+
+use super::harness::{call, text};
+use crate::common::{AIKV, Reply, ServerProcess, must_have, serial_guard, signal, wait_until};
+use std::net::TcpListener;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+const GUIDE: &str = include_str!("../../../docs/cluster.md");
+/// The guide uses the ports 7000 to 7009, and these plus 2000 for the dashboards.
+const GUIDE_PORTS: u16 = 10;
+const KEYS: usize = 30;
+
+/// A `bash` block and the heading above it.
+struct Block {
+    heading: &'static str,
+    script: String,
+}
+
+fn blocks() -> Vec<Block> {
+    let (mut blocks, mut heading, mut lines) = (Vec::new(), "", GUIDE.lines());
+    while let Some(line) = lines.next() {
+        if line.starts_with('#') {
+            heading = line.trim_start_matches(['#', ' ']);
+        } else if let Some(language) = line.trim().strip_prefix("```") {
+            let body: Vec<&str> = lines.by_ref().take_while(|line| line.trim() != "```").collect();
+            blocks.extend((language == "bash").then(|| Block { heading, script: body.join("\n") }));
+        }
+    }
+    blocks
+}
+
+/// A directory and a range of ports. Dropping it kills every process that its scripts have started.
+struct Sandbox {
+    dir: tempfile::TempDir,
+    first_port: u16,
+    /// Leads the process group of all scripts, and kills it when its input is closed.
+    reaper: Child,
+}
+
+impl Drop for Sandbox {
+    fn drop(&mut self) {
+        let _killed = self.reaper.wait();
+    }
+}
+
+impl Sandbox {
+    /// Chooses ports below the range of `free_port`.
+    fn new() -> Sandbox {
+        let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
+        let start = std::process::id() as u16 % 100;
+        let mut candidates = (0..100).map(|index| 8000 + (start + index) % 100 * GUIDE_PORTS);
+        let first_port = candidates
+            .find(|first| (*first..first + GUIDE_PORTS).all(|port| is_free(port) && is_free(port + 2000)));
+        let (dir, first_port) = (tempfile::tempdir().unwrap(), first_port.expect("free ports"));
+        let mut reaper = Command::new("bash");
+        reaper.args(["-c", "read; kill -KILL 0"]).stdin(Stdio::piped()).process_group(0);
+        Sandbox { dir, first_port, reaper: reaper.spawn().unwrap() }
+    }
+
+    /// Starts a script whose ports are those of the guide.
+    fn spawn(&self, script: &str) -> Child {
+        let port_prefix = (self.first_port / GUIDE_PORTS).to_string();
+        let script =
+            regex::Regex::new(r"\b700(\d)\b").unwrap().replace_all(script, format!("{port_prefix}$1"));
+        let bin_dir = Path::new(AIKV).parent().unwrap().display();
+        let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap());
+        let output = std::fs::File::create(self.dir.path().join("output")).unwrap();
+        let mut bash = Command::new("bash");
+        bash.args(["-e", "-c", &script]).env("PATH", path).current_dir(&self.dir);
+        bash.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
+        bash.process_group(self.reaper.id() as i32).spawn().unwrap()
+    }
+
+    fn output(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(self.dir.path().join("output")).unwrap()).into_owned()
+    }
+
+    /// Runs a script, which must succeed. `redis-cli` exits with 0 after an error reply, so the output
+    /// counts.
+    fn run(&self, script: &str) -> String {
+        let mut child = self.spawn(script);
+        wait_until(script, || child.try_wait().unwrap().is_some());
+        let output = self.output();
+        let errors = ["ERR", "[ERR]", "CLUSTERDOWN", "TRYAGAIN", "MOVED", "LOADING"];
+        let has_error = output.lines().any(|line| errors.iter().any(|code| line.starts_with(code)));
+        assert!(child.wait().unwrap().success() && !has_error, "{script}\n{output}");
+        output
+    }
+
+    fn port(&self, node: u16) -> u16 {
+        self.first_port + node
+    }
+
+    fn command(&self, node: u16, line: &str) -> Reply {
+        ServerProcess::try_connect(self.port(node)).expect("a running node").line(line)
+    }
+
+    fn reports(&self, node: u16, line: &str, expected: &str) -> bool {
+        format!("{:?}", self.command(node, line)).contains(expected)
+    }
+
+    fn kill(&self, node: u16) {
+        let pid = ServerProcess::try_connect(self.port(node)).unwrap().info("process_id");
+        signal(pid.parse().unwrap(), libc::SIGKILL);
+        wait_until("the process to end", || ServerProcess::try_connect(self.port(node)).is_none());
+    }
+
+    fn start(&self, node: u16, options: &str) {
+        let options = format!("--host 127.0.0.1 --port 700{node} --cluster-enabled yes {options}");
+        self.run(&format!("(cd n700{node} && aikv {options} >> aikv.log 2>&1 &)"));
+        wait_until("the node to start", || ServerProcess::try_connect(self.port(node)).is_some());
+    }
+
+    /// Sends a command to whichever node serves its key.
+    fn call(&self, args: &[&str]) -> Option<Reply> {
+        let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
+        let ports: Vec<u16> = (0..5).map(|node| self.port(node)).collect();
+        call(&ports, &mut self.port(3), &args)
+    }
+
+    fn check_keys(&self, heading: &str) {
+        for key in (0..KEYS).map(|number| number.to_string()) {
+            let get = || self.call(&["GET", &key]);
+            assert_eq!(get().or_else(get), Some(Reply::Text(key.clone())), "after: {heading}");
+        }
+    }
+
+    /// Waits until the first six nodes form shards whose primaries are the first three, as in the quick
+    /// start.
+    fn restore_roles(&self) {
+        let is_online = |node| {
+            ["state=online", "master_link_status:up"]
+                .iter()
+                .any(|s| self.reports(node, "INFO replication", s))
+        };
+        wait_until("all replicas to come online", || (0..5).all(is_online));
+        for node in 0..3 {
+            wait_until("the original primary", || {
+                self.command(node, "CLUSTER FAILOVER");
+                self.reports(node, "INFO replication", "state=online")
+            });
+        }
+        let agrees = |node| {
+            let nodes = text(self.command(node, "CLUSTER NODES"));
+            let primaries = || nodes.lines().filter(|line| line.contains("master"));
+            let is_primary = |node| primaries().any(|line| line.contains(&format!(":{}@", self.port(node))));
+            (0..3).all(is_primary)
+        };
+        wait_until("all nodes to know the primaries", || (0..5).all(agrees));
+    }
+
+    /// Creates the situation that a section starts from.
+    fn prepare(&self, heading: &str) {
+        match heading {
+            "Change node addresses" => {
+                (0..6).for_each(|node| self.kill(node));
+                for node in 0..6 {
+                    self.start(node, &format!("--cluster-port {}", self.port(node) + 2000));
+                }
+            }
+            "Diagnose an outage" | "Recover from a disk rollback" => self.kill(5),
+            "Recover from the loss of a majority" => {
+                self.restore_roles();
+                (0..3).for_each(|node| self.kill(node));
+            }
+            "Replace a node permanently" => {
+                (0..3).for_each(|node| self.start(node, ""));
+                self.restore_roles();
+                self.kill(5);
+            }
+            "Keys left on a node that does not own their slot" => {
+                // Slot 5061 has `bar`. Node 0 keeps that key while node 1 takes the slot.
+                assert_eq!(self.call(&["SET", "bar", "stray"]), Some(Reply::Text("OK".into())));
+                self.run("redis-cli -p 7000 CLUSTER DELSLOTS 5061; redis-cli -p 7001 CLUSTER ADDSLOTS 5061");
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks what a section promises.
+    fn verify(&self, heading: &str) {
+        match heading {
+            "Create a cluster" => {
+                assert!((0..3).all(|node| self.reports(node, "INFO replication", "state=online")));
+                assert_eq!(self.call(&["GET", "greeting"]), Some(Reply::Text("hello".into())));
+                for key in (0..KEYS).map(|number| number.to_string()) {
+                    assert_eq!(self.call(&["SET", &key, &key]), Some(Reply::Text("OK".into())));
+                }
+            }
+            "Replace a node permanently" => {
+                assert!(!self.reports(0, "CLUSTER NODES", &format!(":{}@", self.port(5))));
+                wait_until("the new replica to get keys", || self.command(6, "DBSIZE") != Reply::Int(0));
+            }
+            "Moving slots" => {
+                let moved = || self.reports(1, "CLUSTER NODES", " 0-1999 ");
+                wait_until("both migrations", moved);
+            }
+            "Keys left on a node that does not own their slot" => {
+                assert_eq!(self.call(&["GET", "bar"]), Some(Reply::Text("stray".into())));
+            }
+            "Merge two clusters" => {
+                wait_until("the merge", || self.reports(8, "CLUSTER INFO", "cluster_known_nodes:8"));
+            }
+            _ => {}
+        }
+        self.check_keys(heading);
+    }
+}
+
+#[test]
+fn quick_start_and_runbooks_work_as_written() {
+    if !must_have("redis-cli") {
+        return;
+    }
+    let (_serial, sandbox, blocks) = (serial_guard(), Sandbox::new(), blocks());
+    let sections: Vec<&[Block]> = blocks.chunk_by(|a, b| a.heading == b.heading).collect();
+    for section in &sections {
+        let heading = section[0].heading;
+        println!("{heading}");
+        sandbox.prepare(heading);
+        section.iter().for_each(|block| drop(sandbox.run(&block.script)));
+        sandbox.verify(heading);
+    }
+    // A renamed section would silently lose its failure and its checks.
+    for heading in [
+        "Create a cluster",
+        "Restart a node",
+        "Change node addresses",
+        "Diagnose an outage",
+        "Recover from a disk rollback",
+        "Recover from the loss of a majority",
+        "Replace a node permanently",
+        "Moving slots",
+        "Keys left on a node that does not own their slot",
+        "Merge two clusters",
+    ] {
+        assert!(sections.iter().any(|section| section[0].heading == heading), "no commands under: {heading}");
+    }
+}
+
+#[test]
+fn local_cluster_stops_on_signal_and_restarts_with_its_data() {
+    if !must_have("redis-cli") {
+        return;
+    }
+    let (_serial, sandbox) = (serial_guard(), Sandbox::new());
+    let script = format!("exec '{}/scripts/local-cluster' '{AIKV}' nodes 7000", env!("CARGO_MANIFEST_DIR"));
+    for count in 1..=2 {
+        let mut child = sandbox.spawn(&script);
+        wait_until("the cluster", || {
+            assert!(child.try_wait().unwrap().is_none(), "{}", sandbox.output());
+            sandbox.output().contains("Press Ctrl-C")
+        });
+        assert_eq!(sandbox.call(&["INCR", "runs"]), Some(Reply::Int(count)));
+        // The script treats SIGINT alike, but a test in the background inherits that signal as ignored.
+        signal(child.id(), libc::SIGTERM);
+        wait_until("the script to end", || child.try_wait().unwrap().is_some());
+        assert!(child.wait().unwrap().success());
+        assert!((0..6).all(|node| ServerProcess::try_connect(sandbox.port(node)).is_none()));
+    }
+}
