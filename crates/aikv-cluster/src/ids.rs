@@ -180,8 +180,9 @@ impl MemberId {
         MemberId(rng.next_u64() | 1)
     }
 
-    /// Returns the ID that replaces this metadata member when its cluster merges into another, or its log must be discarded. A node thus
-    /// recognizes the group that has absorbed its own, even if it has missed the whole merge.
+    /// Returns the ID that replaces this metadata member when its cluster merges into another, or its log
+    /// must be discarded. A node thus recognizes the group that has absorbed its own, even if it has missed
+    /// the whole merge.
     pub fn successor(self) -> MemberId {
         MemberId(self.0.wrapping_add(2))
     }

@@ -66,8 +66,8 @@ impl Server {
         self.trim_migrated_slots(proposal_id, result.is_ok());
         self.on_migration_proposal_result(proposal_id, result);
         if !self.complete_transaction(proposal_id, result) {
-        self.complete_proposal(proposal_id, &result.clone().map_err(|error| error.to_string()));
-}
+            self.complete_proposal(proposal_id, &result.clone().map_err(|error| error.to_string()));
+        }
     }
 
     fn on_apply_task(&mut self, member_id: MemberId, task: ApplyTask) {

@@ -133,6 +133,27 @@ fn run_meets_under_faults(seed: u64) -> Result<SimStats, String> {
     })
 }
 
+/// Two nodes with the same slots join a cluster at once. Both pass the handshake, so the cluster must reject
+/// one merge, and the rejected node must accept topology changes again.
+fn run_conflicting_meets(seed: u64) -> Result<SimStats, String> {
+    run_in_world(seed, &layout(4, 1), &|_, size| {
+        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        meet_all(&[Meet { from: 0, to: 1 }], 0)?;
+        for idx in [2, 3] {
+            call(idx, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])?;
+        }
+        let failed = meet_concurrently(&[Meet { from: 2, to: 0 }, Meet { from: 3, to: 1 }], 0);
+        let rejected = match &failed[..] {
+            [(meet, error)] if error.contains("assigned in both clusters") => *meet,
+            other => return Err(format!("expected one slot conflict, not {other:?}")),
+        };
+        call(rejected.from, &["CLUSTER", "FLUSHSLOTS"])?;
+        meet_all(&[rejected], 0)?;
+        wait_for_one_cluster(size)?;
+        final_check(size)
+    })
+}
+
 /// One node of each cluster is down during a series of merges, and for longer than the node timeout.
 fn run_merge_with_absent_nodes(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(3 - seed as usize % 2, 3), &|config, size| {
@@ -218,6 +239,11 @@ fn concurrent_meets_form_one_cluster() {
 #[test]
 fn meets_under_faults_form_one_cluster() {
     run_seeds(2, u64::MAX, run_meets_under_faults);
+}
+
+#[test]
+fn one_of_two_conflicting_meets_is_rejected() {
+    run_seeds(2, u64::MAX, run_conflicting_meets);
 }
 
 #[test]

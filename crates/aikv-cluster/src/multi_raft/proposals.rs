@@ -143,7 +143,9 @@ impl Proposals {
     /// proposals up to `applied_seq`, which reached this node inside a snapshot and so have no result.
     pub(super) fn expire(&mut self, applied_seq: u64, now_us: u64, ready: &mut MultiRaftReady) {
         let is_overdue = |proposal: &InFlightProposal| now_us > proposal.created_us + PROPOSAL_TIMEOUT_US;
-        for proposal in self.in_flight.extract_if(.., |proposal| proposal.seq <= applied_seq || is_overdue(proposal)) {
+        for proposal in
+            self.in_flight.extract_if(.., |proposal| proposal.seq <= applied_seq || is_overdue(proposal))
+        {
             proposal.report(Err(TopologyError::NoQuorum), ready);
         }
         for (proposal, error) in self.deferred.extract_if(.., |(proposal, _)| is_overdue(proposal)) {

@@ -484,7 +484,8 @@ impl Topology {
         let Some(id) = self.nodes.get(node_id).map(|node| node.shard_id) else { return };
         if let Some(shard) = self.shards.get_mut(&id) {
             shard.members.retain(|_, member| member != node_id);
-            // A key-by-key migration continues with the rest of the shard, which has the keys that have moved.
+            // A key-by-key migration continues with the rest of the shard, which has the keys that have
+            // moved.
             let successor = shard.members.get(&shard.primary).or(shard.members.values().next()).cloned();
             match successor {
                 Some(successor) => {
