@@ -235,7 +235,8 @@ impl Persistence {
 
     /// Writes the snapshot from which a new shard starts, on the main thread. The dataset has no keys.
     pub(crate) fn save_first_raft_snapshot(ctx: &PersistCtx<'_>, path: &Path) -> io::Result<()> {
-        write_rdb_file(ctx, path, &path.with_extension("part.rdb"), &mut ()).map(drop)
+        let temp = path.with_extension("part.rdb");
+        write_rdb_file(ctx, &temp, &mut ()).and_then(|()| rename_durably(&temp, path))
     }
 
     /// Forks a child that writes the shard's Raft snapshot to `path`.

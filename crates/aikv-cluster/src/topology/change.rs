@@ -129,8 +129,8 @@ pub enum TopologyError {
     #[error("ERR The node has moved to another shard")]
     NodeMoved,
     #[error(
-        "ERR Node {0} still has slots; move them to other nodes first. If the node is lost, wait until CLUSTER \
-         NODES flags it as fail"
+        "ERR Node {0} still has slots; move them to other nodes first. If the node is lost, wait until \
+         CLUSTER NODES flags it as fail"
     )]
     NodeHasSlots(NodeId),
     /// The result of each change of a [`TopologyChange::Batch`] in which at least one was rejected.

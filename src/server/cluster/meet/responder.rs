@@ -55,7 +55,8 @@ impl Server {
             // A topology exceeds the request size limit of an unauthenticated client. This user lifts the
             // limit and grants no command.
             let rules = RuleContext { catalog: self.acl.catalog(), all_channels: false };
-            client.set_user(Arc::new(User::new(INITIATOR_USER, rules)));
+            let user = Arc::new(User::new(INITIATOR_USER, rules));
+            self.clients.set_user(client, user);
             client.set_authenticated(true);
         }
         Ok(proof)
