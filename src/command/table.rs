@@ -172,6 +172,11 @@ impl CommandTable {
         Some(sub.unwrap_or(command))
     }
 
+    /// Looks up a subcommand by its original lowercase names, ignoring `rename-command`.
+    pub(crate) fn original_subcommand(&self, container: &str, name: &str) -> Option<&'static Command> {
+        subcommand(self.originals.get(container)?, name.as_bytes())
+    }
+
     /// Returns all commands and subcommands, indexed by [`Command::id`].
     pub fn commands(&self) -> &[&'static Command] {
         &self.commands

@@ -64,8 +64,7 @@ impl Sandbox {
     /// Starts a script whose ports are those of the guide.
     fn spawn(&self, script: &str) -> Child {
         let port_prefix = (self.first_port / GUIDE_PORTS).to_string();
-        let script =
-            regex::Regex::new(r"\b700(\d)\b").unwrap().replace_all(script, format!("{port_prefix}$1"));
+        let script = regex::Regex::new(r"700(\d)\b").unwrap().replace_all(script, format!("{port_prefix}$1"));
         let bin_dir = Path::new(AIKV).parent().unwrap().display();
         let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap());
         let output = std::fs::File::create(self.dir.path().join("output")).unwrap();

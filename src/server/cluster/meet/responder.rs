@@ -10,9 +10,6 @@ use aikv_cluster::meet::{Introduction, MeetError, MeetRequest, MeetResponse};
 use aikv_sys::util::digest::sha256_hex;
 use std::sync::Arc;
 
-/// The command that makes an ACL user an administrator. A user with this command can set `masterauth`, and so
-/// could choose a credential anyway.
-const ADMIN_COMMAND: &str = "config|set";
 /// The user name that `CLIENT LIST` shows for the connection of an authenticated initiator.
 const INITIATOR_USER: &[u8] = b"(cluster-meet)";
 
@@ -22,7 +19,8 @@ impl Server {
     /// is all that a client needs, and so it is all that a server needs. Those come last, because they
     /// encrypt nothing.
     pub(super) fn meet_credentials(&self) -> Vec<Credential> {
-        let command = self.table.commands().iter().find(|command| command.spec.name == ADMIN_COMMAND);
+        // A user with CONFIG SET can set `masterauth`, and so could choose a credential anyway.
+        let command = self.table.original_subcommand("config", "set");
         let is_admin = |user: &&Arc<User>| user.enabled && command.is_some_and(|c| user.has_command(c.id));
         let admins = || self.acl.users().values().filter(is_admin);
         let masterauth = Some(self.config.masterauth.as_bytes()).filter(|text| !text.is_empty());
