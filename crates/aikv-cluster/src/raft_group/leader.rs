@@ -74,6 +74,7 @@ impl RaftGroup {
             self.leader_state = None;
             out.events.push(GroupEvent::SteppedDown { term });
             self.apply_state.step_down(out);
+            self.resume_recovery_after_leading();
         }
         if is_leader && self.leader_state.is_none() {
             self.leader_state = Some(LeaderState {

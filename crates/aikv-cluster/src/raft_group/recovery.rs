@@ -5,7 +5,8 @@
 //! data but is *recovering* until it has caught up: the leader discards its earlier acknowledgments, and its
 //! vote does not prove that a candidate has all committed entries.
 
-use super::{GroupReady, MessageBody, RaftGroup, WalBatch};
+use super::safety_rules::SafetyRule;
+use super::{GroupReady, MemberKind, MessageBody, RaftGroup, WalBatch};
 use crate::ids::{LogIndex, MemberId, Term};
 use raft::eraftpb::{Message, MessageType};
 use std::collections::BTreeSet;
@@ -51,6 +52,7 @@ impl RaftGroup {
         let (request_id, leader_hint) = match self.recovery {
             Some(RecoveryState { request_id, leader_hint, target: None }) => (request_id, leader_hint),
             None if self.was_removed() => (0, None),
+            _ if self.is_abandoned_witness() => (0, None),
             _ => return,
         };
         let backoff = &mut self.recovery_backoff;
@@ -61,7 +63,9 @@ impl RaftGroup {
         backoff.next_tick = self.ticks + backoff.interval_ticks;
         let mut others = self.membership.all_ids();
         others.extend(leader_hint);
-        others.extend(self.known_non_voters.iter().flat_map(|_| self.membership.desired_ids()));
+        if self.known_non_voters.is_some() || self.is_abandoned_witness() {
+            others.extend(self.membership.desired_ids());
+        }
         let others = others.into_iter().filter(|id| *id != self.id);
         out.messages.extend(others.map(|id| self.envelope_to(id, MessageBody::RecoveryRequest(request_id))));
     }
@@ -90,6 +94,16 @@ impl RaftGroup {
 
     fn was_removed(&self) -> bool {
         !self.membership.contains(self.id) && !self.membership.all_ids().is_empty()
+    }
+
+    /// Returns true if neither the topology nor a leader wants this witness. The group may have removed it
+    /// without its knowledge, or never have added it. A voter would find that out by campaigning.
+    fn is_abandoned_witness(&self) -> bool {
+        if self.kind != MemberKind::Witness || self.is_voter() || self.has_leader() {
+            return false;
+        }
+        let desired = self.membership.desired_ids();
+        !desired.is_empty() && !desired.contains(&self.id)
     }
 
     /// Handles a recovery request on the leader: resets the member's progress, which discards its earlier
@@ -171,9 +185,21 @@ impl RaftGroup {
         if let Some(RecoveryState { target: Some(target), .. }) = self.recovery
             && self.term() > target.term
         {
-            self.recovery_request_id += 1;
-            self.recovery = Some(RecoveryState::new(self.recovery_request_id));
+            self.restart_recovery();
         }
+    }
+
+    /// Resumes the recovery of a leader that stepped down before it committed an entry. Nothing else would
+    /// clear its lost-tail flag, and its votes would never count as intact again.
+    pub(super) fn resume_recovery_after_leading(&mut self) {
+        if self.log().lost_tail && self.rules.is_enabled(SafetyRule::RecoverLostTail) {
+            self.restart_recovery();
+        }
+    }
+
+    fn restart_recovery(&mut self) {
+        self.recovery_request_id += 1;
+        self.recovery = Some(RecoveryState::new(self.recovery_request_id));
     }
 
     /// Ends recovery when `messages` acknowledge the last index from the recovery response.

@@ -1,7 +1,54 @@
-//! Tests of members whose log or snapshot was corrupt.
+//! Tests of members whose log is corrupt, incomplete or no longer needed.
 
-use super::MemberKind;
-use super::tests::single_member;
+use super::tests::{deliver, single_member};
+use super::{
+    GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, MessageType, RaftConfig, RaftGroup,
+};
+use crate::ids::MemberId;
+use crate::raft_group::DesiredMembership;
+use crate::raft_group::safety_rules::SafetyRules;
+use raft::eraftpb::Message;
+use std::collections::BTreeSet;
+
+fn start_witness(log: MemberLog) -> RaftGroup {
+    let (config, rules) = (RaftConfig::default(), SafetyRules::default());
+    let (id, kind) = (MemberId(3), MemberKind::Witness);
+    RaftGroup::new(GroupParams { id, kind, log, incarnation: 1, config, rules, seed: 1 })
+}
+
+/// Runs a member that receives no messages, and returns the members to which it sends recovery requests.
+fn asked_members(group: &mut RaftGroup) -> BTreeSet<u64> {
+    let mut out = GroupReady::default();
+    (0..3 * RaftConfig::default().election_ticks).for_each(|_| group.tick(0, &mut out));
+    out.messages.retain(|message| matches!(message.body, MessageBody::RecoveryRequest(_)));
+    out.messages.iter().map(|message| message.to.0).collect()
+}
+
+#[test]
+fn leader_that_steps_down_before_its_first_commit_resumes_recovery() {
+    let mut log = MemberLog::bootstrap(&[MemberId(1), MemberId(2), MemberId(3)]);
+    log.lost_tail = true;
+    let mut group = start_witness(log);
+    let term = group.term().0 + 1;
+    group.campaign();
+    for msg_type in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
+        for from in [1, 2] {
+            deliver(&mut group, Message { msg_type, from, to: 3, term, ..Message::default() });
+        }
+    }
+    assert!(group.is_leader());
+    assert_eq!(asked_members(&mut group), BTreeSet::from([1, 2]));
+}
+
+#[test]
+fn witness_that_was_never_added_asks_to_stop_when_it_leaves_the_topology() {
+    let mut group = start_witness(MemberLog::default());
+    let desired = DesiredMembership { data_voters: [MemberId(1), MemberId(2)].into(), ..Default::default() };
+    group.set_desired_membership(DesiredMembership { witnesses: [group.id()].into(), ..desired.clone() });
+    assert_eq!(asked_members(&mut group), BTreeSet::new());
+    group.set_desired_membership(desired);
+    assert_eq!(asked_members(&mut group), BTreeSet::from([1, 2]));
+}
 
 /// The repaired member receives a snapshot from the time when it was the only voter.
 #[test]
