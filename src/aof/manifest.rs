@@ -278,6 +278,29 @@ impl Manifest {
         let base = AofFile { name: aof_name.to_owned(), seq: 1, kind: AofFileKind::Base };
         Manifest { base: Some(base), base_seq: 1, ..Manifest::default() }
     }
+
+    /// Recreates the lost manifest of the base file at `path` from the incr files next to it. Returns `None`
+    /// if a manifest lists the file, or if the files may not form exactly one AOF.
+    pub(crate) fn for_unlisted_base(path: &Path) -> Option<Manifest> {
+        let name = path.file_name()?.to_str()?;
+        let (aof_name, seq) = name.rsplit_once(".base.")?.0.rsplit_once('.')?;
+        let data_dir = file::directory_of(path).to_owned();
+        let aof_dir = AofDir { data_dir, dir_name: String::new(), aof_name: aof_name.to_owned() };
+        let listed = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
+        let mut others = aof_dir.orphans(&listed);
+        others.swap_remove(others.iter().position(|other| other == name)?);
+        let incr = |name: String| {
+            let seq = name.strip_suffix(".incr.aof")?.rsplit_once('.')?.1.parse().ok()?;
+            Some(AofFile { name, seq, kind: AofFileKind::Incr })
+        };
+        let mut incrs: Vec<AofFile> = others.into_iter().map(incr).collect::<Option<_>>()?;
+        incrs.sort_by_key(|entry| entry.seq);
+        let (first_seq, incr_seq) = (incrs.first()?.seq, incrs.last()?.seq);
+        let has_no_gap = incr_seq - first_seq == incrs.len() as u64 - 1;
+        let base_seq = seq.parse().ok()?;
+        let base = Some(AofFile { name: name.to_owned(), seq: base_seq, kind: AofFileKind::Base });
+        has_no_gap.then_some(Manifest { base, incrs, history: Vec::new(), base_seq, incr_seq })
+    }
 }
 
 fn base_name(aof_name: &str, seq: u64, format: BaseFormat) -> String {
@@ -380,6 +403,11 @@ impl AofDir {
         names.filter(|name| is_aof_file_name(&self.aof_name, name) && !manifest.contains(name)).collect()
     }
 
+    /// Returns true if a base or incr file that `manifest` lists does not exist.
+    pub(crate) fn has_lost_file(&self, manifest: &Manifest) -> bool {
+        manifest.files().any(|entry| matches!(self.file(&entry.name).try_exists(), Ok(false)))
+    }
+
     /// Deletes the temporary files that crashed servers left in the AOF directory.
     pub(crate) fn remove_temp_files(&self) {
         for path in [self.manifest_path(), self.rdb_list_path()] {
@@ -426,7 +454,8 @@ impl AofDir {
             let new_path = self.file(&format!("lost-{now_s}-{name}"));
             file::rename(&self.file(&name), &new_path)?;
             log::warn!(
-                "There is no AOF manifest, so {name} is not loaded. It was renamed to {}.",
+                "There is no AOF manifest, so {name} is not loaded. It was renamed to {}. To load this \
+                 AOF, stop the server and run aikv --restore with the renamed base file.",
                 new_path.display()
             );
         }

@@ -90,6 +90,14 @@ pub(crate) fn check_writable(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Returns true if `dir` is a data directory or the output of `BACKUP`.
+pub(crate) fn has_data_files(dir: &Path, config: &Config) -> bool {
+    let aof_dir = aof_dir_in(dir.to_owned(), config);
+    let manifest = aof_dir.manifest_path();
+    let flat_manifest = dir.join(manifest.file_name().unwrap_or_default());
+    [dir.join(&config.dbfilename), aof_dir.legacy_file(), manifest, flat_manifest].iter().any(|p| p.is_file())
+}
+
 /// Returns true if `path` exists and is anything other than an RDB file.
 fn is_other_than_rdb(path: &Path) -> bool {
     let mut head = Vec::new();

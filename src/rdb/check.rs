@@ -34,7 +34,24 @@ struct Checker<'a> {
     module_keys: u64,
 }
 
-impl Checker<'_> {
+impl<'a> Checker<'a> {
+    fn new(out: &'a mut dyn Write, now_ms: i64) -> Checker<'a> {
+        Checker {
+            out,
+            write_result: Ok(()),
+            offset: 0,
+            now_ms,
+            activity: "start",
+            key: None,
+            keys: BTreeMap::new(),
+            volatile: 0,
+            expired: 0,
+            empty_keys: 0,
+            libraries: 0,
+            module_keys: 0,
+        }
+    }
+
     fn report_at_offset(&mut self, text: &str) {
         let line = format!("[offset {}] {text}\n", self.offset);
         if self.write_result.is_ok() {
@@ -148,20 +165,7 @@ pub(crate) fn check(
     now_ms: i64,
     out: &mut dyn Write,
 ) -> io::Result<RdbCheckResult> {
-    let mut checker = Checker {
-        out,
-        write_result: Ok(()),
-        offset: 0,
-        now_ms,
-        activity: "start",
-        key: None,
-        keys: BTreeMap::new(),
-        volatile: 0,
-        expired: 0,
-        empty_keys: 0,
-        libraries: 0,
-        module_keys: 0,
-    };
+    let mut checker = Checker::new(out, now_ms);
     checker.report_at_offset(&format!("Checking RDB file {name}"));
     let mut loader = RdbLoader::new(source, limits, ChecksumMode::Verify);
     let verdict = loop {
@@ -183,6 +187,19 @@ pub(crate) fn check(
     };
     checker.report_summary();
     checker.write_result.map(|()| verdict)
+}
+
+/// Returns true if the RDB has a key that has not expired. Reads only as far as the first such key.
+pub(crate) fn has_live_key(source: impl Read, limits: EncodingLimits, now_ms: i64) -> bool {
+    let mut out = io::sink();
+    let mut checker = Checker::new(&mut out, now_ms);
+    let mut loader = RdbLoader::new(source, limits, ChecksumMode::Skip);
+    while let Ok(RdbLoadStatus::More) = loader.step(&mut checker, 1) {
+        if checker.keys.values().sum::<u64>() > checker.expired {
+            return true;
+        }
+    }
+    false
 }
 
 #[cfg(test)]

@@ -131,6 +131,7 @@ impl Server {
         if self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
             log::warn!("There is a child saving an .rdb. Killing it!");
         }
+        self.persistence.aof.check_for_lost_files();
         if !self.can_abort_rewrite(flags) {
             signals::set_mode(SignalMode::Normal);
             return false;

@@ -1,7 +1,9 @@
 //! Finds the dataset in the argument of `--restore`: a single file, a tar archive or a directory. Nothing
 //! here modifies the backup.
 
+use crate::aof::manifest::Manifest;
 use crate::config::{Config, KEPT_DIR_PREFIX};
+use crate::persistence::data_dir::has_data_files;
 use crate::rdb::format::has_rdb_signature;
 use aikv_sys::file;
 use flate2::read::MultiGzDecoder;
@@ -21,13 +23,15 @@ const MAX_DEPTH: usize = 8;
 pub(super) enum Dataset {
     /// The manifest of a multi-part AOF.
     Manifest(PathBuf),
+    /// The base file of a multi-part AOF that has lost its manifest, and the recreated manifest.
+    Unlisted(PathBuf, Manifest),
     /// An RDB file, or an AOF in the format before Redis 7.
     SingleFile(PathBuf),
 }
 
 impl Dataset {
     pub(super) fn path(&self) -> &Path {
-        let (Dataset::Manifest(path) | Dataset::SingleFile(path)) = self;
+        let (Dataset::Manifest(path) | Dataset::Unlisted(path, _) | Dataset::SingleFile(path)) = self;
         path
     }
 }
@@ -41,11 +45,13 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
     if has_suffix(backup, ".manifest") {
         return Ok(vec![Dataset::Manifest(backup.to_owned())]);
     }
+    if is_aof_part(backup) {
+        let manifest = Manifest::for_unlisted_base(backup)
+            .ok_or_else(|| io::Error::other("the file is only one part of an AOF; pass its directory"))?;
+        return Ok(vec![Dataset::Unlisted(backup.to_owned(), manifest)]);
+    }
     let head = read_head(backup)?;
     if has_rdb_signature(&head) || head.starts_with(b"*") || head.starts_with(b"#TS:") {
-        if is_aof_part(backup) {
-            return Err(io::Error::other("the file is only one part of an AOF; pass its directory"));
-        }
         return Ok(vec![Dataset::SingleFile(backup.to_owned())]);
     }
     if head.get(TAR_MAGIC_OFFSET..).is_some_and(|rest| rest.starts_with(TAR_MAGIC)) {
@@ -80,8 +86,12 @@ fn extract(input: impl Read, target: &Path) -> io::Result<()> {
             entry.unpack_in(target).map_err(|error| io::Error::other(with_causes(&error)))?;
         }
     }
-    // The gzip checksum follows the end of the archive.
-    io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
+    // An archive ends with two blocks of zeros, and the `tar` crate has read at most one. The gzip checksum
+    // follows them.
+    match io::copy(&mut archive.into_inner(), &mut io::sink())? {
+        0 => Err(io::Error::other("the archive is truncated")),
+        _ => Ok(()),
+    }
 }
 
 /// The `tar` crate reports the reason for an error only as its source.
@@ -91,7 +101,14 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 
 fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     let mut files = Vec::new();
-    list_files(root, MAX_DEPTH, &mut files)?;
+    if has_data_files(root, config) {
+        // Other datasets below a data directory are not part of it, such as `./data/6379` below `.`.
+        list_files(root, 1, &mut files)?;
+        let is_aof = |path: &Path| has_suffix(path, ".manifest") || is_aof_part(path);
+        files.retain(|path| path.parent() == Some(root) || is_aof(path));
+    } else {
+        list_files(root, MAX_DEPTH, &mut files)?;
+    }
     files.sort();
     let matching = |matches: &dyn Fn(&Path) -> bool| -> Vec<PathBuf> {
         files.iter().filter(|path| matches(path)).cloned().collect()
@@ -102,7 +119,10 @@ fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     if aof.is_none() {
         if let Some(part) = files.iter().find(|path| is_aof_part(path)) {
             let part = part.strip_prefix(root).unwrap_or(part).display();
-            return Err(io::Error::other(format!("the manifest of the AOF file {part} is missing")));
+            return Err(io::Error::other(format!(
+                "the manifest of the AOF file {part} is missing; to load the AOF without it, pass its base \
+                 file"
+            )));
         }
         let single = matching(&|path| has_suffix(path, ".aof"));
         aof = choose(single, root, |path| path.ends_with(&config.appendfilename))?.map(Dataset::SingleFile);

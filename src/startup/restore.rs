@@ -131,6 +131,12 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
         let name = from.file_name().unwrap_or_default().display();
         copied.map(drop).map_err(|error| io::Error::other(format!("{name}: {}", io_error_text(&error))))
     };
+    let copy_listed = |next_to: &Path, manifest: &Manifest| {
+        for entry in manifest.files() {
+            copy(&next_to.with_file_name(&entry.name), &aof_dir.file(&entry.name))?;
+        }
+        manifest.store(&aof_dir.manifest_path())
+    };
     match dataset {
         Dataset::SingleFile(path) => {
             copy(path, &aof_dir.file(&aof_dir.aof_name))?;
@@ -143,11 +149,9 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
             let invalid = |error| io::Error::other(format!("the AOF manifest is invalid: {error}"));
             let mut manifest = Manifest::parse(&fs::read(path)?).map_err(invalid)?;
             manifest.history.clear();
-            for entry in manifest.files() {
-                copy(&path.with_file_name(&entry.name), &aof_dir.file(&entry.name))?;
-            }
-            manifest.store(&aof_dir.manifest_path())
+            copy_listed(path, &manifest)
         }
+        Dataset::Unlisted(path, manifest) => copy_listed(path, manifest),
     }
 }
 
@@ -160,7 +164,7 @@ fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
         Dataset::SingleFile(path) => {
             error.replace(&aof_dir.aof_name, &path.file_name().unwrap_or_default().to_string_lossy())
         }
-        Dataset::Manifest(_) => error,
+        Dataset::Manifest(_) | Dataset::Unlisted(..) => error,
     }
 }
 

@@ -124,6 +124,35 @@ fn documented_backup_scripts_time_out_and_never_replace_a_backup() {
 }
 
 #[test]
+fn snapshot_script_waits_for_a_transfer_to_a_replica() {
+    if !must_have("redis-cli") {
+        return;
+    }
+    let data = tempfile::TempDir::new().unwrap();
+    let slow = ["--repl-diskless-sync-delay", "0", "--rdb-key-save-delay", "100000000"];
+    let server = ServerProcess::aikv(data.path(), &[OPTIONS, &slow].concat());
+    let (mut client, mut replica) = (server.connect(), server.connect());
+    client.line("SET k v");
+    replica.inline("REPLCONF capa eof");
+    assert!(replica.inline("PSYNC ? -1").contains("FULLRESYNC"));
+    let error = output("backup-snapshot", server.port, &data.path().join("backup"), 1).stderr;
+    assert!(String::from_utf8_lossy(&error).contains("timed out"), "{}", String::from_utf8_lossy(&error));
+}
+
+#[test]
+fn archive_of_aof_script_can_be_extracted_into_an_empty_data_directory() {
+    if !must_have("redis-cli") {
+        return;
+    }
+    let (data, empty) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
+    let (server, archive) = (ServerProcess::aikv(data.path(), OPTIONS), data.path().join("backup.tar.gz"));
+    server.connect().line("SET k v");
+    run("backup-log", server.port, &archive);
+    assert!(Command::new("tar").arg("-xzf").arg(&archive).current_dir(&empty).status().unwrap().success());
+    assert_eq!(ServerProcess::aikv(empty.path(), OPTIONS).connect().line("DBSIZE"), Reply::Int(1));
+}
+
+#[test]
 fn sealed_backup_contains_only_writes_before_seal() {
     back_up_and_restore("yes");
 }

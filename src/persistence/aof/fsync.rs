@@ -146,7 +146,7 @@ impl Persistence {
         }
     }
 
-    /// Has the fsync thread check once per second that the incr file and the manifest are still in place.
+    /// Has the fsync thread check once per second that the AOF's files and its manifest are still in place.
     /// This detects a deleted or replaced AOF even when nothing is being fsynced.
     pub(super) fn maybe_check_aof_path(&mut self, ctx: &mut PersistCtx<'_>) {
         let now = ctx.now.mono();
@@ -163,9 +163,10 @@ impl Persistence {
         let (aof_dir, manifest) = (self.aof.files.dir().clone(), self.aof.files.manifest().clone());
         let work = move || {
             file.check_path()?;
-            let has_lost_manifest =
-                is_stable && StoredManifest::compare(&aof_dir, &manifest) != StoredManifest::Own;
-            if has_lost_manifest || file.is_replaced() {
+            let has_lost_file = is_stable
+                && (StoredManifest::compare(&aof_dir, &manifest) != StoredManifest::Own
+                    || aof_dir.has_lost_file(&manifest));
+            if has_lost_file || file.is_replaced() {
                 let dir = aof_dir.path();
                 return Err(io::Error::other(format!("files in {} were deleted or replaced", dir.display())));
             }

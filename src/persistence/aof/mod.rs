@@ -154,6 +154,13 @@ impl Aof {
         self.rewrite.schedule();
     }
 
+    /// Marks the AOF as incomplete if one of its files was deleted since the last periodic check.
+    pub(crate) fn check_for_lost_files(&mut self) {
+        if self.state == AofState::On && self.files.dir().has_lost_file(self.files.manifest()) {
+            self.rewrite_for_unlogged_writes();
+        }
+    }
+
     /// Returns true until a rewrite has captured the writes that are missing from the AOF.
     pub(super) fn is_missing_writes(&self) -> bool {
         self.has_unlogged_writes || self.rewrite.captures_unlogged_writes()

@@ -6,6 +6,7 @@
 //! next to the manifest, where they identify the RDB files that this AOF supersedes.
 
 use crate::config::Engine;
+use crate::persistence::child::ChildKind;
 use crate::persistence::kept::KeptDir;
 use crate::persistence::{AofState, PersistCtx, Persistence};
 use aikv_sys::util::text::io_error_text;
@@ -170,7 +171,11 @@ impl Persistence {
     /// Stores the list of own files with the AOF. A failure is only logged: its worst result is that the next
     /// start treats the RDB file as foreign.
     pub(crate) fn store_own_rdb_files(&self, ctx: &PersistCtx<'_>) {
+        // A BGSAVE child adds its file to the stored list, and this process learns of that file only when the
+        // child exits. Storing the list earlier would remove the entry.
+        let is_saving = self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb);
         if let Some(path) = self.rdb_list_path(ctx)
+            && !(is_saving && path.exists())
             && let Err(error) = self.rdb.own_files.store(&path)
         {
             log::warn!("Failed to write {}: {}", path.display(), io_error_text(&error));

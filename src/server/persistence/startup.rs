@@ -1,19 +1,27 @@
 //! The checks and log lines that end the loading at startup. The server names every data file that it did not
 //! load, and refuses to start if it cannot know which of two files the operator wants.
 
+use crate::aof::manifest::Manifest;
 use crate::config::{Appendfsync, Choice, Config, Engine};
 use crate::persistence::aof::load::LoadFailure;
-use crate::persistence::kept::{restore_command, shell_word};
+use crate::persistence::data_dir::has_data_files;
+use crate::persistence::kept::{KeptDir, restore_command, shell_word};
 use crate::persistence::{AofState, Persistence, aof_dir_in};
+use crate::rdb::check::has_live_key;
 use crate::server::Server;
+use crate::value::EncodingLimits;
 use aikv_sys::log;
-use std::collections::BTreeSet;
+use aikv_sys::util::text::io_error_text;
+use std::collections::{BTreeSet, VecDeque};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 /// Limits the search for other data, because the data directory can be any directory, such as a home.
 const MAX_SEARCHED_ENTRIES: usize = 1000;
+const MAX_SEARCHED_DIRS: usize = 100;
 /// Maximum number of other data directories that the server log names.
 const MAX_REPORTED_DIRS: usize = 5;
+const BACKUP_SUFFIXES: [&str; 5] = [".rdb", ".rdb.gz", ".tar", ".tar.gz", ".tgz"];
 
 /// The file that provides the dataset.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,6 +49,7 @@ impl Server {
         if own_files.is_own(&name) {
             own_files.adopt(&name);
             log::info!("Not loading {}, because the AOF is newer", self.config.dir.join(&name).display());
+            self.keep_rdb_if_only_copy(&name);
         } else if own_files.is_foreign(&name) {
             if self.is_dataset_empty() {
                 self.with_persistence(Persistence::discard_loaded_aof)?;
@@ -52,6 +61,21 @@ impl Server {
             self.report_foreign_file(&self.config.appendfilename)?;
         }
         Ok(DatasetSource::Aof)
+    }
+
+    /// Moves the server's own RDB file aside if it has keys and the newer AOF has none. After an accidental
+    /// FLUSHDB, the operator may have put that same snapshot back, and the next save would overwrite it.
+    fn keep_rdb_if_only_copy(&self, name: &str) {
+        let (limits, now_ms) = (EncodingLimits::from_config(&self.config), self.time.now.wall_ms);
+        if !self.is_dataset_empty() || !File::open(name).is_ok_and(|file| has_live_key(file, limits, now_ms))
+        {
+            return;
+        }
+        let mut kept = KeptDir::new(&self.config.dir, now_ms / 1000);
+        match kept.keep_file(Path::new(name)) {
+            Ok(()) => log::warn!("The keys in {name} were deleted after it was saved. Moved the file aside."),
+            Err(error) => log::warn!("Failed to move {name} aside: {}", io_error_text(&error)),
+        }
     }
 
     /// Reports a data file that competes with the loaded AOF. Engine `memory` prefers the AOF, as Redis does,
@@ -91,24 +115,29 @@ impl Server {
                 );
             }
         }
-        if !self.is_dataset_empty() {
+        let is_empty = self.is_dataset_empty();
+        if is_empty {
+            for port in other_ports_with_data(config).into_iter().take(MAX_REPORTED_DIRS) {
+                let dir = config.dir_for_port(port).unwrap_or_default();
+                log::warn!(
+                    "This server starts empty. The data of port {port} is in {}; to use it, start with \
+                     --port {port}.",
+                    dir.display()
+                );
+            }
+        }
+        if self.cluster.is_some() {
+            // A node checks its directory itself, and cannot use `--restore`.
             return;
         }
-        for port in other_ports_with_data(config).into_iter().take(MAX_REPORTED_DIRS) {
-            let dir = config.dir_for_port(port).unwrap_or_default();
+        let outcome = if is_empty { "starts empty" } else { "has loaded its own data" };
+        for path in unloaded_data(config, is_empty).into_iter().take(MAX_REPORTED_DIRS) {
+            let content = if path.is_dir() { "has data files" } else { "is a data file" };
             log::warn!(
-                "This server starts empty. The data of port {port} is in {}; to use it, start with --port \
-                 {port}.",
-                dir.display()
-            );
-        }
-        let nearby = subdirectories(&config.dir).filter(|dir| *dir != aof_dir.path());
-        let nearby = nearby.chain(parents_of_port_dir(config).map(Path::to_owned));
-        for dir in nearby.filter(|dir| has_data_files(dir, config)).take(MAX_REPORTED_DIRS) {
-            log::warn!(
-                "This server starts empty, but {} has data files. To load them, stop the server and run: {}",
-                dir.display(),
-                restore_command(config, &dir)
+                "This server {outcome}, but {} {content}. To load that data instead, stop the server and \
+                 run: {}",
+                path.display(),
+                restore_command(config, &path)
             );
         }
     }
@@ -135,9 +164,13 @@ impl Server {
     }
 }
 
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.take(MAX_SEARCHED_ENTRIES).map(|entry| entry.path())
+}
+
 fn subdirectories(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().take(MAX_SEARCHED_ENTRIES);
-    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
+    entries(dir).filter(|path| path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()))
 }
 
 /// Returns the two directories above a data directory with `{port}`. For `./data/{port}`, these are `./data`
@@ -160,9 +193,63 @@ fn other_ports_with_data(config: &Config) -> BTreeSet<u16> {
     ports
 }
 
-/// Returns true if `dir` is a data directory or the output of `BACKUP`.
-fn has_data_files(dir: &Path, config: &Config) -> bool {
-    let manifest = aof_dir_in(dir.to_owned(), config).manifest_path();
-    let flat_manifest = dir.join(manifest.file_name().unwrap_or_default());
-    [dir.join(&config.dbfilename), manifest, flat_manifest].iter().any(|path| path.is_file())
+/// Returns the AOF manifests in the data directory that the server does not use. They come from an extracted
+/// backup, or from an earlier `appendfilename` or `appenddirname`.
+fn other_manifests(config: &Config) -> Vec<PathBuf> {
+    let own = aof_dir_in(config.dir.clone(), config).manifest_path();
+    let dirs = subdirectories(&config.dir).filter(|dir| !dir.ends_with(&config.backupdirname));
+    let paths = std::iter::once(config.dir.clone()).chain(dirs).flat_map(|dir| entries(&dir));
+    let is_manifest = |path: &Path| {
+        path.extension() == Some("manifest".as_ref()) && path.is_file() && Manifest::load(path).is_ok()
+    };
+    paths.take(MAX_SEARCHED_ENTRIES).filter(|path| *path != own && is_manifest(path)).collect()
+}
+
+/// Returns the data directories and AOF directories below the data directory, except the server's own.
+fn nested_data_dirs(config: &Config) -> Vec<PathBuf> {
+    let own = aof_dir_in(config.dir.clone(), config).path();
+    let mut pending: VecDeque<PathBuf> = subdirectories(&config.dir).filter(|dir| *dir != own).collect();
+    let mut found = Vec::new();
+    for _ in 0..MAX_SEARCHED_DIRS {
+        let Some(dir) = pending.pop_front() else { break };
+        if has_data_files(&dir, config) {
+            found.push(dir);
+        } else {
+            pending.extend(subdirectories(&dir));
+        }
+    }
+    found
+}
+
+/// Returns the files in the data directory that are named like a snapshot or an archive.
+fn backup_files(config: &Config) -> impl Iterator<Item = PathBuf> {
+    entries(&config.dir).filter(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let is_own = name == config.dbfilename || name.starts_with("temp-");
+        !is_own && BACKUP_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+    })
+}
+
+/// Returns the data directory that a relative `dir` would select if the server had been started in the
+/// directory of its configuration file.
+fn dir_next_to_config_file(config: &Config) -> Option<PathBuf> {
+    let relative = config.dir.strip_prefix(&config.start_dir).ok()?;
+    Some(config.config_file.as_ref()?.parent()?.join(relative))
+}
+
+/// Returns the files and directories whose data an operator may have expected the server to load. An operator
+/// may store backups in the data directory on purpose, so those are listed only if the server is empty.
+fn unloaded_data(config: &Config, is_empty: bool) -> Vec<PathBuf> {
+    let mut found = other_manifests(config);
+    let is_other_data = |dir: &PathBuf| {
+        dir.canonicalize().ok() != config.dir.canonicalize().ok() && has_data_files(dir, config)
+    };
+    found.extend(parents_of_port_dir(config).map(Path::to_owned).filter(is_other_data));
+    if is_empty {
+        let mut nested = nested_data_dirs(config);
+        nested.retain(|dir| found.iter().all(|path| path.parent() != Some(dir)));
+        found.extend(nested.into_iter().chain(backup_files(config)));
+        found.extend(dir_next_to_config_file(config).filter(is_other_data));
+    }
+    found
 }

@@ -2,6 +2,7 @@
 //! a full disk at startup and shutdown, and files written by Redis.
 
 use super::aof::{START_MS, TestEnv, query, start_at};
+use crate::persistence::rdb::ownership::OwnRdbFiles;
 use crate::persistence::{AofFailure, AofState, Persistence};
 use crate::server::Server;
 use crate::server::environment::NetOp;
@@ -177,6 +178,22 @@ fn aof_files_without_manifest_are_archived() {
         let lost: Vec<_> = names.filter(|path| path.to_string_lossy().contains("lost-")).collect();
         assert!(lost.iter().any(|path| std::fs::read(path).unwrap() == original), "{kept:?}: {lost:?}");
     }
+}
+
+#[test]
+fn rewrite_that_finishes_during_bgsave_keeps_the_new_rdb_file_listed() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
+    env.send(client, &["SET a 1", "BGSAVE"]);
+    let has_saved = |_| {
+        std::thread::sleep(std::time::Duration::from_millis(5));
+        Path::new("dump.rdb").exists()
+    };
+    assert!((0..6000).any(has_saved), "the child did not save");
+    // The last step of a rewrite does this. The server has not yet seen the child exit.
+    env.server.with_persistence(|persistence, ctx| persistence.store_own_rdb_files(ctx));
+    assert!(OwnRdbFiles::load(Path::new("appendonlydir/appendonly.aof.rdb-files")).is_own("dump.rdb"));
+    env.server.persistence.kill_child_now();
 }
 
 #[test]

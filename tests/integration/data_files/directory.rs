@@ -115,6 +115,24 @@ fn deleted_or_moved_data_dir_is_recreated_with_all_data() {
 }
 
 #[test]
+fn deleted_base_file_loses_no_data() {
+    for shuts_down in [false, true] {
+        let dir = data_dir_with(AIDB, "key", 3);
+        let mut server = ServerProcess::aikv(dir.path(), AIDB);
+        let mut client = server.connect();
+        shell(dir.path(), "rm appendonlydir/*.base.rdb");
+        // The shutdown is rejected if the periodic check has noticed the deletion first.
+        if shuts_down && client.try_inline("SHUTDOWN").is_err() {
+            server.wait_for_exit();
+        } else {
+            wait_for_aof(&mut client);
+            server.kill();
+        }
+        assert_eq!(keys_at_start(dir.path(), AIDB), 3);
+    }
+}
+
+#[test]
 fn restart_after_failed_fsync_rewrites_the_aof() {
     let dir = TempDir::new().unwrap();
     let mut server = ServerProcess::aikv(dir.path(), AIDB);

@@ -56,6 +56,8 @@ fn invalid_backup_changes_nothing() {
          tar -czf good.tgz appendonlydir; head -c -6 good.tgz > cut.tgz
          tar -cf no-base.tar --exclude '*.base.rdb' appendonlydir
          tar -cf no-manifest.tar --exclude '*.manifest' appendonlydir dump.rdb
+         tar -cf all.tar dump.rdb appendonlydir
+         head -c $((($(stat -c %s dump.rdb) + 1023) / 512 * 512)) all.tar > cut.tar
          cp -r appendonlydir other; tar -cf two.tar appendonlydir other
          sed -i s/backup:7/backup:x/ other/*.incr.aof; tar -cf flipped.tar other",
     );
@@ -67,6 +69,7 @@ fn invalid_backup_changes_nothing() {
         ("empty.rdb", "not an RDB file"),
         ("text.tgz", "no RDB file and no AOF"),
         ("cut.tgz", "unchanged"),
+        ("cut.tar", "the archive is truncated"),
         ("no-base.tar", "appendonly.aof.1.base.rdb: No such file"),
         ("no-manifest.tar", "manifest of the AOF file"),
         ("two.tar", "several datasets"),
@@ -90,4 +93,70 @@ fn restore_is_rejected_while_a_server_runs_and_on_a_cluster_node() {
     let args = ["--cluster-enabled", "yes", "--restore", "dump.rdb"];
     assert_contains(&failure_of(dir.path(), &args), "cluster node");
     assert!(kept_dirs(dir.path()).is_empty());
+}
+
+#[test]
+fn aof_that_lost_its_manifest_is_restored_from_its_base_file() {
+    let dir = data_dir_with(AIDB, "key", 3);
+    shell(dir.path(), "rm dump.rdb appendonlydir/*.manifest");
+    assert_contains(&ServerProcess::aikv(dir.path(), AIDB).log(), "--restore with the renamed base file");
+    let base = dir.path().join(shell(dir.path(), "ls appendonlydir/lost-*.base.rdb").trim());
+    assert_eq!(keys_in_backup(&base), 3);
+    shell(dir.path(), "rm appendonlydir/lost-*.incr.aof");
+    assert_contains(&failure_of(dir.path(), &["--restore", base.to_str().unwrap()]), "only one part");
+}
+
+#[test]
+fn misplaced_data_is_named_at_startup_and_the_printed_command_loads_it() {
+    let source = data_dir_with(AIDB, "backup", 10);
+    // Each script runs next to `data/own`. The number is the count of keys that the server already has.
+    let cases = [
+        ("cp -r $FROM/appendonlydir $FROM/dump.rdb .", 0),
+        ("cp $FROM/dump.rdb .", 3),
+        ("cp -r $FROM/appendonlydir data", 3),
+        ("cp $FROM/appendonlydir/* data/own", 0),
+        ("cp -r $FROM/appendonlydir data/own/earlier-name", 3),
+        ("cp $FROM/dump.rdb data/own/backup.rdb", 0),
+        ("mkdir -p data/own/var/lib; cp -r $FROM data/own/var/lib/aikv", 0),
+        ("mkdir etc/data; cp -r $FROM etc/data/own", 0),
+    ];
+    for (script, own_keys) in cases {
+        let (dir, port) = (TempDir::new().unwrap(), free_port().to_string());
+        shell(dir.path(), "mkdir etc; echo 'dir ./data/{port}' > etc/a.conf");
+        let args = ["--config", "etc/a.conf", "--bind", "127.0.0.1", "--engine", "aidb", "--port", &port];
+        let start = || ServerProcess::start(AIKV, dir.path(), &args, crate::common::Readiness::Serving);
+        let mut server = start();
+        fill(&mut server.connect(), "own", own_keys);
+        server.shut_down(b"SAVE");
+        let script = script.replace("own", &port).replace("$FROM", source.path().to_str().unwrap());
+        shell(dir.path(), &script);
+        let mut server = start();
+        assert_eq!(key_count(&server), own_keys as i64, "{script}");
+        server.shut_down(b"SAVE");
+        shell(dir.path(), &printed_command(&server.log()));
+        assert_eq!(key_count(&start()), 10, "{script}");
+    }
+}
+
+#[test]
+fn latest_snapshot_is_kept_if_all_its_keys_were_deleted() {
+    let dir = data_dir_with(AIDB, "key", 3);
+    let mut server = ServerProcess::aikv(dir.path(), AIDB);
+    server.connect().inline("FLUSHDB");
+    server.shut_down(b"NOSAVE");
+    for _ in 0..2 {
+        server = ServerProcess::aikv(dir.path(), AIDB);
+        assert_eq!(key_count(&server), 0);
+        server.shut_down(b"SAVE");
+    }
+    assert_eq!(kept_keys(dir.path()), 3);
+    shell(dir.path(), &printed_command(&server.log()));
+    assert_eq!(keys_at_start(dir.path(), AIDB), 3);
+}
+
+/// Returns the first command that a server log suggests.
+#[track_caller]
+fn printed_command(log: &str) -> String {
+    let command = log.lines().find_map(|line| Some(line.split_once("stop the server and run: ")?.1));
+    command.unwrap_or_else(|| panic!("no command in:\n{log}")).to_owned()
 }
