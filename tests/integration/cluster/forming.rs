@@ -123,7 +123,7 @@ fn forgotten_node_owns_no_slots_and_needs_a_reset() {
     // A node receives the entry that removes it only if it has caught up with the metadata log.
     ["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"].iter().for_each(|line| cluster.run_ok(1, line));
     cluster.run_ok(0, &format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID"))));
-    wait_until("the removal", || cluster.run(1, "CLUSTER MYSHARDID") == Reply::Text("0".repeat(40)));
+    wait_until("the removal", || cluster.known_nodes(1) == 1);
     assert_eq!(cluster.run(1, "CLUSTER SLOT-STATS SLOTSRANGE 0 9"), Reply::Array(Vec::new()));
     assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "run CLUSTER RESET on it");
 }
