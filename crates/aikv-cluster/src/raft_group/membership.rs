@@ -14,6 +14,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Maximum number of entries by which a learner may lag when it is promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 5;
 
+/// For this many ticks after a member has reported an applied index, a lower one is outdated. An append
+/// response waits for the WAL, so a later report can overtake it. After that time, the member has restarted.
+const REORDER_TICKS: u64 = 5;
+
 /// Returns true if `matched` is within [`MAX_PROMOTION_LAG`] of `last`. A member with an empty log never
 /// qualifies, however short the leader's log is, because it still needs a snapshot.
 fn is_caught_up(matched: LogIndex, last: LogIndex) -> bool {
@@ -80,6 +84,8 @@ pub struct Membership {
     statuses: BTreeMap<MemberId, SenderStatus>,
     /// The tick at which that status arrived.
     last_seen: BTreeMap<MemberId, u64>,
+    /// The tick at which the applied index in that status was reported.
+    applied_ticks: BTreeMap<MemberId, u64>,
     desired: DesiredMembership,
 }
 
@@ -91,6 +97,7 @@ impl Membership {
             pending_durable: VecDeque::new(),
             statuses: BTreeMap::new(),
             last_seen: BTreeMap::new(),
+            applied_ticks: BTreeMap::new(),
             desired: DesiredMembership::default(),
         }
     }
@@ -178,7 +185,14 @@ impl Membership {
         self.desired.witnesses.contains(&id)
     }
 
-    pub fn record_status(&mut self, id: MemberId, status: SenderStatus, tick: u64) {
+    pub fn record_status(&mut self, id: MemberId, mut status: SenderStatus, tick: u64) {
+        let known = self.statuses.get(&id).map_or(LogIndex::ZERO, |known| known.applied_index);
+        let applied_tick = self.applied_ticks.entry(id).or_default();
+        if status.applied_index < known && tick < *applied_tick + REORDER_TICKS {
+            status.applied_index = known;
+        } else {
+            *applied_tick = tick;
+        }
         self.statuses.insert(id, status);
         self.last_seen.insert(id, tick);
     }
@@ -362,5 +376,21 @@ impl RaftGroup {
         {
             out.messages.push(self.envelope_to(to, MessageBody::MemberRemoved));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overtaken_status_does_not_lower_the_applied_index() {
+        let (id, mut membership) = (MemberId(2), Membership::new(LogIndex::ZERO, ConfState::default()));
+        let mut record = |index: u64, tick: u64| {
+            let status = SenderStatus { applied_index: LogIndex(index), ..SenderStatus::default() };
+            membership.record_status(id, status, tick);
+            membership.statuses[&id].applied_index.0
+        };
+        assert_eq!([record(9, 100), record(8, 101), record(3, 100 + REORDER_TICKS)], [9, 9, 3]);
     }
 }
