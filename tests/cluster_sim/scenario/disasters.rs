@@ -7,6 +7,7 @@ use super::operator::{call, make_cluster};
 use super::{RECOVERY_TIMEOUT, ScenarioConfig, run_in_world};
 use crate::client::{KEYS, WORKERS, Worker};
 use crate::run_seeds;
+use crate::world::disk::DiskCopy;
 use crate::world::faults::Direction;
 use crate::world::{SimEvent, World, step_until, world};
 use aikv_cluster::multi_raft::MultiRaft;
@@ -35,11 +36,14 @@ fn run_workers() {
     world(|world| world.healed = true);
 }
 
-/// Waits until all groups have the voters that the topology plans for them.
+/// Waits until no node is marked as failed, and all groups have the voters that the topology plans for them.
 fn wait_for_placement() -> Result<(), String> {
     let is_placed = |world: &mut World| {
         let rafts = world.nodes.iter().map(|node| node.raft.as_ref());
-        !world.any_lost_tail() && rafts.into_iter().all(|raft| raft.is_some_and(MultiRaft::is_placement_done))
+        let is_done = |raft: &MultiRaft| {
+            raft.is_placement_done() && raft.topology().nodes.values().all(|node| !node.failed)
+        };
+        !world.any_lost_tail() && rafts.into_iter().all(|raft| raft.is_some_and(is_done))
     };
     for _ in 0..RECOVERY_TIMEOUT.as_millis() / 100 {
         step_until(Duration::from_millis(100), || false);
@@ -141,6 +145,21 @@ fn read_lists() -> Result<Vec<Vec<u32>>, String> {
         .collect()
 }
 
+/// Restores all nodes, and checks that they converge on lists that start with `oldest`.
+fn restore_and_check(copies: Vec<(usize, DiskCopy)>, oldest: &[Vec<u32>]) -> Result<(), String> {
+    let size = copies.len();
+    copies.into_iter().for_each(|(idx, copy)| world(|world| world.restore_disk(idx, copy)));
+    (0..size).for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
+    step_until(Duration::from_millis(600), || false);
+    append_to_all(0)?;
+    let lists = read_lists()?;
+    if !lists.iter().zip(oldest).all(|(list, oldest)| list.starts_with(oldest)) {
+        return Err(format!("{lists:?} lacks writes that every copy had: {oldest:?}"));
+    }
+    check_convergence(size, &lists)?;
+    wait_for_placement()
+}
+
 #[test]
 fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_least() {
     run_seeds(3, u64::MAX, |seed| {
@@ -159,16 +178,27 @@ fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_leas
                 make_progress(size)?;
                 copies.push((idx, world(|world| world.copy_disk(idx))));
             }
-            copies.into_iter().for_each(|(idx, copy)| world(|world| world.restore_disk(idx, copy)));
-            (0..size).for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
-            step_until(Duration::from_millis(600), || false);
+            restore_and_check(copies, &oldest)
+        })
+    });
+}
+
+/// The witnesses form a majority, and their logs start after those of the data members have ended.
+#[test]
+fn cluster_recovers_when_all_witnesses_are_newer_than_the_data() {
+    run_seeds(1, u64::MAX, |seed| {
+        run_in_world(seed, &layout(3, 2, true), &|config, size| {
+            world(|world| world.nodes.iter_mut().for_each(|node| node.zone.clear()));
+            make_cluster(config, size)?;
+            wait_for_placement()?;
             append_to_all(0)?;
-            let lists = read_lists()?;
-            if !lists.iter().zip(&oldest).all(|(list, oldest)| list.starts_with(oldest)) {
-                return Err(format!("{lists:?} lacks writes that every copy had: {oldest:?}"));
-            }
-            check_convergence(size, &lists)?;
-            wait_for_placement()
+            let oldest = read_lists()?;
+            let copy = |idx: usize| (idx, world(|world| world.copy_disk(idx)));
+            let mut copies = Vec::from([0, 3].map(copy));
+            (0..60).try_for_each(|_| append_to_all(0))?;
+            pause(300);
+            copies.extend([1, 2, 4, 5].map(copy));
+            restore_and_check(copies, &oldest)
         })
     });
 }

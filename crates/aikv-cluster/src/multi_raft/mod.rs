@@ -245,6 +245,7 @@ impl MultiRaft {
             if !self.topology_is_current {
                 self.reconcile_with_topology(ready);
             }
+            self.reset_conflicting_witnesses(ready);
             self.replace_conflicting_members(ready);
             self.replace_conflicting_meta_member(ready);
             self.observe_recorded_term(ready);

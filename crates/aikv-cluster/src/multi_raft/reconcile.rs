@@ -3,7 +3,7 @@
 
 use super::groups::ShardGroup;
 use super::proposals::PROPOSAL_TIMEOUT_US;
-use super::{ClusterEvent, MultiRaft, MultiRaftReady};
+use super::{ClusterEvent, MemberBatch, MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId, ShardId, Term};
 use crate::raft_group::{DesiredMembership, GroupReady, MemberKind, MemberLog, RaftGroup};
 use crate::topology::{Shard, Topology, TopologyChange};
@@ -178,6 +178,24 @@ impl MultiRaft {
         self.meta_replacement_us.is_some_and(|since_us| self.now_us < since_us + PROPOSAL_TIMEOUT_US)
     }
 
+    /// Empties each recovering witness whose committed log conflicts with its leader's. Replacing it would
+    /// take a quorum, and a shard with three such witnesses has none.
+    pub(super) fn reset_conflicting_witnesses(&mut self, ready: &mut MultiRaftReady) {
+        let topology = Arc::clone(self.topology());
+        for ShardGroup { shard_id, group } in self.groups.shards_mut() {
+            let (member_id, kind) = (group.id(), group.kind());
+            let is_witness = |shard: &Shard| shard.witnesses.contains_key(&member_id);
+            if group.has_log_conflict()
+                && group.log().lost_tail
+                && topology.shards.get(shard_id).is_some_and(is_witness)
+            {
+                ready.log_lines.push(resync_notice(*shard_id));
+                let batch = group.discard_log(self.incarnation);
+                ready.wal_batches.push(MemberBatch { group_id: shard_id.group_id(), member_id, kind, batch });
+            }
+        }
+    }
+
     /// Proposes replacing each local member whose committed log conflicts with its leader's.
     pub(super) fn replace_conflicting_members(&mut self, ready: &mut MultiRaftReady) {
         let conflicting = self.groups.shards().filter(|local| local.group.has_log_conflict());
@@ -189,15 +207,19 @@ impl MultiRaft {
                 .get(&shard_id)
                 .is_some_and(|shard| shard.node_of(old_member_id).is_some());
             if is_listed && !self.proposals.has_background_proposal() {
-                ready.log_lines.push(format!(
-                    "A power loss or a restore made shard {shard_id:x} lose entries that this node had \
-                     committed; discarding the local copy and resynchronizing"
-                ));
+                ready.log_lines.push(resync_notice(shard_id));
                 let new_member_id = MemberId::random(&mut self.rng);
                 self.propose(None, &TopologyChange::ReplaceMember { shard_id, old_member_id, new_member_id });
             }
         }
     }
+}
+
+fn resync_notice(shard_id: ShardId) -> String {
+    format!(
+        "A power loss or a restore made shard {shard_id:x} lose entries that this node had committed; \
+         discarding the local copy and resynchronizing"
+    )
 }
 
 fn desired_meta_membership(topology: &Topology) -> DesiredMembership {

@@ -6,9 +6,9 @@
 //! vote does not prove that a candidate has all committed entries.
 
 use super::safety_rules::SafetyRule;
-use super::{GroupReady, MemberKind, MessageBody, RaftGroup, WalBatch};
+use super::{GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, RaftGroup, WalBatch};
 use crate::ids::{LogIndex, MemberId, Term};
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{ConfState, Message, MessageType};
 use std::collections::BTreeSet;
 
 /// The state of a member that may be missing entries that it acknowledged.
@@ -200,6 +200,25 @@ impl RaftGroup {
     fn restart_recovery(&mut self) {
         self.recovery_request_id += 1;
         self.recovery = Some(RecoveryState::new(self.recovery_request_id));
+    }
+
+    /// Restarts a recovering witness with an empty log, under the same ID, and returns the batch that
+    /// persists this. It keeps its term and vote, and its vote already proves nothing about the log.
+    pub fn discard_log(&mut self, incarnation: u64) -> WalBatch {
+        let mut log = MemberLog::default();
+        (log.hard_state.term, log.hard_state.vote) = (self.raft.raft.term, self.raft.raft.vote);
+        log.lost_tail = true;
+        let batch = log.to_wal_batch();
+        let (id, kind, config, rules) = (self.id, self.kind, self.config, self.rules);
+        let seed = self.rng.next_u64();
+        let empty = RaftGroup::new(GroupParams { id, kind, log, incarnation, config, rules, seed });
+        let old = std::mem::replace(self, empty);
+        self.membership = old.membership;
+        self.membership.reset(LogIndex::ZERO, ConfState::default());
+        // A response to an earlier request must not match.
+        self.recovery_request_id = old.recovery_request_id;
+        self.restart_recovery();
+        batch
     }
 
     /// Ends recovery when `messages` acknowledge the last index from the recovery response.
