@@ -13,15 +13,20 @@ use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::wal::{self, ResetMode};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::text::io_error_text;
+use std::sync::atomic::Ordering;
 
-/// How long the node of a two-node cluster keeps voting after it has proposed its own removal.
+/// The minimum time for which the node of a two-node cluster keeps running after `CLUSTER RESET`. The node
+/// may be about to become a voter, or be one without knowing it yet.
 const LEAVE_GRACE_MS: u64 = 1_000;
+/// The maximum time for which `CLUSTER RESET` waits for the other nodes to take over this node's votes.
+const LEAVE_TIMEOUT_MS: u64 = 10_000;
 
-/// A `CLUSTER RESET` that waits for the other node to take over this node's votes.
+/// A `CLUSTER RESET` that waits for the other nodes to take over this node's votes.
 pub(crate) struct PendingReset {
     mode: ResetMode,
     proposal_id: ProposalId,
-    due: MonoMs,
+    earliest: MonoMs,
+    deadline: MonoMs,
 }
 
 impl Server {
@@ -100,27 +105,35 @@ impl Server {
     /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
     ///
     /// The other node of a two-node cluster would lose its quorum, so a node that serves no slots first
-    /// removes itself. In a larger cluster, the remaining nodes can replace this one by themselves.
+    /// removes itself. In a larger cluster, the remaining nodes can replace this one by themselves. A node that
+    /// the topology no longer lists keeps voting until its groups have removed it too.
     pub(crate) fn begin_reset(&mut self, mode: ResetMode, proposal_id: ProposalId) {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = cluster.topology();
         let serves_slots = topology.is_primary(cluster.my_id())
             && cluster.shard_id().is_some_and(|shard_id| !topology.is_idle(shard_id));
-        if topology.nodes.len() != 2 || serves_slots || cluster.pending_reset.is_some() {
+        let is_listed = topology.nodes.contains_key(cluster.my_id());
+        let is_pair = topology.nodes.len() - usize::from(is_listed) == 1;
+        if (is_listed && !is_pair) || serves_slots || cluster.pending_reset.is_some() {
             return self.env.request(NetOp::LeaveCluster { mode, proposal_id });
         }
-        cluster.propose(TopologyChange::ForgetNode(cluster.my_id().clone()));
-        let due = self.time.now.mono().plus_ms(LEAVE_GRACE_MS);
-        cluster.pending_reset = Some(PendingReset { mode, proposal_id, due });
+        if is_listed {
+            cluster.propose(TopologyChange::ForgetNode(cluster.my_id().clone()));
+        }
+        let now = self.time.now.mono();
+        let earliest = if is_pair { now.plus_ms(LEAVE_GRACE_MS) } else { now };
+        let deadline = now.plus_ms(LEAVE_TIMEOUT_MS);
+        cluster.pending_reset = Some(PendingReset { mode, proposal_id, earliest, deadline });
     }
 
-    /// Continues a `CLUSTER RESET` whose grace period has ended.
+    /// Continues a `CLUSTER RESET` once the other nodes no longer need this one.
     pub(crate) fn reset_cron(&mut self) {
         let now = self.time.now.mono();
         let Some(cluster) = &mut self.cluster else { return };
-        let Some(PendingReset { mode, proposal_id, .. }) =
-            cluster.pending_reset.take_if(|reset| reset.due <= now)
-        else {
+        let is_needed = cluster.raft_status.is_vote_in_use.load(Ordering::Relaxed);
+        let is_due =
+            |reset: &mut PendingReset| now >= if is_needed { reset.deadline } else { reset.earliest };
+        let Some(PendingReset { mode, proposal_id, .. }) = cluster.pending_reset.take_if(is_due) else {
             return;
         };
         match self.check_can_reset() {
@@ -131,14 +144,20 @@ impl Server {
 
     /// Checks that `CLUSTER RESET` would not delete the keys of a primary.
     pub(crate) fn check_can_reset(&self) -> Result<(), &'static str> {
-        if self.is_recorded_primary() && !self.keyspace.db(0).is_empty() {
+        if self.has_primary_copy() && !self.keyspace.db(0).is_empty() {
             return Err("ERR CLUSTER RESET can't be called with master nodes containing keys");
         }
         Ok(())
     }
 
-    fn is_recorded_primary(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.topology().is_primary(cluster.my_id()))
+    /// Returns true if this node is the recorded primary, or has been forgotten and still leads its shard
+    /// because no replica could take over.
+    fn has_primary_copy(&self) -> bool {
+        let Some(cluster) = &self.cluster else { return false };
+        if cluster.topology().nodes.contains_key(cluster.my_id()) {
+            return cluster.topology().is_primary(cluster.my_id());
+        }
+        cluster.raft_status.leader_id() == Some(cluster.shard.member_id())
     }
 
     /// Completes `CLUSTER RESET`: deletes this node's cluster state and restarts it as a single-node cluster,
@@ -148,7 +167,7 @@ impl Server {
     /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
     /// error.
     pub(crate) fn reset_cluster_state(&mut self, mode: ResetMode, proposal_id: ProposalId) {
-        let was_primary = self.is_recorded_primary();
+        let was_primary = self.has_primary_copy();
         self.step_down(None);
         self.resume_postponed_clients();
         let Some(cluster) = self.cluster.take() else { return };

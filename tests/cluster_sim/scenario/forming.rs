@@ -171,12 +171,13 @@ fn run_merge_with_absent_nodes(seed: u64) -> Result<SimStats, String> {
     })
 }
 
-/// Resets a replica, and adds it to its shard again.
-fn reset_and_rejoin(size: usize) -> Result<(), String> {
+/// Resets a replica, and adds it to its shard again. `forget` sends FORGET before the reset (0), after it (1)
+/// or never (2).
+fn reset_and_rejoin(size: usize, forget: usize) -> Result<(), String> {
     let replicas = shuffled((0..size).filter(|idx| shard_primary_of(*idx) != Some(*idx)).collect());
     let (idx, old_id) = (replicas[0], node_id_of(replicas[0]));
     let primary = shard_primary_of(idx).ok_or("no primary")?;
-    let (mode, forget) = (["SOFT", "HARD"][random_below(2)], random_below(3));
+    let mode = ["SOFT", "HARD"][random_below(2)];
     let forget_at = |time: usize| (forget == time).then(|| call(primary, &["CLUSTER", "FORGET", &old_id]));
     forget_at(0).transpose()?;
     // The simulator restarts the process in order to reset it, so there is no reply.
@@ -199,8 +200,9 @@ fn run_resets(seed: u64) -> Result<SimStats, String> {
         make_cluster(config, size)?;
         append_to_all(0)?;
         pause_ms(2_000);
-        reset_and_rejoin(size)?;
-        reset_and_rejoin(size)
+        // The default seeds include FORGET and then RESET in a cluster of two.
+        reset_and_rejoin(size, (seed as usize / 4) % 3)?;
+        reset_and_rejoin(size, random_below(3))
     })
 }
 

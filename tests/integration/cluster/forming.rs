@@ -116,6 +116,31 @@ fn replica_of_two_node_cluster_rejoins_after_reset() {
     wait_until("the data on the replica", || cluster.run(1, "DBSIZE") == Reply::Int(2));
 }
 
+/// `redis-cli --cluster del-node` sends RESET right after FORGET.
+#[test]
+fn reset_after_forget_leaves_the_other_node_a_quorum() {
+    let cluster = Cluster::with_replicas(1);
+    cluster.run_ok(0, &format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID"))));
+    cluster.run_ok(1, "CLUSTER RESET SOFT");
+    cluster.run_ok(0, "SET key value");
+    cluster.meet();
+}
+
+#[test]
+fn forgotten_primary_keeps_its_keys_on_reset() {
+    let cluster = Cluster::start(2, &ENABLED);
+    cluster.meet();
+    cluster.run_ok(1, "CLUSTER ADDSLOTSRANGE 0 16383");
+    wait_until("the first write", || cluster.run(1, "SET key value") == Reply::Text("OK".to_owned()));
+    cluster.run_ok(1, "CLUSTER DELSLOTSRANGE 0 16383");
+    let forget = format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID")));
+    cluster.run_ok(0, &forget);
+    wait_until("the removal", || cluster.run(1, "CLUSTER MYSHARDID") == Reply::Text("0".repeat(40)));
+    assert_error(cluster.run(1, "CLUSTER RESET"), "containing keys");
+    cluster.run_ok(1, "FLUSHALL");
+    cluster.run_ok(1, "CLUSTER RESET");
+}
+
 #[test]
 fn forgotten_node_owns_no_slots_and_needs_a_reset() {
     let cluster = Cluster::start(2, &ENABLED);

@@ -140,6 +140,8 @@ pub struct SharedRaftStatus {
     pub has_caught_up: AtomicBool,
     /// The cluster has removed this node (`CLUSTER FORGET`).
     pub is_forgotten: AtomicBool,
+    /// This node votes in a group that has other members, and another node is in contact.
+    pub is_vote_in_use: AtomicBool,
     /// The shard's other data members, if this node is the leader. May be a few milliseconds old unless
     /// `watch_followers` is set.
     pub followers: Mutex<Vec<Follower>>,

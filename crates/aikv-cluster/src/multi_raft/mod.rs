@@ -108,6 +108,8 @@ pub struct MultiRaft {
     topology_is_current: bool,
     /// The cluster has removed this node.
     is_forgotten: bool,
+    /// The data member, if its shard has removed it. That member keeps running until it is replaced.
+    removed_data_member: Option<MemberId>,
     /// The node from which each member last sent a message. Used for members that are not in the topology.
     routes: BTreeMap<MemberId, NodeId>,
     /// RDB files that no log has adopted yet.
@@ -165,6 +167,7 @@ impl MultiRaft {
             detector: FailureDetector::new(node_timeout_us, now_us),
             topology_is_current: false,
             is_forgotten: false,
+            removed_data_member: None,
             routes: BTreeMap::new(),
             unclaimed_files: Vec::new(),
             announced_term: Term::default(),
@@ -455,6 +458,9 @@ impl MultiRaft {
                 // Keep the metadata member's files: a node cannot start without a topology.
                 GroupEvent::Removed if group_id.is_meta() => self.is_forgotten = true,
                 GroupEvent::Removed => {
+                    if member_id == self.data_member_id() {
+                        self.removed_data_member = Some(member_id);
+                    }
                     self.groups.remove_other(member_id);
                     ready.dropped_members.push(GroupMember { group_id, member_id });
                 }

@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering;
 /// Time without a message from any node after which this node assumes that it is partitioned. Equals the
 /// default election timeout, so the others may have elected a new leader by then.
 const PARTITION_TIMEOUT_US: u64 = 400_000;
+/// Time without a message from any node after which this node assumes that no group uses its votes.
+const UNUSED_VOTE_TIMEOUT_US: u64 = 1_000_000;
 /// Interval at which the shared status is refreshed while the main thread is not watching the followers.
 const STATUS_INTERVAL_US: u64 = 10_000;
 
@@ -36,6 +38,18 @@ impl MultiRaft {
             self.reported_fsyncs = offsets.clone();
             ready.events.push(ClusterEvent::WalFsynced(offsets));
         }
+    }
+
+    /// Returns true if a group with other members has yet to remove the vote of a local member.
+    fn has_shared_vote(&self) -> bool {
+        self.groups.current().any(|(group_id, group)| {
+            let is_removed = if group_id.is_meta() {
+                self.is_forgotten
+            } else {
+                self.removed_data_member == Some(group.id())
+            };
+            !is_removed && group.votes_for_others()
+        })
     }
 
     /// Refreshes the status that the main thread reads, and emits events for write stalls and follower
@@ -73,6 +87,9 @@ impl MultiRaft {
             let seen_us = self.detector.last_contact_us(is_other);
             let is_partitioned = seen_us.is_some_and(|seen_us| self.now_us > seen_us + PARTITION_TIMEOUT_US);
             status.is_partitioned.store(is_partitioned, Ordering::Relaxed);
+            let is_in_contact =
+                seen_us.is_some_and(|seen_us| self.now_us <= seen_us + UNUSED_VOTE_TIMEOUT_US);
+            status.is_vote_in_use.store(is_in_contact && self.has_shared_vote(), Ordering::Relaxed);
             status.is_voter.store(self.groups.data().is_voter(), Ordering::Relaxed);
             status.is_forgotten.store(self.is_forgotten, Ordering::Relaxed);
             status.has_caught_up.store(self.groups.data().has_caught_up(), Ordering::Relaxed);

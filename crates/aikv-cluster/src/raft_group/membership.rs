@@ -253,6 +253,14 @@ impl RaftGroup {
         self.membership.is_voter(self.id)
     }
 
+    /// Returns true if this member votes, if only in the outgoing half of a joint configuration, and is not the
+    /// group's only member.
+    pub fn votes_for_others(&self) -> bool {
+        let current = self.membership.current();
+        let voters = || current.voters.iter().chain(&current.voters_outgoing);
+        voters().any(|id| *id == self.id.0) && voters().chain(&current.learners).any(|id| *id != self.id.0)
+    }
+
     /// Returns the progress of the other data members. The result is empty unless this member is the leader.
     pub fn followers(&self) -> Vec<Follower> {
         if !self.is_leader() {

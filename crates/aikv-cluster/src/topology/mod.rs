@@ -462,10 +462,12 @@ impl Topology {
             return Ok(());
         }
         let (id, shard) = self.shard_of(node_id).ok_or_else(|| unknown_node_error(node_id))?;
+        let is_up = |member: &NodeId| self.nodes.get(member).is_some_and(|node| !node.failed);
+        let has_successor = shard.members.values().any(|member| member != node_id && is_up(member));
+        if is_up(node_id) && !has_successor && self.may_have_keys(id) {
+            return Err(TopologyError::NodeHasSlots(node_id.clone()));
+        }
         if shard.members.len() == 1 && self.may_have_keys(id) {
-            if !self.nodes[node_id].failed {
-                return Err(TopologyError::NodeHasSlots(node_id.clone()));
-            }
             // As in Redis, the slots of a lost primary become unassigned.
             self.del_slots(id, &self.slot_ranges(id))?;
         }

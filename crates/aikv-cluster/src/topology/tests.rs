@@ -367,6 +367,22 @@ fn meta_voters_avoid_a_single_host_majority() {
 }
 
 #[test]
+fn last_live_member_of_a_shard_with_slots_cannot_be_forgotten() {
+    let mut topology = on_hosts(&[1, 2, 3]);
+    let mut apply = |change| topology.apply(topology.version + 1, &change);
+    let set_failed = |failed| TopologyChange::SetFailed { node_id: "n2".into(), failed };
+    let follow =
+        TopologyChange::AddReplica { node_id: "n2".into(), primary_id: "n1".into(), member_id: MemberId(7) };
+    let slots = TopologyChange::AddSlots { shard_id: ShardId::new(10), slots: vec![SlotRange::new(9, 9)] };
+    for change in [follow, slots, set_failed(true)] {
+        assert_eq!(apply(change), Ok(()));
+    }
+    assert_eq!(apply(TopologyChange::ForgetNode("n1".into())), Err(TopologyError::NodeHasSlots("n1".into())));
+    assert_eq!(apply(set_failed(false)), Ok(()));
+    assert_eq!(apply(TopologyChange::ForgetNode("n1".into())), Ok(()));
+}
+
+#[test]
 fn witness_is_placed_on_a_host_without_data_members() {
     let mut topology = on_hosts(&[1, 1, 2, 2]);
     let follow = TopologyChange::AddReplica {
