@@ -105,8 +105,8 @@ impl Server {
     /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
     ///
     /// The other node of a two-node cluster would lose its quorum, so a node that serves no slots first
-    /// removes itself. In a larger cluster, the remaining nodes can replace this one by themselves. A node that
-    /// the topology no longer lists keeps voting until its groups have removed it too.
+    /// removes itself. In a larger cluster, the remaining nodes can replace this one by themselves. A node
+    /// that the topology no longer lists keeps voting until its groups have removed it too.
     pub(crate) fn begin_reset(&mut self, mode: ResetMode, proposal_id: ProposalId) {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = cluster.topology();

@@ -131,14 +131,32 @@ fn forgotten_primary_keeps_its_keys_on_reset() {
     let cluster = Cluster::start(2, &ENABLED);
     cluster.meet();
     cluster.run_ok(1, "CLUSTER ADDSLOTSRANGE 0 16383");
-    wait_until("the first write", || cluster.run(1, "SET key value") == Reply::Text("OK".to_owned()));
+    wait_until("the first write", || cluster.run(1, "SET key value") == ok());
     cluster.run_ok(1, "CLUSTER DELSLOTSRANGE 0 16383");
     let forget = format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID")));
     cluster.run_ok(0, &forget);
-    wait_until("the removal", || cluster.run(1, "CLUSTER MYSHARDID") == Reply::Text("0".repeat(40)));
+    wait_until("the removal", || cluster.known_nodes(1) == 1);
     assert_error(cluster.run(1, "CLUSTER RESET"), "containing keys");
     cluster.run_ok(1, "FLUSHALL");
     cluster.run_ok(1, "CLUSTER RESET");
+}
+
+#[test]
+fn reset_copy_of_a_running_node_does_not_replace_it() {
+    let mut cluster = Cluster::start(3, &ENABLED);
+    let copy_dir = tempfile::tempdir().expect("create a temporary directory");
+    cluster.nodes[1].kill();
+    let source = cluster.dirs[1].path().join("cluster");
+    let copied = std::process::Command::new("cp").arg("-r").arg(source).arg(copy_dir.path()).status();
+    assert!(copied.expect("run cp").success());
+    cluster.restart(1);
+    cluster.meet();
+    cluster.run_ok(1, "CLUSTER ADDSLOTSRANGE 0 16383");
+    wait_until("the first write", || cluster.run(1, "SET key value") == ok());
+    let copy = ServerProcess::aikv(copy_dir.path(), &ENABLED);
+    assert_eq!(copy.connect().line("CLUSTER RESET SOFT"), ok());
+    assert_error(copy.connect().line(&meet_line(cluster.nodes[0].port)), "two running servers");
+    assert_eq!(cluster.run(1, "GET key"), Reply::Text("value".into()));
 }
 
 #[test]

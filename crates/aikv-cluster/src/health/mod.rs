@@ -156,6 +156,16 @@ pub struct ClusterHealth {
     pub meta_leader_changes: u64,
 }
 
+impl ClusterHealth {
+    /// Returns the nodes that have recently reported as members of the metadata group.
+    pub fn running_nodes(&self) -> Vec<NodeId> {
+        let members = self.groups.iter().filter(|(id, _)| id.is_meta()).flat_map(|(_, group)| &group.members);
+        let is_running =
+            |member: &&MemberHealth| member.report.is_some() && member.state != MemberState::Unreachable;
+        members.filter(is_running).map(|member| member.node_id.clone()).collect()
+    }
+}
+
 /// Returns "shard 1a2b" or "the metadata group".
 pub fn group_name(group_id: GroupId) -> String {
     group_id.shard_id().map_or_else(|| "the metadata group".to_owned(), |id| format!("shard {id:x}"))

@@ -75,6 +75,8 @@ pub struct Introduction {
     pub topology: Topology,
     /// The node is in contact with a leader of its metadata group.
     pub has_quorum: bool,
+    /// The nodes of the topology that have reported to this node in the last seconds.
+    pub running_nodes: Vec<NodeId>,
     /// The IP address at which the node sees the receiver.
     pub receiver_host: String,
 }
@@ -114,6 +116,8 @@ impl Introduction {
         for side in [self, other] {
             side.check_can_merge()?;
         }
+        self.check_no_running_twin(other)?;
+        other.check_no_running_twin(self)?;
         mine.check_merge(theirs).map_err(|error| MeetError::rejected(&error))?;
         Ok(if mine.merge_rank() < theirs.merge_rank() { MeetStep::StartMerge } else { MeetStep::Wait })
     }
@@ -141,6 +145,22 @@ impl Introduction {
             )));
         }
         Ok(())
+    }
+
+    /// Checks that the merge would not replace a node of this cluster that is still running. A node that was
+    /// reset stops reporting within seconds. One whose directory was copied and then reset does not.
+    fn check_no_running_twin(&self, other: &Introduction) -> Result<(), MeetError> {
+        let is_replaced = |node_id: &&NodeId| {
+            let entries = self.topology.nodes.get(*node_id).zip(other.topology.nodes.get(*node_id));
+            entries.is_some_and(|(old, new)| old.secret.incarnation <= new.secret.incarnation)
+        };
+        match self.running_nodes.iter().find(is_replaced) {
+            Some(node_id) => Err(MeetError::NotReady(format!(
+                "two running servers have the node ID {node_id}; run CLUSTER RESET HARD on the one with the \
+                 copied data directory"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Returns true if this topology lists the other node, and the node has not been reset since.

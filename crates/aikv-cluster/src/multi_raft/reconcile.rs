@@ -63,8 +63,16 @@ impl MultiRaft {
     /// Starts and drops local members to match the topology, and sets the desired membership of each group.
     pub(super) fn reconcile_with_topology(&mut self, ready: &mut MultiRaftReady) {
         let topology = Arc::clone(self.topology());
+        // The entry with this node's ID may belong to a copy of this node that was reset and has joined.
+        // Following that entry would delete this node's data.
+        let meta_member_id = self.groups.meta().group.id();
+        let is_listed =
+            topology.nodes.get(&self.node_id).is_some_and(|node| node.meta_member_id == meta_member_id);
         let local_member = |members: &BTreeMap<MemberId, NodeId>| {
-            members.iter().find(|(_, node_id)| **node_id == self.node_id).map(|(member, _)| *member)
+            members
+                .iter()
+                .find(|(_, node_id)| is_listed && **node_id == self.node_id)
+                .map(|(member, _)| *member)
         };
         let data_member = topology
             .shard_of(&self.node_id)

@@ -253,8 +253,8 @@ impl RaftGroup {
         self.membership.is_voter(self.id)
     }
 
-    /// Returns true if this member votes, if only in the outgoing half of a joint configuration, and is not the
-    /// group's only member.
+    /// Returns true if this member votes, if only in the outgoing half of a joint configuration, and is not
+    /// the group's only member.
     pub fn votes_for_others(&self) -> bool {
         let current = self.membership.current();
         let voters = || current.voters.iter().chain(&current.voters_outgoing);

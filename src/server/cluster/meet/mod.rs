@@ -68,6 +68,7 @@ impl Server {
             node_id: cluster.my_id().clone(),
             topology,
             has_quorum: !cluster.raft_status.is_topology_stale.load(Ordering::Relaxed),
+            running_nodes: cluster.raft_status.health().running_nodes(),
             receiver_host: receiver_host.to_owned(),
         })
     }
