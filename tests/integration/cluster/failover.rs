@@ -236,5 +236,8 @@ fn takeover_recovers_shard_without_quorum() {
     assert_eq!(run(1, &[b"SET", b"key", b"other"]), Some(Reply::Text("OK".into())));
     cluster.restart(0);
     wait_until("the replica role", || cluster.nodes[0].connect().info("role") == "slave");
-    assert_eq!(run(0, &[b"GET", b"key"]), Some(Reply::Text("other".into())));
+    // The old primary disconnects a client whose reply it holds when it learns of the takeover.
+    let reply = (0..3).find_map(|_| run(0, &[b"GET", b"key"]));
+    assert_eq!(reply, Some(Reply::Text("other".into())), "{}", cluster.describe());
+    wait_until("the old primary to load the data", || has(&cluster, 0));
 }

@@ -136,11 +136,13 @@ fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
 
 #[test]
 fn failed_migration_has_an_end_time() {
-    let cluster = Cluster::start(2, &["--cluster-enabled", "yes"]);
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--enable-debug-command", "yes"]);
     cluster.meet();
     cluster.assign_slots(2);
     let target = text(cluster.run(1, "CLUSTER MYID"));
-    cluster.nodes[1].signal(libc::SIGSTOP);
+    // Only the target's main thread may stop, because the target can be the metadata leader.
+    let mut sleeper = cluster.nodes[1].connect();
+    sleeper.send(&[b"DEBUG", b"SLEEP", b"600"]);
     cluster.run_ok(0, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE 865 865 NODE {target}"));
     cluster.run_ok(0, "CLUSTER DELSLOTS 865");
     wait_until("the end time", || {
