@@ -14,6 +14,8 @@
 use super::{MeetError, MeetRequest, MeetResponse};
 use crate::version::{check_greeting, greeting};
 use aikv_sys::util::digest::{hex, hmac_sha256_hex};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::rand::{SecureRandom, SystemRandom};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use subtle::ConstantTimeEq;
@@ -24,8 +26,6 @@ const MAX_CREDENTIALS: usize = 64;
 const MAX_UNAUTHENTICATED_REPLY_BYTES: u64 = 4096;
 /// Maximum length of an encrypted response, which contains a topology.
 const MAX_RESPONSE_BYTES: u64 = 64 << 20;
-/// Length of an HMAC-SHA256.
-const TAG_BYTES: usize = 32;
 
 /// The error reply to an initiator that has no credential in common with this server.
 pub const NO_COMMON_CREDENTIAL: &str = "WRONGPASS the two servers have no administrator password in common; \
@@ -61,29 +61,30 @@ impl SessionKey {
         hmac_sha256_hex(self.0.as_bytes(), &[purpose.as_bytes(), b" ", data].concat())
     }
 
-    /// Encrypts a message with the SIV construction (Rogaway and Shrimpton, 2006): the tag of the plaintext
-    /// is also the IV of a counter mode. HMAC-SHA256 is the pseudorandom function for both.
+    /// Returns the cipher for one direction, so that a request cannot be reflected as a response.
+    fn cipher(&self, purpose: &str) -> LessSafeKey {
+        let key = from_hex(&self.tag("key", purpose.as_bytes())).expect("a tag is hexadecimal");
+        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("a tag is as long as a key"))
+    }
+
+    /// Encrypts a message. The nonce is random, because a replayed request makes the responder use the same
+    /// key again.
     fn seal(&self, purpose: &str, message: &impl Serialize) -> String {
         let mut data = serde_json::to_vec(message).expect("all map keys are strings or integers");
-        let tag = self.tag(purpose, &data);
-        self.apply_keystream(&tag, &mut data);
-        tag + &hex(&data)
+        let mut nonce = [0; NONCE_LEN];
+        SystemRandom::new().fill(&mut nonce).expect("the kernel provides random bytes");
+        self.cipher(purpose)
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut data)
+            .expect("a message is far below the cipher's limit");
+        hex(&nonce) + &hex(&data)
     }
 
     /// Reverses [`SessionKey::seal`]. Returns `None` if the text was sealed with another key or modified.
     fn open<T: DeserializeOwned>(&self, purpose: &str, text: &str) -> Option<T> {
-        let (tag, data) = text.split_at_checked(2 * TAG_BYTES)?;
-        let mut data = from_hex(data)?;
-        self.apply_keystream(tag, &mut data);
-        tags_match(tag, &self.tag(purpose, &data)).then(|| serde_json::from_slice(&data).ok())?
-    }
-
-    fn apply_keystream(&self, iv: &str, data: &mut [u8]) {
-        for (counter, block) in data.chunks_mut(TAG_BYTES).enumerate() {
-            let stream = self.tag("stream", format!("{iv} {counter}").as_bytes());
-            let stream = from_hex(&stream).expect("a tag is hexadecimal");
-            block.iter_mut().zip(stream).for_each(|(byte, mask)| *byte ^= mask);
-        }
+        let mut bytes = from_hex(text)?;
+        let (nonce, data) = bytes.split_first_chunk_mut()?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        serde_json::from_slice(self.cipher(purpose).open_in_place(nonce, Aad::empty(), data).ok()?).ok()
     }
 }
 
