@@ -27,7 +27,7 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
     matches_within(pattern, text, case, usize::MAX).0
 }
 
-/// Like [`matches`], but also returns the number of pattern bytes that were examined. Gives up and returns
+/// Like [`matches()`], but also returns the number of pattern bytes that were examined. Gives up and returns
 /// false once that number exceeds `max`.
 pub fn matches_within(pattern: &[u8], text: &[u8], case: Case, max: usize) -> (bool, usize) {
     if text.is_empty() {
