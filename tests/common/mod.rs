@@ -40,6 +40,12 @@ pub fn serial_guard() -> MutexGuard<'static, ()> {
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Returns a client port from `candidates` whose Redis bus port, 10000 higher, is free too. Each test must
+/// use its own range, and the bus ports must be below the kernel's ephemeral ports (32768 and up).
+pub fn free_port_with_bus_port(mut candidates: std::ops::Range<u16>) -> u16 {
+    candidates.find(|port| port::is_free(*port) && port::is_free(port + 10_000)).expect("a free port")
+}
+
 /// Sends a signal (`libc::SIGTERM`, ...) to a process.
 pub fn signal(pid: u32, signal: i32) {
     aikv_sys::fork::kill(pid as i32, signal).expect("send signal");

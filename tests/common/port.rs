@@ -30,7 +30,7 @@ pub fn free_port() -> u16 {
 
 /// Checks a port by binding without listening. A child process that another thread is spawning inherits the
 /// socket until it calls `exec`, and a listening socket would block the server's own bind.
-fn is_free(port: u16) -> bool {
+pub fn is_free(port: u16) -> bool {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     socket.set_reuse_address(true).expect("a socket option");
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into()).is_ok()

@@ -614,7 +614,7 @@ fn tls_cluster_encrypts_node_connections() {
 #[test]
 fn enabling_tls_cluster_keeps_cluster_port() {
     let (dir, _) = certificate_dir();
-    let port = free_port().to_string();
+    let port = crate::common::free_port_with_bus_port(8000..9000).to_string();
     let mut options = tls_options(free_port());
     let more = ["--cluster-enabled", "yes", "--cluster-announce-bus-port", "1", "--port", &port];
     options.extend(more.map(str::to_owned));
@@ -632,11 +632,7 @@ fn enabling_tls_cluster_keeps_cluster_port() {
     let log = read_log(dir.path());
     let addresses = log.lines().filter_map(|line| line.split_once("Listening for cluster connections on "));
     let addresses: Vec<&str> = addresses.map(|(_, address)| address).collect();
-    // The kernel may have assigned the port to an outgoing connection.
-    assert!(
-        log.contains("is in use; listening on") || (addresses.len() == 2 && addresses[0] == addresses[1]),
-        "{log}"
-    );
+    assert!(addresses.len() == 2 && addresses[0] == addresses[1], "{log}");
 }
 
 #[test]

@@ -268,8 +268,7 @@ fn meet_stops_reading_an_endless_reply() {
 #[test]
 fn announced_bus_port_selects_the_listening_port_of_redis() {
     // Below 21864, the default cluster port differs from that of Redis.
-    let is_free = |port: u16| TcpListener::bind(("0.0.0.0", port)).is_ok();
-    let port = (7000..8000).find(|port| is_free(*port) && is_free(port + 10_000)).unwrap();
+    let port = crate::common::free_port_with_bus_port(7100..8000);
     let (dir, bus_port) = (tempfile::tempdir().unwrap(), (port + 10_000).to_string());
     let options = ["--port", &port.to_string(), "--cluster-announce-bus-port", &bus_port];
     let _node = ServerProcess::aikv(dir.path(), &[&ENABLED[..], &options].concat());
