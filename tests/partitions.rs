@@ -235,7 +235,11 @@ fn run_worker(key: &str, stop: &AtomicBool, stats: &Mutex<WorkerStats>) {
                 Some(Reply::Text(text)) => text.parse().ok(),
                 _ => None,
             };
-            stats.lock().expect("no worker panics").stale += usize::from(found < last);
+            if found < last {
+                let node = client.as_ref().map(|(idx, _)| *idx);
+                println!("stale read of {key} on node {node:?}: got {found:?} after {last:?} was written");
+                stats.lock().expect("no worker panics").stale += 1;
+            }
         }
         std::thread::sleep(Duration::from_millis(8));
     }
@@ -453,6 +457,8 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
     assert_ne!(moves, Some(0), "no slot has moved");
     let lost = report(&program, &stats, gaps);
     assert!(lost == 0 || other_program().is_some(), "{lost} acknowledged writes are lost");
+    let stale: usize = stats.iter().map(|worker| worker.lock().expect("no worker panics").stale).sum();
+    assert!(stale == 0 || other_program().is_some(), "{stale} reads missed an acknowledged write");
 }
 
 /// On the throttled link, replicating the value takes longer than the election timeout.
