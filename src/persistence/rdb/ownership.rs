@@ -182,10 +182,9 @@ impl Persistence {
         }
     }
 
-    /// Stores the list of own files in `node_dir` from now on. A cluster node never loads its RDB file, and
+    /// Stores the list of own files at `path` from now on. A cluster node never loads its RDB file, and
     /// would otherwise keep one copy of it per restart.
-    pub(crate) fn store_rdb_list_in(&mut self, node_dir: &Path) {
-        let path = node_dir.join("rdb-files");
+    pub(crate) fn store_rdb_list_at(&mut self, path: PathBuf) {
         self.rdb.own_files.files.extend(OwnRdbFiles::load(&path).files);
         self.rdb.node_list_path = Some(path);
     }

@@ -119,7 +119,7 @@ impl Server {
         self.partition_keyspace_by_slot();
         // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
         self.persistence.rdb.automatic = false;
-        self.persistence.store_rdb_list_in(&bootstrap.dir);
+        self.persistence.store_rdb_list_at(bootstrap.dir.join(node_file::RDB_LIST_FILE));
         self.start_cluster_node(bootstrap);
     }
 

@@ -176,6 +176,7 @@ fn cluster_node_replaces_its_own_rdb_after_a_restart() {
     for _ in 0..2 {
         let node = ServerProcess::aikv(dir.path(), &args);
         wait_until("the save", || node.connect().inline("SAVE") == "+OK");
+        wait_until("the reset", || node.connect().inline("CLUSTER RESET") == "+OK");
     }
     assert!(kept_dirs(dir.path()).is_empty());
 }

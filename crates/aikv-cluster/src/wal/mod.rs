@@ -29,7 +29,7 @@ pub use fsync_times::take_fsync_times_us;
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
-use crate::node_file::{LOCK_FILE, PORT_FILE, mark_possible_loss};
+use crate::node_file::{LOCK_FILE, PORT_FILE, RDB_LIST_FILE, mark_possible_loss};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
@@ -141,6 +141,7 @@ pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
         let keep = path.ends_with(LOCK_FILE)
             || path.ends_with(PORT_FILE)
             || path.ends_with(FORMAT_FILE)
+            || path.ends_with(RDB_LIST_FILE)
             || (path.ends_with("node") && mode == ResetMode::Soft);
         if !keep {
             fs::remove_file(&path)?;
