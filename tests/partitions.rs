@@ -210,6 +210,28 @@ fn call_cluster(client: &mut Option<(usize, Client)>, args: &[&str], stop: &Atom
     None
 }
 
+/// Reads the last `count` numbers of a list. A write that has timed out may still be executed after later
+/// ones, so the last acknowledged write need not be the last element.
+fn read_tail(
+    client: &mut Option<(usize, Client)>,
+    key: &str,
+    count: usize,
+    stop: &AtomicBool,
+) -> Option<Vec<i64>> {
+    let Reply::Array(found) = call_cluster(client, &["LRANGE", key, &format!("-{count}"), "-1"], stop)?
+    else {
+        return None;
+    };
+    Some(found.iter().map(parse_number).collect())
+}
+
+fn parse_number(reply: &Reply) -> i64 {
+    match reply {
+        Reply::Text(text) => text.parse().expect("a number"),
+        other => panic!("{other:?}"),
+    }
+}
+
 fn run_worker(key: &str, stop: &AtomicBool, stats: &Mutex<WorkerStats>) {
     let mut client = None;
     for number in 0.. {
@@ -226,19 +248,19 @@ fn run_worker(key: &str, stop: &AtomicBool, stats: &Mutex<WorkerStats>) {
             }
             _ => worker.unknown += 1,
         }
-        let last = worker.acknowledged.last().copied();
+        let (last, unknown) = (worker.acknowledged.last().copied(), worker.unknown);
         drop(worker);
         if number % 4 == 0
-            && let Some(Reply::Array(found)) = call_cluster(&mut client, &["LRANGE", key, "-1", "-1"], stop)
+            && let Some(last) = last
+            && let Some(tail) = read_tail(&mut client, key, unknown + 1, stop)
         {
-            let found = match found.first() {
-                Some(Reply::Text(text)) => text.parse().ok(),
-                _ => None,
-            };
-            if found < last {
+            let mut worker = stats.lock().expect("no worker panics");
+            if !tail.contains(&last) {
                 let node = client.as_ref().map(|(idx, _)| *idx);
-                println!("stale read of {key} on node {node:?}: got {found:?} after {last:?} was written");
-                stats.lock().expect("no worker panics").stale += 1;
+                println!("stale read of {key} on node {node:?}: {last} is not in {tail:?}");
+                worker.stale += 1;
+            } else if tail.last().is_some_and(|newest| *newest < last) {
+                println!("a write to {key} that had timed out was executed after write {last}");
             }
         }
         std::thread::sleep(Duration::from_millis(8));
@@ -576,11 +598,7 @@ fn report(program: &str, stats: &[Arc<Mutex<WorkerStats>>], mut gaps: Vec<(Durat
     for (number, worker) in stats.iter().enumerate() {
         let worker = worker.lock().expect("no worker panics");
         let found = read_list(&format!("list:{number}"));
-        let number = |reply: &Reply| match reply {
-            Reply::Text(text) => text.parse::<i64>().expect("a number"),
-            other => panic!("{other:?}"),
-        };
-        let found: Vec<i64> = found.iter().map(number).collect();
+        let found: Vec<i64> = found.iter().map(parse_number).collect();
         let present: HashSet<i64> = found.iter().copied().collect();
         all += worker.acknowledged.len();
         lost += worker.acknowledged.iter().filter(|number| !present.contains(number)).count();
