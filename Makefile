@@ -104,8 +104,8 @@ dist:
 	@ls -lh $(TARGET)/dist/$(DIST).tar.gz
 
 fuzz:
-	$(CARGO) test --test fuzz_frames --test fuzz_rdb --test fuzz_persistence -- --ignored --nocapture
-	$(CARGO) test --test integration fuzz_scripts:: -- --ignored --nocapture
+	$(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
+	$(CARGO) test --test integration fuzz_ -- --ignored --nocapture
 
 SEEDS ?= 10000
 

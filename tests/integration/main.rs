@@ -18,6 +18,7 @@ mod data_files;
 mod debugger;
 mod defrag;
 mod differential;
+mod fuzz_persistence;
 mod fuzz_scripts;
 mod metrics;
 mod metrics_privacy;

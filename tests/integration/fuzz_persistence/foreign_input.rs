@@ -1,9 +1,9 @@
 //! Tests of input that AiKv does not produce itself: files and payloads from other servers, and a primary that
 //! sends what this replica cannot apply.
 
+use super::snapshot::{Value, call};
+use super::{rewrite_aof, run_ok, start};
 use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
-use crate::snapshot::{Value, call};
-use crate::{rewrite_aof, run_ok, start};
 use aikv_sys::util::checksum::Crc64;
 use std::net::TcpListener;
 

@@ -1,7 +1,7 @@
 //! Generates requests from the usage lines of the command table. The name of an argument selects its values,
 //! which mix a few common ones, so that commands find each other's data, with boundary cases.
 
-use crate::snapshot::{DATABASES, Value};
+use super::snapshot::{DATABASES, Value};
 use aikv::testing::command::spec::Spec;
 use aikv::testing::command::usage::{ArgKind, UsageArg, arguments};
 use aikv_sys::util::digest::{hex, sha1};

@@ -1,8 +1,8 @@
 //! Reads everything that a server reports about its data, in a form that does not depend on encodings or on
 //! the time of reading.
 
+use super::generator::Request;
 use crate::common::Client;
-use crate::generator::Request;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::SystemTime;

@@ -7,19 +7,15 @@
 //! The test fails if a write command never succeeds in changing something, so a new command must be added to
 //! `generator`, and a new data type also to `snapshot`. The seed is printed; set `AIKV_SEED` to repeat a run
 //! and `AIKV_ROUNDS` to change its length. Expiry and blocking depend on timing, so a run repeats only roughly.
-#![allow(clippy::disallowed_types)] // These tests run in real time.
-
-#[path = "../common/mod.rs"]
-mod common;
 
 mod foreign_input;
 mod generator;
 mod snapshot;
 
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
 use aikv::testing::command::spec::{Flags, Spec};
 use aikv::testing::server::command_table;
 use aikv_sys::util::rng::test_seed;
-use common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
 use generator::{Generator, Request, Timeouts};
 use snapshot::{Activity, DATABASES, Inspector, Snapshot, Value, assert_equal, call};
 use std::collections::BTreeSet;
