@@ -40,7 +40,9 @@ impl Info {
             for (name, value) in self.field(&format!("db{db}")).split(',').filter_map(|s| s.split_once('=')) {
                 match name {
                     "keys" => counts.keys += value.parse().unwrap_or(0),
-                    "expires" | "subexpiry" => counts.volatile += value.parse().unwrap_or(0),
+                    "expires" | "subexpiry" | "keys_with_volatile_items" => {
+                        counts.volatile += value.parse().unwrap_or(0)
+                    }
                     _ => {}
                 }
             }
@@ -72,6 +74,7 @@ impl Primary {
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub is_cluster: bool,
+    pub is_valkey: bool,
     /// Sorted by node ID.
     pub primaries: Vec<Primary>,
 }
@@ -83,9 +86,11 @@ impl Layout {
     /// Fails if the server takes part in a slot migration, during which a key may be on either node.
     pub(super) fn fetch(connection: &mut Connection) -> ImportResult<Layout> {
         let address = connection.address().clone();
-        if Info::fetch(connection)?.field("cluster_enabled") != "1" {
+        let info = Info::fetch(connection)?;
+        let is_valkey = info.field("server_name") == "valkey";
+        if info.field("cluster_enabled") != "1" {
             let server = Primary { id: String::new(), address, slots: vec![0..=SLOTS - 1] };
-            return Ok(Layout { is_cluster: false, primaries: vec![server] });
+            return Ok(Layout { is_cluster: false, is_valkey, primaries: vec![server] });
         }
         let nodes = connection.call(&[b"CLUSTER", b"NODES"])?.into_text();
         if let Some(open) = nodes.split_whitespace().find_map(|word| word.strip_prefix('[')) {
@@ -97,7 +102,7 @@ impl Layout {
         }
         let mut primaries: Vec<_> = nodes.lines().filter_map(|line| parse_primary(line, &address)).collect();
         primaries.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(Layout { is_cluster: true, primaries })
+        Ok(Layout { is_cluster: true, is_valkey, primaries })
     }
 
     /// Returns true if every slot has the same primary in both layouts.

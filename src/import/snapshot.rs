@@ -8,7 +8,9 @@ use super::{ImportResult, report};
 use crate::config::Config;
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, Compression, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor, dump};
-use crate::value::{self, EncodingLimits, Entry};
+use crate::replication::handshake::VALKEY_VERSION;
+use crate::value::hash::{self, HashView};
+use crate::value::{self, DigitBuffer, EncodingLimits, Entry};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::text::io_error_text;
@@ -111,6 +113,7 @@ pub(super) fn read_full_resync(link: &mut Connection, consume: Consumer<'_>) -> 
     let advise =
         |error| format!("{error}. The import needs REPLCONF and PSYNC. Without them, import RDB files");
     link.call(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]).map_err(advise)?;
+    let _only_valkey_accepts = link.try_call(&[b"REPLCONF", b"version", VALKEY_VERSION])?;
     let reply = link.call(&[b"PSYNC", b"?", b"-1"]).map_err(advise)?.into_text();
     let offset = reply.strip_prefix("FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
     let offset = offset.ok_or_else(|| format!("Unexpected reply to PSYNC: {reply}"))?;
@@ -175,7 +178,14 @@ impl<'a> SnapshotWriter<'a> {
         self.target.select(db)?;
         let (key, slot) = (entry.key(), key_slot(entry.key()));
         let expiry = entry.expiry().map_or(0, |at| at.max(1)).to_string();
-        let payload = dump::dump(entry, Compression::from_enabled(false));
+        let field_expiry = value::next_field_expiry(entry);
+        // Valkey cannot load Redis' encoding of field TTLs, so they follow as commands.
+        let split_hash =
+            (field_expiry.is_some() && self.target.is_valkey()).then(|| hash::view(entry, i64::MIN));
+        let payload = split_hash.map_or_else(
+            || dump::dump(entry, Compression::from_enabled(false)),
+            dump::dump_without_field_ttls,
+        );
         let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"ABSTTL", b"REPLACE"];
         if self.mode == ImportMode::Replace {
             // The replies of EXISTS add up to the number of replaced keys.
@@ -184,8 +194,22 @@ impl<'a> SnapshotWriter<'a> {
         } else {
             self.target.push(slot, &args[..args.len() - 1])?;
         }
-        self.report.count_key(entry.expiry().into_iter().chain(value::next_field_expiry(entry)).min());
+        if let Some(hash) = split_hash {
+            self.write_field_ttls(key, hash)?;
+        }
+        self.report.count_key(entry.expiry().into_iter().chain(field_expiry).min());
         self.progress.set_keys(self.report.keys);
+        Ok(())
+    }
+
+    fn write_field_ttls(&mut self, key: &[u8], hash: HashView<'_>) -> ImportResult<()> {
+        let slot = key_slot(key);
+        for item in hash.iter() {
+            let Some(at_ms) = item.expiry.map(|at_ms| at_ms.to_string()) else { continue };
+            let mut digits = DigitBuffer::default();
+            let field = item.field.bytes(&mut digits);
+            self.target.push(slot, &[b"HPEXPIREAT", key, at_ms.as_bytes(), b"FIELDS", b"1", field])?;
+        }
         Ok(())
     }
 

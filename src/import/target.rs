@@ -121,6 +121,10 @@ impl Target {
         self.layout.is_cluster
     }
 
+    pub(super) fn is_valkey(&self) -> bool {
+        self.layout.is_valkey
+    }
+
     /// Queues a command for the owner of `slot`.
     pub(super) fn push(&mut self, slot: u16, args: &[&[u8]]) -> ImportResult<()> {
         let batch = &mut self.nodes[self.owners[usize::from(slot)]].queued;

@@ -7,6 +7,7 @@ use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode
 use super::input::RdbInput;
 use super::output::{Compression, RdbOutput};
 use super::{RdbError, RdbErrorKind};
+use crate::value::hash::HashView;
 use crate::value::{EncodingLimits, Entry, NewKey, is_empty};
 use aikv_sys::util::checksum::crc64;
 
@@ -26,6 +27,22 @@ pub fn dump(entry: &Entry, compression: Compression) -> Vec<u8> {
     let rdb_type = rdb_type_for(entry, VERSION_DEFAULT);
     out.byte(rdb_type);
     write_value(&mut out, entry, rdb_type);
+    finish_payload(out, rdb_type)
+}
+
+/// Serializes a hash without the TTLs of its fields, for a server that has another encoding for them.
+pub(crate) fn dump_without_field_ttls(hash: HashView<'_>) -> Vec<u8> {
+    let mut out = RdbOutput::new(Vec::new(), Compression::from_enabled(false));
+    out.byte(kind::HASH);
+    out.length(hash.len() as u64);
+    for item in hash.iter() {
+        out.value(item.field);
+        out.value(item.value);
+    }
+    finish_payload(out, kind::HASH)
+}
+
+fn finish_payload(mut out: RdbOutput<Vec<u8>>, rdb_type: u8) -> Vec<u8> {
     out.bytes(&kind::min_version(rdb_type).to_le_bytes());
     let (mut payload, checksum) = out.finish().expect("writing to a Vec cannot fail");
     payload.extend_from_slice(&checksum.value().to_le_bytes());

@@ -8,7 +8,7 @@ use aikv_sys::log;
 
 /// The Valkey version whose RDB format AiKv understands, sent as `REPLCONF version`. Without it, Valkey sends
 /// the Redis 7.2 format and fails if any hash field has a TTL. Redis rejects the option, which is harmless.
-const VALKEY_VERSION: &[u8] = b"9.0.0";
+pub(crate) const VALKEY_VERSION: &[u8] = b"9.0.0";
 
 /// The handshake command whose reply is expected next, in protocol order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,10 +2,12 @@
 
 use super::harness::{Cluster, text};
 use crate::common::port::free_port;
-use crate::common::{AIKV, Readiness, Reply, ServerProcess, must_have_redis, wait_until};
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, must_have_redis, wait_until};
 use std::collections::BTreeMap;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+use std::sync::mpsc::{Receiver, Sender, channel};
 
 const OPTIONS: &[&str] = &["--bind", "127.0.0.1", "--save", "", "--enable-debug-command", "yes"];
 const NO_SYNC_DELAY: &[&str] = &["--repl-diskless-sync-delay", "0"];
@@ -143,6 +145,45 @@ fn server_is_copied_with_databases_and_passwords() {
         .expect(true, "Verified: the target has 48 keys.");
     client.line("AUTH two");
     assert_eq!(client.line("DEBUG DIGEST"), digest);
+}
+
+/// Starts a server that identifies itself as an empty Valkey and accepts every command except PSYNC. Returns
+/// its address and the commands that it receives.
+fn fake_valkey() -> (String, Receiver<Vec<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, (sender, commands)) = (listener.local_addr().unwrap().to_string(), channel());
+    let serve = |mut client: Client, sender: Sender<Vec<String>>| {
+        while let Some(Reply::Array(args)) = client.read() {
+            let args: Vec<String> = args.into_iter().map(text).collect();
+            let reply: &[u8] = match args[0].as_str() {
+                "INFO" => b"$31\r\nserver_name:valkey\r\nrole:master\r\n",
+                "PSYNC" => b"-ERR no snapshot\r\n",
+                _ => b"+OK\r\n",
+            };
+            let _gone = (sender.send(args), client.try_send_raw(reply));
+        }
+    };
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let sender = sender.clone();
+            std::thread::spawn(move || serve(Client::new(stream), sender));
+        }
+    });
+    (address, commands)
+}
+
+/// Valkey 9.1 sends field TTLs only after `REPLCONF version`, and rejects payloads of RDB version 12.
+#[test]
+fn field_ttls_are_exchanged_in_the_way_of_valkey() {
+    let (server, (valkey, commands)) = ([start(AIKV, &[])], fake_valkey());
+    Import::start(&valkey, &server[0], &[]).expect(false, "no snapshot");
+    assert!(commands.try_iter().any(|args| args == ["REPLCONF", "version", "9.0.0"]));
+
+    run(&server, &["HSET hash a 1 b 2", "HPEXPIREAT hash 99999999999999 FIELDS 1 b"]);
+    Command::new(AIKV).args(["--import", &address(&server[0]), "--to", &valkey]).output().unwrap();
+    let writes: Vec<Vec<String>> = commands.try_iter().filter(|args| args.contains(&"hash".into())).collect();
+    assert!(writes[0][3].starts_with("\x04\x02"), "a plain hash with two fields: {writes:?}");
+    assert_eq!(writes[1..], [["HPEXPIREAT", "hash", "99999999999999", "FIELDS", "1", "b"]]);
 }
 
 #[test]
