@@ -136,18 +136,37 @@ impl Server {
         let Some(PendingReset { mode, proposal_id, .. }) = cluster.pending_reset.take_if(is_due) else {
             return;
         };
-        match self.check_can_reset() {
+        match self.check_can_reset(mode) {
             Ok(()) => self.env.request(NetOp::LeaveCluster { mode, proposal_id }),
             Err(error) => self.complete_proposal(proposal_id, &Err(error.to_owned())),
         }
     }
 
-    /// Checks that `CLUSTER RESET` would not delete the keys of a primary.
-    pub(crate) fn check_can_reset(&self) -> Result<(), &'static str> {
-        if self.has_primary_copy() && !self.keyspace.db(0).is_empty() {
-            return Err("ERR CLUSTER RESET can't be called with master nodes containing keys");
+    /// Checks that `CLUSTER RESET` would not delete the keys of a primary. A hard reset may delete keys that
+    /// FLUSHALL cannot.
+    pub(crate) fn check_can_reset(&self, mode: ResetMode) -> Result<(), &'static str> {
+        if !self.has_primary_copy() || self.keyspace.db(0).is_empty() {
+            return Ok(());
         }
-        Ok(())
+        match mode {
+            _ if !self.has_stranded_keys() => {
+                Err("ERR CLUSTER RESET can't be called with master nodes containing keys")
+            }
+            ResetMode::Soft => {
+                Err("ERR This node was removed from its cluster and may have the only copy of \
+                its keys. Run SAVE to keep them in an RDB file, then CLUSTER RESET HARD to delete them")
+            }
+            ResetMode::Hard => Ok(()),
+        }
+    }
+
+    /// Returns true if this node has keys and was forgotten before it could become primary again. Only the
+    /// metadata group can promote it, so it will never accept a write.
+    fn has_stranded_keys(&self) -> bool {
+        let Some(cluster) = &self.cluster else { return false };
+        cluster.raft_status.is_forgotten.load(Ordering::Relaxed)
+            && !cluster.is_primary()
+            && !self.keyspace.db(0).is_empty()
     }
 
     /// Returns true if this node is the recorded primary, or has been forgotten and still leads its shard
@@ -167,7 +186,7 @@ impl Server {
     /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
     /// error.
     pub(crate) fn reset_cluster_state(&mut self, mode: ResetMode, proposal_id: ProposalId) {
-        let was_primary = self.has_primary_copy();
+        let was_primary = self.has_primary_copy() && !self.has_stranded_keys();
         self.step_down(None);
         self.resume_postponed_clients();
         let Some(cluster) = self.cluster.take() else { return };

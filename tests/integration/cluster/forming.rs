@@ -48,6 +48,19 @@ fn concurrent_meets_of_standalone_servers_form_one_cluster() {
 }
 
 #[test]
+fn invalid_invites_are_logged_and_limited_in_size() {
+    let cluster = Cluster::start(1, &[]);
+    let mut client = cluster.nodes[0].connect();
+    (0..20).for_each(|_| assert_error(client.line("CLUSTER INVITE PROVE nonce guess"), "WRONGPASS"));
+    let warnings = || cluster.nodes[0].log().matches("Rejected CLUSTER MEET from 127.0.0.1:").count();
+    wait_until("the warning", || warnings() > 0);
+    assert!(warnings() < 20);
+    let huge = vec![b'0'; 9 << 20];
+    assert_error(client.call(&[b"CLUSTER", b"INVITE", b"REQUEST", b"nonce", &huge]), "too long");
+    assert_error(client.call(&[b"CLUSTER", b"INVITE", b"PROVE", &huge[..1 << 20], b"guess"]), "too long");
+}
+
+#[test]
 fn failed_meet_leaves_both_servers_standalone() {
     let cluster = Cluster::start(2, &[]);
     assert_error(cluster.run(0, &meet_line(free_port())), "Connection refused");
@@ -139,6 +152,31 @@ fn forgotten_primary_keeps_its_keys_on_reset() {
     assert_error(cluster.run(1, "CLUSTER RESET"), "containing keys");
     cluster.run_ok(1, "FLUSHALL");
     cluster.run_ok(1, "CLUSTER RESET");
+}
+
+#[test]
+fn primary_that_was_forgotten_while_down_accepts_a_hard_reset() {
+    let mut cluster = Cluster::start(3, &ENABLED);
+    cluster.meet();
+    cluster.run_ok(2, "CLUSTER ADDSLOTSRANGE 0 16383");
+    wait_until("the first write", || cluster.run(2, "SET key value") == ok());
+    cluster.run_ok(2, "CLUSTER DELSLOTSRANGE 0 16383");
+    wait_until("three voters", || {
+        (0..3).all(|index| cluster.nodes[index].connect().info("raft_group0").contains("voters_available=3"))
+    });
+    let forget = format!("CLUSTER FORGET {}", text(cluster.run(2, "CLUSTER MYID")));
+    cluster.nodes[2].kill();
+    wait_until("the removal", || cluster.run(0, &forget) == ok());
+    ["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"].iter().for_each(|line| cluster.run_ok(0, line));
+    cluster.restart(2);
+    wait_until("the keys", || cluster.run(2, "DBSIZE") == Reply::Int(1));
+    wait_until(
+        "the advice",
+        || matches!(cluster.run(2, "CLUSTER RESET"), Reply::Error(error) if error.contains("RESET HARD")),
+    );
+    cluster.run_ok(2, "CLUSTER RESET HARD");
+    assert_eq!(cluster.run(2, "DBSIZE"), Reply::Int(0));
+    cluster.run_ok(0, &meet_line(cluster.nodes[2].port));
 }
 
 #[test]

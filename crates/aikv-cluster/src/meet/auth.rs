@@ -27,6 +27,12 @@ const MAX_UNAUTHENTICATED_REPLY_BYTES: u64 = 4096;
 /// Maximum length of an encrypted response, which contains a topology.
 const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
+/// Maximum length of an encrypted request, which the main thread decrypts. The topology of 1,000 nodes with
+/// fragmented slots takes less than half of this.
+pub const MAX_REQUEST_BYTES: usize = 8 << 20;
+/// Maximum length of any other argument of `CLUSTER INVITE`. The longest is the list of proofs.
+pub const MAX_ARGUMENT_BYTES: usize = 128 * MAX_CREDENTIALS;
+
 /// The error reply to an initiator that has no credential in common with this server.
 pub const NO_COMMON_CREDENTIAL: &str = "WRONGPASS the two servers have no administrator password in common; \
     set the same requirepass or masterauth on both";
@@ -79,9 +85,9 @@ impl SessionKey {
         hex(&nonce) + &hex(&data)
     }
 
-    /// Reverses [`SessionKey::seal`]. Returns `None` if the text was sealed with another key or modified.
-    fn open<T: DeserializeOwned>(&self, purpose: &str, text: &str) -> Option<T> {
-        let mut bytes = from_hex(text)?;
+    /// Reverses [`SessionKey::seal`] after hex decoding. Returns `None` for another key or modified data.
+    fn open<T: DeserializeOwned>(&self, purpose: &str, sealed: &[u8]) -> Option<T> {
+        let mut bytes = sealed.to_vec();
         let (nonce, data) = bytes.split_first_chunk_mut()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
         serde_json::from_slice(self.cipher(purpose).open_in_place(nonce, Aad::empty(), data).ok()?).ok()
@@ -172,7 +178,10 @@ impl Initiator {
                 Awaiting::Response(key.ok_or_else(forged)?)
             }
             Awaiting::Response(key) => {
-                return match key.open("response", reply).ok_or_else(forged)? {
+                return match from_hex(reply)
+                    .and_then(|sealed| key.open("response", &sealed))
+                    .ok_or_else(forged)?
+                {
                     MeetResponse::Failed(error) => Err(error),
                     response => Ok(Progress::Finished(response)),
                 };
@@ -220,7 +229,8 @@ impl Responder {
 
     /// Decrypts the argument of `CLUSTER INVITE REQUEST`. Returns `None` if no credential fits.
     pub fn open(self, text: &str) -> Option<(MeetRequest, ResponseKey)> {
-        self.0.into_iter().find_map(|key| Some((key.open("request", text)?, ResponseKey(key))))
+        let sealed = from_hex(text)?;
+        self.0.into_iter().find_map(|key| Some((key.open("request", &sealed)?, ResponseKey(key))))
     }
 }
 

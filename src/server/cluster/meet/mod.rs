@@ -33,11 +33,19 @@ pub(crate) struct Meets {
     /// The future cluster port of a standalone server, which stays open until the given time so that an
     /// initiator can test it.
     reserved_port: Option<(PortReservation, MonoMs)>,
+    /// When the next failed authentication may be logged. `None` before the first one.
+    next_warning: Option<MonoMs>,
 }
 
 impl Meets {
     pub(crate) fn new() -> Meets {
-        Meets { process_id: random_hex(16), pending: Vec::new(), last_id: 0, reserved_port: None }
+        Meets {
+            process_id: random_hex(16),
+            pending: Vec::new(),
+            last_id: 0,
+            reserved_port: None,
+            next_warning: None,
+        }
     }
 
     /// Closes the reserved cluster port, so that the Raft thread can open it.

@@ -7,11 +7,14 @@ use crate::client::Client;
 use crate::server::Server;
 use aikv_cluster::meet::auth::{Credential, NO_COMMON_CREDENTIAL, Responder, challenge_reply};
 use aikv_cluster::meet::{Introduction, MeetError, MeetRequest, MeetResponse};
+use aikv_sys::log;
 use aikv_sys::util::digest::sha256_hex;
 use std::sync::Arc;
 
 /// The user name that `CLIENT LIST` shows for the connection of an authenticated initiator.
 const INITIATOR_USER: &[u8] = b"(cluster-meet)";
+/// Minimum interval between warnings about failed authentication.
+const WARNING_INTERVAL_MS: u64 = 5_000;
 
 impl Server {
     /// Returns the secrets that let another server form a cluster with this one: the hash of `masterauth`,
@@ -35,6 +38,20 @@ impl Server {
         sha256_hex(format!("{} {:?}", self.meets.process_id, client.id).as_bytes())
     }
 
+    /// Logs a rate-limited warning about a failed authentication, and returns the error reply.
+    fn reject_initiator(&mut self, client: &Client) -> &'static str {
+        let now = self.time.now.mono();
+        if self.meets.next_warning.is_none_or(|next| now >= next) {
+            self.meets.next_warning = Some(now.plus_ms(WARNING_INTERVAL_MS));
+            log::warn!(
+                "Rejected CLUSTER MEET from {}: no administrator password in common. If that server should \
+                 join, set the same requirepass or masterauth on both; otherwise block its address",
+                client.conn.addr
+            );
+        }
+        NO_COMMON_CREDENTIAL
+    }
+
     /// Handles `CLUSTER INVITE CHALLENGE`.
     pub(crate) fn invite_challenge(&self, client: &Client) -> String {
         challenge_reply(&self.meet_challenge(client))
@@ -48,7 +65,7 @@ impl Server {
         proofs: &str,
     ) -> Result<String, &'static str> {
         let responder = Responder::new(&self.meet_credentials(), &self.meet_challenge(client), nonce);
-        let proof = responder.prove(proofs).ok_or(NO_COMMON_CREDENTIAL)?;
+        let proof = responder.prove(proofs).ok_or_else(|| self.reject_initiator(client))?;
         if !client.is_authenticated() {
             // A topology exceeds the request size limit of an unauthenticated client. This user lifts the
             // limit and grants no command.
@@ -68,7 +85,7 @@ impl Server {
         sealed: &str,
     ) -> Result<String, &'static str> {
         let responder = Responder::new(&self.meet_credentials(), &self.meet_challenge(client), nonce);
-        let (request, key) = responder.open(sealed).ok_or(NO_COMMON_CREDENTIAL)?;
+        let (request, key) = responder.open(sealed).ok_or_else(|| self.reject_initiator(client))?;
         let response = match request {
             MeetRequest::Check { process_id, .. } if process_id == self.meets.process_id => {
                 Ok(MeetResponse::Myself)

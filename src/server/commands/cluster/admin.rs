@@ -10,6 +10,7 @@ use crate::command::error::{self, CmdError, CmdResult};
 use crate::config::PrimaryAddress;
 use crate::server::ServerCtx;
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
+use aikv_cluster::meet::auth::{MAX_ARGUMENT_BYTES, MAX_REQUEST_BYTES};
 use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverWait};
 use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
 use aikv_cluster::wal::ResetMode;
@@ -277,7 +278,7 @@ pub(super) fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
         Some(arg) if is_keyword(arg, "hard") => ResetMode::Hard,
         Some(_) => return Err(error::SYNTAX),
     };
-    ctx.server.check_can_reset().map_err(CmdError::new)?;
+    ctx.server.check_can_reset(mode).map_err(CmdError::new)?;
     if ctx.server.unit.deny_blocking {
         return Err(CmdError::new("ERR CLUSTER RESET is not allowed inside a transaction"));
     }
@@ -319,6 +320,14 @@ pub(super) fn bump_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// CLUSTER INVITE: the receiving side of the `CLUSTER MEET` handshake (see `server::cluster::meet`).
 pub(super) fn invite(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let is_request = is_keyword(ctx.args.get(2), "request");
+    let limit = |index: usize| if is_request && index == 4 { MAX_REQUEST_BYTES } else { MAX_ARGUMENT_BYTES };
+    if ctx.args.len() > 5 {
+        return Err(error::SYNTAX);
+    }
+    if (2..ctx.args.len()).any(|index| ctx.args.get(index).len() > limit(index)) {
+        return Err(CmdError::new("ERR CLUSTER INVITE argument is too long"));
+    }
     let args: Vec<String> = (2..ctx.args.len()).map(|index| string_arg(ctx, index)).collect();
     let is_step = |name: &str| is_keyword(args[0].as_bytes(), name);
     let reply = match &args[1..] {
