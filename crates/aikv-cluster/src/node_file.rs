@@ -242,6 +242,11 @@ impl NodeIdentity {
     pub fn mark_clean_shutdown(&mut self) {
         self.boot_id.clear();
     }
+
+    /// Makes the next start treat the directory as a copy, once the node file is written.
+    pub fn mark_copied(&mut self) {
+        COPIED_MARKER.clone_into(&mut self.boot_id);
+    }
 }
 
 /// Returns the inode number of a directory. A copy usually has a different one, but file systems reuse inode

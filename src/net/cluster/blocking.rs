@@ -2,7 +2,7 @@
 //! snapshots and probe addresses.
 
 use super::RaftThread;
-use super::connection::{Hello, LINE_MAX, auth_tag, new_nonce};
+use super::connection::{Hello, LINE_MAX, auth_tag, new_nonce, random_token};
 use crate::net::blocking_conn::dial;
 use crate::server::migrate_conn::MigrateTransport;
 use crate::tls::TlsContext;
@@ -111,7 +111,7 @@ impl RaftThread {
             my_id: self.my_id.clone(),
             node_id: node_id.clone(),
             address,
-            cluster_secret: self.secret_of(node_id).unwrap_or_else(new_nonce),
+            cluster_secret: self.secret_of(node_id).unwrap_or_else(random_token),
             tls: self.tls.outgoing().cloned(),
         }
     }

@@ -7,6 +7,8 @@
 //! dialer:   <auth tag>
 //! ```
 //!
+//! A nonce has the form `<process ID>.<random>`, so the auth tags also cover the [`ProcessId`].
+//!
 //! Frames follow, each with a 32-bit little-endian length, a type byte and the payload. With `tls-cluster`,
 //! the connection runs over TLS.
 
@@ -25,6 +27,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use mio::net::TcpStream;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// Maximum length of a handshake line in bytes.
@@ -66,6 +69,16 @@ pub(crate) enum ConnState {
     Open,
 }
 
+/// A random value that distinguishes the processes that use one node ID.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct ProcessId(String);
+
+impl ProcessId {
+    fn from_nonce(nonce: &str) -> ProcessId {
+        ProcessId(nonce.split_once('.').map_or("", |(process_id, _)| process_id).to_owned())
+    }
+}
+
 /// A connection to another node, with its handshake state and buffers.
 pub(crate) struct NodeConn {
     pub stream: Stream,
@@ -78,6 +91,10 @@ pub(crate) struct NodeConn {
     pub state: ConnState,
     /// ID of the other node. Empty on an incoming connection until its first line arrives.
     pub node_id: NodeId,
+    /// The process at the other end. Empty until its first line arrives.
+    pub process_id: ProcessId,
+    /// When the last message arrived, as the time since boot. `None` before the first one.
+    pub last_message_us: Option<u64>,
     nonce: String,
     input: BytesMut,
     output: SendQueue,
@@ -108,8 +125,14 @@ pub(super) fn sender_of_hello(line: &str) -> &str {
     line.split(' ').nth(1).unwrap_or_default()
 }
 
-/// Returns 128 random bits from the OS, in hex.
+/// Returns a nonce for one handshake of this process.
 pub(super) fn new_nonce() -> String {
+    static PROCESS_ID: LazyLock<String> = LazyLock::new(random_token);
+    format!("{}.{}", *PROCESS_ID, random_token())
+}
+
+/// Returns 128 random bits from the OS, in hex.
+pub(super) fn random_token() -> String {
     let mut bytes = [0; 16];
     os_random(&mut bytes);
     hex(&bytes)
@@ -144,6 +167,8 @@ impl NodeConn {
             one_way: false,
             state,
             node_id,
+            process_id: ProcessId::default(),
+            last_message_us: None,
             nonce: new_nonce(),
             input: BytesMut::new(),
             output: SendQueue::default(),
@@ -157,6 +182,11 @@ impl NodeConn {
     /// are one-way.
     pub(crate) fn is_bidirectional(&self) -> bool {
         self.state == ConnState::Open && ((self.dialed && !self.one_way) || self.listen_address.is_some())
+    }
+
+    /// Returns the latest time at which the other process is known to have been running.
+    pub(crate) fn last_contact_us(&self) -> u64 {
+        self.last_message_us.unwrap_or(self.created_us)
     }
 
     /// Queues a frame. Large payloads are shared, not copied.
@@ -353,6 +383,7 @@ impl NodeConn {
                 let reply = format!("{} {my_id} {} {my_tag}\n", greeting(), self.nonce);
                 self.output.push_copy(reply.as_bytes());
                 self.node_id = (*node_id).into();
+                self.process_id = ProcessId::from_nonce(nonce);
                 self.state = ConnState::AwaitingAuthTag(expected_tag);
             }
             (ConnState::AwaitingHello, [_, node_id, nonce, their_tag]) if self.dialed => {
@@ -368,6 +399,7 @@ impl NodeConn {
                 let my_tag = auth_tag(cluster_secret, "dial", dialer, acceptor);
                 // The auth tag must precede the frames that are already queued.
                 self.output.push_front(format!("{my_tag}\n").into_bytes());
+                self.process_id = ProcessId::from_nonce(nonce);
                 self.state = ConnState::Open;
             }
             (ConnState::AwaitingAuthTag(expected_tag), [their_tag])

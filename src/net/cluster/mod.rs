@@ -8,6 +8,7 @@
 //! - `connection`: one connection to another node, with authentication and framing.
 //! - `send_queue`: the output queue of a connection.
 //! - `discovery`: the address and the secret with which to dial a node.
+//! - `duplicates`: refuses a second process with the ID of a running node.
 //! - `wal_writer`: the threads that write and fsync the WAL.
 //! - `snapshot_transfer` and `meet`: blocking exchanges, each with its own thread and connection.
 //! - `blocking`: the connection type that those exchanges and the address probes use.
@@ -15,6 +16,7 @@
 mod blocking;
 mod connection;
 mod discovery;
+mod duplicates;
 mod listener;
 mod meet;
 mod send_queue;
@@ -36,6 +38,7 @@ use aikv_sys::{alloc, log};
 pub(super) use connection::ClusterTls;
 use connection::NodeConn;
 use discovery::Discovery;
+use duplicates::Duplicates;
 pub(super) use listener::{ClusterListener, PortChoice, reserve_port};
 pub(super) use meet::{MeetClient, MeetResult};
 use mio::{Events, Poll, Token, Waker};
@@ -63,6 +66,8 @@ const WARNING_LOG_INTERVAL_US: u64 = 5_000_000;
 const FRAME_MESSAGE: u8 = b'P';
 const FRAME_SNAPSHOT_CHUNK: u8 = b'F';
 const FRAME_SNAPSHOT_END: u8 = b'E';
+/// The last frame for a process whose node ID is in use. The payload is the host of the other process.
+const FRAME_DUPLICATE: u8 = b'D';
 
 /// Input to the Raft thread, from the main thread or a helper thread.
 pub(super) enum RaftThreadMsg {
@@ -134,6 +139,7 @@ impl RaftThreadHandle {
             read_buffer: vec![0; READ_BUFFER_BYTES].into_boxed_slice(),
             pools: [ConnPool::default(), ConnPool::default()],
             discovery: Discovery::default(),
+            duplicates: Duplicates::default(),
             last_conn_warning_us: 0,
             last_snapshot_warning_us: 0,
             last_conn_id: 0,
@@ -222,6 +228,7 @@ struct RaftThread {
     /// The connections used for sending, indexed by [`CONTROL`] and [`BULK`].
     pools: [ConnPool; 2],
     discovery: Discovery,
+    duplicates: Duplicates,
     /// When the last warning about a failed connection was logged.
     last_conn_warning_us: u64,
     last_snapshot_warning_us: u64,
@@ -286,7 +293,7 @@ impl RaftThread {
 
     /// Flushes the WAL, stops its writer and, if that succeeded, records a clean shutdown in the node file.
     fn shutdown(&mut self) {
-        if self.writer.take().is_some_and(WalWriter::shutdown) {
+        if self.writer.take().is_some_and(WalWriter::shutdown) && !self.duplicates.is_exiting() {
             self.identity.mark_clean_shutdown();
             self.write_identity();
         }

@@ -3,8 +3,8 @@
 
 use super::connection::{ConnState, NodeConn, sender_of_hello};
 use super::{
-    BULK, CONTROL, ClusterTls, FRAME_MESSAGE, FRAME_SNAPSHOT_CHUNK, RaftThread, RaftThreadMsg,
-    WARNING_LOG_INTERVAL_US,
+    BULK, CONTROL, ClusterTls, FRAME_DUPLICATE, FRAME_MESSAGE, FRAME_SNAPSHOT_CHUNK, RaftThread,
+    RaftThreadMsg, WARNING_LOG_INTERVAL_US,
 };
 use crate::server::environment::loopback_alias;
 use aikv_cluster::ids::NodeId;
@@ -175,7 +175,7 @@ impl RaftThread {
         }
     }
 
-    fn close(&mut self, id: usize, cause: Option<&io::Error>) {
+    pub(super) fn close(&mut self, id: usize, cause: Option<&io::Error>) {
         let Some(mut conn) = self.connections.remove(&id) else { return };
         if let Some(error) = cause {
             let peer =
@@ -256,7 +256,23 @@ impl RaftThread {
         }
     }
 
+    /// Makes an admitted connection available for sending, and records the address that it announced.
+    fn start_using(&mut self, id: usize) {
+        let Some(conn) = self.connections.get(&id) else { return };
+        if conn.one_way {
+            self.pools[BULK].unreachable.remove(&conn.node_id);
+        }
+        // The first bidirectional connection becomes the control connection, whichever node dialed it.
+        if conn.is_bidirectional() {
+            self.pools[CONTROL].connections.entry(conn.node_id.clone()).or_insert(id);
+        }
+        if let Some(address) = conn.listen_address {
+            self.discovery.addresses.observe(conn.node_id.clone(), address);
+        }
+    }
+
     fn process_input(&mut self, id: usize, output: &mut MultiRaftReady) -> io::Result<()> {
+        let now_us = boot_time_us();
         while let Some(conn) = self.connections.get_mut(&id) {
             if conn.state != ConnState::Open {
                 let Some(line) = conn.take_line()? else { return Ok(()) };
@@ -269,23 +285,16 @@ impl RaftThread {
                 let Some(conn) = self.connections.get_mut(&id) else { return Ok(()) };
                 conn.advance_handshake(&line, &self.my_id, secret.as_deref())?;
                 if conn.state == ConnState::Open {
-                    // The first bidirectional connection becomes the control connection, whichever node
-                    // dialed it.
-                    if conn.one_way {
-                        self.pools[BULK].unreachable.remove(&conn.node_id);
-                    }
-                    if conn.is_bidirectional() {
-                        self.pools[CONTROL].connections.entry(conn.node_id.clone()).or_insert(id);
-                    }
-                    if let Some(address) = conn.listen_address {
-                        let node_id = conn.node_id.clone();
-                        self.discovery.addresses.observe(node_id, address);
-                    }
+                    self.admit_process(id)?;
+                    self.start_using(id);
                 }
                 continue;
             }
             let Some((kind, bytes)) = conn.take_frame()? else { return Ok(()) };
             let node_id = conn.node_id.clone();
+            if kind == FRAME_MESSAGE {
+                conn.last_message_us = Some(now_us);
+            }
             match kind {
                 FRAME_MESSAGE => match ClusterMessage::decode(&bytes) {
                     Some(ClusterMessage::ObservedAddress(_)) if self.is_at_recorded_address() => {}
@@ -294,6 +303,9 @@ impl RaftThread {
                     None => {}
                 },
                 FRAME_SNAPSHOT_CHUNK => return self.receive_snapshot(id, bytes),
+                FRAME_DUPLICATE => {
+                    self.on_duplicate_report(node_id, &String::from_utf8_lossy(&bytes), output)
+                }
                 _ => return Err(io::Error::other("unknown frame type")),
             }
         }

@@ -39,6 +39,7 @@ impl Server {
                 self.begin_pause(PauseReason::Backpressure, Pause { all: false, until: MonoMs::MAX });
             }
             ClusterEvent::WriteStall(false) => self.end_pause(PauseReason::Backpressure),
+            ClusterEvent::Fatal(error) => self.exit_with_error(error),
             ClusterEvent::ApplyTask { member_id, task } => self.on_apply_task(member_id, task),
         }
     }

@@ -78,6 +78,8 @@ pub enum ClusterEvent {
     WalFsynced(crate::raft_group::FsyncedOffsets),
     /// Client writes must pause (`true`) or may resume (`false`). See `RaftGroup::should_stall_writes`.
     WriteStall(bool),
+    /// The process must exit with this error.
+    Fatal(String),
 }
 
 /// Identifies a member of a Raft group, and thus its directory on disk.
