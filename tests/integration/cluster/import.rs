@@ -179,11 +179,11 @@ fn field_ttls_are_exchanged_in_the_way_of_valkey() {
     Import::start(&valkey, &server[0], &[]).expect(false, "no snapshot");
     assert!(commands.try_iter().any(|args| args == ["REPLCONF", "version", "9.0.0"]));
 
-    run(&server, &["HSET hash a 1 b 2", "HPEXPIREAT hash 99999999999999 FIELDS 1 b"]);
+    run(&server, &["HSET hash a 1 b 2", "HPEXPIREAT hash 9999999999999 FIELDS 1 b"]);
     Command::new(AIKV).args(["--import", &address(&server[0]), "--to", &valkey]).output().unwrap();
     let writes: Vec<Vec<String>> = commands.try_iter().filter(|args| args.contains(&"hash".into())).collect();
     assert!(writes[0][3].starts_with("\x04\x02"), "a plain hash with two fields: {writes:?}");
-    assert_eq!(writes[1..], [["HPEXPIREAT", "hash", "99999999999999", "FIELDS", "1", "b"]]);
+    assert_eq!(writes[1..], [["HPEXPIREAT", "hash", "9999999999999", "FIELDS", "1", "b"]]);
 }
 
 #[test]
