@@ -276,6 +276,7 @@ impl<'a> RangeSpec<'a> {
 
 /// The parsed arguments of ZRANGE and its variants.
 struct Query<'a> {
+    by: RangeType,
     range_spec: RangeSpec<'a>,
     direction: Direction,
     /// The offset and count of LIMIT. A negative count means all.
@@ -324,7 +325,14 @@ impl<'a> Query<'a> {
         let (first, second) = (ctx.args.get(at), ctx.args.get(at + 1));
         let highest_first = by != RangeType::Rank && direction == Direction::Backward;
         let (min, max) = if highest_first { (second, first) } else { (first, second) };
-        Ok(Query { range_spec: RangeSpec::parse(by, min, max)?, direction, limit, scores, null_if_missing })
+        Ok(Query {
+            by,
+            range_spec: RangeSpec::parse(by, min, max)?,
+            direction,
+            limit,
+            scores,
+            null_if_missing,
+        })
     }
 
     /// Returns the ranks of the result, after applying LIMIT.
@@ -363,17 +371,29 @@ fn range(ctx: &mut Ctx<'_>, by: Option<RangeType>, direction: Option<Direction>)
     Ok(Outcome::Done)
 }
 
+/// Returns the `start` and `stop` arguments that select `ranks`. Writes with a lexicographic range are
+/// propagated by rank: such a range is unspecified if scores differ, so another server could select other
+/// members.
+fn rank_arguments(ranks: &Range<usize>) -> [String; 2] {
+    let bounds = if ranks.is_empty() { [1, 0] } else { [ranks.start, ranks.end - 1] };
+    bounds.map(|rank| rank.to_string())
+}
+
 fn zrangestore(ctx: &mut Ctx<'_>) -> CmdResult {
     let query = Query::parse(ctx, 3, None, None)?;
-    let (to, limits) = (ctx.key(1), limits(ctx.config));
-    let mut built = empty_entry(ValueType::Zset);
-    if let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(2)), ValueType::Zset)? {
+    let (to, from, limits) = (ctx.key(1), ctx.key(2), limits(ctx.config));
+    let (mut built, mut ranks) = (empty_entry(ValueType::Zset), 0..0);
+    if let Some(entry) = check_type(ctx.ks.read(ctx.db, from), ValueType::Zset)? {
         let view = zset::view(&entry);
-        let ranks = query.ranks(view);
+        ranks = query.ranks(view);
         zset::prepare(&mut built, &limits, ranks.len(), 0);
-        for (member, score) in view.range(ranks, Direction::Forward) {
+        for (member, score) in view.range(ranks.clone(), Direction::Forward) {
             zset::set(&mut built, &limits, member.bytes(&mut DigitBuffer::default()), score);
         }
+    }
+    if query.by == RangeType::Lex {
+        let [first, last] = rank_arguments(&ranks);
+        ctx.propagate_as(&[b"ZRANGESTORE", to.bytes, from.bytes, first.as_bytes(), last.as_bytes()]);
     }
     let stored = store(ctx, to, built, STORE_EVENT);
     ctx.reply.len_int(stored);
@@ -391,17 +411,14 @@ fn count(ctx: &mut Ctx<'_>, by: RangeType) -> CmdResult {
 fn remove(ctx: &mut Ctx<'_>, by: RangeType, event: KeyspaceEvent) -> CmdResult {
     let range_spec = RangeSpec::parse(by, ctx.args.get(2), ctx.args.get(3))?;
     let key = ctx.key(1);
-    let (mut removed, mut remaining, mut rank_bounds) = (0, 0, [0; 2]);
+    let (mut removed, mut remaining, mut ranks) = (0, 0, 0..0);
     if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Zset)? {
-        let ranks = range_spec.ranks(zset::view(&entry), Direction::Forward);
-        rank_bounds = [ranks.start, ranks.end.saturating_sub(1)];
-        removed = zset::remove_range(&mut entry, ranks, &mut |_, _| {});
+        ranks = range_spec.ranks(zset::view(&entry), Direction::Forward);
+        removed = zset::remove_range(&mut entry, ranks.clone(), &mut |_, _| {});
         remaining = zset::view(&entry).len();
     }
-    if matches!(by, RangeType::Lex) {
-        // Propagate by rank. A lexicographic range is unspecified if scores differ, so another server could
-        // select other members.
-        let [first, last] = rank_bounds.map(|rank| rank.to_string());
+    if by == RangeType::Lex {
+        let [first, last] = rank_arguments(&ranks);
         ctx.propagate_as(&[b"ZREMRANGEBYRANK", key.bytes, first.as_bytes(), last.as_bytes()]);
     }
     report_removed(ctx, key, removed, remaining, event);
