@@ -227,6 +227,11 @@ impl Budget {
         self.is_exempt = is_exempt;
     }
 
+    #[inline]
+    pub(crate) fn is_exempt(&self) -> bool {
+        self.is_exempt
+    }
+
     /// Returns the memory limit in bytes, or `usize::MAX` for an exempt command.
     #[inline]
     pub(crate) fn memory_limit(&self) -> usize {

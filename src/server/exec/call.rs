@@ -13,6 +13,14 @@ use crate::server::ServerCtx;
 use crate::stats::slowlog::{SlowLogEntry, truncate_args, truncate_name};
 use aikv_sys::log;
 
+/// The result of a command inside a transaction or script.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NestedOutcome {
+    Done,
+    /// The command is a script that exceeded `busy-reply-threshold` and resumes later.
+    Suspended,
+}
+
 impl Server {
     /// Runs a command's handler, then updates statistics, tracking and propagation, like `call` in Redis. The
     /// reply is appended to the client's output buffer; an error replaces any partial reply. Must be called
@@ -25,12 +33,27 @@ impl Server {
         args: Args<'_>,
         hash_hint: KeyHashHint,
     ) -> Outcome {
+        let max_reply_bytes = self.begin_top_level_command(client, command);
+        self.call_within_budget(client, command, args, hash_hint, max_reply_bytes)
+    }
+
+    /// The part of [`Server::call`] that follows the preparation of the budget.
+    #[inline]
+    fn call_within_budget(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        hash_hint: KeyHashHint,
+        max_reply_bytes: usize,
+    ) -> Outcome {
         debug_assert!(self.unit.depth > 0, "commands run inside a unit");
         let mark = client.reply.mark();
         let dirty = self.keyspace.changes.dirty;
         self.unit.atomic |= !command.has_flag(Flags::TOUCHES_ARBITRARY_KEYS);
         let start_ns = self.time.now.mono_ns;
-        let (result, propagate) = self.run_within_budget(client, command, args, hash_hint, mark);
+        let (mut result, propagate) = self.run_handler(client, command, args, hash_hint);
+        self.enforce_budget(client, command, mark, max_reply_bytes, &mut result);
         self.time.refresh();
         let outcome = self.finish_call(client, command, args, mark, start_ns, result);
         if client.flags.is_tracking {
@@ -89,25 +112,6 @@ impl Server {
         }
     }
 
-    /// Runs the handler with a limit on its reply, which starts at `mark`.
-    #[inline]
-    fn run_within_budget(
-        &mut self,
-        client: &mut Client,
-        command: &'static Command,
-        args: Args<'_>,
-        hash_hint: KeyHashHint,
-        mark: ReplyMark,
-    ) -> (CmdResult, Propagate) {
-        self.budget.set_exempt(self.is_applying_for(client));
-        // A transaction or script limits each reply that it contains.
-        let has_own_reply = !command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER);
-        let max_bytes = if has_own_reply { self.limit_reply(client, command) } else { usize::MAX };
-        let mut outcome = self.run_handler(client, command, args, hash_hint);
-        self.enforce_budget(client, command, mark, max_bytes, &mut outcome.0);
-        outcome
-    }
-
     #[inline]
     fn run_handler(
         &mut self,
@@ -121,7 +125,6 @@ impl Server {
                 let restricted = client.active_checks().contains(AdmissionFlags::ACL)
                     && command.has_flag(Flags::READS_OTHER_KEYS);
                 let reads_all_keys = !restricted || self.can_read_any_key(client, command, &args);
-                let is_applying = self.is_applying_for(client);
                 let mut ctx = Ctx::new(
                     &mut self.keyspace,
                     client.db,
@@ -134,7 +137,7 @@ impl Server {
                 ctx.hash_hint = hash_hint;
                 ctx.reads_all_keys = reads_all_keys;
                 ctx.in_script = client.role == ClientRole::Script;
-                ctx.is_applying = is_applying;
+                ctx.is_applying = self.budget.is_exempt();
                 let result = run(&mut ctx);
                 (result, ctx.propagate)
             }
@@ -173,25 +176,30 @@ impl Server {
     }
 
     /// Runs a command inside a transaction or script, where a blocking command replies immediately as if it
-    /// had timed out. Returns `Outcome::Done` unless the command is a script that was suspended.
+    /// had timed out.
     pub(crate) fn call_non_blocking(
         &mut self,
         client: &mut Client,
         command: &'static Command,
         args: Args<'_>,
         hash_hint: KeyHashHint,
-    ) -> Outcome {
-        if let Err(limit) = self.begin_nested_command(client) {
-            self.stats.commands.record_rejection(command.id);
-            self.reply_error(client, &limit.into());
-            return Outcome::Done;
-        }
+    ) -> NestedOutcome {
+        let max_reply_bytes = match self.begin_nested_command(client, command) {
+            Ok(bytes) => bytes,
+            Err(limit) => {
+                self.stats.commands.record_rejection(command.id);
+                self.reply_error(client, &limit.into());
+                return NestedOutcome::Done;
+            }
+        };
         let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
-        let outcome = self.call(client, command, args, hash_hint);
+        let outcome = self.call_within_budget(client, command, args, hash_hint, max_reply_bytes);
         self.unit.deny_blocking = outer;
         match outcome {
             Outcome::Done => {}
-            Outcome::Block(_) => {
+            Outcome::Block(on) => {
+                // Moving every payload out saves the other arms a call to the destructor of `Outcome`.
+                drop(on);
                 blocking::write_would_block_reply(client, command.spec.on_timeout);
                 self.count_call(client, command, args, client.reply.mark(), 0);
             }
@@ -201,13 +209,13 @@ impl Server {
                 drop(garbage);
                 client.reply.ok();
             }
-            Outcome::Suspend => return Outcome::Suspend,
+            Outcome::Suspend => return NestedOutcome::Suspended,
         }
         self.maybe_drain_changes();
         if self.clients.has_monitors() {
             self.feed_monitors(client, command, args);
         }
-        Outcome::Done
+        NestedOutcome::Done
     }
 
     /// Writes an error reply and counts it for INFO errorstats.

@@ -24,18 +24,38 @@ impl Server {
             || (client.flags.is_import_source && self.active_checks.contains(AdmissionFlags::IMPORT))
     }
 
-    /// Prepares the budget for a command of a transaction or script.
+    /// Prepares the budget for a command that is not part of a transaction or script. Returns the result of
+    /// [`Server::limit_reply`].
+    #[inline(always)]
+    pub(super) fn begin_top_level_command(&mut self, client: &mut Client, command: &Command) -> usize {
+        self.budget.set_exempt(self.is_applying_for(client));
+        if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
+            // The reply is discarded.
+            return usize::MAX;
+        }
+        self.limit_reply(client, command, self.budget.memory_limit())
+    }
+
+    /// Prepares the budget for a command of a transaction or script. Returns the result of
+    /// [`Server::limit_reply`].
     ///
     /// # Errors
     /// Fails if the earlier commands have used up the memory of the request.
-    #[inline]
-    pub(super) fn begin_nested_command(&mut self, client: &Client) -> Result<(), Exceeded> {
+    #[inline(always)]
+    pub(super) fn begin_nested_command(
+        &mut self,
+        client: &mut Client,
+        command: &Command,
+    ) -> Result<usize, Exceeded> {
         match client.role {
             ClientRole::Script => self.budget.renew_work(),
             _ => self.budget.add_command_steps(),
         }
         self.budget.set_exempt(self.is_applying_for(client));
-        if self.memory_left_for(client) == 0 { Err(Exceeded::Memory) } else { Ok(()) }
+        match self.memory_left_for(client) {
+            0 => Err(Exceeded::Memory),
+            left => Ok(self.limit_reply(client, command, self.nested_reply_bytes(client, left))),
+        }
     }
 
     /// Returns the bytes that the request may still use. Spare capacity of the output buffer is not in use.
@@ -49,13 +69,15 @@ impl Server {
 
     /// Limits the reply of a command that is about to run. Returns the size in bytes that the budget allows
     /// for the client's unsent output. Earlier replies count, so that a pipeline cannot multiply the limit.
-    #[inline]
-    pub(super) fn limit_reply(&self, client: &mut Client, command: &Command) -> usize {
-        let limit = self.budget.memory_limit();
-        let mut max_bytes = if self.unit.deny_blocking { self.nested_reply_bytes(client) } else { limit };
+    #[inline(always)]
+    fn limit_reply(&self, client: &mut Client, command: &Command, mut max_bytes: usize) -> usize {
+        if command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER) {
+            // A transaction or script limits each reply that it contains.
+            return usize::MAX;
+        }
         if command.has_flag(Flags::WRITE) {
             // A write cannot be undone, so reads must not use up the room for its reply.
-            max_bytes = max_bytes.saturating_add(limit / 2);
+            max_bytes = max_bytes.saturating_add(self.budget.memory_limit() / 2);
         }
         client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
         max_bytes
@@ -64,16 +86,17 @@ impl Server {
     /// Like [`Server::limit_reply`], for the return value of a script.
     pub(crate) fn limit_script_reply(&mut self, client: &mut Client) -> usize {
         self.budget.set_exempt(self.is_applying_for(client));
-        let max_bytes = self.nested_reply_bytes(client);
+        let max_bytes = self.nested_reply_bytes(client, self.memory_left_for(client));
         client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
         max_bytes
     }
 
     /// Returns the limit of the unsent output for a reply that shares the budget with earlier commands.
-    fn nested_reply_bytes(&self, client: &Client) -> usize {
-        let left = self.memory_left_for(client);
+    /// `left` is the result of [`Server::memory_left_for`].
+    #[inline(always)]
+    fn nested_reply_bytes(&self, client: &Client, left: usize) -> usize {
         match client.role {
-            _ if self.is_applying_for(client) => usize::MAX,
+            _ if self.budget.is_exempt() => usize::MAX,
             // The reply must fit into the Lua heap.
             ClientRole::Script if self.config.lua_memory_limit > 0 => {
                 left.min(self.config.lua_memory_limit as usize)

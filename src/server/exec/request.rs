@@ -3,6 +3,7 @@
 //! after a busy script. All per-command cleanup belongs in `finish_command`.
 
 use super::admission::Rejection;
+use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
 use crate::client::multi::MultiQueue;
 use crate::client::{BlockReason, Client, ClientRole, ReplyMode};
@@ -162,7 +163,7 @@ impl Server {
         if !multi.aborted {
             multi.queue.push(command, &args, hash_hint);
         }
-        client.reply.simple("QUEUED");
+        client.reply.raw(b"+QUEUED\r\n");
         if client.reply_mode != ReplyMode::On {
             self.suppress_reply(client, mark);
         }
@@ -275,7 +276,7 @@ impl Server {
             match self.admit_queued(client, command, &args) {
                 Err(Rejection::Error(error)) => self.reply_error(client, &error),
                 _ => {
-                    if let Outcome::Suspend = self.call_non_blocking(client, command, args, hash_hint) {
+                    if self.call_non_blocking(client, command, args, hash_hint) == NestedOutcome::Suspended {
                         self.suspend_queue(queue);
                         return Outcome::Suspend;
                     }

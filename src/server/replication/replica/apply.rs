@@ -124,8 +124,10 @@ impl Server {
         }
         let (call_start, errors) = (self.begin_command(client), self.stats.counters.error_replies);
         // Replicated commands never block, so only the lazy-free outcome needs handling.
-        if let Outcome::FreeThenReply(garbage) = self.call(client, command, args, resolved.hash_hint) {
-            self.background.drop_later(garbage.value, garbage.free_effort);
+        match self.call(client, command, args, resolved.hash_hint) {
+            Outcome::FreeThenReply(garbage) => self.background.drop_later(garbage.value, garbage.free_effort),
+            Outcome::Block(on) => drop(on),
+            Outcome::Done | Outcome::Suspend => {}
         }
         if self.clients.has_monitors() {
             self.feed_monitors(client, command, args);
