@@ -179,8 +179,9 @@ pub(super) fn read_metadata<R: Read>(
     if rdb_type >= types::STREAM_LISTPACKS_4 {
         let idmp = read_idmp(input)?;
         // Redis 8.8 writes type 5 for every stream. Dropping unused state keeps the stream readable for older
-        // servers.
-        if rdb_type == types::STREAM_LISTPACKS_4 || !is_unused(&idmp) {
+        // servers. A stream that needs its type anyway may have been set to the defaults on purpose.
+        let needs_type = rdb_type == types::STREAM_LISTPACKS_4 || rdb_type_for(stream) == rdb_type;
+        if needs_type || !is_unused(&idmp) {
             record_idmp_or_xnack_use();
             stream.idmp = Some(Box::new(idmp));
         }

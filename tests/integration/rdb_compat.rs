@@ -206,3 +206,24 @@ fn dump_payloads_restore_in_both_directions() {
         assert_eq!(digests.0, digests.1, "key:{i}");
     }
 }
+
+#[test]
+fn idmp_retention_of_stream_with_released_entries_survives_reload() {
+    let dir = TempDir::new().unwrap();
+    let server = start_aikv(dir.path());
+    let mut client = server.connect();
+    assert_eq!(client.inline("CONFIG SET stream-idmp-duration 500 announce-redis-version 8.8.0"), "+OK");
+    for key in ["built-in", "configured"] {
+        client.line(&format!("XADD {key} 1-0 f v"));
+        client.line(&format!("XGROUP CREATE {key} g 0"));
+        assert_eq!(client.line(&format!("XNACK {key} g FAIL IDS 1 1-0 FORCE")), Reply::Int(1));
+    }
+    assert_eq!(client.inline("XCFGSET built-in IDMP-DURATION 100 IDMP-MAXSIZE 100"), "+OK");
+    assert_eq!(client.inline("DEBUG RELOAD"), "+OK");
+    for (key, seconds) in [("built-in", 100), ("configured", 500)] {
+        let Reply::Array(fields) = client.line(&format!("XINFO STREAM {key}")) else { panic!("an array") };
+        let name = Reply::Text("idmp-duration".to_owned());
+        let value = fields.iter().skip_while(|field| **field != name).nth(1);
+        assert_eq!(value, Some(&Reply::Int(seconds)), "{key}");
+    }
+}

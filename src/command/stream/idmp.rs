@@ -135,6 +135,18 @@ pub(crate) fn retention_of(stream: &Stream, config: &Config) -> IdmpRetention {
     stream.idmp.as_ref().map_or_else(|| default_retention(config), |idmp| idmp.retention)
 }
 
+/// Stores the configured retention in a stream without IDMP state, and returns the command that replicates
+/// it. XNACK needs this, because the RDB type for released entries always includes a retention, and the
+/// built-in one would replace the configured one after a reload.
+pub(super) fn pin_configured_retention(
+    stream: &mut Stream,
+    key: &[u8],
+    config: &Config,
+) -> Option<OwnedArgs> {
+    let is_needed = stream.idmp.is_none() && default_retention(config) != IdmpRetention::default();
+    is_needed.then(|| retention_command(key, idmp(stream, config).retention))
+}
+
 /// Builds the XCFGSET that replicates the retention settings.
 pub(crate) fn retention_command(key: &[u8], retention: IdmpRetention) -> OwnedArgs {
     let (mut seconds, mut messages) = (itoa::Buffer::new(), itoa::Buffer::new());

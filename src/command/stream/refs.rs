@@ -2,8 +2,8 @@
 //! which releases pending entries. Deletions are propagated as XDEL and XACK, which older servers support.
 
 use super::group::no_group;
-use super::id;
 use super::{STREAM, XDEL};
+use super::{id, idmp};
 use crate::command::args::{ArgCursor, int, int_in, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Spec, WRITES_FAST, access, key};
@@ -262,7 +262,7 @@ fn parse_nack(args: Args<'_>) -> Result<(std::ops::Range<usize>, Option<u64>, bo
 
 fn xnack(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key, name, propagating) = (ctx.args, ctx.key(1), ctx.args.get(2), ctx.is_propagating());
-    let bytes_per_id = ctx.propagation_bytes(key.bytes.len() + name.len());
+    let (bytes_per_id, config) = (ctx.propagation_bytes(key.bytes.len() + name.len()), ctx.config);
     let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?;
     let stream = entry.as_deref_mut().map(stream::view_mut).filter(|stream| stream.group(name).is_some());
     let stream = stream.ok_or_else(|| no_group(key.bytes, name))?;
@@ -293,6 +293,9 @@ fn xnack(ctx: &mut Ctx<'_>) -> CmdResult {
             let force = force.then_some(&b"FORCE"[..]);
             commands.push(OwnedArgs::from_slices(&argv.into_iter().chain(force).collect::<Vec<_>>()));
         }
+    }
+    if nacked > 0 {
+        commands.extend(idmp::pin_configured_retention(stream, key.bytes, config));
     }
     drop(entry);
     ctx.propagate = Propagate::As(commands);
