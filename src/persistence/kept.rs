@@ -1,6 +1,6 @@
 //! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
 //! `kept-<Unix time>` with the layout of a data directory, so `aikv --restore` accepts that directory. The
-//! server never deletes it.
+//! server never deletes it, except for the directories of `resync_copy`, which have another prefix.
 
 use crate::aof::manifest::{AofDir, Manifest};
 use crate::config::{Config, KEPT_DIR_PREFIX};
@@ -12,13 +12,17 @@ use std::path::{Path, PathBuf};
 /// A directory for kept files. The directory is created when the first file is moved.
 pub(crate) struct KeptDir {
     data_dir: PathBuf,
-    now_s: i64,
+    name: String,
     path: Option<PathBuf>,
 }
 
 impl KeptDir {
     pub(crate) fn new(data_dir: &Path, now_s: i64) -> KeptDir {
-        KeptDir { data_dir: data_dir.to_owned(), now_s, path: None }
+        KeptDir::with_prefix(data_dir, KEPT_DIR_PREFIX, now_s)
+    }
+
+    pub(super) fn with_prefix(data_dir: &Path, prefix: &str, now_s: i64) -> KeptDir {
+        KeptDir { data_dir: data_dir.to_owned(), name: format!("{prefix}{now_s}"), path: None }
     }
 
     /// Returns `None` if no file was moved.
@@ -46,15 +50,29 @@ impl KeptDir {
         }
     }
 
-    /// Moves the manifest and all files of a multi-part AOF. The manifest goes first, so that a crash cannot
-    /// leave a manifest that lists missing files.
+    /// Moves the manifest and all files of a multi-part AOF. The files are linked first and unlinked last, so
+    /// that after a crash the manifest is next to all of its files, in either directory.
     pub(crate) fn keep_aof(&mut self, aof_dir: &AofDir) -> io::Result<()> {
         let manifest = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
+        let dir = Path::new(&aof_dir.dir_name);
         let listed = manifest.files().chain(&manifest.history).map(|entry| entry.name.clone());
-        let names = std::iter::once(Manifest::file_name(&aof_dir.aof_name)).chain(listed);
-        names
-            .chain(aof_dir.orphans(&manifest))
-            .try_for_each(|name| self.keep_file(&Path::new(&aof_dir.dir_name).join(name)))
+        let paths = listed.chain(aof_dir.orphans(&manifest)).map(|name| dir.join(name));
+        let (linked, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.link_file(path).is_ok());
+        self.keep_file(&dir.join(Manifest::file_name(&aof_dir.aof_name)))?;
+        linked.iter().try_for_each(|path| file::remove(&self.data_dir.join(path)))?;
+        others.iter().try_for_each(|path| self.keep_file(path))
+    }
+
+    /// Creates a durable hard link to the file at `relative`. Not every file system can do that.
+    fn link_file(&mut self, relative: &Path) -> io::Result<()> {
+        let from = self.data_dir.join(relative);
+        if !from.is_file() {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        let to = self.create()?.join(relative);
+        fs::create_dir_all(file::directory_of(&to))?;
+        fs::hard_link(&from, &to)?;
+        file::fsync_dir(file::directory_of(&to))
     }
 
     fn create(&mut self) -> io::Result<PathBuf> {
@@ -64,8 +82,8 @@ impl KeptDir {
                 return Ok(path.clone());
             }
             let path = self.data_dir.join(match suffix {
-                0 => format!("{KEPT_DIR_PREFIX}{}", self.now_s),
-                _ => format!("{KEPT_DIR_PREFIX}{}-{suffix}", self.now_s),
+                0 => self.name.clone(),
+                _ => format!("{}-{suffix}", self.name),
             });
             match fs::create_dir(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => suffix += 1,

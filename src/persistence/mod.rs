@@ -9,6 +9,7 @@
 //! - `backup`: the `BACKUP` command.
 //! - `data_dir`: locks, and changes of the data directory.
 //! - `kept`: moving files aside instead of overwriting them.
+//! - `resync_copy`: keeping the data of a former primary before a full resync.
 
 pub(crate) mod aof;
 pub(crate) mod backup;
@@ -16,6 +17,7 @@ pub(crate) mod child;
 pub(crate) mod data_dir;
 pub(crate) mod kept;
 pub(crate) mod rdb;
+mod resync_copy;
 
 use self::rdb::save::RdbState;
 use crate::client_id::ClientId;
@@ -33,6 +35,7 @@ pub(crate) use aof::{Aof, AofState};
 use backup::Backup;
 use child::Child;
 use data_dir::DataLocks;
+use resync_copy::PrimaryIds;
 
 /// The server state that persistence operations borrow for one call.
 pub struct PersistCtx<'a> {
@@ -104,6 +107,7 @@ pub struct Persistence {
     pub(crate) locks: DataLocks,
     /// True if the data directory was recreated and `locks` still refers to the old one.
     must_relock: bool,
+    primary_ids: PrimaryIds,
     events: Vec<PersistEvent>,
 }
 

@@ -45,6 +45,14 @@ pub(crate) fn keep_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>, reason: &str) -> 
 }
 
 impl Persistence {
+    /// Returns true if the manifest on disk is the server's own, and no file is missing or replaced.
+    pub(crate) fn has_own_aof_files(&self) -> bool {
+        let files = &self.aof.files;
+        StoredManifest::compare(files.dir(), files.manifest()) == StoredManifest::Own
+            && files.manifest().files().all(|entry| files.dir().file(&entry.name).is_file())
+            && !files.writer().is_some_and(|writer| writer.is_replaced())
+    }
+
     /// Moves the whole AOF aside if its manifest or its open incr file was replaced, and otherwise only the
     /// files that the manifest does not list. Called before the server changes the manifest.
     pub(crate) fn keep_foreign_aof_files(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {

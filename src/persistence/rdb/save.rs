@@ -5,6 +5,7 @@ use super::ownership::{Fingerprint, OwnRdbFiles};
 use crate::config::{Config, MaxmemoryPolicy};
 use crate::keyspace::Keyspace;
 use crate::persistence::child::{self, Child, ChildKind, error_text};
+use crate::persistence::resync_copy::PrimaryIds;
 use crate::persistence::{PersistCtx, PersistEvent, Persistence};
 use crate::propagation::ReplStream;
 use crate::rdb::format::{VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK};
@@ -167,6 +168,7 @@ impl Persistence {
         remove_stale_temp_files(Path::new("."), |pid| temp_rdb_path(pid as Pid));
         crate::persistence::aof::rewrite::remove_stale_temp_bases();
         self.rdb.automatic = true;
+        self.primary_ids = PrimaryIds::load(ctx.config);
         self.rdb.last_save_s = ctx.now.wall_ms / 1000;
         signals::set_temp_file_to_unlink(&temp_rdb_path(process::pid() as Pid));
     }

@@ -133,7 +133,7 @@ impl Server {
         };
         let finished = match finished {
             Ok(true) if matches!(load.requester, LoadRequester::FullResync) => {
-                self.accept_full_resync(&mut load.input).map(|()| true)
+                self.accept_full_resync(&mut load).map(|()| true)
             }
             other => other,
         };

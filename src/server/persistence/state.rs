@@ -59,6 +59,11 @@ impl LoadJob {
         matches!(&self.input, LoadInput::Diskless(load) if load.rdb_load.needs_input())
     }
 
+    /// Returns true if the load leaves the old dataset intact until it completes (`swapdb`).
+    pub(crate) fn has_temp_keyspace(&self) -> bool {
+        matches!(&self.input, LoadInput::Diskless(load) if load.temp_keyspace.is_some())
+    }
+
     pub(crate) fn progress(&self) -> LoadingInfo {
         match &self.input {
             LoadInput::Rdb(rdb_load) | LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) => {

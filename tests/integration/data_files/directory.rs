@@ -213,5 +213,5 @@ fn replica_killed_before_its_aof_rewrite_has_all_acknowledged_data() {
     assert_eq!(client.inline("REPLICAOF NO ONE"), "+OK");
     replica.kill();
     assert_eq!(keys_at_start(dir.path(), AIDB), 11, "the promotion must persist local writes");
-    assert!(kept_dirs(dir.path()).is_empty());
+    assert_eq!(kept_keys(dir.path()), 1, "only the key from before the full resync is kept");
 }

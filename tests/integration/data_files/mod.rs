@@ -5,6 +5,7 @@ mod directory;
 mod foreign;
 mod guide;
 mod restore;
+mod resync;
 
 use crate::common::port::free_port;
 use crate::common::{AIKV, Client, Reply, ServerProcess, wait_until};

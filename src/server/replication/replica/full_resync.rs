@@ -21,6 +21,8 @@ use aikv_sys::file;
 use aikv_sys::log;
 use aikv_sys::process;
 use aikv_sys::signals::{self, SignalMode};
+use aikv_sys::util::text::io_error_text;
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// Query buffer capacity during an RDB transfer.
@@ -91,6 +93,10 @@ impl Server {
         let same_replid = link.full_resync_id().is_some_and(|id| *id == self.repl_stream.repl_ids().replid);
         let swap = self.config.repl_diskless_load == DisklessLoadMode::Swapdb;
         if !swap {
+            if let Err(error) = self.keep_data_before_full_resync() {
+                self.fail_before_load(client, &error);
+                return LinkStep::Stop;
+            }
             self.empty_for_full_resync();
         }
         let temp_keyspace = swap.then(|| self.new_temp_keyspace());
@@ -159,6 +165,7 @@ impl Server {
         };
         let path = PathBuf::from(&self.config.dbfilename);
         let opened = receiver.finish().and_then(|temporary| {
+            self.keep_data_before_full_resync().inspect_err(|_| drop(file::remove(&temporary)))?;
             // Kill a running `BGSAVE` first, so that it cannot overwrite the new file with the old dataset.
             self.with_persistence(Persistence::stop_for_full_resync);
             self.with_persistence(|persistence, ctx| persistence.install_rdb(ctx, &temporary))
@@ -176,16 +183,34 @@ impl Server {
                 };
                 self.start_load(LoadSource::FullResync, load);
             }
-            Err(error) => {
-                log::warn!("Failed trying to load the MASTER synchronization DB from disk: {error}");
-                client.close_now();
-                if let Some(link) = &mut self.replication.link {
-                    link.back_off();
-                }
-                self.restart_aof_if_stopped();
-            }
+            Err(error) => self.fail_before_load(client, &error),
         }
         LinkStep::Stop
+    }
+
+    /// Keeps a copy of the dataset if it may have writes that no other server has.
+    fn keep_data_before_full_resync(&mut self) -> io::Result<()> {
+        if self.is_dataset_empty() {
+            return Ok(());
+        }
+        self.with_persistence(Persistence::keep_data_of_former_primary).map_err(|error| {
+            io::Error::other(format!(
+                "Refusing the full resync, because the current data cannot be kept in {}: {}. Fix that \
+                 error, or discard the data with REPLICAOF NO ONE and FLUSHALL",
+                self.config.dir.display(),
+                io_error_text(&error)
+            ))
+        })
+    }
+
+    /// Gives up a full resync that has not changed the dataset, and retries later.
+    fn fail_before_load(&mut self, client: &mut Client, error: &io::Error) {
+        log::warn!("Failed trying to load the MASTER synchronization DB from disk: {error}");
+        client.close_now();
+        if let Some(link) = &mut self.replication.link {
+            link.back_off();
+        }
+        self.restart_aof_if_stopped();
     }
 
     fn receive_rdb_diskless(&mut self, client: &mut Client) -> LinkStep {
@@ -293,6 +318,7 @@ impl Server {
     }
 
     pub(crate) fn on_full_resync_failed(&mut self, load: LoadJob) {
+        let has_old_data = load.has_temp_keyspace();
         if let LoadInput::Diskless(DisklessLoadState { temp_keyspace: Some(mut temp_keyspace), .. }) =
             load.input
         {
@@ -303,6 +329,9 @@ impl Server {
         }
         self.lifecycle.finish_loading();
         signals::set_mode(SignalMode::Normal);
+        if has_old_data {
+            self.restart_aof_if_stopped();
+        }
         let Some(link) = &mut self.replication.link else { return self.refresh_derived_state() };
         if link.client.is_some() {
             // The connection is intact, so the RDB itself is the problem and an immediate retry would fail
@@ -317,9 +346,10 @@ impl Server {
     }
 
     /// Validates the parts of a completely loaded RDB that the loader does not apply itself, and installs the
-    /// function libraries of a diskless load. On an error, the old libraries remain.
-    pub(crate) fn accept_full_resync(&mut self, input: &mut LoadInput) -> Result<(), String> {
-        let (stream_db, libraries) = match input {
+    /// function libraries of a diskless load. On an error, the old libraries remain. Under `swapdb`, this is
+    /// the last chance to keep the old dataset.
+    pub(crate) fn accept_full_resync(&mut self, load: &mut LoadJob) -> Result<(), String> {
+        let (stream_db, libraries) = match &mut load.input {
             LoadInput::Rdb(rdb_load) => (rdb_load.stream_db(), None),
             LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) => {
                 (rdb_load.stream_db(), Some(rdb_load.take_libraries()))
@@ -332,6 +362,9 @@ impl Server {
                 "The primary has selected database {stream_db}, but there are only {databases} here; raise \
                  `databases`"
             ));
+        }
+        if load.has_temp_keyspace() {
+            self.keep_data_before_full_resync().map_err(|error| error.to_string())?;
         }
         let Some(libraries) = libraries else { return Ok(()) };
         self.scripting.scripts.functions.replace_all(&libraries).map_err(|error| {
@@ -366,6 +399,7 @@ impl Server {
         self.reset_repl_stream(id, offset);
         self.repl_stream.forward(&[], stream_db);
         self.repl_stream.mark_shared();
+        self.with_persistence(Persistence::record_primary_id);
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
         log::info!("MASTER <-> REPLICA sync: Finished with success");
         self.keyspace.changes.dirty += 1;

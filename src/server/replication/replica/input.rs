@@ -1,6 +1,7 @@
 //! Dispatches the input from the primary according to the state of the link, and handles handshake replies.
 
 use crate::client::{AdmissionFlags, BlockReason, Client};
+use crate::persistence::Persistence;
 use crate::propagation::{ReplId, ReplIds};
 use crate::replication::handshake::HandshakeEvent;
 use crate::replication::primary_link::LinkState;
@@ -119,6 +120,7 @@ impl Server {
             self.repl_stream.set_repl_ids(ReplIds { replid, previous }, offset);
         }
         self.repl_stream.mark_shared();
+        self.with_persistence(Persistence::record_primary_id);
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
         log::info!("MASTER <-> REPLICA sync: Master accepted a Partial Resynchronization.");
         self.refresh_derived_state();

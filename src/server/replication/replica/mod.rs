@@ -65,7 +65,7 @@ impl Server {
     /// Connects to the primary configured with `replicaof`, if any. Called at startup after loading.
     pub(crate) fn connect_to_configured_primary(&mut self) {
         if self.config.replicaof.is_none() {
-            return;
+            return self.with_persistence(Persistence::forget_primary_ids);
         }
         self.repl_stream.forward(&[], self.repl_stream.selected_db());
         self.start_replicating(self.repl_stream.psync_point());
@@ -79,6 +79,7 @@ impl Server {
         // Flush first, so that the AOF records the primary's last commands under the primary's replication
         // ID.
         self.with_persistence(Persistence::flush_aof);
+        self.with_persistence(Persistence::forget_primary_ids);
         self.config.replicaof = None;
         self.lifecycle.set_replica(false);
         let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
