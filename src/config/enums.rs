@@ -216,6 +216,14 @@ choices! {
         UnknownEndpoint = "unknown-endpoint",
     }
 
+    /// How a cluster divides its data (`cluster-mode`).
+    ClusterMode {
+        /// Hash slots are distributed over shards, and clients use the Redis Cluster protocol.
+        Sharded = "sharded",
+        /// One shard holds all databases, and clients see a standalone server.
+        Single = "single",
+    }
+
     /// Controls when a cluster primary acknowledges a write (`cluster-write-acks`).
     WriteAcks {
         /// After a majority of the shard has the write, so that no failover loses it.

@@ -538,6 +538,10 @@ options_with_ignored! {
     Cluster {
         /// Run as a cluster node.
         "cluster-enabled" cluster_enabled: bool = false, YesNo, IMMUTABLE;
+        /// How the cluster divides its data.
+        /// `sharded` distributes hash slots over shards. `single` keeps all databases in one replicated shard,
+        /// for clients without cluster support, and implies `cluster-enabled`.
+        "cluster-mode" cluster_mode: ClusterMode = ClusterMode::Sharded, OneOf, IMMUTABLE;
         /// Time in milliseconds after which an unreachable node is considered to be failing.
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Cluster;
