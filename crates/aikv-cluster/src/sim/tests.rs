@@ -133,14 +133,19 @@ fn failover_time_us(seed: u64, fault: &str) -> u64 {
     sim.now - start
 }
 
+/// The first election can fail, for example if the replica lacks an entry that the witness has. The failover
+/// then takes a second election timeout.
 #[test]
-fn failover_takes_less_than_a_second() {
+fn failover_usually_takes_less_than_a_second() {
     let first = env_or("AIKV_SEED", 1);
     for fault in ["killed", "partitioned", "cannot send", "cannot receive"] {
-        let times =
-            (first..first + env_or("AIKV_SEEDS", 3)).map(|seed| (failover_time_us(seed, fault), seed));
-        let (longest_us, seed) = times.max().expect("at least one seed");
-        assert!(longest_us < 1_000_000, "{fault}: {longest_us} us with AIKV_SEED={seed}");
+        let seeds = first..first + env_or("AIKV_SEEDS", 3);
+        let mut times: Vec<_> = seeds.map(|seed| (failover_time_us(seed, fault), seed)).collect();
+        times.sort_unstable();
+        for (percentile, limit_us) in [(98, 1_000_000), (100, 2_000_000)] {
+            let (time_us, seed) = times[(times.len() * percentile).div_ceil(100) - 1];
+            assert!(time_us < limit_us, "{fault}: p{percentile} is {time_us} us with AIKV_SEED={seed}");
+        }
     }
 }
 
