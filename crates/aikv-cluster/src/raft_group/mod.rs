@@ -559,11 +559,18 @@ impl RaftGroup {
             }
             _ => return false,
         };
-        let (log, committed) = (self.log(), self.commit_index());
-        let differs = |log_id: LogId| match log.term_of(log_id.index) {
-            Some(local_term) => log_id.index <= committed && local_term != log_id.term,
-            // Terms never decrease along a log, which also reveals a conflict with a compacted entry.
-            None => log_id.index < log.base.index && log_id.term > log.base.term,
+        // The `MemberLog` lacks the messages that were stepped since the last `Ready`, and may still have the
+        // entries that those replaced. The commit index already refers to the new ones.
+        let log = &self.raft.raft.raft_log;
+        let term_of = |index: LogIndex| Term(log.term(index.0).unwrap_or_default());
+        let base_index = LogIndex(log.first_index() - 1);
+        let differs = |log_id: LogId| {
+            if log_id.index < base_index {
+                // Terms never decrease along a log, which also reveals a conflict with a compacted entry.
+                log_id.term > term_of(base_index)
+            } else {
+                log_id.index <= self.commit_index() && log_id.term != term_of(log_id.index)
+            }
         };
         let entries = message.entries.iter().map(LogId::of);
         Term(message.term) >= self.term() && entries.chain([prev]).any(differs)

@@ -384,6 +384,16 @@ fn append_conflicting_with_committed_entry_is_not_acknowledged() {
     }
 }
 
+#[test]
+fn entries_that_replace_an_uncommitted_tail_are_no_conflict_before_the_next_ready() {
+    let mut group = witness(RaftConfig::default());
+    deliver(&mut group, append(2, 2, 1, 1));
+    let (status, body) = (SenderStatus::default(), MessageBody::Raft(Box::new(append(3, 2, 1, 2))));
+    group.step(RaftMessage { from: MemberId(1), to: MemberId(3), status, body }, &mut GroupReady::default());
+    deliver(&mut group, append(3, 3, 3, 3));
+    assert_eq!((group.commit_index(), group.has_log_conflict()), (LogIndex(3), false));
+}
+
 /// The witness retains only a bounded log, so the primary must not run too far ahead of the replica.
 #[test]
 fn slow_replica_can_take_over_when_primary_dies() {
