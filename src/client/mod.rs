@@ -12,6 +12,7 @@ pub(crate) mod limits;
 pub(crate) mod multi;
 pub(crate) mod push;
 pub(crate) mod registry;
+mod sample;
 
 pub(crate) use admission_flags::AdmissionFlags;
 pub(crate) use blocked::BlockedClients;

@@ -60,6 +60,7 @@ pub struct Clients {
     pub memory: ClientMemory,
     /// Index at which the next `cron` call continues.
     pub(super) cron_cursor: usize,
+    pub(super) sample: super::sample::ClientSample,
 }
 
 impl Clients {

@@ -9,6 +9,11 @@ use std::collections::VecDeque;
 const ROWS_MAX: usize = 600;
 /// Number of rows that [`MetricsHistory::recent_max`] scans: one minute.
 const RECENT_ROWS: usize = 60;
+/// The error codes that report the state of the server, as opposed to a mistake in the request.
+const REFUSAL_CODES: [&str; 7] =
+    ["BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "MISCONF", "NOREPLICAS", "OOM"];
+/// How long a refusal is reported, so that an operator can read about one that ended between two snapshots.
+const REFUSAL_REPORT_NS: u64 = 5_000_000_000;
 
 /// Defines [`Row`] together with the list of its field names, which the dashboard uses. A row is serialized
 /// as an array, so that a response with hundreds of rows contains the names only once.
@@ -38,10 +43,20 @@ row! {
     timestamp_ms: i64,
     /// Commands per second.
     commands: u64,
+    /// Error replies per second, without redirects.
+    errors: f64,
+    /// Error replies with one of the [`REFUSAL_CODES`], and rejected connections, per second.
+    refusals: f64,
+    /// MOVED and ASK replies per second.
+    redirects: f64,
     /// Median command latency.
     p50_us: f64,
     p99_us: f64,
     p999_us: f64,
+    /// Latency of the fsyncs of the AOF or the Raft WAL. 0 if there were none.
+    fsync_p99_us: f64,
+    /// Latency of Raft commits. 0 if there were none.
+    commit_p99_us: f64,
     /// `used_memory` from INFO.
     used_memory_bytes: u64,
     /// Resident set size (RSS).
@@ -72,10 +87,15 @@ row! {
 }
 
 /// Cumulative counters of one snapshot. The rates in a [`Row`] are their differences.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Totals {
     mono_ns: u64,
     commands: u64,
+    errors: u64,
+    redirects: u64,
+    /// The number of replies with each of the [`REFUSAL_CODES`].
+    refusals: [u64; REFUSAL_CODES.len()],
+    rejected_connections: u64,
     hits: u64,
     misses: u64,
     evicted_keys: u64,
@@ -83,23 +103,58 @@ struct Totals {
     input_bytes: u64,
     output_bytes: u64,
     cpu_us: u64,
+    command_durations: Durations,
+    fsync_durations: Durations,
+    commit_durations: Durations,
+}
+
+/// The way in which the server has refused to serve a client.
+#[derive(Clone, Copy)]
+pub(crate) enum Refusal {
+    /// An error reply with this code.
+    Request(&'static str),
+    Connection,
+}
+
+struct ObservedRefusal {
+    refusal: Refusal,
+    mono_ns: u64,
+}
+
+impl Totals {
+    fn refusal_count(&self) -> u64 {
+        self.refusals.iter().sum::<u64>() + self.rejected_connections
+    }
+
+    fn refusal_since(&self, before: &Totals) -> Option<Refusal> {
+        let index = self.refusals.iter().zip(&before.refusals).position(|(now, then)| now > then);
+        let connection =
+            (self.rejected_connections > before.rejected_connections).then_some(Refusal::Connection);
+        index.map(|index| Refusal::Request(REFUSAL_CODES[index])).or(connection)
+    }
 }
 
 /// Per-second metrics of the last ten minutes.
 #[derive(Default)]
 pub(crate) struct MetricsHistory {
     rows: VecDeque<Row>,
-    last: Option<(Totals, Durations)>,
+    last: Option<Totals>,
+    last_refusal: Option<ObservedRefusal>,
 }
 
 impl MetricsHistory {
     /// Appends a row for the interval since the previous snapshot. The first snapshot only sets the baseline.
     pub(crate) fn add(&mut self, snapshot: &MetricsSnapshot) {
         let (mut row, totals) = parse_snapshot(snapshot);
-        if let Some((before, durations)) = &self.last {
+        if let Some(before) = &self.last {
             let seconds = totals.mono_ns.saturating_sub(before.mono_ns) as f64 / 1e9;
             // The subtraction saturates because CONFIG RESETSTAT resets the counters.
-            let rate = |now: u64, then: u64| (now.saturating_sub(then) as f64 / seconds.max(1e-3)) as u64;
+            let exact_rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds.max(1e-3);
+            let rate = |now: u64, then: u64| exact_rate(now, then) as u64;
+            // A single error must not be rounded down to none.
+            row.errors = exact_rate(totals.errors, before.errors);
+            row.refusals = exact_rate(totals.refusal_count(), before.refusal_count());
+            row.redirects = exact_rate(totals.redirects, before.redirects);
             row.commands = rate(totals.commands, before.commands);
             row.hits = rate(totals.hits, before.hits);
             row.misses = rate(totals.misses, before.misses);
@@ -108,17 +163,31 @@ impl MetricsHistory {
             row.input_bytes = rate(totals.input_bytes, before.input_bytes);
             row.output_bytes = rate(totals.output_bytes, before.output_bytes);
             row.cpu_percent = rate(totals.cpu_us, before.cpu_us) as f64 / 1e4;
-            let recent = snapshot.durations.counts.since(&durations.counts);
+            let recent = totals.command_durations.counts.since(&before.command_durations.counts);
             let us = |percent| recent.percentile(percent) as f64 / 1000.0;
             row.p50_us = us(50.0);
             row.p99_us = us(99.0);
             row.p999_us = us(99.9);
+            let p99_us = |now: &Durations, then: &Durations| {
+                now.counts.since(&then.counts).percentile(99.0) as f64 / 1000.0
+            };
+            row.fsync_p99_us = p99_us(&totals.fsync_durations, &before.fsync_durations);
+            row.commit_p99_us = p99_us(&totals.commit_durations, &before.commit_durations);
             self.rows.push_back(row);
+            if let Some(refusal) = totals.refusal_since(before) {
+                self.last_refusal = Some(ObservedRefusal { refusal, mono_ns: totals.mono_ns });
+            }
         }
-        self.last = Some((totals, snapshot.durations.clone()));
+        self.last = Some(totals);
         if self.rows.len() > ROWS_MAX {
             self.rows.pop_front();
         }
+    }
+
+    /// Returns the last refusal, if there was one in the last few seconds.
+    pub(crate) fn recent_refusal(&self, now_ns: u64) -> Option<Refusal> {
+        let last = self.last_refusal.as_ref()?;
+        (now_ns < last.mono_ns + REFUSAL_REPORT_NS).then_some(last.refusal)
     }
 
     /// Returns the maximum of `value` over the last minute.
@@ -140,15 +209,26 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
         expiry_lag_ms: snapshot.expiry_lag_ms,
         ..Row::default()
     };
-    let mut totals = Totals { mono_ns: snapshot.mono_ns, ..Totals::default() };
+    let raft = snapshot.raft.as_ref();
+    let mut totals = Totals {
+        mono_ns: snapshot.mono_ns,
+        command_durations: snapshot.durations.clone(),
+        fsync_durations: raft.map_or(&snapshot.fsync_durations, |raft| &raft.wal_fsyncs).clone(),
+        commit_durations: raft.map(|raft| raft.commits.clone()).unwrap_or_default(),
+        ..Totals::default()
+    };
     for InfoField { section, name, value } in info_fields(&snapshot.info) {
         let number = || value.parse::<u64>().unwrap_or_default();
+        let count = |name| info_subfield(value, name).and_then(|n| n.parse::<u64>().ok()).unwrap_or_default();
         match name {
             "used_memory" => row.used_memory_bytes = number(),
             "used_memory_rss" => row.rss_bytes = number(),
             "connected_clients" => row.clients = number(),
             "blocked_clients" => row.blocked_clients = number(),
             "total_commands_processed" => totals.commands = number(),
+            "total_error_replies" => totals.errors = number(),
+            "errorstat_MOVED" | "errorstat_ASK" => totals.redirects += count("count"),
+            "rejected_connections" => totals.rejected_connections = number(),
             "keyspace_hits" => totals.hits = number(),
             "keyspace_misses" => totals.misses = number(),
             "evicted_keys" => totals.evicted_keys = number(),
@@ -159,13 +239,18 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
                 totals.cpu_us += (value.parse::<f64>().unwrap_or_default() * 1e6) as u64;
             }
             _ if section == "Keyspace" => {
-                let count =
-                    |name| info_subfield(value, name).and_then(|n| n.parse::<u64>().ok()).unwrap_or_default();
                 row.keys += count("keys");
                 row.keys_with_ttl += count("expires");
+            }
+            _ if section == "Errorstats" => {
+                let code = name.strip_prefix("errorstat_");
+                if let Some(index) = REFUSAL_CODES.iter().position(|known| Some(*known) == code) {
+                    totals.refusals[index] = count("count");
+                }
             }
             _ => {}
         }
     }
+    totals.errors = totals.errors.saturating_sub(totals.redirects);
     (row, totals)
 }

@@ -2,7 +2,7 @@
 //! produces a [`MetricsSnapshot`]. The HTTP thread renders every response from the latest snapshot. This
 //! module works on bytes; `net::http` owns the sockets.
 
-mod dashboard;
+pub(crate) mod dashboard;
 pub(crate) mod history;
 mod info_metrics;
 pub(crate) mod prometheus;
@@ -26,6 +26,7 @@ pub(crate) struct MetricsSnapshot {
     /// `None` on a standalone server.
     pub raft: Option<RaftDurations>,
     pub access: HttpAccess,
+    pub dashboard: dashboard::DashboardSnapshot,
     /// When the snapshot was taken.
     pub timestamp: UnixMs,
     /// When the snapshot was taken, in monotonic nanoseconds.

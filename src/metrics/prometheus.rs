@@ -546,6 +546,7 @@ mod tests {
             cluster_failure: None,
             raft: Some(Default::default()),
             access: HttpAccess::default(),
+            dashboard: Default::default(),
             timestamp: Default::default(),
             mono_ns: 0,
             collection_ns: 0,

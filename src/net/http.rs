@@ -6,6 +6,7 @@
 //! Limits: [`CONNECTIONS_MAX`] connections, with the oldest closed to admit a new one; 8 KiB per request
 //! head; and [`REQUEST_TIMEOUT_MS`] per connection.
 
+use super::cluster::PortChoice;
 use crate::config::Config;
 use crate::metrics::MetricsSnapshot;
 use crate::metrics::routes::Router;
@@ -40,6 +41,26 @@ struct Shared {
     waker: Waker,
 }
 
+/// Binds the metrics port.
+pub(super) fn bind(config: &Config, choice: PortChoice) -> io::Result<TcpListener> {
+    let address = (config.metrics_host.as_str(), config.metrics_port).to_socket_addrs()?.next();
+    let address = address.ok_or(io::ErrorKind::AddrNotAvailable)?;
+    match TcpListener::bind(address) {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse && choice == PortChoice::AnyIfInUse => {
+            // The kernel chooses, because a neighboring port may belong to a server that has yet to start.
+            let listener = TcpListener::bind(SocketAddr::new(address.ip(), 0))?;
+            log::warn!(
+                "The metrics port {} is in use, so this node uses port {} until it restarts. For a fixed \
+                 port, give each node on this host its own metrics-port.",
+                address.port(),
+                listener.local_addr()?.port()
+            );
+            Ok(listener)
+        }
+        result => result,
+    }
+}
+
 /// The main thread's handle to the HTTP thread. Its pipe becomes readable when a snapshot is requested.
 pub(super) struct MetricsHandle {
     request_rx: pipe::Receiver,
@@ -48,17 +69,14 @@ pub(super) struct MetricsHandle {
 }
 
 impl MetricsHandle {
-    /// Binds the metrics port and starts the HTTP thread. `token` is registered in the main thread's
-    /// `registry` and fires when a snapshot is requested.
+    /// Starts the HTTP thread on `listener`. `token` is registered in the main thread's `registry` and fires
+    /// when a snapshot is requested.
     pub(super) fn start(
-        config: &Config,
+        mut listener: TcpListener,
         clock: Clock,
         registry: &Registry,
         token: Token,
     ) -> io::Result<MetricsHandle> {
-        let address = (config.metrics_host.as_str(), config.metrics_port).to_socket_addrs()?.next();
-        let address = address.ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let mut listener = TcpListener::bind(address)?;
         let poll = Poll::new()?;
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         let shared = Arc::new(Shared {

@@ -428,15 +428,22 @@ impl Reactor {
 
     // ---- metrics, signals and requests from the server ----
 
-    /// Starts the HTTP thread on `metrics-port`. A failure is logged and is not fatal.
+    /// Starts the HTTP thread on `metrics-port`, unless it is running. A failure is logged and is not fatal.
     fn start_http_server(&mut self) {
         let config = &self.server.config;
-        if config.metrics_port == 0 {
+        if config.metrics_port == 0 || self.metrics.is_some() {
             return;
         }
-        match MetricsHandle::start(config, self.server.time.clock.clone(), self.poll.registry(), METRICS) {
+        // Nodes on one host often share a configuration file. Their dashboards link to each other, so any
+        // port can be found.
+        let is_node = config.cluster_enabled || self.server.cluster.is_some();
+        let choice = if is_node { PortChoice::AnyIfInUse } else { PortChoice::Fixed };
+        let (clock, registry) = (self.server.time.clock.clone(), self.poll.registry());
+        let start = |listener| MetricsHandle::start(listener, clock, registry, METRICS);
+        match http::bind(config, choice).and_then(start) {
             Ok(metrics) => {
                 log::info!("Dashboard, metrics and health at http://{}/", metrics.address);
+                self.server.env.process.metrics_address = Some(metrics.address);
                 self.metrics = Some(metrics);
             }
             Err(error) => log::warn!(
@@ -539,6 +546,8 @@ impl Reactor {
             Ok(raft_thread) => self.raft_thread = Some(raft_thread),
             Err(error) => self.exit = Some(Err(format!("Failed to start the cluster node: {error}"))),
         }
+        // A standalone server whose metrics port was in use may take another one now that it is a node.
+        self.start_http_server();
         self.server.announce();
     }
 

@@ -130,6 +130,8 @@ pub struct ProcessInfo {
     pub tls_port: u16,
     /// The bound port for node-to-node connections, or 0.
     pub cluster_port: u16,
+    /// The bound address of the metrics port. `None` if the port is not open.
+    pub metrics_address: Option<SocketAddr>,
     /// Start time on the wall clock.
     pub started_unix: UnixMs,
     /// Start time on the monotonic clock.

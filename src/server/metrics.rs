@@ -9,6 +9,8 @@ use crate::command::key_specs::find_keys;
 use crate::command::spec::Flags;
 use crate::command::spec::access::NOT_KEY;
 use crate::command::table::Command;
+use crate::config::Choice;
+use crate::metrics::dashboard::{ClientRow, ClusterSnapshot, DashboardSnapshot};
 use crate::metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot, RaftDurations};
 use crate::resp::{Args, ReplyMark, request_len};
 use crate::stats::histogram::Durations;
@@ -18,14 +20,15 @@ use crate::stats::slots::SlotUsage;
 use crate::stats::slowlog::SlowLogEntry;
 use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::key_slot;
+use std::sync::Arc;
 
 /// Maximum number of slow log entries in a snapshot. Also limits the keys of a slow command that are checked
 /// for size.
 const SLOWLOG_ENTRIES_MAX: usize = 32;
 
 impl Server {
-    /// Takes a snapshot of the current metrics. While `dashboard_open` is true, commands are also sampled for
-    /// hot keys.
+    /// Takes a snapshot of the current metrics. While `dashboard_open` is true, clients are also listed and
+    /// commands are sampled for hot keys.
     pub(crate) fn metrics_snapshot(&mut self, dashboard_open: bool) -> MetricsSnapshot {
         let start_ns = self.time.clock.mono_ns();
         self.stats.hot_keys.set_sampling(dashboard_open, MonoMs::from_ms(start_ns / 1_000_000));
@@ -52,7 +55,8 @@ impl Server {
         };
         let redact = |entry: &SlowLogEntry| {
             let args = entry.args.iter().take(if access.show_keys { usize::MAX } else { 1 });
-            SlowLogEntry { args: args.cloned().collect(), ..entry.clone() }
+            let client_addr = if access.show_keys { entry.client_addr.clone() } else { String::new() };
+            SlowLogEntry { args: args.cloned().collect(), client_addr, ..entry.clone() }
         };
         MetricsSnapshot {
             info: info::all_sections(self, access.show_keys) + &self.cluster_info(),
@@ -62,6 +66,7 @@ impl Server {
                 commits: cluster.stats.commits.clone(),
                 wal_fsyncs: cluster.stats.wal_fsyncs.clone(),
             }),
+            dashboard: self.dashboard_snapshot(dashboard_open, &access),
             timestamp: UnixMs::from_ms(self.time.clock.wall_ms()),
             mono_ns: start_ns,
             commands,
@@ -77,6 +82,20 @@ impl Server {
             collection_ns: self.time.clock.mono_ns() - start_ns,
             access,
         }
+    }
+
+    fn dashboard_snapshot(&mut self, dashboard_open: bool, access: &HttpAccess) -> DashboardSnapshot {
+        let now = self.time.now.mono();
+        let clients = dashboard_open.then(|| {
+            let listed = self.clients.sample_notable(now).into_iter();
+            listed.map(|client| ClientRow::new(client, now, access)).collect()
+        });
+        let cluster = self.cluster.as_ref().map(|cluster| ClusterSnapshot {
+            my_id: cluster.my_id().clone(),
+            topology: Arc::clone(cluster.topology()),
+            health: cluster.raft_status.health(),
+        });
+        DashboardSnapshot { clients, cluster, appendfsync: self.config.appendfsync.name() }
     }
 
     /// Returns true if a client needs no password to read every key.

@@ -1,5 +1,6 @@
 //! Drives a headless Chromium through the DevTools protocol, with a minimal WebSocket client.
 
+use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -39,25 +40,38 @@ impl Browser {
 
     /// Evaluates a JavaScript expression in the page and returns its value as JSON.
     pub fn evaluate(&mut self, expression: &str) -> String {
-        let text = expression.replace('\\', "\\\\").replace('"', "\\\"");
-        self.send(&format!(
-            "{{\"id\":1,\"method\":\"Runtime.evaluate\",\
-             \"params\":{{\"returnByValue\":true,\"expression\":\"{text}\"}}}}"
-        ));
+        let result =
+            self.call("Runtime.evaluate", json!({ "returnByValue": true, "expression": expression }));
+        assert!(result["exceptionDetails"].is_null(), "{expression}: {result}");
+        result["result"]["value"].to_string()
+    }
+
+    /// Calls a DevTools method. Returns its result, or null if a navigation has interrupted the call.
+    fn call(&mut self, method: &str, params: Value) -> Value {
+        self.send(&json!({ "id": 1, "method": method, "params": params }).to_string());
         loop {
-            let response = self.receive();
-            if response.contains("\"id\":1") {
-                assert!(!response.contains("exceptionDetails"), "{expression}: {response}");
-                let value = response.split("\"value\":").nth(1).unwrap_or("null");
-                return value.trim_end_matches('}').to_owned();
+            let mut response: Value = serde_json::from_str(&self.receive()).expect("JSON");
+            if response["id"] == 1 {
+                return response["result"].take();
             }
         }
     }
 
-    /// Waits until a JavaScript expression is true. Panics after 30 seconds.
+    /// Narrows the window to a phone, and asserts that the page does not scroll sideways or cut off a cell.
+    pub fn assert_fits_phone(&mut self) {
+        let size = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": false });
+        self.call("Emulation.setDeviceMetricsOverride", size);
+        self.wait_for("innerWidth === 360");
+        let cut_off = "[...document.querySelectorAll('html, section, td')]\
+                       .filter(e => e.scrollWidth > e.clientWidth + 1).map(e => e.innerText)";
+        assert_eq!(self.evaluate(cut_off), "[]");
+    }
+
+    /// Waits until a JavaScript expression is true. Panics after 30 seconds. An exception counts as false,
+    /// because the page may still be loading.
     pub fn wait_for(&mut self, expression: &str) {
         for _ in 0..300 {
-            if self.evaluate(expression) == "true" {
+            if self.evaluate(&format!("try {{ {expression} }} catch {{ false }}")) == "true" {
                 return;
             }
             std::thread::sleep(Duration::from_millis(100));

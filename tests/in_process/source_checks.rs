@@ -377,7 +377,7 @@ fn directories_are_small() {
     assert_eq!(oversized_directories(&planted), ["src/a"]);
     assert!(oversized_directories(&planted[..20]).is_empty());
 
-    let files = read_files(SOURCE_ROOTS, &["rs", "c", "html", "lua"]);
+    let files = read_files(SOURCE_ROOTS, &["rs", "c", "html", "css", "js", "lua"]);
     let oversized = oversized_directories(&files);
     assert!(oversized.is_empty(), "more than {MAX_DIRECTORY_FILES} files in {oversized:?}");
 }
@@ -400,7 +400,7 @@ fn retired_words_are_not_used() {
     }
     assert_eq!(in_text(r#"the users `nobody` and "nobody""#), NO_LINES);
 
-    let mut files = read_files(TEXT_ROOTS, &["rs", "md", "html", "toml"]);
+    let mut files = read_files(TEXT_ROOTS, &["rs", "md", "html", "css", "js", "toml"]);
     files.retain(|file| !GENERATED_FILES.contains(&file.path.as_str()));
     assert_passes(check_retired_words, &files);
 }

@@ -4,8 +4,9 @@
 use crate::common::browser;
 
 use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, must_have, serial_guard};
+use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, http_get, must_have, serial_guard, wait_until};
 use browser::Browser;
+use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -44,7 +45,7 @@ impl MetricsServer {
         String::from_utf8_lossy(&response).into_owned()
     }
 
-    fn get(&self, path: &str) -> String {
+    pub fn get(&self, path: &str) -> String {
         self.send_raw(format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\n\r\n", self.port).as_bytes())
     }
 
@@ -246,6 +247,7 @@ fn dashboard_renders_and_recovers_after_restart() {
     let mut client = fixture.server.connect();
     client.line("CONFIG SET slowlog-log-slower-than 0");
     client.line("SET <b>busy</b> 1");
+    client.line(&format!("CLIENT SETNAME <img/src=x>{}", "long".repeat(12)));
     let profile = TempDir::new().expect("a directory");
     let mut page = Browser::open(&format!("http://127.0.0.1:{}/", fixture.port), profile.path());
     page.wait_for("document.getElementById('state').textContent === 'ready'");
@@ -258,11 +260,68 @@ fn dashboard_renders_and_recovers_after_restart() {
         (0..500).for_each(|_| drop(client.line("GET <b>busy</b>")));
         assert!(start.elapsed() < TEST_TIMEOUT, "the hot key is not shown");
     }
+    page.wait_for("document.getElementById('clients').innerText.includes('<img/src=x>')");
+    client.call(&[b"EVAL", b"return {err = 'PLANTED text'}", b"0"]);
+    page.wait_for("document.getElementById('errors').innerText.includes('PLANTED')");
+    page.wait_for("rows.some(row => row.errors > 0) && !document.querySelector('main img')");
+    page.wait_for("document.getElementById('persistence').innerText.includes('Last save')");
+    page.wait_for("/^\\d\\d:\\d\\d/.test(document.querySelector('.plot time').textContent)");
+    page.assert_fits_phone();
     fixture.server.kill();
     page.wait_for("document.getElementById('state').textContent.startsWith('disconnected')");
     fixture.server = MetricsServer::serve(&fixture.dir, fixture.port, &[]);
     page.wait_for("document.getElementById('state').textContent === 'ready'");
     page.wait_for("rows.length > 3 && rows[rows.length - 1].timestamp_ms > Date.now() - 4000");
+}
+
+/// Polls `/data` until `condition` accepts its JSON, and returns that.
+pub fn wait_for_data(port: u16, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    let mut data = Value::Null;
+    wait_until(what, || {
+        let response = http_get(port, "/data");
+        data = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap_or_default();
+        condition(&data)
+    });
+    data
+}
+
+#[test]
+fn badge_reports_failures_that_the_health_check_does_not() {
+    let fixture = MetricsServer::start(&["--stop-writes-on-bgsave-error", "no"]);
+    let mut client = fixture.server.connect();
+    std::fs::create_dir_all(fixture.dir.path().join("dump.rdb/in-the-way")).unwrap();
+    client.line("BGSAVE");
+    fixture.wait_for("/data", "\"unhealthy_reason\":\"the last save failed");
+    fixture.wait_for("/health", "200 OK");
+
+    // The memory shortage may begin and end between two snapshots.
+    wait_until("the refused write", || {
+        client.line("CONFIG SET maxmemory 1");
+        assert!(matches!(client.line("SET a 1"), Reply::Error(_)));
+        client.line("CONFIG SET maxmemory 0");
+        fixture.get("/data").contains("\"unhealthy_reason\":\"requests failed with OOM")
+    });
+    client.line("CONFIG SET maxclients 1");
+    wait_until("the refused connection", || {
+        drop(TcpStream::connect(("127.0.0.1", fixture.server.port)));
+        fixture.get("/data").contains("\"unhealthy_reason\":\"connections were refused")
+    });
+}
+
+#[test]
+fn client_list_is_bounded_and_collected_only_for_an_open_dashboard() {
+    let fixture = MetricsServer::start(&[]);
+    let _idle: Vec<_> = (0..50).map(|_| fixture.server.connect()).collect();
+    let mut large = fixture.server.connect();
+    large.line(&format!("CLIENT SETNAME {}", "n".repeat(1000)));
+    large.line("MULTI");
+    large.call(&[b"SET", b"key", &vec![b'x'; 2 << 20]]);
+    fixture.wait_for("/metrics", "redis_connected_clients 51\n");
+    assert!(fixture.get("/data").contains("\"clients\":null"));
+    let data = wait_for_data(fixture.port, "the client list", |data| data["clients"].is_array());
+    assert_eq!(data["clients"].as_array().unwrap().len(), 20);
+    assert_eq!(data["clients"][0]["identity"]["name"], "n".repeat(64) + "…");
+    assert_eq!(data["clients"][0]["state"], "in MULTI");
 }
 
 fn field<'a>(map: &'a Reply, name: &str) -> &'a Reply {

@@ -23,6 +23,22 @@ fn dashboard_shows_keys_only_while_the_default_user_can_read_them() {
 }
 
 #[test]
+fn dashboard_identifies_clients_only_while_it_shows_keys() {
+    let fixture = MetricsServer::start(&["--slowlog-log-slower-than", "0"]);
+    let mut client = fixture.server.connect();
+    client.line("ACL SETUSER SECRET-USER on nopass ~* &* +@all");
+    client.line("HELLO 2 AUTH SECRET-USER x SETNAME SECRET-NAME");
+    client.line("CLIENT SETINFO LIB-NAME SECRET-LIBRARY");
+    let address = format!("\"{}\"", client.stream().local_addr().unwrap());
+    let secrets =
+        ["\"user\":\"SECRET-USER", "\"name\":\"SECRET-NAME", "\"library\":\"SECRET-LIBRARY", &address];
+    secrets.iter().for_each(|secret| drop(fixture.wait_for("/data", secret)));
+    client.line("CONFIG SET requirepass x");
+    let data = fixture.wait_for("/data", "\"identity\":null");
+    assert!(!data.contains("SECRET") && !data.contains(&address), "{data}");
+}
+
+#[test]
 fn client_text_cannot_corrupt_metrics() {
     let fixture = MetricsServer::start(&["--repl-diskless-sync-delay", "1000"]);
     let mut client = fixture.server.connect();

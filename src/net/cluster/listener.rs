@@ -13,11 +13,11 @@ const BACKLOG: u32 = 1024;
 /// Interval between attempts to open a port that is in use.
 const RETRY_INTERVAL_US: u64 = 1_000_000;
 
-/// Whether a node may listen on another port if its cluster port is in use.
+/// Whether a node may listen on another port if its cluster port or metrics port is in use.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PortChoice {
     Fixed,
-    /// Other nodes learn the port from the topology.
+    /// Other nodes learn the port from the topology or from the node's reports.
     AnyIfInUse,
 }
 

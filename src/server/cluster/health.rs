@@ -146,6 +146,9 @@ impl Server {
         let Some(cluster) = &mut self.cluster else { return };
         cluster.raft_status.repl_offset.store(self.repl_stream.end_offset().0, Ordering::Relaxed);
         cluster.raft_status.is_loading.store(is_loading, Ordering::Relaxed);
+        if let Some(address) = self.env.process.metrics_address {
+            cluster.raft_status.metrics_address.get_or_init(|| address);
+        }
         let fsync_times_us = aikv_cluster::wal::take_fsync_times_us();
         fsync_times_us.iter().for_each(|us| cluster.stats.wal_fsyncs.record(us * 1000));
         match (cluster.stats.was_ok.replace(failure.is_none()), failure) {

@@ -3,6 +3,7 @@
 //! itself is tested by the simulator in `aikv-cluster`, which can time faults more precisely.
 
 mod commands;
+mod dashboard;
 mod duplicates;
 mod failover;
 mod format;

@@ -112,6 +112,7 @@ impl<'a> GroupView<'a> {
             is_voter: voters.is_none_or(|voters| voters.contains(&member.id)),
             is_witness: member.is_witness,
             state: member_state(member, leader_report),
+            lag_entries: leader_report.and_then(|leader| leader.lag_entries.get(&member.id).copied()),
             report: member.report.cloned(),
         };
         let leader = self.members.iter().find(|member| Some(member.id) == leader_id);
@@ -124,6 +125,7 @@ impl<'a> GroupView<'a> {
             is_voter: true,
             is_witness: !self.group_id.is_meta(),
             state: MemberState::Unreachable,
+            lag_entries: None,
             report: None,
         };
         let mut health = GroupHealth {

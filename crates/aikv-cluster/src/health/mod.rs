@@ -18,6 +18,7 @@ use crate::ids::{GroupId, LogIndex, MemberId, NodeId, Term};
 use crate::topology::Topology;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -51,6 +52,10 @@ pub struct MemberReport {
     pub voters: Vec<MemberId>,
     /// The members that do not respond to this member. Empty unless this member is the leader.
     pub silent_members: Vec<MemberId>,
+    /// The number of committed entries that each member has not stored. Empty unless this member leads a
+    /// shard. A member that has acknowledged nothing in this term is omitted.
+    #[serde(default)]
+    pub lag_entries: BTreeMap<MemberId, u64>,
     pub last_index: LogIndex,
     pub commit_index: LogIndex,
     pub snapshot_index: LogIndex,
@@ -69,6 +74,9 @@ pub struct NodeReport {
     pub members: Vec<MemberReport>,
     pub repl_offset: u64,
     pub is_loading: bool,
+    /// The address on which the node serves its dashboard. `None` if its metrics port is not open.
+    #[serde(default)]
+    pub metrics_address: Option<SocketAddr>,
 }
 
 /// One member of a group.
@@ -78,6 +86,8 @@ pub struct MemberHealth {
     pub is_voter: bool,
     pub is_witness: bool,
     pub state: MemberState,
+    /// The number of committed entries that the member has not stored, if the leader has reported it.
+    pub lag_entries: Option<u64>,
     /// The member's last report, which may be old.
     pub report: Option<MemberReport>,
 }

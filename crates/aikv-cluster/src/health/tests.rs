@@ -40,6 +40,7 @@ fn member(id: u64, leader: Option<u64>) -> MemberReport {
         leader: leader.map(MemberId),
         voters: [PRIMARY, REPLICA, WITNESS].map(MemberId).to_vec(),
         silent_members: Vec::new(),
+        lag_entries: BTreeMap::new(),
         last_index: LogIndex(1),
         commit_index: LogIndex(1),
         snapshot_index: LogIndex::ZERO,

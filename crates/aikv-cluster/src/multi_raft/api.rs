@@ -8,8 +8,9 @@ use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
 use crate::topology::slot_migration::{ImportStatus, MigrationChunk};
 use crate::topology::{Topology, TopologyChange, TopologyError};
 use bytes::Bytes;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// The variant of `CLUSTER FAILOVER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,6 +153,8 @@ pub struct SharedRaftStatus {
     /// The replication offset and the loading state, for the node's report. Written by the main thread.
     pub repl_offset: AtomicU64,
     pub is_loading: AtomicBool,
+    /// The address of the metrics port, for the node's report. Set by the main thread if the port is open.
+    pub metrics_address: OnceLock<SocketAddr>,
     /// The ID of the shard whose data this node stores. After a restart, the topology may be older.
     pub shard_id: AtomicU64,
     /// Number of open connections to other nodes. Written by the transport.

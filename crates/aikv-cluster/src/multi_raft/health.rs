@@ -61,6 +61,7 @@ impl MultiRaft {
             members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
             repl_offset: status.repl_offset.load(Ordering::Relaxed),
             is_loading: status.is_loading.load(Ordering::Relaxed),
+            metrics_address: status.metrics_address.get().copied(),
         };
         let is_due = now_us >= state.sent_us + REPORT_INTERVAL_US || has_role_changed(&state.sent, &report);
         if is_due && !self.is_forgotten {

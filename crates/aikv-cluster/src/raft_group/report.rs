@@ -16,6 +16,10 @@ impl RaftGroup {
         let is_silent = |id: &MemberId| {
             self.is_leader() && *id != self.id && self.membership.last_seen_tick(*id) <= since
         };
+        // Only the leader can compare the logs at one instant. The members' own reports differ in age.
+        let has_lags = self.is_leader() && !group_id.is_meta();
+        let progress = self.raft.raft.prs().iter().filter(|(_, progress)| has_lags && progress.matched > 0);
+        let committed = self.raft.raft.raft_log.committed;
         MemberReport {
             group_id,
             member_id: self.id,
@@ -29,6 +33,9 @@ impl RaftGroup {
             leader: self.live_leader_id(),
             voters: current.voters.iter().copied().map(MemberId).collect(),
             silent_members: self.membership.all_ids().into_iter().filter(is_silent).collect(),
+            lag_entries: progress
+                .map(|(id, progress)| (MemberId(*id), committed.saturating_sub(progress.matched)))
+                .collect(),
             last_index: self.last_index(),
             commit_index: self.commit_index(),
             snapshot_index: self.log().snapshot.last_included.index,

@@ -306,7 +306,7 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let local = NodeReport {
         repl_offset: server.repl_stream.end_offset().0,
         is_loading: server.is_loading(),
-        members: Vec::new(),
+        ..NodeReport::default()
     };
     let health = cluster.raft_status.health();
     reply.array(topology.shards.len());

@@ -175,6 +175,9 @@ fn server(s: &Server, f: &mut Fields) {
     for expiry in &s.env.tls_expiries {
         f.add(format_args!("tls_{}_cert_not_after", expiry.usage), expiry.not_after_s);
     }
+    if let Some(address) = s.env.process.metrics_address {
+        f.add("metrics_port", address.port());
+    }
     if !s.config.availability_zone.is_empty() {
         f.add("availability_zone", &s.config.availability_zone);
     }

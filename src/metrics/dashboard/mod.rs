@@ -1,12 +1,42 @@
 //! The built-in dashboard: a self-contained HTML page and the JSON that it polls from `/data`.
 
+mod clients;
+mod cluster;
+mod status;
+
+pub(crate) use clients::ClientRow;
+pub(crate) use cluster::ClusterSnapshot;
+
 use super::history::{MetricsHistory, Row};
 use super::{MetricsSnapshot, info_fields};
 use crate::stats::slowlog::SlowLogEntry;
+use cluster::ClusterView;
 use serde::{Serialize, Serializer};
 use std::borrow::Cow;
 
-pub(super) const HTML: &str = include_str!("dashboard.html");
+/// The page. The scripts share one scope, and each uses only the ones before it.
+pub(super) const HTML: &str = concat!(
+    include_str!("page.html"),
+    "<style>\n",
+    include_str!("style.css"),
+    "</style>\n<script>\n\"use strict\";\n",
+    include_str!("format.js"),
+    include_str!("plots.js"),
+    include_str!("tables.js"),
+    include_str!("cluster.js"),
+    include_str!("poll.js"),
+    "</script>\n</html>\n",
+);
+
+/// The part of a [`MetricsSnapshot`] that only the dashboard uses.
+#[derive(Default)]
+pub(crate) struct DashboardSnapshot {
+    /// `None` while no dashboard is open.
+    pub clients: Option<Vec<ClientRow>>,
+    /// `None` on a standalone server.
+    pub cluster: Option<ClusterSnapshot>,
+    pub appendfsync: &'static str,
+}
 
 /// The body of `/data`.
 #[derive(Serialize)]
@@ -17,7 +47,11 @@ struct DashboardData<'a> {
     columns: &'static [&'static str],
     rows: Vec<&'a Row>,
     show_keys: bool,
+    /// The text of the red status badge.
     unhealthy_reason: Option<String>,
+    cluster: Option<ClusterView<'a>>,
+    clients: Option<&'a [ClientRow]>,
+    appendfsync: &'static str,
     slowlog: Vec<SlowCommand<'a>>,
     /// The INFO fields, as an object that keeps their order.
     #[serde(serialize_with = "serialize_info")]
@@ -51,20 +85,23 @@ fn serialize_info<S: Serializer>(info: &str, serializer: S) -> Result<S::Ok, S::
     serializer.collect_map(info_fields(info).map(|field| (field.name, field.value)))
 }
 
-/// Renders the body of `/data`: the history rows newer than `since_ms` (Unix time), the slow log and the
-/// current INFO fields.
+/// Renders the body of `/data`: the history rows newer than `since_ms` (Unix time) and the current state.
 pub(super) fn render_data(
     snapshot: &MetricsSnapshot,
     history: &MetricsHistory,
     since_ms: i64,
     now_ns: u64,
 ) -> String {
+    let cluster = snapshot.dashboard.cluster.as_ref().map(ClusterView::new);
     let data = DashboardData {
         timestamp_ms: snapshot.timestamp.as_ms(),
         columns: Row::NAMES,
         rows: history.rows_since(since_ms).collect(),
         show_keys: snapshot.access.show_keys,
-        unhealthy_reason: snapshot.health_failure(now_ns),
+        unhealthy_reason: status::failure(snapshot, cluster.as_ref(), history, now_ns),
+        cluster,
+        clients: snapshot.dashboard.clients.as_deref(),
+        appendfsync: snapshot.dashboard.appendfsync,
         slowlog: snapshot.slowlog.iter().map(SlowCommand::new).collect(),
         info: &snapshot.info,
     };

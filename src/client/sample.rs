@@ -1,0 +1,76 @@
+//! Selects the clients that the dashboard lists, at a cost that does not grow with the number of clients.
+
+use super::{Client, Clients};
+use crate::client_id::ClientIndex;
+use aikv_sys::clock::MonoMs;
+use std::cmp::Reverse;
+
+const LISTED_MAX: usize = 20;
+/// Number of clients that one call examines, in addition to the listed ones.
+const EXAMINED_MAX: usize = 1_000;
+/// A client that uses this much memory is listed ahead of the active ones.
+const LARGE_CLIENT_BYTES: usize = 1024 * 1024;
+
+/// The progress of [`Clients::sample_notable`] through the registry.
+#[derive(Default)]
+pub(super) struct ClientSample {
+    /// Index at which the next call continues.
+    cursor: usize,
+    /// The last result. An index may since have passed to another client, which is then examined instead.
+    listed: Vec<ClientIndex>,
+}
+
+/// The position of a client in the list. The fields are compared in order, and the smallest rank is first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    large_bytes: Reverse<Option<usize>>,
+    idle_s: u64,
+    commands: Reverse<u64>,
+    index: ClientIndex,
+}
+
+impl Rank {
+    fn of(client: &Client, now: MonoMs) -> Rank {
+        Rank {
+            large_bytes: Reverse(Some(client.memory_bytes()).filter(|bytes| *bytes >= LARGE_CLIENT_BYTES)),
+            idle_s: now.ms_since(client.info.last_active_at) / 1000,
+            commands: Reverse(client.commands),
+            index: client.index,
+        }
+    }
+}
+
+impl Clients {
+    /// Returns the clients that use much memory, and then the most active ones. Each call compares its last
+    /// result with the next [`EXAMINED_MAX`] clients, so a full pass over 10,000 clients takes ten calls.
+    pub(crate) fn sample_notable(&mut self, now: MonoMs) -> Vec<&Client> {
+        let mut indexes = self.next_indexes(self.sample.cursor, EXAMINED_MAX);
+        self.sample.cursor = indexes.last().map_or(0, |index| index.get() + 1);
+        indexes.append(&mut self.sample.listed);
+        let clients = indexes.into_iter().filter_map(|index| self.get(index));
+        let mut ranks: Vec<Rank> = clients.map(|client| Rank::of(client, now)).collect();
+        ranks.sort_unstable();
+        ranks.dedup();
+        self.sample.listed = ranks.iter().take(LISTED_MAX).map(|rank| rank.index).collect();
+        self.sample.listed.iter().filter_map(|index| self.get(*index)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::ConnInfo;
+
+    #[test]
+    fn busiest_of_10000_clients_is_found_in_bounded_steps_and_stays_listed() {
+        let (mut clients, now) = (Clients::default(), MonoMs::from_ms(0));
+        let indexes: Vec<_> = (0..10_000).map(|_| clients.add(ConnInfo::default(), now)).collect();
+        let busiest = indexes[9_999];
+        clients.get_mut(busiest).unwrap().commands = 1;
+        for call in 1..=25 {
+            let listed = clients.sample_notable(now);
+            assert_eq!(listed.len(), LISTED_MAX);
+            assert_eq!(listed[0].index == busiest, call >= 10, "call {call}");
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The rows of the dashboard's client list.
+
+use crate::client::{Client, ClientRole};
+use crate::metrics::HttpAccess;
+use aikv_sys::clock::MonoMs;
+use serde::Serialize;
+
+/// Clients choose their names, which can have any length.
+const TEXT_MAX_BYTES: usize = 64;
+
+#[derive(Serialize)]
+pub(crate) struct ClientRow {
+    id: u64,
+    /// `None` while key names are hidden.
+    identity: Option<ClientIdentity>,
+    /// `None` for an ordinary client that is not waiting for anything.
+    state: Option<&'static str>,
+    last_command: Option<&'static str>,
+    commands: u64,
+    idle_s: u64,
+    memory_bytes: usize,
+}
+
+#[derive(Serialize)]
+struct ClientIdentity {
+    address: String,
+    name: String,
+    user: String,
+    library: String,
+}
+
+impl ClientRow {
+    pub(crate) fn new(client: &Client, now: MonoMs, access: &HttpAccess) -> ClientRow {
+        ClientRow {
+            id: client.id.get(),
+            identity: access.show_keys.then(|| ClientIdentity {
+                address: client.conn.addr.clone(),
+                name: shorten(&client.info.name),
+                user: client.user().map(|user| shorten(&user.name)).unwrap_or_default(),
+                library: shorten(&client.info.lib_name),
+            }),
+            state: state_name(client),
+            last_command: client.last_command.map(|command| command.spec.name),
+            commands: client.commands,
+            idle_s: now.ms_since(client.info.last_active_at) / 1000,
+            memory_bytes: client.memory_bytes(),
+        }
+    }
+}
+
+fn state_name(client: &Client) -> Option<&'static str> {
+    let states = [
+        (client.role == ClientRole::Replica, "replica"),
+        (client.role == ClientRole::Primary, "primary"),
+        (client.role == ClientRole::Monitor, "monitor"),
+        (client.blocked.is_some(), "blocked"),
+        (client.subscriptions.is_some(), "subscribed"),
+        (client.multi.is_some(), "in MULTI"),
+    ];
+    states.into_iter().find_map(|(applies, name)| applies.then_some(name))
+}
+
+fn shorten(text: &[u8]) -> String {
+    let start = String::from_utf8_lossy(&text[..text.len().min(TEXT_MAX_BYTES)]);
+    if text.len() > TEXT_MAX_BYTES { format!("{start}…") } else { start.into_owned() }
+}

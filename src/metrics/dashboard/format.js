@@ -1,0 +1,29 @@
+// Formatting and DOM helpers. Text from the server enters the page only through `textContent`.
+const formatScaled = (x, units, step) => {
+  let i = 0;
+  while (Math.abs(x) >= step * .9995 && i < units.length - 1) { x /= step; i++; }
+  const digits = x >= 100 || Number.isInteger(x) ? 0 : x >= 10 ? 1 : 2;
+  return x.toFixed(digits) + units[i];
+};
+const count = x => formatScaled(x, ["", "k", "M", "G"], 1000);
+const bytes = x => formatScaled(x, [" B", " KiB", " MiB", " GiB", " TiB"], 1024);
+const duration = us => formatScaled(us, [" µs", " ms", " s"], 1000);
+const percent = x => (x >= 10 || x === 0 ? x.toFixed(0) : x.toFixed(1)) + "%";
+const uptime = s => s < 120 ? s + " s" : s < 7200 ? Math.floor(s / 60) + " min"
+  : s < 172800 ? Math.floor(s / 3600) + " h" : Math.floor(s / 86400) + " days";
+const timeOfDay = ms => new Date(ms).toTimeString().slice(0, 8);
+const rate = x => x >= 10 ? count(Math.round(x)) : String(Math.round(x * 10) / 10);
+const shorten = (text, max) => text.length > max ? text.slice(0, max) + "…" : text;
+const plural = (n, noun) => `${n} ${noun}${n === 1 ? "" : "s"}`;
+
+const addElement = (tag, parent, text, css) => {
+  const element = document.createElement(tag);
+  if (text !== undefined) element.textContent = text;
+  if (css) element.className = css;
+  parent.append(element);
+  return element;
+};
+
+// The rows of the history and the INFO fields, which `poll` updates.
+let rows = [], info = {};
+

@@ -1,0 +1,59 @@
+// Polls `/data` once per second, and draws the header.
+let lastPollMs = 0;
+
+function setState(css, text) {
+  const element = document.getElementById("state");
+  if (element.textContent !== text) element.textContent = text;
+  element.className = css;
+}
+
+function drawHeader(data) {
+  const isPrimary = data.cluster ? info.raft_role === "leader" : info.role !== "slave";
+  const parts = ["port " + info.tcp_port, isPrimary ? "primary" : "replica",
+    +info.service_port && `service port ${info.service_port} ${info.service_state}`,
+    "version " + info.aikv_version, "up " + uptime(+info.uptime_in_seconds)];
+  document.title = "AiKv :" + info.tcp_port;
+  document.getElementById("about").textContent = parts.filter(Boolean).join(" · ");
+  const warning = clusterWarning(data.cluster);
+  if (data.unhealthy_reason) setState("bad", data.unhealthy_reason);
+  else if (warning) setState("warning", "ready, but " + warning);
+  else setState("good", "ready");
+}
+
+/** Returns the body of `/data`, or throws an error whose message suits the status badge. */
+async function fetchData() {
+  const options = { cache: "no-store", signal: AbortSignal.timeout(5000) };
+  let response, body;
+  try {
+    // `origin` omits the credentials of the page's URL, which `fetch` would reject.
+    response = await fetch(new URL("data?since=" + lastPollMs, location.origin + location.pathname), options);
+    body = await response.text();
+  } catch {
+    throw new Error("disconnected: the server is unreachable"
+      + (lastPollMs ? `, showing data from ${timeOfDay(lastPollMs)}` : ""));
+  }
+  if (!response.ok) throw new Error(body.trim().slice(0, 200) || "HTTP status " + response.status);
+  return JSON.parse(body);
+}
+
+async function poll() {
+  const main = document.querySelector("main");
+  try {
+    const data = await fetchData();
+    info = data.info;
+    rows.push(...data.rows.map(row => Object.fromEntries(data.columns.map((name, i) => [name, row[i]]))));
+    rows = rows.filter(r => r.timestamp_ms > data.timestamp_ms - HISTORY_MS);
+    lastPollMs = data.timestamp_ms;
+    drawHeader(data);
+    drawCluster(data.cluster);
+    drawPlots();
+    drawTables(data);
+    main.classList.remove("stale");
+  } catch (error) {
+    setState("bad", error.message);
+    main.classList.add("stale");
+  }
+  setTimeout(poll, 1000);
+}
+
+poll();

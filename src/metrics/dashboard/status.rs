@@ -1,0 +1,40 @@
+//! Decides when the dashboard's status badge is red. The badge reports more than `/health` does, because a
+//! load balancer must not react to a short election or to a failed save.
+
+use super::cluster::ClusterView;
+use crate::metrics::history::{MetricsHistory, Refusal};
+use crate::metrics::{MetricsSnapshot, info_fields};
+
+/// Returns the most direct reason why requests or disk writes fail, or `None` if none do.
+pub(super) fn failure(
+    snapshot: &MetricsSnapshot,
+    cluster: Option<&ClusterView<'_>>,
+    history: &MetricsHistory,
+    now_ns: u64,
+) -> Option<String> {
+    snapshot
+        .health_failure(now_ns)
+        .or_else(|| cluster?.leaderless_shard())
+        .or_else(|| history.recent_refusal(now_ns).map(describe_refusal))
+        .or_else(|| persistence_failure(&snapshot.info))
+}
+
+fn describe_refusal(refusal: Refusal) -> String {
+    match refusal {
+        Refusal::Request(code) => format!("requests failed with {code} in the last few seconds"),
+        Refusal::Connection => {
+            "connections were refused in the last few seconds, by maxclients or protected mode".to_owned()
+        }
+    }
+}
+
+fn persistence_failure(info: &str) -> Option<String> {
+    let operation =
+        info_fields(info).filter(|field| field.value == "err").find_map(|field| match field.name {
+            "rdb_last_bgsave_status" => Some("save"),
+            "aof_last_bgrewrite_status" => Some("AOF rewrite"),
+            "aof_last_write_status" => Some("AOF write"),
+            _ => None,
+        })?;
+    Some(format!("the last {operation} failed; see the server log"))
+}

@@ -1,0 +1,187 @@
+// The tables. Each column is [label, CSS classes]; the class `wide` hides a column on a phone. A cell is a
+// string or {text, detail, share, css}, where `detail` is a second line and `share` is the width of a bar in
+// percent. A table without an `empty` text is hidden while it has no rows.
+
+/** Parses an INFO value such as `db=0,key="a"`. The quoted key comes last and may contain commas. */
+const subfields = text => {
+  const found = {}, at = text.indexOf("key=");
+  for (const part of (at < 0 ? text : text.slice(0, at)).split(",")) {
+    const i = part.indexOf("=");
+    if (i > 0) found[part.slice(0, i)] = part.slice(i + 1);
+  }
+  if (at >= 0) found.key = text.slice(at + 5, -1);
+  return found;
+};
+const numbered = name => Object.keys(info)
+  .filter(k => k.startsWith(name) && /^\d+$/.test(k.slice(name.length))).map(k => subfields(info[k]));
+const keyLabel = key => (key.db === "0" ? "" : "db" + key.db + " ") + key.key;
+/** Returns the INFO fields that start with `prefix`, each with its subfields and the rest of its name. */
+const prefixed = prefix => Object.keys(info).filter(k => k.startsWith(prefix))
+  .map(k => ({ ...subfields(info[k]), name: k.slice(prefix.length) }));
+
+// Counters of the last two snapshots, by name.
+let counters = { values: new Map() }, previousCounters = counters;
+
+function updateCounters(data) {
+  // Two polls may return the same snapshot.
+  if (data.timestamp_ms === counters.timestampMs) return;
+  previousCounters = counters;
+  counters = { timestampMs: data.timestamp_ms, values: new Map([
+    ...prefixed("cmdstat_").flatMap(c => [["calls " + c.name, +c.calls], ["usec " + c.name, +c.usec]]),
+    ...prefixed("errorstat_").map(error => ["error " + error.name, +error.count]),
+    ...(data.clients || []).map(client => ["client " + client.id, client.commands]),
+  ]) };
+}
+
+/** Returns the increase of a counter per second. */
+function rateOf(name) {
+  const increase = counters.values.get(name) - (previousCounters.values.get(name) ?? 0);
+  return Math.max(0, increase * 1000 / (counters.timestampMs - previousCounters.timestampMs)) || 0;
+}
+
+function commandRows() {
+  const commands = prefixed("cmdstat_").map(c => ({ ...c, recentUs: rateOf("usec " + c.name) }));
+  const totalUs = commands.reduce((sum, c) => sum + c.recentUs, 0);
+  commands.sort((a, b) => b.recentUs - a.recentUs || b.usec - a.usec);
+  return commands.slice(0, 10).map(c => {
+    const { p50, p99 } = subfields(info["latency_percentiles_usec_" + c.name] || "");
+    const share = totalUs ? 100 * c.recentUs / totalUs : 0;
+    return [{ text: c.name.replace("|", " "), share }, rate(rateOf("calls " + c.name)),
+      p50 ? duration(+p50) : "–", p99 ? duration(+p99) : "–", percent(share)];
+  });
+}
+
+function errorRows() {
+  const errors = prefixed("errorstat_").map(error => ({ ...error, recent: rateOf("error " + error.name) }));
+  errors.sort((a, b) => b.recent - a.recent || b.count - a.count);
+  return errors.slice(0, 10).map(error => [error.name, rate(error.recent), count(+error.count)]);
+}
+
+function clientRow(client) {
+  const { name, address, user, library } = client.identity || {}, counter = "client " + client.id;
+  const detail = [name && address, user !== "default" && user, library, client.state];
+  return [{ text: name || address || "id " + client.id, detail: detail.filter(Boolean).join(" · ") },
+    (client.last_command || "–").replace("|", " "),
+    previousCounters.values.has(counter) ? rate(rateOf(counter)) : "–",
+    uptime(client.idle_s), bytes(client.memory_bytes)];
+}
+
+function persistenceRows(data) {
+  const failed = { text: "failed; see the server log", css: "is-bad" };
+  const ago = uptime(Math.max(0, Math.round(data.timestamp_ms / 1000 - info.rdb_last_save_time)));
+  const save = info.rdb_bgsave_in_progress === "1" ? `running, ${percent(+info.current_fork_perc)} done`
+    : info.rdb_last_bgsave_status === "err" ? failed : +info.rdb_saves ? ago + " ago" : "none since the start";
+  const found = data.cluster ? [
+    ["Raft log", info.raft_disk_stalled === "1" ? { text: "the disk is full or hangs", css: "is-bad" }
+      : "on disk, appendfsync " + data.appendfsync],
+    ["Raft snapshots", +info.raft_snapshots_failed
+      ? { text: `${info.raft_snapshots_saved} saved, ${info.raft_snapshots_failed} failed`,
+        css: "is-warning" }
+      : info.raft_snapshots_saved + " saved"],
+  ] : info.aof_enabled !== "1" ? [["AOF", "off, so a crash loses the unsaved changes"]] : [
+    ["AOF", info.aof_last_write_status === "err" ? failed
+      : `${bytes(+info.aof_current_size || 0)}, appendfsync ${data.appendfsync}`],
+    ["AOF rewrite", info.aof_rewrite_in_progress === "1" ? "running"
+      : info.aof_last_bgrewrite_status === "err" ? failed : info.aof_rewrites + " since the start"],
+  ];
+  if (info.loading === "1") found.unshift(["Loading", percent(+info.loading_loaded_perc || 0) + " done"]);
+  return [...found, ["Last save (RDB)", save], ["Changes since", count(+info.rdb_changes_since_last_save)]];
+}
+
+const FACTS = [["", "label"], ["", "text"]];
+const TABLES = [
+  { id: "persistence", title: "Persistence", columns: FACTS, rows: persistenceRows },
+  { id: "errors", title: "Error replies", note: "by error code", empty: "No errors so far.",
+    columns: [["Code", "key"], ["Per second", "number"], ["Total", "number"]], rows: errorRows },
+  { id: "replicas", title: "Replicas", note: "replication lag",
+    columns: [["Address", "key"], ["State", "word"], ["Lag", "number"], ["Delay", "number"]],
+    rows: data => data.cluster ? [] : numbered("slave").map(r =>
+      [r.ip + ":" + r.port, r.state, bytes(+r.lag_bytes || 0), duration(1000 * (r.lag_ms || 0))]) },
+  { id: "primary", title: "Primary", columns: FACTS,
+    rows: data => data.cluster || info.role !== "slave" ? [] : [
+      ["Address", info.master_host + ":" + info.master_port],
+      ["Link", info.master_link_status],
+      ["Last I/O", info.master_last_io_seconds_ago < 0 ? "–" : info.master_last_io_seconds_ago + " s ago"],
+      ...(info.master_sync_in_progress === "1" ? [["Full resync", (info.master_sync_perc || 0) + "%"]] : []),
+    ] },
+  { id: "commands", title: "Top commands", note: "by execution time", empty: "No commands executed yet.",
+    columns: [["Command", "key"], ["Calls/s", "number"], ["p50", "number wide"], ["p99", "number"],
+      ["Time", "number"]],
+    rows: commandRows },
+  { id: "hot-keys", title: "Hot keys", note: "sampled recently", empty: "No keys sampled yet.",
+    hiddenText: "key names", columns: [["Key", "key"], ["Accesses", "number"]],
+    rows: () => numbered("hotkey")
+      .map(k => [{ text: keyLabel(k), share: +k.percent }, percent(+k.percent)]) },
+  { id: "big-keys", title: "Big keys", note: "background scan", empty: "No key over 1 KiB found so far.",
+    hiddenText: "key names",
+    columns: [["Key", "key"], ["Type", "word wide"], ["Length", "number"], ["Memory", "number"]],
+    rows: () => {
+      const keys = numbered("bigkey"), largest = Math.max(...keys.map(k => +k.bytes));
+      return keys.map(k =>
+        [{ text: keyLabel(k), share: 100 * k.bytes / largest }, k.type, count(+k.len), bytes(+k.bytes)]);
+    } },
+  { id: "clients", title: "Client list", note: "largest and most active, up to 20",
+    empty: data => data.clients ? "No clients are connected." : "Collecting…",
+    hiddenText: "client names and addresses",
+    columns: [["Client", "key"], ["Last command", "word wide"], ["Calls/s", "number"],
+      ["Idle", "number wide"], ["Memory", "number"]],
+    rows: data => (data.clients || []).map(clientRow) },
+  { id: "slow-log", title: "Slow log", note: "newest first",
+    empty: "No command exceeded slowlog-log-slower-than.",
+    columns: [["Time", "word"], ["Duration", "number"], ["Command", "key"]],
+    rows: data => data.slowlog.slice(0, 12).map(entry => {
+      const title = entry.args.join(" ") + (entry.client && "\nfrom " + entry.client);
+      // The first argument is usually the key, and the later ones are values.
+      const text = shorten(entry.args.map((arg, i) => i < 2 ? arg : shorten(arg, 16)).join(" "), 120);
+      return [timeOfDay(entry.timestamp_s * 1000), duration(entry.duration_us), { text, title }];
+    }) },
+];
+for (const table of TABLES) {
+  table.card = addElement("section", document.getElementById("tables"));
+  table.card.id = table.id;
+  table.card.hidden = true;
+  const head = addElement("div", table.card, undefined, "head");
+  addElement("h2", head, table.title);
+  addElement("small", head, table.note || "");
+  table.body = addElement("div", table.card);
+}
+
+/** Appends a table to `parent`, and returns the elements of its rows without the header. */
+function addTable(parent, columns, cellRows) {
+  const table = addElement("table", parent);
+  if (columns[0][0]) {
+    const head = addElement("tr", table);
+    for (const [name, css] of columns) addElement("th", head, name, css);
+  }
+  return cellRows.map(cells => {
+    const row = addElement("tr", table);
+    cells.forEach((value, i) => {
+      const cell = typeof value === "object" ? value : { text: value };
+      const element = addElement("td", row, cell.text, columns[i][1]);
+      if (cell.css) element.classList.add(cell.css);
+      if (cell.title) element.title = cell.title;
+      if (cell.detail) addElement("small", element, cell.detail);
+      if (cell.share === undefined) return;
+      element.classList.add("bar");
+      element.style.setProperty("--share", cell.share + "%");
+    });
+    return row;
+  });
+}
+
+function drawTables(data) {
+  updateCounters(data);
+  for (const table of TABLES) {
+    const found = table.rows(data);
+    table.card.hidden = !found.length && !table.empty;
+    table.body.replaceChildren();
+    if (found.length) addTable(table.body, table.columns, found);
+    if (!data.show_keys && table.hiddenText) {
+      addElement("p", table.body, `Set metrics-password to show ${table.hiddenText}.`, "note");
+    } else if (!found.length) {
+      const text = typeof table.empty === "function" ? table.empty(data) : table.empty;
+      addElement("p", table.body, text, "note");
+    }
+  }
+}
+
