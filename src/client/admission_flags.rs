@@ -37,5 +37,7 @@ bitflags::bitflags! {
         const IMPORT = 1 << 14;
         /// The client has announced the `redirect` capability.
         const REDIRECT = 1 << 15;
+        /// This node has yet to found or join a cluster through its seeds.
+        const NO_CLUSTER = 1 << 16;
     }
 }

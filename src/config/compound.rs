@@ -1,5 +1,6 @@
-//! [`Setting`] implementations for compound values: bind addresses, save points, output buffer limits,
-//! keyspace event classes, shutdown flags, slot metrics, percentiles, OOM scores, `replicaof` and CPU lists.
+//! [`Setting`] implementations for compound values: bind addresses, cluster seeds, save points, output buffer
+//! limits, keyspace event classes, shutdown flags, slot metrics, percentiles, OOM scores, `replicaof` and CPU
+//! lists.
 
 use super::setting::{Occurrence, Setting, TomlValue, ValueError, not_one_of, single, utf8};
 use super::text;
@@ -53,6 +54,68 @@ impl Setting<Vec<String>> for Addresses {
 
     fn describe(&self) -> String {
         format!("up to {ADDRESSES_MAX} addresses; a leading - marks an address as optional")
+    }
+}
+
+/// One entry of `cluster-seeds`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Seed {
+    /// A host name, or an IPv4 or IPv6 address.
+    pub host: String,
+    /// `None` stands for this server's own port.
+    pub port: Option<u16>,
+}
+
+impl Seed {
+    fn parse(text: &str) -> Option<Seed> {
+        let is_ipv6 = |host: &str| host.parse::<std::net::Ipv6Addr>().is_ok();
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) if !is_ipv6(text) && !text.ends_with(']') => {
+                (host, Some(port.parse().ok().filter(|port| *port > 0)?))
+            }
+            _ => (text, None),
+        };
+        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        // A plain number is a port without its host.
+        let is_number = host.bytes().all(|byte| byte.is_ascii_digit());
+        (is_ipv6(host) || (is_name && !is_number)).then(|| Seed { host: host.to_owned(), port })
+    }
+}
+
+impl std::fmt::Display for Seed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.port {
+            Some(port) if self.host.contains(':') => write!(f, "[{}]:{port}", self.host),
+            Some(port) => write!(f, "{}:{port}", self.host),
+            None => f.write_str(&self.host),
+        }
+    }
+}
+
+/// The `cluster-seeds` list.
+pub(super) struct Seeds;
+
+impl Setting<Vec<Seed>> for Seeds {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &Vec<Seed>,
+        _occurrence: Occurrence,
+    ) -> Result<Vec<Seed>, ValueError> {
+        let joined = args.join(&b' ');
+        let entries = utf8(&joined)?.split([' ', ',']).filter(|entry| !entry.is_empty());
+        let invalid =
+            |entry| ValueError::new(format!("'{entry}' is not host, host:port or [IPv6 address]:port"));
+        entries.map(|entry| Seed::parse(entry).ok_or_else(|| invalid(entry))).collect()
+    }
+
+    fn show(&self, value: &Vec<Seed>) -> String {
+        value.iter().map(Seed::to_string).collect::<Vec<_>>().join(" ")
+    }
+
+    fn describe(&self) -> String {
+        "host or host:port entries, separated by spaces or commas".to_owned()
     }
 }
 

@@ -7,13 +7,20 @@ use super::environment::{Precedence, Variables};
 use super::error::{ConfigError, ConfigWarning, Location, redact_value};
 use super::setting::{Occurrence, ValueError};
 use super::spec::OptionSpec;
-use super::{Config, Engine, OPTIONS, redis_conf, toml_file};
+use super::{ClusterMode, Config, Engine, OPTIONS, Secret, redis_conf, toml_file};
+use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::split_args;
+use aikv_sys::util::text::io_error_text;
 use std::io::Read;
 use std::path::Path;
 
 /// The file that is loaded if no configuration file is given. A missing default file is not an error.
 const DEFAULT_FILE: &str = "config.toml";
+
+/// A shorter cluster secret causes a warning.
+const MIN_SECRET_BYTES: usize = 16;
+/// A longer `cluster-secret-file` is probably the wrong file.
+const MAX_SECRET_BYTES: u64 = 64 * 1024;
 
 /// The syntax of a configuration file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -139,7 +146,9 @@ impl Loader {
     fn finish(mut self) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         self.check_reachable()?;
         self.config.expand_dir();
-        self.check_consistent().map_err(|Conflict { option, reason }| {
+        self.config.cluster_enabled |= !self.config.cluster_seeds.is_empty();
+        let checked = self.check_consistent().and_then(|()| self.check_seeds());
+        checked.and_then(|()| self.read_cluster_secret()).map_err(|Conflict { option, reason }| {
             ConfigError::about(option, None, &ValueError::new(reason), &self.location_of(option))
         })?;
         if self.config.cluster_enabled && self.config.databases > 1 {
@@ -174,6 +183,69 @@ impl Loader {
             );
         }
         config.check_distinct_files()
+    }
+
+    /// Checks the options of declarative bootstrap.
+    fn check_seeds(&mut self) -> Result<(), Conflict> {
+        let config = &self.config;
+        let (seeds, nodes, shards) =
+            (&config.cluster_seeds, config.cluster_initial_nodes, config.cluster_shards);
+        let conflicts = [
+            (seeds.is_empty() && nodes > 0, "cluster-initial-nodes", "requires cluster-seeds"),
+            (seeds.is_empty() && shards > 1, "cluster-shards", "requires cluster-seeds"),
+            (
+                !seeds.is_empty() && config.cluster_secret_file.is_empty(),
+                "cluster-seeds",
+                "requires cluster-secret-file. Create one with 'openssl rand -hex 32 > secret', and give every \
+                 node a copy",
+            ),
+            (
+                !seeds.is_empty() && config.seed_port() == 0,
+                "cluster-seeds",
+                "nodes probe each other on port, or on tls-port with tls-cluster yes, but that port is 0",
+            ),
+            (
+                shards > 1 && config.cluster_mode == ClusterMode::Single,
+                "cluster-shards",
+                "must be 1 with cluster-mode single",
+            ),
+            (nodes > 0 && shards > nodes, "cluster-shards", "must not exceed cluster-initial-nodes"),
+        ];
+        if let Some((_, option, reason)) = conflicts.into_iter().find(|(applies, ..)| *applies) {
+            return Err(Conflict { option, reason: reason.to_owned() });
+        }
+        if seeds.len() < nodes && seeds.iter().all(|seed| seed.host.parse::<std::net::IpAddr>().is_ok()) {
+            let text = format!("lists fewer than {nodes} addresses, so this node cannot found a cluster");
+            self.warn(&self.location_of("cluster-seeds"), "cluster-seeds", text);
+        }
+        Ok(())
+    }
+
+    /// Reads `cluster-secret-file`. White space around the secret is ignored, because tools differ in whether
+    /// they append a line break.
+    fn read_cluster_secret(&mut self) -> Result<(), Conflict> {
+        let option = "cluster-secret-file";
+        if self.config.cluster_secret_file.is_empty() {
+            return Ok(());
+        }
+        let path = self.config.start_dir.join(&self.config.cluster_secret_file);
+        let reject = |reason: &str| Conflict { option, reason: format!("{}: {reason}", path.display()) };
+        let mut bytes = Vec::new();
+        std::fs::File::open(&path)
+            .and_then(|file| file.take(MAX_SECRET_BYTES).read_to_end(&mut bytes))
+            .map_err(|error| reject(&io_error_text(&error)))?;
+        let secret = bytes.trim_ascii();
+        match secret.len() {
+            _ if bytes.len() as u64 == MAX_SECRET_BYTES => return Err(reject("the file is too large")),
+            0 => return Err(reject("the file is empty")),
+            1..MIN_SECRET_BYTES => {
+                let text = format!("a secret of fewer than {MIN_SECRET_BYTES} bytes is easy to guess");
+                self.warn(&self.location_of(option), option, text);
+            }
+            _ => {}
+        }
+        self.config.cluster_secret = Secret::from(sha256_hex(secret).as_str());
+        Ok(())
     }
 
     pub(super) fn is_set(&self, name: &str) -> bool {
@@ -238,6 +310,11 @@ impl Config {
         variables.read(&mut loader, Precedence::AboveFile)?;
         redis_conf::read(&mut loader, line.options.as_bytes(), &Location::default())?;
         loader.finish()
+    }
+
+    /// Returns the port on which other nodes probe this one, or 0 if that port is disabled.
+    pub(crate) fn seed_port(&self) -> u16 {
+        if self.tls_cluster { self.tls_port } else { self.port }
     }
 
     /// Returns the default configuration for a server started in the same directory.

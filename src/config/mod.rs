@@ -28,7 +28,7 @@ mod toml_file;
 pub(crate) use command_line::CliAction;
 pub use command_line::CommandLine;
 pub(crate) use compound::{
-    BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags, SlotStats,
+    BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, Seed, ShutdownFlags, SlotStats,
 };
 pub(crate) use data_files::{KEPT_DIR_PREFIX, LOCK_FILE};
 pub(crate) use debug::{DebugSettings, REPLY_PEAK_RESET_MS};

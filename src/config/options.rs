@@ -542,6 +542,20 @@ options_with_ignored! {
         /// `sharded` distributes hash slots over shards. `single` keeps all databases in one replicated shard,
         /// for clients without cluster support, and implies `cluster-enabled`.
         "cluster-mode" cluster_mode: ClusterMode = ClusterMode::Sharded, OneOf, IMMUTABLE;
+        /// Client addresses through which this node founds or finds its cluster. Implies `cluster-enabled`.
+        /// A name may have many addresses. A seed without a port uses this node's port. With `tls-cluster`,
+        /// seeds name TLS ports. Requires `cluster-secret-file`.
+        "cluster-seeds" cluster_seeds: Vec<Seed> = Vec::new(), Seeds, IMMUTABLE | ALLOW_SAME_VALUE | MULTI_ARG;
+        /// Exact number of empty nodes that found a new cluster through `cluster-seeds`.
+        /// With 0, the node only joins an existing cluster. Has no effect once the cluster exists.
+        "cluster-initial-nodes" cluster_initial_nodes: usize = 0, int(0, 1000), IMMUTABLE | ALLOW_SAME_VALUE;
+        /// Number of shards over which a new cluster distributes its initial nodes and the hash slots.
+        /// Has no effect once the cluster exists.
+        "cluster-shards" cluster_shards: usize = 1, int(1, 1000), IMMUTABLE | ALLOW_SAME_VALUE;
+        /// File with the secret that a node needs in order to join the cluster.
+        /// It replaces the passwords that CLUSTER MEET accepts otherwise. A relative path starts at the
+        /// directory in which the server is started.
+        "cluster-secret-file" cluster_secret_file: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Time in milliseconds after which an unreachable node is considered to be failing.
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Cluster;

@@ -217,6 +217,8 @@ macro_rules! options {
             pub start_dir: PathBuf,
             /// The value of `dir` before `{port}` was expanded. `None` if it had no placeholder.
             pub dir_template: Option<PathBuf>,
+            /// A digest of the contents of `cluster-secret-file`. Empty without that option.
+            pub cluster_secret: super::Secret,
             /// Settings changed by DEBUG.
             pub debug: super::DebugSettings,
         }
@@ -232,6 +234,7 @@ macro_rules! options {
                     config_file: None,
                     start_dir: PathBuf::from("."),
                     dir_template: None,
+                    cluster_secret: super::Secret::from(""),
                     debug: super::DebugSettings::default(),
                 }
             }

@@ -94,6 +94,7 @@ pub(crate) struct Reactor {
     /// `None` outside cluster mode.
     raft_thread: Option<RaftThreadHandle>,
     meet_client: MeetClient,
+    seed_prober: cluster::SeedProber,
     /// Handle to the HTTP thread. `None` if the metrics port is not open.
     metrics: Option<MetricsHandle>,
     /// TLS handshakes in progress.
@@ -119,6 +120,7 @@ impl Reactor {
         let resolver = Resolver::new(poll.registry(), WAKER)?;
         let mut reactor = Reactor {
             meet_client: MeetClient::new(resolver.waker()),
+            seed_prober: cluster::SeedProber::new(resolver.waker()),
             resolver,
             uring: open_uring(&server.config),
             batch_buffers: vec![0; read::BATCH_BUFFERS_BYTES],
@@ -520,6 +522,10 @@ impl Reactor {
                     let tls = self.server.env.tls.clone().filter(|_| exchange.to.tls);
                     self.meet_client.start(*exchange, tls);
                 }
+                NetOp::ProbeSeeds(round) => {
+                    let tls = self.server.env.tls.clone().filter(|_| round.tls);
+                    self.seed_prober.start(*round, tls);
+                }
                 NetOp::Coalesce(index) => {
                     if let Some(connection) = self.connections.get(index) {
                         connection.enable_coalescing();
@@ -556,10 +562,13 @@ impl Reactor {
         ClusterTls { context: self.server.env.tls.clone(), required: self.server.config.tls_cluster }
     }
 
-    /// Passes all pending `CLUSTER MEET` results and events from the Raft thread to the server.
+    /// Passes all pending `CLUSTER MEET` results, seed replies and events from the Raft thread to the server.
     fn receive_cluster_events(&mut self) {
         while let Some(MeetResult { id, response }) = self.meet_client.take_result() {
             self.server.on_meet_response(id, response);
+        }
+        if let Some(replies) = self.seed_prober.take_result() {
+            self.server.on_seed_replies(replies);
         }
         while let Some(event) =
             self.raft_thread.as_ref().and_then(|raft_thread| raft_thread.events.try_recv().ok())

@@ -25,6 +25,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::primary_link_cron),
     (100, Server::replicas_cron),
     (100, Server::meet_cron),
+    (100, Server::formation_cron),
     (100, Server::cluster_health_cron),
     (100, Server::reset_cron),
     (100, Server::resume_postponed_clients),

@@ -34,6 +34,7 @@ impl Server {
     fn compute_active_checks(&self) -> AdmissionFlags {
         let checks = [
             (AdmissionFlags::LOADING, self.lifecycle.is_loading()),
+            (AdmissionFlags::NO_CLUSTER, self.is_waiting_for_cluster()),
             (AdmissionFlags::CLUSTER, self.cluster.is_some()),
             (AdmissionFlags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
             (AdmissionFlags::MEMORY, self.config.maxmemory > 0 && !self.ignores_maxmemory()),

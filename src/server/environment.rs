@@ -4,11 +4,12 @@
 use super::cluster::meet::MeetId;
 use super::migrate_conn::{Dial, MigrateConnCache, no_network};
 use crate::client_id::ClientIndex;
-use crate::config::Config;
+use crate::config::{Config, Seed};
 use crate::scripting::debugger::DebuggerConn;
 use crate::tls::{CertWatcher, TlsContext};
+use aikv_cluster::formation::ProbeRequest;
 use aikv_cluster::ids::ProposalId;
-use aikv_cluster::meet::auth::Initiator;
+use aikv_cluster::meet::auth::{Credential, Initiator};
 use aikv_cluster::multi_raft::{MultiRaft, RecoveredMember, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::merge::NodeContact;
@@ -37,7 +38,7 @@ pub enum NetOp {
     StartRaftThread(Box<RaftStartParams>),
     /// Apply changed certificates or TLS options to the cluster connections.
     ReloadClusterTls,
-    /// Connect to a node that took part in a `CLUSTER MEET` handshake.
+    /// Connect to a node that a `CLUSTER MEET` or a probe has found.
     ConnectToNode(NodeContact),
     /// Stop the Raft thread and complete `CLUSTER RESET`.
     LeaveCluster {
@@ -47,6 +48,8 @@ pub enum NetOp {
     },
     /// Send a `CLUSTER MEET` handshake request to another server.
     Meet(Box<MeetExchange>),
+    /// Probe all of `cluster-seeds`, and report the replies together.
+    ProbeSeeds(Box<SeedRound>),
     /// Notify the server when this descriptor is readable. Used for the RDB pipe of a full resync.
     WatchFd(RawFd),
 }
@@ -58,6 +61,17 @@ pub struct MeetExchange {
     pub id: MeetId,
     pub to: RemoteAddress,
     pub initiator: Initiator,
+}
+
+/// One probe of every address of every seed.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SeedRound {
+    pub(crate) seeds: Vec<Seed>,
+    /// The port of a seed that names none.
+    pub default_port: u16,
+    pub tls: bool,
+    pub credentials: Vec<Credential>,
+    pub request: ProbeRequest,
 }
 
 /// Returns the address under which a peer at the loopback address `peer` should know a server that listens on

@@ -63,6 +63,7 @@ impl Server {
             replication: Replication::default(),
             cluster: None,
             meets: super::cluster::meet::Meets::new(),
+            formation: Default::default(),
             slot_migrations: SlotMigrationState::default(),
             load: None,
             env: Environment::default(),

@@ -120,6 +120,8 @@ pub struct Server {
     pub cluster: Option<Box<ClusterState>>,
     /// The `CLUSTER MEET` handshakes in progress.
     meets: cluster::meet::Meets,
+    /// Founding or joining a cluster through `cluster-seeds`.
+    formation: cluster::formation::Formation,
     /// Atomic slot migrations to and from this shard.
     pub slot_migrations: SlotMigrationState,
     /// The dataset load in progress. Temporarily taken out while one of its steps runs.

@@ -145,7 +145,9 @@ impl Server {
         let has_aof = self.config.writes_aof() && self.persistence.aof.state() == AofState::On;
         let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
             && (self.persistence.has_save_points(&self.config) || aof_incomplete);
-        let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && !self.is_loading();
+        // A node that waits for its cluster has not loaded the RDB file that a save would replace.
+        let has_dataset = !self.is_loading() && !self.is_waiting_for_cluster();
+        let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && has_dataset;
         // If the shutdown is going to fail, the server keeps writing to the AOF, so do not archive it.
         let archives_aof =
             aof_incomplete && (!has_aof || aof_flushed || flags.contains(ShutdownFlags::FORCE));

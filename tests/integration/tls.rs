@@ -42,7 +42,7 @@ fn certificate(dir: &Path, issuer: &Issuer, file: &str, params: &CertificatePara
 }
 
 /// Returns a directory with the CA `ca` and two certificates signed by it, `server` and `client`.
-fn certificate_dir() -> (tempfile::TempDir, Issuer) {
+pub fn certificate_dir() -> (tempfile::TempDir, Issuer) {
     let dir = tempfile::tempdir().unwrap();
     let issuer = create_ca(dir.path(), "ca");
     certificate(dir.path(), &issuer, "server", &params("server"));

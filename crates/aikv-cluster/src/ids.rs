@@ -85,6 +85,11 @@ integer_newtype! {
     MergeId(pub u64)
 }
 
+integer_newtype! {
+    /// Tells one cluster from another. Random, and shown as 16 hexadecimal digits.
+    ClusterId(pub u64)
+}
+
 impl LogIndex {
     /// The position before the first entry, which is the last index of an empty log.
     pub const ZERO: LogIndex = LogIndex(0);

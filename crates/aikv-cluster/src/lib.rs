@@ -1,6 +1,6 @@
 //! Cluster consensus: the Raft groups of a node and the cluster topology that they replicate.
 //!
-//! Apart from the WAL and the node file, this code is a set of deterministic state machines without I/O,
+//! Apart from the WAL and the node's files, this code is a set of deterministic state machines without I/O,
 //! threads or clocks. The server's Raft thread drives them and carries their messages, the WAL thread
 //! persists their logs, and the main thread executes commands. See `docs/design/cluster.md`.
 //!
@@ -9,6 +9,7 @@
 //! - `raft_group`: this node's member of one Raft group.
 //! - `multi_raft`: all Raft groups of this node, reconciled with the topology.
 //! - `meet`: the `CLUSTER MEET` protocol.
+//! - `formation`: founding and joining a cluster through `cluster-seeds`.
 //! - `address_book`: finds nodes whose address has changed.
 //! - `message`: the node-to-node wire format.
 //! - `wal`, `node_file`: the persistent state.
@@ -19,6 +20,7 @@
 pub mod address_book;
 #[cfg(test)]
 mod format_tests;
+pub mod formation;
 pub mod health;
 pub mod ids;
 #[cfg(any(test, feature = "test-util"))]

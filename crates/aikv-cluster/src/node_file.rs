@@ -21,6 +21,8 @@ const COPIED_MARKER: &str = "copied";
 pub(crate) const PORT_FILE: &str = "port";
 /// File that holds the cluster port on which the node last listened.
 const CLUSTER_PORT_FILE: &str = "link-port";
+/// See [`crate::formation::plan_file`].
+pub(crate) const PLAN_FILE: &str = "plans";
 /// Lists the RDB files that this server has saved. It describes files outside the node directory, so it
 /// survives a reset.
 pub const RDB_LIST_FILE: &str = "rdb-files";

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 #[derive(Default)]
 pub(super) struct Discovery {
     pub addresses: AddressBook,
-    /// The secrets of the nodes that took part in a `CLUSTER MEET` with this one.
+    /// The secrets of the nodes that took part in a `CLUSTER MEET` with this one, or responded to a probe.
     introduced: HashMap<NodeId, NodeSecret>,
     dns_cache: HashMap<String, DnsEntry>,
 }
@@ -34,7 +34,7 @@ impl RaftThread {
         Some(if secret.is_empty() { self.identity.cluster_secret.clone() } else { secret })
     }
 
-    /// Dials a node that took part in a `CLUSTER MEET`, instead of waiting for it to connect.
+    /// Dials a node that a `CLUSTER MEET` or a probe has found, instead of waiting for it to connect.
     pub(super) fn connect_to_node(&mut self, contact: NodeContact) {
         let NodeContact { node_id, host, cluster_port, secret } = contact;
         if let Ok(ip) = host.parse() {
@@ -93,11 +93,12 @@ impl RaftThread {
         let new_target = self.dial_params(&change.node_id, change.observed);
         let thread_sender = self.thread_sender.clone();
         let work = move || {
+            // The recorded address is probed last. The node may have just started, and clients may be able to
+            // reach it only there.
+            let is_at_observed = blocking::probe(&new_target);
             if blocking::probe(&old_target) {
                 thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtRecorded));
-            } else if blocking::probe(&new_target) && !blocking::probe(&old_target) {
-                // The recorded address is probed twice. The node may have just started, and clients may be
-                // able to reach it only there.
+            } else if is_at_observed {
                 thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtObserved));
             }
         };
@@ -108,6 +109,7 @@ impl RaftThread {
     pub(super) fn on_address_probed(&mut self, change: &AddressChange, result: ProbeResult) {
         if self.discovery.addresses.on_probe_result(change, result) {
             log::info!("Node {} moved from {} to {}", change.node_id, change.recorded, change.observed);
+            self.abandon_dials(&change.node_id);
         }
     }
 

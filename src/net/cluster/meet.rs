@@ -3,7 +3,7 @@
 use super::blocking::{BlockingConn, read_line};
 use crate::resp::push_request;
 use crate::server::cluster::meet::MeetId;
-use crate::server::environment::{MeetExchange, RemoteAddress};
+use crate::server::environment::MeetExchange;
 use crate::tls::TlsContext;
 use aikv_cluster::meet::auth::{Initiator, Progress};
 use aikv_cluster::meet::{MeetError, MeetResponse};
@@ -15,10 +15,17 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// Timeout for each step of an exchange.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+const MEET_TIMEOUTS: Timeouts = Timeouts { connect: Duration::from_secs(5), step: Duration::from_secs(5) };
 /// Timeout for the test connection to the cluster port.
 const PORT_TEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time limits of an exchange.
+#[derive(Clone, Copy)]
+pub(super) struct Timeouts {
+    pub connect: Duration,
+    /// Applies to each read and write.
+    pub step: Duration,
+}
 
 /// The result of one exchange.
 pub(crate) struct MeetResult {
@@ -50,7 +57,7 @@ impl MeetClient {
         };
         let report_result = report.clone();
         let work = move || {
-            let response = run_exchange(&to, tls.as_ref(), initiator);
+            let response = run_exchange(&to.host, to.port, MEET_TIMEOUTS, tls.as_ref(), initiator);
             report_result(
                 response.and_then(|response| test_cluster_port(&to.host, &response).map(|()| response)),
             );
@@ -65,13 +72,16 @@ impl MeetClient {
     }
 }
 
-fn run_exchange(
-    to: &RemoteAddress,
+pub(super) fn run_exchange(
+    host: &str,
+    port: u16,
+    timeouts: Timeouts,
     tls: Option<&TlsContext>,
     mut initiator: Initiator,
 ) -> Result<MeetResponse, MeetError> {
     let disconnected = |error: io::Error| MeetError::Disconnected(io_error_text(&error));
-    let conn = BlockingConn::dial(&to.host, to.port, STEP_TIMEOUT, tls).map_err(disconnected)?;
+    let mut conn = BlockingConn::dial(host, port, timeouts.connect, tls).map_err(disconnected)?;
+    conn.timeout = timeouts.step;
     let mut conn = BufReader::new(conn);
     loop {
         let mut request = Vec::new();

@@ -10,7 +10,7 @@
 //! - `discovery`: the address and the secret with which to dial a node.
 //! - `duplicates`: refuses a second process with the ID of a running node.
 //! - `wal_writer`: the threads that write and fsync the WAL.
-//! - `snapshot_transfer` and `meet`: blocking exchanges, each with its own thread and connection.
+//! - `snapshot_transfer`, `meet` and `seeds`: blocking exchanges, each with its own thread and connection.
 //! - `blocking`: the connection type that those exchanges and the address probes use.
 
 mod blocking;
@@ -19,6 +19,7 @@ mod discovery;
 mod duplicates;
 mod listener;
 mod meet;
+mod seeds;
 mod send_queue;
 mod snapshot_transfer;
 mod transport;
@@ -42,6 +43,7 @@ use duplicates::Duplicates;
 pub(super) use listener::{ClusterListener, PortChoice, reserve_port};
 pub(super) use meet::{MeetClient, MeetResult};
 use mio::{Events, Poll, Token, Waker};
+pub(super) use seeds::SeedProber;
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;

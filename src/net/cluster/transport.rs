@@ -43,6 +43,15 @@ impl RaftThread {
         timed_out.into_iter().for_each(|id| self.close(id, None));
     }
 
+    /// Closes the unfinished connections to a node that has moved, so that it is dialed again at once.
+    pub(super) fn abandon_dials(&mut self, node_id: &NodeId) {
+        let is_dial =
+            |conn: &NodeConn| conn.dialed && conn.state != ConnState::Open && conn.node_id == *node_id;
+        let dials: Vec<usize> =
+            self.connections.iter().filter(|(_, conn)| is_dial(conn)).map(|(id, _)| *id).collect();
+        dials.into_iter().for_each(|id| self.close(id, None));
+    }
+
     pub(super) fn publish_connection_count(&self) {
         let open = self.connections.values().filter(|conn| conn.state == ConnState::Open).count();
         self.raft_status.connections.store(open as u64, std::sync::atomic::Ordering::Relaxed);

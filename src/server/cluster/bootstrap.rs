@@ -6,6 +6,7 @@ use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
 use crate::server::environment::{NetOp, RaftStartParams};
 use crate::server::lifecycle::PauseReason;
+use aikv_cluster::formation::plan_file;
 use aikv_cluster::ids::{MemberId, NodeId, ShardId};
 use aikv_cluster::multi_raft::{
     ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, bootstrap_members, recover_topology,
@@ -21,6 +22,8 @@ use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
 use aikv_sys::util::digest::hex;
 use aikv_sys::util::rng::Rng;
+use bytes::Bytes;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -30,7 +33,7 @@ const CLUSTER_PORT_OFFSET: u32 = 43_672;
 /// The offset of the cluster bus port in Redis.
 const REDIS_BUS_PORT_OFFSET: u32 = 10_000;
 
-/// The first Raft snapshot of a new node that has functions, in the node directory.
+/// The first Raft snapshot of a new node that has functions or initial data, in the node directory.
 const INITIAL_SNAPSHOT: &str = "initial.rdb";
 
 /// Returns `length` random bytes from the OS, in hex.
@@ -72,6 +75,17 @@ pub struct NodeBootstrap {
     pub seed: u64,
 }
 
+impl NodeBootstrap {
+    pub(super) fn initial_snapshot_path(&self) -> PathBuf {
+        self.dir.join(INITIAL_SNAPSHOT)
+    }
+
+    /// Returns the contents of a Raft snapshot that refers to [`NodeBootstrap::initial_snapshot_path`].
+    pub(super) fn initial_snapshot_data(&self) -> Bytes {
+        self.initial_snapshot_path().into_os_string().into_encoded_bytes().into()
+    }
+}
+
 /// The origin of a request for cluster mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClusterModeSource {
@@ -95,6 +109,20 @@ impl Server {
             || (self.config.replicaof.is_none() && node_file::has_node_file(self.identifying_port()))
     }
 
+    /// Starts this server in cluster mode.
+    ///
+    /// # Errors
+    /// Fails if the node directory is unusable, or a new node would ignore the files of a standalone server.
+    pub(crate) fn start_as_node(&mut self) -> Result<(), String> {
+        if !self.config.cluster_seeds.is_empty() {
+            return self.start_with_seeds();
+        }
+        self.check_files_of_standalone_server()?;
+        let source =
+            if self.config.cluster_enabled { ClusterModeSource::Config } else { ClusterModeSource::Command };
+        self.prepare_node_bootstrap(source).map(|bootstrap| self.enable_cluster_mode(bootstrap))
+    }
+
     /// Claims the cluster directory and recovers its contents.
     ///
     /// This is the only step of entering cluster mode that can fail. After an error, the server keeps its
@@ -116,55 +144,61 @@ impl Server {
 
     /// Switches this server to cluster mode.
     pub(crate) fn enable_cluster_mode(&mut self, bootstrap: NodeBootstrap) {
+        self.prepare_for_cluster_mode(&bootstrap.dir);
+        self.start_cluster_node(bootstrap);
+    }
+
+    /// Adapts the keyspace and persistence to a node whose directory is `dir`.
+    pub(super) fn prepare_for_cluster_mode(&mut self, dir: &Path) {
         self.partition_keyspace_by_slot();
         // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
         self.persistence.rdb.automatic = false;
-        self.persistence.store_rdb_list_at(bootstrap.dir.join(node_file::RDB_LIST_FILE));
-        self.start_cluster_node(bootstrap);
+        self.persistence.store_rdb_list_at(dir.join(node_file::RDB_LIST_FILE));
     }
 
     /// Recovers the node identity and Raft members from `dir`. Creates a new identity if the directory has
     /// none.
     pub(super) fn recover_node_bootstrap(&mut self, dir: PathBuf) -> Result<NodeBootstrap, String> {
         let path = self.config.dir.join(&dir);
-        let describe = |error: std::io::Error| format!("{}: {error}", path.display());
+        let describe = |error: io::Error| format!("{}: {error}", path.display());
+        let (mut bootstrap, _) = self.load_node_dir(dir).map_err(describe)?;
+        let NodeBootstrap { identity, recovered, dir, .. } = &mut bootstrap;
+        plan_file::remove(dir).map_err(describe)?;
+        if recovered.is_empty() {
+            // After a reset, the nodes of the former cluster must be unable to connect to this one.
+            identity.cluster_secret = random_hex(32);
+            identity.write(dir).map_err(describe)?;
+            self.save_initial_snapshot(dir).map_err(describe)?;
+        }
+        Ok(bootstrap)
+    }
+
+    /// Reads the identity and the Raft members in `dir`. The members are either complete or absent.
+    pub(super) fn load_node_dir(&self, dir: PathBuf) -> io::Result<(NodeBootstrap, DiskIntegrity)> {
         let new_credentials = || (random_hex(20).into(), random_hex(32));
-        let (mut identity, integrity) =
-            NodeIdentity::open(&dir, self.time.clock.wall_ms(), new_credentials).map_err(describe)?;
-        let mut recovered = wal::load_members(&dir, integrity).map_err(describe)?;
+        let (identity, integrity) = NodeIdentity::open(&dir, self.time.clock.wall_ms(), new_credentials)?;
+        let mut recovered = wal::load_members(&dir, integrity)?;
         let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
         let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
         if !recovered.is_empty() && !is_complete {
             log::warn!("Discarding cluster state of an interrupted first start or reset");
-            wal::reset_cluster_state(&dir, ResetMode::Soft).map_err(describe)?;
+            wal::reset_cluster_state(&dir, ResetMode::Soft)?;
             recovered.clear();
         }
-        wal::remove_orphan_snapshots(&dir, &recovered).map_err(describe)?;
+        wal::remove_orphan_snapshots(&dir, &recovered)?;
         if integrity != DiskIntegrity::Intact && recovered.iter().any(|member| member.log.lost_tail) {
             log::warn!(
                 "Detected a power loss or a copied data directory. This node will recover committed entries \
                 from other nodes before it votes again"
             );
         }
-        if recovered.is_empty() {
-            // After a reset, the nodes of the former cluster must be unable to connect to this one.
-            identity.cluster_secret = random_hex(32);
-            identity.write(&dir).map_err(describe)?;
-            self.save_initial_snapshot(&dir).map_err(describe)?;
-        }
-        Ok(NodeBootstrap {
-            identity,
-            recovered,
-            dir,
-            raft_config: RaftConfig::default(),
-            rules: SafetyRules::default(),
-            seed: os_random_u64(),
-        })
+        let (raft_config, rules) = (RaftConfig::default(), SafetyRules::default());
+        Ok((NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: os_random_u64() }, integrity))
     }
 
     /// Saves the functions of a server that becomes a new node. They would be lost otherwise, because a node
     /// has only the data in its Raft snapshot and log.
-    fn save_initial_snapshot(&mut self, dir: &Path) -> std::io::Result<()> {
+    fn save_initial_snapshot(&mut self, dir: &Path) -> io::Result<()> {
         if self.scripting.scripts.functions.is_empty() {
             return Ok(());
         }
@@ -225,6 +259,7 @@ impl Server {
         // End any write stall left from before a CLUSTER RESET.
         self.end_pause(PauseReason::Backpressure);
         self.lifecycle.set_replica(true);
+        self.update_waiting_for_topology();
         self.refresh_derived_state();
         let params =
             RaftStartParams { multi_raft, identity, recovered, dir, cluster_port, raft_status, fsync_always };
@@ -304,7 +339,7 @@ impl Server {
     /// Like [`Server::announce`], but `observed_host` is the host at which other nodes have found this one.
     /// `cluster-announce-ip` takes precedence.
     pub(super) fn announce_at(&mut self, observed_host: Option<String>) {
-        let mut address = self.my_address();
+        let (mut address, zone) = (self.my_address(), self.zone().to_owned());
         let Some(cluster) = &mut self.cluster else { return };
         let Some(myself) = cluster.topology().nodes.get(cluster.my_id()) else { return };
         if address.host.is_empty() {
@@ -312,8 +347,12 @@ impl Server {
             address.host = observed_host.unwrap_or_else(|| myself.address.host.clone());
         }
         cluster.announce(address, self.config.cluster_replica_no_failover);
+        cluster.announce_zone(&zone);
+    }
+
+    pub(super) fn zone(&self) -> &str {
         let zone = &self.config.cluster_zone;
-        cluster.announce_zone(if zone.is_empty() { &self.config.availability_zone } else { zone });
+        if zone.is_empty() { &self.config.availability_zone } else { zone }
     }
 
     /// Returns the address that this node announces. The host is empty unless `cluster-announce-ip` is set.

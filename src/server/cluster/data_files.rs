@@ -55,9 +55,13 @@ fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
     !is_empty || !loader.into_source().1.is_empty()
 }
 
+fn list_files(files: &[PathBuf]) -> String {
+    files.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(" and ")
+}
+
 impl Server {
     /// Returns the RDB file and the AOF of a standalone server or of Redis, if they contain data.
-    fn standalone_data_files(&self) -> Vec<PathBuf> {
+    pub(super) fn standalone_data_files(&self) -> Vec<PathBuf> {
         let has_data = |path: &Path| may_have_data(path, EncodingLimits::from_config(&self.config));
         let aof_dir = aof_dir_in(PathBuf::new(), &self.config);
         let mut found = vec![PathBuf::from(&self.config.dbfilename), aof_dir.legacy_file()];
@@ -78,24 +82,29 @@ impl Server {
     /// Fails if the node would be new and the directory has data that a node does not load. An existing node
     /// only logs such files, because its own SAVE writes one.
     pub(crate) fn check_files_of_standalone_server(&self) -> Result<(), String> {
-        let files: Vec<String> =
-            self.standalone_data_files().iter().map(|f| f.display().to_string()).collect();
+        let files = self.standalone_data_files();
         if files.is_empty() {
             return Ok(());
         }
-        let (dir, files) = (self.config.dir.display(), files.join(" and "));
         if node_file::find_node_dirs().is_empty() {
-            return Err(format!(
-                "data_dir {dir} contains {files} with data, which a cluster node does not load. Start \
-                 the node in an empty directory, and copy the data into the cluster with aikv --import (see \
-                 docs/migrating-from-redis.md). To serve these files, start without cluster-enabled"
-            ));
+            return Err(self.unloadable_files_error(&files));
         }
+        let (dir, files) = (self.config.dir.display(), list_files(&files));
         log::warn!(
             "Not loading {files} in {dir}: a cluster node loads only its node directory. To restore a backup \
              into a cluster, use aikv --import"
         );
         Ok(())
+    }
+
+    /// Returns the startup error of a new node whose data directory has these files with data.
+    pub(super) fn unloadable_files_error(&self, files: &[PathBuf]) -> String {
+        let (dir, files) = (self.config.dir.display(), list_files(files));
+        format!(
+            "data_dir {dir} contains {files} with data, which a cluster node does not load. Start the node in \
+             an empty directory, and copy the data into the cluster with aikv --import (see \
+             docs/migrating-from-redis.md). To serve these files, start without cluster-enabled"
+        )
     }
 
     /// Checks the data directory before the server starts standalone.

@@ -49,6 +49,7 @@ impl Server {
         let lost_slots = cluster.set_topology(topology);
         cluster.propose_trim_barrier();
         lost_slots.into_iter().for_each(|slot| self.stats.slots.reset_slot(slot));
+        self.update_waiting_for_topology();
         self.reconcile_slot_migrations();
         self.record_failed_migrations();
         self.announce();

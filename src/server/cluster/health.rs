@@ -114,6 +114,9 @@ impl Server {
     /// Returns why `cluster_state` is `fail`, or `None` if it is `ok` or this server is not a node.
     pub(crate) fn cluster_failure(&self) -> Option<String> {
         let cluster = self.cluster.as_ref()?;
+        if let Some(reason) = self.wait_reason() {
+            return Some(format!("waiting for {reason}"));
+        }
         if let Some(outage) = cluster.outages().into_iter().next() {
             return Some(outage.reason);
         }
@@ -131,6 +134,9 @@ impl Server {
     /// Returns why this node cannot serve its own shard, or `None` if it can or is not a node.
     pub(crate) fn node_failure(&self) -> Option<String> {
         let cluster = self.cluster.as_ref()?;
+        if self.is_waiting_for_cluster() {
+            return self.cluster_failure();
+        }
         let Some(shard_id) = cluster.shard_id() else {
             return Some("the cluster has forgotten this node".to_owned());
         };

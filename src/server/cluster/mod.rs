@@ -9,6 +9,7 @@
 //!   `hold_reply_without_lease` keeps reads linearizable.
 //! - `routing`: `route` is the admission check for clients, and `route_in_script` is the one for scripts.
 //! - `meet`: `start_meet`, the `invite_` functions and `meet_cron` run the `CLUSTER MEET` handshake.
+//! - `formation`: `start_with_seeds` and `formation_cron` found or join a cluster through `cluster-seeds`.
 //! - `mode_switch`: `try_enable_cluster_mode` turns a standalone server into a node, and `begin_reset` resets
 //!   one.
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
@@ -23,6 +24,7 @@ mod apply;
 mod bootstrap;
 mod data_files;
 mod events;
+pub(crate) mod formation;
 mod health;
 pub(crate) mod meet;
 mod mode_switch;

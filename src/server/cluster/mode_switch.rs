@@ -13,6 +13,7 @@ use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::wal::{self, ResetMode};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::text::io_error_text;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 /// The minimum time for which the node of a two-node cluster keeps running after `CLUSTER RESET`. The node
@@ -145,6 +146,10 @@ impl Server {
     /// Checks that `CLUSTER RESET` would not delete the keys of a primary. A hard reset may delete keys that
     /// FLUSHALL cannot.
     pub(crate) fn check_can_reset(&self, mode: ResetMode) -> Result<(), &'static str> {
+        if !self.config.cluster_seeds.is_empty() && !self.standalone_data_files().is_empty() {
+            return Err("ERR An empty node must not have data files; move the RDB file out of the data \
+                directory first");
+        }
         if !self.has_primary_copy() || self.keyspace.db(0).is_empty() {
             return Ok(());
         }
@@ -179,9 +184,17 @@ impl Server {
         cluster.raft_status.leader_id() == Some(cluster.shard.member_id())
     }
 
+    fn restart_node(&mut self, dir: PathBuf) -> Result<(), String> {
+        if !self.config.cluster_seeds.is_empty() {
+            return self.open_node_with_seeds(dir);
+        }
+        self.recover_node_bootstrap(dir).map(|bootstrap| self.start_cluster_node(bootstrap))
+    }
+
     /// Completes `CLUSTER RESET`: deletes this node's cluster state and restarts it as a single-node cluster,
     /// with a new node ID after a hard reset. As in Redis, a replica loses its data, and a primary keeps its
-    /// functions. The Raft thread must have exited.
+    /// functions. With `cluster-seeds`, the node becomes an empty node with a new ID instead. The Raft thread
+    /// must have exited.
     ///
     /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
     /// error.
@@ -190,13 +203,12 @@ impl Server {
         self.step_down(None);
         self.resume_postponed_clients();
         let Some(cluster) = self.cluster.take() else { return };
-        if !was_primary {
+        if !was_primary || !self.config.cluster_seeds.is_empty() {
             self.empty_for_full_resync();
         }
         let removed = wal::reset_cluster_state(cluster.dir(), mode).map_err(|error| error.to_string());
-        match removed.and_then(|()| self.recover_node_bootstrap(cluster.dir().to_owned())) {
-            Ok(bootstrap) => self.start_cluster_node(bootstrap),
-            Err(error) => self.exit_with_error(format!("CLUSTER RESET failed: {error}")),
+        if let Err(error) = removed.and_then(|()| self.restart_node(cluster.dir().to_owned())) {
+            self.exit_with_error(format!("CLUSTER RESET failed: {error}"));
         }
         self.end_moved_subscriptions();
         self.cancel_meets();

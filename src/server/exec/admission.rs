@@ -10,7 +10,7 @@ use crate::command::table::Command;
 use crate::keyspace::ExpirePolicy;
 use crate::resp::{Args, Proto};
 use crate::server::Server;
-use crate::server::cluster::routing;
+use crate::server::cluster::{formation, routing};
 
 /// The result of a failed admission check.
 pub(crate) enum Rejection {
@@ -26,6 +26,7 @@ type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejecti
 const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::AUTH, check_auth),
     (AdmissionFlags::ACL, auth::check_acl),
+    (AdmissionFlags::NO_CLUSTER, formation::check_membership),
     (AdmissionFlags::CLUSTER, routing::route),
     (AdmissionFlags::REDIRECT, check_redirect),
     (AdmissionFlags::IMPORT, apply_import_mode),

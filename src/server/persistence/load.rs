@@ -16,7 +16,6 @@ use crate::propagation::{ReplIds, ReplOffset};
 use crate::rdb::RdbLoadStatus;
 use crate::resp::{Args, OwnedArgs, ReplyMark};
 use crate::server::Server;
-use crate::server::cluster::ClusterModeSource;
 use crate::server::environment::NetOp;
 use crate::server::lifecycle::LoadSource;
 use crate::server::replication::primary::new_repl_id;
@@ -44,15 +43,8 @@ impl Server {
         );
         if is_node {
             // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
-            let source = if self.config.cluster_enabled {
-                ClusterModeSource::Config
-            } else {
-                ClusterModeSource::Command
-            };
-            let checked = self.check_files_of_standalone_server();
-            return match checked.and_then(|()| self.prepare_node_bootstrap(source)) {
-                Ok(bootstrap) => {
-                    self.enable_cluster_mode(bootstrap);
+            return match self.start_as_node() {
+                Ok(()) => {
                     self.log_durability();
                     on_ready();
                 }

@@ -14,6 +14,7 @@ mod health;
 mod import;
 mod membership;
 mod repair;
+mod seeds;
 mod shutdown;
 mod slots;
 mod storage;

@@ -37,6 +37,10 @@ pub const MAX_ARGUMENT_BYTES: usize = 128 * MAX_CREDENTIALS;
 pub const NO_COMMON_CREDENTIAL: &str = "WRONGPASS the two servers have no administrator password in common; \
     set the same requirepass or masterauth on both";
 
+/// Replaces [`NO_COMMON_CREDENTIAL`] on a server with `cluster-secret-file`.
+pub const WRONG_SECRET: &str =
+    "WRONGPASS the two servers have different secrets; give both the same cluster-secret-file";
+
 /// Compares two authentication tags in constant time.
 pub fn tags_match(left: &str, right: &str) -> bool {
     left.as_bytes().ct_eq(right.as_bytes()).into()
@@ -45,6 +49,12 @@ pub fn tags_match(left: &str, right: &str) -> bool {
 /// A secret whose knowledge allows a server to form a cluster with this one.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credential(String);
+
+impl std::fmt::Debug for Credential {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Credential(..)")
+    }
+}
 
 impl Credential {
     pub fn new(secret: String) -> Credential {
@@ -193,7 +203,7 @@ impl Initiator {
     fn explain(&self, error: &str) -> MeetError {
         match error.split_once(' ') {
             Some(("LOADING" | "BUSY", _)) => MeetError::NotReady(error.to_owned()),
-            Some(("WRONGPASS", reason)) => MeetError::Rejected(reason.to_owned()),
+            Some(("WRONGPASS", reason)) => MeetError::WrongCredential(reason.to_owned()),
             Some(("ERR" | "NOAUTH", _)) if matches!(self.state, Awaiting::Challenge) => {
                 MeetError::Rejected(format!("the other server does not reply like an AiKv server: {error}"))
             }

@@ -10,6 +10,7 @@
 
 pub mod auth;
 
+use crate::formation::{ProbeRequest, ProbeResponse};
 use crate::ids::NodeId;
 use crate::topology::{Topology, TopologyError};
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,8 @@ pub enum MeetRequest {
     },
     /// A standalone receiver switches to cluster mode.
     Join(Box<Introduction>),
+    /// Not part of a `CLUSTER MEET`; see [`crate::formation`].
+    Probe(Box<ProbeRequest>),
 }
 
 /// The answer to a [`MeetRequest`].
@@ -44,6 +47,7 @@ pub enum MeetResponse {
         cluster_port: Option<u16>,
     },
     Joining(Box<Introduction>),
+    Probed(Box<ProbeResponse>),
     Failed(MeetError),
 }
 
@@ -57,6 +61,9 @@ pub enum MeetError {
     /// The connection to the client port failed.
     #[error("{0}")]
     Disconnected(String),
+    /// The two servers have no credential in common.
+    #[error("{0}")]
+    WrongCredential(String),
     #[error("{0}")]
     Rejected(String),
 }

@@ -206,7 +206,7 @@ impl MultiRaft {
     }
 
     /// Returns true if no witness change is due, and all local groups have the planned voters and a leader.
-    #[cfg(feature = "test-util")]
+    #[cfg(any(test, feature = "test-util"))]
     pub fn is_placement_done(&self) -> bool {
         let is_done = |group: &RaftGroup| group.has_desired_membership() && group.has_leader();
         self.topology().next_placement_change(MemberId::default()).is_none()

@@ -4,6 +4,7 @@
 use super::groups::ShardGroup;
 use super::proposals::PROPOSAL_TIMEOUT_US;
 use super::{ClusterEvent, MemberBatch, MultiRaft, MultiRaftReady};
+use crate::formation::provisional_member_id;
 use crate::ids::{MemberId, NodeId, ShardId, Term};
 use crate::raft_group::{DesiredMembership, GroupReady, MemberKind, MemberLog, RaftGroup};
 use crate::topology::{Shard, Topology, TopologyChange};
@@ -90,6 +91,10 @@ impl MultiRaft {
         self.topology_is_current |=
             if group.is_leader() { group.is_serving() } else { group.has_caught_up() };
         let topology_is_current = self.topology_is_current;
+        if topology_is_current && is_listed {
+            // A crash while joining can leave the provisional member, which this topology has never listed.
+            self.groups.mark_assigned([provisional_member_id(&self.node_id)].into_iter());
+        }
         if let Some((shard_id, member_id)) = data_member
             && self.groups.data().id() != member_id
             // A crash during a shard change leaves both the old and the new data member on disk, and the

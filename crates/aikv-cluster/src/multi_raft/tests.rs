@@ -170,6 +170,19 @@ fn restart_with_outdated_topology_keeps_newer_data_member() {
     assert_eq!(node.dropped, [GroupMember { group_id: GroupId(11), member_id: MemberId(13) }]);
 }
 
+/// The cluster's topology has reached the disk, but the data member that it assigns has not.
+#[test]
+fn restart_while_joining_replaces_the_provisional_member() {
+    let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
+    let member_id = crate::formation::provisional_member_id(&"a".into());
+    let (group_id, log) = (GroupId(31), MemberLog::bootstrap(&[member_id]));
+    members[1] = RecoveredMember { group_id, member_id, kind: MemberKind::Data, log };
+    let mut node = TestNode::recover(members);
+    node.run();
+    assert_eq!(node.raft.data_member_id(), MemberId(13));
+    assert_eq!(node.dropped, [GroupMember { group_id, member_id }]);
+}
+
 #[test]
 fn oversized_entry_causes_step_down_and_is_undone() {
     let mut node = TestNode::new();

@@ -2,7 +2,7 @@
 
 use super::merge::{MergeRank, PendingMerge};
 use super::slot_migration::{Cutover, SlotMigration};
-use super::{JoiningNode, NodeAddress, Topology, codec};
+use super::{Admission, JoiningNode, NodeAddress, Topology, codec};
 use crate::ids::{MemberId, MergeId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_sys::clock::UnixMs;
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,8 @@ pub enum TopologyChange {
     Batch(Vec<TopologyChange>),
     /// Adds a node with a shard of its own. Creates the topology of a new single-node cluster.
     AddNode(JoiningNode),
+    /// Adds an empty node that found this cluster through its seeds, and removes the node that it replaces.
+    AdmitNode(Box<Admission>),
     /// First step of a merge: freezes this topology, provided that its rank is still below `target_rank`.
     JoinCluster { merge: PendingMerge, target_rank: MergeRank },
     /// Second step of a merge: adds all nodes and shards of the frozen topology, or records a rejection.
@@ -173,6 +175,8 @@ pub enum TopologyError {
     Merging(NodeId),
     #[error("TRYAGAIN The cluster has just merged with another one; check whether the change was applied")]
     ChangedDuringMerge,
+    #[error("TRYAGAIN The nodes of the cluster have changed since the admission was proposed")]
+    OutdatedAdmission,
     /// A takeover was requested on a node that is already the primary.
     #[error("ERR You should send CLUSTER FAILOVER to a replica")]
     AlreadyPrimary,

@@ -8,7 +8,7 @@
 //! 3. If the merge is accepted, the nodes follow the other metadata group as soon as its leader reaches them,
 //!    however late that is. If it is rejected, their cluster commits `AbortMerge`.
 
-use super::{Topology, TopologyError};
+use super::{Origin, Topology, TopologyError};
 use crate::ids::{MemberId, MergeId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -148,6 +148,9 @@ impl Topology {
         for (shard_id, mut shard) in incoming.shards {
             shard.epoch = version;
             merged.shards.insert(shard_id, shard);
+        }
+        if merged.origin == Origin::Manual {
+            merged.origin = incoming.origin;
         }
         merged.migrating.extend(incoming.migrating);
         merged.migrations.extend(incoming.migrations);

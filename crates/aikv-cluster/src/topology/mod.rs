@@ -3,6 +3,7 @@
 //! [`Topology`] is the state machine of the metadata Raft group. Every node applies the same
 //! [`TopologyChange`]s in the same order, so applying a change must be deterministic, including its error.
 
+mod admission;
 mod change;
 mod codec;
 mod failure_domain;
@@ -14,6 +15,7 @@ mod slots;
 mod tests;
 
 use crate::ids::{MemberId, MergeId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
+pub use admission::{Admission, NodeDetails, Origin};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
 pub use failure_domain::{FailureDomain, FailureRisk};
@@ -76,6 +78,10 @@ pub struct ClusterNode {
     pub protocol_version: ProtocolVersion,
     #[serde(default)]
     pub secret: NodeSecret,
+    /// The host name with which the node entered through its seeds, or empty. It identifies the node that
+    /// returns with an empty disk and another IP address.
+    #[serde(default)]
+    pub machine: String,
 }
 
 /// A primary and its replicas. Each shard is one Raft group whose group ID is the shard ID.
@@ -109,6 +115,24 @@ impl Shard {
     }
 }
 
+/// How a cluster divides its data (`cluster-mode`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopologyMode {
+    #[default]
+    Sharded,
+    Single,
+}
+
+impl std::fmt::Display for TopologyMode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            TopologyMode::Sharded => "sharded",
+            TopologyMode::Single => "single",
+        })
+    }
+}
+
 /// The nodes, shards and slot assignments of the cluster, replicated by the metadata Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
@@ -133,6 +157,10 @@ pub struct Topology {
     /// The merges of other clusters into this one that were recently accepted or rejected, oldest first.
     #[serde(default)]
     pub decided_merges: Vec<MergeId>,
+    #[serde(default)]
+    pub mode: TopologyMode,
+    #[serde(default)]
+    pub origin: Origin,
 }
 
 impl Default for Topology {
@@ -147,6 +175,8 @@ impl Default for Topology {
             forgotten: Vec::new(),
             merging_into: None,
             decided_merges: Vec::new(),
+            mode: TopologyMode::default(),
+            origin: Origin::default(),
         }
     }
 }
@@ -324,6 +354,7 @@ impl Topology {
             TopologyChange::Noop => Ok(()),
             TopologyChange::Batch(changes) => self.apply_batch(version, changes),
             TopologyChange::AddNode(joining) => self.add_node(version, joining),
+            TopologyChange::AdmitNode(admission) => self.admit_node(version, admission),
             TopologyChange::JoinCluster { merge, target_rank } => self.join_cluster(merge, *target_rank),
             TopologyChange::MergeIn(incoming) => self.merge_in(version, incoming),
             TopologyChange::AbortMerge(id) => self.abort_merge(*id),
@@ -447,6 +478,7 @@ impl Topology {
             last_proposal_seq: 0,
             protocol_version: joining.protocol_version,
             secret: NodeSecret::default(),
+            machine: String::new(),
         };
         self.nodes.insert(node_id.clone(), node);
         let members = BTreeMap::from([(*member_id, node_id.clone())]);

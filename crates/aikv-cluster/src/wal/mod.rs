@@ -29,7 +29,7 @@ pub use fsync_times::take_fsync_times_us;
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
-use crate::node_file::{LOCK_FILE, PORT_FILE, RDB_LIST_FILE, mark_possible_loss};
+use crate::node_file::{LOCK_FILE, PLAN_FILE, PORT_FILE, RDB_LIST_FILE, mark_possible_loss};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
@@ -126,6 +126,15 @@ pub fn remove_orphan_snapshots(dir: &Path, members: &[RecoveredMember]) -> io::R
     Ok(())
 }
 
+/// Durably creates new members, in the given order.
+pub fn create_members(dir: &Path, members: &[RecoveredMember]) -> io::Result<()> {
+    for RecoveredMember { group_id, member_id, kind, log } in members {
+        let wal = Wal::open(dir, *group_id, *member_id, *kind, log)?;
+        wal.state.store(&wal.member_dir)?;
+    }
+    Ok(())
+}
+
 /// Deletes the cluster state (`CLUSTER RESET`).
 pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
     // Remove the members first. After a crash, what remains is not a valid node, and the next start finishes
@@ -142,7 +151,7 @@ pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
             || path.ends_with(PORT_FILE)
             || path.ends_with(FORMAT_FILE)
             || path.ends_with(RDB_LIST_FILE)
-            || (path.ends_with("node") && mode == ResetMode::Soft);
+            || ((path.ends_with("node") || path.ends_with(PLAN_FILE)) && mode == ResetMode::Soft);
         if !keep {
             fs::remove_file(&path)?;
         }

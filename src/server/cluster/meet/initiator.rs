@@ -141,6 +141,7 @@ impl Server {
         match response {
             MeetResponse::Myself => Ok(Outcome::Done),
             MeetResponse::Failed(error) => Err(error),
+            MeetResponse::Probed(_) => Err(MeetError::Rejected("unexpected response".to_owned())),
             MeetResponse::Ready { is_node, .. } => {
                 match self.introduction(host) {
                     // The other server must not leave standalone mode for a cluster that cannot take it.

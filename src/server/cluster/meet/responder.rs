@@ -5,7 +5,7 @@ use super::MEET_TIMEOUT_MS;
 use crate::acl::{RuleContext, User};
 use crate::client::Client;
 use crate::server::Server;
-use aikv_cluster::meet::auth::{Credential, NO_COMMON_CREDENTIAL, Responder, challenge_reply};
+use aikv_cluster::meet::auth::{Credential, NO_COMMON_CREDENTIAL, Responder, WRONG_SECRET, challenge_reply};
 use aikv_cluster::meet::{Introduction, MeetError, MeetRequest, MeetResponse};
 use aikv_sys::log;
 use aikv_sys::util::digest::sha256_hex;
@@ -20,8 +20,11 @@ impl Server {
     /// Returns the secrets that let another server form a cluster with this one: the hash of `masterauth`,
     /// and the password hashes of the administrators. For an administrator without a password, the user name
     /// is all that a client needs, and so it is all that a server needs. Those come last, because they
-    /// encrypt nothing.
-    pub(super) fn meet_credentials(&self) -> Vec<Credential> {
+    /// encrypt nothing. With `cluster-secret-file`, that secret is the only credential.
+    pub(in crate::server::cluster) fn meet_credentials(&self) -> Vec<Credential> {
+        if !self.config.cluster_secret.is_empty() {
+            return vec![Credential::new(format!("file {}", self.config.cluster_secret.reveal()))];
+        }
         // A user with CONFIG SET can set `masterauth`, and so could choose a credential anyway.
         let command = self.table.original_subcommand("config", "set");
         let is_admin = |user: &&Arc<User>| user.enabled && command.is_some_and(|c| user.has_command(c.id));
@@ -41,15 +44,22 @@ impl Server {
     /// Logs a rate-limited warning about a failed authentication, and returns the error reply.
     fn reject_initiator(&mut self, client: &Client) -> &'static str {
         let now = self.time.now.mono();
+        let (address, has_secret) = (&client.conn.addr, !self.config.cluster_secret.is_empty());
         if self.meets.next_warning.is_none_or(|next| now >= next) {
             self.meets.next_warning = Some(now.plus_ms(WARNING_INTERVAL_MS));
-            log::warn!(
-                "Rejected CLUSTER MEET from {}: no administrator password in common. If that server should \
-                 join, set the same requirepass or masterauth on both; otherwise block its address",
-                client.conn.addr
-            );
+            if has_secret {
+                log::warn!(
+                    "Rejected a cluster node at {address}: its secret differs. If that node should join, give \
+                     both the same cluster-secret-file; otherwise block its address"
+                );
+            } else {
+                log::warn!(
+                    "Rejected CLUSTER MEET from {address}: no administrator password in common. If that server \
+                     should join, set the same requirepass or masterauth on both; otherwise block its address"
+                );
+            }
         }
-        NO_COMMON_CREDENTIAL
+        if has_secret { WRONG_SECRET } else { NO_COMMON_CREDENTIAL }
     }
 
     /// Handles `CLUSTER INVITE CHALLENGE`.
@@ -87,6 +97,13 @@ impl Server {
         let responder = Responder::new(&self.meet_credentials(), &self.meet_challenge(client), nonce);
         let (request, key) = responder.open(sealed).ok_or_else(|| self.reject_initiator(client))?;
         let response = match request {
+            MeetRequest::Probe(probe) => {
+                let response = self.handle_probe(&probe, host_of(&client.conn.addr));
+                response.map(|response| MeetResponse::Probed(Box::new(response)))
+            }
+            _ if self.is_waiting_for_cluster() => Err(MeetError::Rejected(
+                "the other server joins a cluster through its cluster-seeds".to_owned(),
+            )),
             MeetRequest::Check { process_id, .. } if process_id == self.meets.process_id => {
                 Ok(MeetResponse::Myself)
             }

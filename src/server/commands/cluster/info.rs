@@ -424,5 +424,9 @@ pub(crate) fn info_text(server: &Server) -> Option<String> {
     for (name, value) in fields {
         write!(text, "{name}:{value}\r\n").expect("writing to a String cannot fail");
     }
-    Some(text)
+    let identity = match server.wait_reason() {
+        Some(reason) => format!("cluster_waiting_for:{reason}\r\n"),
+        None => format!("cluster_id:{:016x}\r\n", topology.cluster_id()),
+    };
+    Some(text + &identity)
 }

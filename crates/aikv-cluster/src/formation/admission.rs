@@ -1,0 +1,178 @@
+//! How an empty node enters an existing cluster.
+//!
+//! 1. A member proposes [`TopologyChange::AdmitNode`], which also removes the node's predecessor.
+//! 2. When the node learns that the change is committed, it starts a provisional cluster of one.
+//! 3. The metadata leader contacts the node, which follows that leader as it would after a merge. In each
+//!    group, the node catches up as a learner before it takes over its predecessor's vote.
+
+use super::{JoinRequest, JoinStatus, NodeProfile, NodeState, ProbeRequest, Settings, WaitReason};
+use crate::ids::{ClusterId, MemberId, NodeId, ProtocolVersion, ShardId};
+use crate::multi_raft::{RecoveredMember, bootstrap_members};
+use crate::topology::{Admission, ClusterNode, JoiningNode, NodeDetails, Origin, Topology, TopologyChange};
+use aikv_sys::util::checksum::crc64;
+use aikv_sys::util::rng::Rng;
+
+/// A node that still counts as running this long after a new process has started is a different process. The
+/// reports of a dead one time out sooner.
+const PREDECESSOR_SILENCE_MS: u64 = 5_000;
+
+/// What a member knows about its cluster.
+#[derive(Clone, Copy)]
+pub struct Membership<'a> {
+    pub node_id: &'a NodeId,
+    pub topology: &'a Topology,
+    /// The member is in contact with a leader of its metadata group.
+    pub has_leader: bool,
+    /// The nodes that have reported to the member in the last seconds.
+    pub running_nodes: &'a [NodeId],
+}
+
+/// A member's reaction to a probe.
+pub struct JoinAnswer {
+    pub state: NodeState,
+    /// A change that the member must propose.
+    pub proposal: Option<TopologyChange>,
+}
+
+/// How closely a listed node resembles a new one with the same port, weakest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Resemblance {
+    Address,
+    Machine,
+    MachineAndAddress,
+}
+
+impl Membership<'_> {
+    pub fn answer(&self, request: &ProbeRequest) -> JoinAnswer {
+        let cluster_id = self.topology.cluster_id();
+        let has_quorum = self.has_leader && !self.topology.is_provisional();
+        let mut proposal = None;
+        let join = request.join.as_ref().filter(|_| has_quorum).map(|join| {
+            if self.topology.nodes.contains_key(&join.profile.node_id) {
+                return JoinStatus::Admitted;
+            }
+            match self.admission(join) {
+                Ok(change) => {
+                    proposal = Some(change).filter(|_| join.sponsor == *self.node_id);
+                    JoinStatus::Waiting(WaitReason::Admission(cluster_id))
+                }
+                Err(reason) => JoinStatus::Waiting(reason),
+            }
+        });
+        JoinAnswer { state: NodeState::Member { cluster_id, has_quorum, join }, proposal }
+    }
+
+    fn admission(&self, join: &JoinRequest) -> Result<TopologyChange, WaitReason> {
+        let topology = self.topology;
+        if topology.forgotten.contains(&join.profile.node_id) {
+            return Err(WaitReason::Forgotten);
+        }
+        if topology.cluster_version().is_some_and(|required| join.protocol_version < required) {
+            return Err(WaitReason::TooOld);
+        }
+        let predecessor = self.find_predecessor(join)?;
+        if let Some(node_id) = predecessor.filter(|node_id| topology.has_only_copy(node_id)) {
+            return Err(WaitReason::OnlyCopyLost(node_id.clone()));
+        }
+        let ids = FirstIds::of(&join.profile, join.protocol_version);
+        let meta_member_id = ids.provisional.meta_member_id.successor();
+        Ok(TopologyChange::AdmitNode(Box::new(Admission {
+            node: JoiningNode { meta_member_id, ..ids.provisional },
+            details: join.profile.details(),
+            replica_member_id: ids.replica_member_id,
+            predecessor: predecessor.cloned(),
+            last_joined_version: topology.last_joined_version(),
+        })))
+    }
+
+    /// Returns the listed node that the new node was before it lost its disk, or `None` for an additional
+    /// node.
+    fn find_predecessor(&self, join: &JoinRequest) -> Result<Option<&NodeId>, WaitReason> {
+        let is_running = |node_id: &NodeId| node_id == self.node_id || self.running_nodes.contains(node_id);
+        let is_other_process = |node_id: &NodeId| {
+            join.responders.contains(node_id)
+                || (is_running(node_id) && join.uptime_ms >= PREDECESSOR_SILENCE_MS)
+        };
+        let nodes = self.topology.nodes.iter().filter(|(node_id, _)| !is_other_process(node_id));
+        let candidates = nodes.filter_map(|(node_id, node)| {
+            let resemblance = resemblance(node, &join.profile)?;
+            // An address may have passed to another machine while its previous holder restarts.
+            let needs_fail_flag = resemblance == Resemblance::Address && !node.machine.is_empty();
+            let is_gone = !is_running(node_id) && (node.failed || !needs_fail_flag);
+            Some((resemblance, is_gone, node_id))
+        });
+        match candidates.max() {
+            Some((_, false, node_id)) => Err(WaitReason::Predecessor(node_id.clone())),
+            best => Ok(best.map(|(_, _, node_id)| node_id)),
+        }
+    }
+}
+
+fn resemblance(old: &ClusterNode, new: &NodeProfile) -> Option<Resemblance> {
+    let is_same_machine = !old.machine.is_empty() && old.machine == new.machine;
+    match (is_same_machine, old.address.host == new.address.host) {
+        _ if old.address.port_for(false) != new.address.port_for(false) => None,
+        (true, true) => Some(Resemblance::MachineAndAddress),
+        (true, false) => Some(Resemblance::Machine),
+        (false, true) => Some(Resemblance::Address),
+        (false, false) => None,
+    }
+}
+
+/// The IDs with which a node joins. They derive from the node ID, which an empty node has never used in a
+/// cluster, so the node and its sponsors agree on them without storing anything.
+struct FirstIds {
+    /// The node's entry in its provisional topology.
+    provisional: JoiningNode,
+    replica_member_id: MemberId,
+}
+
+impl FirstIds {
+    fn of(profile: &NodeProfile, protocol_version: ProtocolVersion) -> FirstIds {
+        let mut rng = first_id_source(&profile.node_id);
+        let member_id = MemberId::random(&mut rng);
+        let provisional = JoiningNode {
+            node_id: profile.node_id.clone(),
+            address: profile.address.clone(),
+            meta_member_id: MemberId::random(&mut rng),
+            shard_id: ShardId::random(&mut rng),
+            member_id,
+            slots: Vec::new(),
+            protocol_version,
+        };
+        FirstIds { provisional, replica_member_id: MemberId::random(&mut rng) }
+    }
+}
+
+fn first_id_source(node_id: &NodeId) -> Rng {
+    Rng::from_seed(crc64(node_id.as_bytes()))
+}
+
+/// Returns the ID of the data member that a node has in its provisional topology, if it ever had one.
+pub(crate) fn provisional_member_id(node_id: &NodeId) -> MemberId {
+    MemberId::random(&mut first_id_source(node_id))
+}
+
+impl NodeProfile {
+    pub(super) fn details(&self) -> NodeDetails {
+        NodeDetails { machine: self.machine.clone(), zone: self.zone.clone(), secret: self.secret.clone() }
+    }
+
+    /// Returns a topology that has only this node, and no slots.
+    pub fn lone_topology(&self, settings: &Settings) -> Topology {
+        let mut topology = Topology::single_node(FirstIds::of(self, settings.protocol_version).provisional);
+        topology.mode = settings.mode;
+        topology.describe_node(&self.node_id, self.details());
+        topology
+    }
+}
+
+/// Returns the Raft members with which a node starts after the cluster `cluster_id` has admitted it.
+pub fn provisional_members(
+    profile: &NodeProfile,
+    settings: &Settings,
+    cluster_id: ClusterId,
+) -> Vec<RecoveredMember> {
+    let topology = Topology { origin: Origin::Joining(cluster_id), ..profile.lone_topology(settings) };
+    bootstrap_members(&profile.node_id, &topology)
+}

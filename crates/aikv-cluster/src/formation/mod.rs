@@ -1,0 +1,32 @@
+//! Declarative bootstrap (`cluster-seeds`): how empty nodes found a cluster or join one, without a command.
+//! See `docs/design/bootstrap.md`.
+//!
+//! A node probes all of its seeds, waits for every reply and then decides. That is one [`Round`]. A probe
+//! never changes an empty node, so the only writer of a node's state is the node itself.
+//!
+//! - `probe`: the request, the response, and the result of a round.
+//! - `empty_node`: the decisions of a node that belongs to no cluster.
+//! - `plan`: a proposed cluster, and its first topology and Raft members.
+//! - `admission`: how a member responds to a node that asks to join.
+//! - `wait_reason`: the explanations for the operator.
+//! - `plan_file`: the persistent state of an empty node. This is the only part that does I/O.
+
+mod admission;
+mod empty_node;
+mod plan;
+pub mod plan_file;
+mod probe;
+#[cfg(test)]
+mod sim;
+#[cfg(test)]
+mod tests;
+mod wait_reason;
+
+pub(crate) use admission::provisional_member_id;
+pub use admission::{JoinAnswer, Membership, provisional_members};
+pub use empty_node::{Decision, EmptyNode};
+pub use plan::Plan;
+pub use probe::{
+    JoinRequest, JoinStatus, NodeProfile, NodeState, ProbeRequest, ProbeResponse, Round, SeedReply, Settings,
+};
+pub use wait_reason::WaitReason;

@@ -1,0 +1,249 @@
+//! The probe that a node sends to each of its seeds, and the result of one round of probes. A probe travels
+//! like a `CLUSTER MEET` request, so both sides have authenticated and the contents are encrypted.
+
+use super::{Plan, WaitReason};
+use crate::ids::{ClusterId, NodeId, ProtocolVersion};
+use crate::meet::MeetError;
+use crate::topology::merge::{NodeContact, NodeSecret};
+use crate::topology::{NodeAddress, TopologyMode};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// Maximum number of failed probes that a message names.
+const MAX_LISTED_FAILURES: usize = 3;
+
+/// The options that must be equal on all nodes that found a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    pub mode: TopologyMode,
+    pub databases: u32,
+    /// 0 if the node never founds a cluster.
+    pub initial_nodes: usize,
+    pub shards: usize,
+    /// Every founder derives the first topology from the plan, so all must do that in the same way.
+    pub protocol_version: ProtocolVersion,
+}
+
+/// An option that differs between two nodes.
+pub(super) struct Difference {
+    pub option: &'static str,
+    pub mine: String,
+    pub theirs: String,
+}
+
+impl Settings {
+    /// Returns the first option that keeps two nodes from being in one cluster.
+    pub(super) fn difference_for_joining(&self, other: &Settings) -> Option<Difference> {
+        differ("cluster-mode", self.mode, other.mode)
+            .or_else(|| differ("databases", self.databases, other.databases))
+    }
+
+    /// Returns the first option that keeps two nodes from founding a cluster together.
+    pub(super) fn difference_for_founding(&self, other: &Settings) -> Option<Difference> {
+        self.difference_for_joining(other)
+            .or_else(|| differ("cluster-initial-nodes", self.initial_nodes, other.initial_nodes))
+            .or_else(|| differ("cluster-shards", self.shards, other.shards))
+            .or_else(|| differ("the protocol version", self.protocol_version, other.protocol_version))
+    }
+}
+
+fn differ<T: PartialEq + ToString>(option: &'static str, mine: T, theirs: T) -> Option<Difference> {
+    (mine != theirs).then(|| Difference { option, mine: mine.to_string(), theirs: theirs.to_string() })
+}
+
+/// What a cluster must know about a node in order to include it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeProfile {
+    pub node_id: NodeId,
+    /// In a response, the host is empty unless `cluster-announce-ip` is set.
+    pub address: NodeAddress,
+    /// See [`crate::topology::ClusterNode::machine`].
+    pub machine: String,
+    pub zone: String,
+    pub secret: NodeSecret,
+    /// The node is empty, and has an RDB file that must become the cluster's first snapshot.
+    pub has_data: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeRequest {
+    /// Set by an empty node whose previous round found a cluster.
+    pub join: Option<JoinRequest>,
+}
+
+/// Asks a cluster to admit an empty node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinRequest {
+    /// The member that proposes the admission. The others only report its status.
+    pub sponsor: NodeId,
+    pub profile: NodeProfile,
+    pub protocol_version: ProtocolVersion,
+    /// The nodes that responded in the previous round. The sender cannot be the successor of any of them.
+    pub responders: BTreeSet<NodeId>,
+    /// Time since the sender started, in milliseconds.
+    pub uptime_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeResponse {
+    pub profile: NodeProfile,
+    pub settings: Settings,
+    pub state: NodeState,
+    /// The IP address from which the probe came.
+    pub prober_host: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeState {
+    /// The node has no Raft members. `plan` is the one that it has durably accepted last.
+    Empty { plan: Option<Plan> },
+    Member {
+        cluster_id: ClusterId,
+        /// The node is in contact with a leader of the cluster's metadata group.
+        has_quorum: bool,
+        /// The answer to [`ProbeRequest::join`].
+        join: Option<JoinStatus>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JoinStatus {
+    /// The cluster has committed the admission.
+    Admitted,
+    Waiting(WaitReason),
+}
+
+/// The result of probing one address of a seed.
+#[derive(Clone, Debug)]
+pub struct SeedReply {
+    /// An IP address, or the seed's name if the lookup failed.
+    pub host: String,
+    pub port: u16,
+    pub result: Result<ProbeResponse, MeetError>,
+}
+
+/// A node that responded to a probe.
+pub(super) struct Peer {
+    /// The IP address at which it responded.
+    pub host: String,
+    /// That address with the port, for messages.
+    pub name: String,
+    pub response: ProbeResponse,
+}
+
+impl Peer {
+    pub(super) fn cluster_id(&self) -> Option<ClusterId> {
+        match self.response.state {
+            NodeState::Member { cluster_id, .. } => Some(cluster_id),
+            NodeState::Empty { .. } => None,
+        }
+    }
+
+    /// Returns the host at which to connect to this node.
+    pub(super) fn reachable_host(&self) -> &str {
+        let announced = &self.response.profile.address.host;
+        if announced.is_empty() { &self.host } else { announced }
+    }
+}
+
+/// The replies to one probe of every seed. All were sent after the prober's previous decision.
+pub struct Round {
+    /// By node ID, because a node may have several addresses.
+    pub(super) peers: BTreeMap<NodeId, Peer>,
+    /// The addresses that have another secret.
+    strangers: Vec<String>,
+    /// The other addresses without a response, each with the cause.
+    failures: Vec<String>,
+    /// Number of addresses that were probed.
+    size: usize,
+}
+
+impl Round {
+    pub fn new(mut replies: Vec<SeedReply>) -> Round {
+        // Sort, so that the choice among a node's addresses and the messages do not depend on timing.
+        replies
+            .sort_by_cached_key(|reply| (reply.host.parse::<IpAddr>().ok(), reply.host.clone(), reply.port));
+        let size = replies.len();
+        let mut round = Round { peers: BTreeMap::new(), strangers: Vec::new(), failures: Vec::new(), size };
+        for SeedReply { host, port, result } in replies {
+            let name = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+            match result {
+                Ok(response) => {
+                    let node_id = response.profile.node_id.clone();
+                    round.peers.entry(node_id).or_insert(Peer { host, name, response });
+                }
+                Err(MeetError::WrongCredential(_)) => round.strangers.push(name),
+                Err(error) => round.failures.push(format!("{name}: {error}")),
+            }
+        }
+        round
+    }
+
+    /// Returns the number of addresses that were probed.
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
+    /// Explains why some seeds did not count. Empty if all responded.
+    pub(super) fn describe_failures(&self) -> Vec<String> {
+        let shown = self.failures.iter().take(MAX_LISTED_FAILURES).cloned();
+        let hidden = self.failures.len().saturating_sub(MAX_LISTED_FAILURES);
+        let rest = (hidden > 0).then(|| format!("{hidden} more addresses do not respond"));
+        self.describe_strangers().into_iter().chain(shown).chain(rest).collect()
+    }
+
+    fn describe_strangers(&self) -> Option<String> {
+        let names = self.strangers[..self.strangers.len().min(MAX_LISTED_FAILURES)].join(", ");
+        (!names.is_empty())
+            .then(|| format!("the secret differs on {names}: give every node the same cluster-secret-file"))
+    }
+
+    /// Returns a responder that belongs to a cluster other than `cluster_id`.
+    pub(super) fn member_of_other_cluster(&self, cluster_id: ClusterId) -> Option<(&Peer, ClusterId)> {
+        self.peers.values().find_map(|peer| Some((peer, peer.cluster_id().filter(|id| *id != cluster_id)?)))
+    }
+
+    /// Returns the mistake that this round shows to a member of the cluster `cluster_id`, if there is one.
+    pub fn warning_for_member(&self, cluster_id: ClusterId) -> Option<String> {
+        let Some((peer, other_id)) = self.member_of_other_cluster(cluster_id) else {
+            return self.describe_strangers();
+        };
+        Some(format!(
+            "{} belongs to cluster {other_id:016x}, and this node to cluster {cluster_id:016x}. The two are \
+             never merged automatically; correct cluster-seeds, or empty the nodes of the unwanted cluster",
+            peer.name
+        ))
+    }
+
+    /// Returns how to connect to the responders that belong to the cluster `cluster_id`.
+    pub fn contacts(&self, cluster_id: ClusterId) -> impl Iterator<Item = NodeContact> {
+        self.peers.values().filter(move |peer| peer.cluster_id() == Some(cluster_id)).map(|peer| {
+            let profile = &peer.response.profile;
+            NodeContact {
+                node_id: profile.node_id.clone(),
+                host: peer.reachable_host().to_owned(),
+                cluster_port: profile.address.cluster_port,
+                secret: profile.secret.clone(),
+            }
+        })
+    }
+
+    /// Returns `profile`, which describes the prober, with the host at which the others can reach it.
+    pub(super) fn locate_prober(&self, profile: &NodeProfile) -> NodeProfile {
+        let is_loopback = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let dialed = self.peers.get(&profile.node_id).map(|peer| peer.host.as_str());
+        let other = self.peers.iter().find(|(node_id, _)| **node_id != profile.node_id);
+        let observed = other.map(|(_, peer)| peer.response.prober_host.as_str());
+        let host = match (dialed, observed) {
+            _ if !profile.address.host.is_empty() => &profile.address.host,
+            // Debian maps a machine's own name to 127.0.1.1.
+            (Some(dialed), Some(observed)) if is_loopback(dialed) && !is_loopback(observed) => observed,
+            _ => dialed.or(observed).unwrap_or_default(),
+        };
+        let address = NodeAddress { host: host.to_owned(), ..profile.address.clone() };
+        NodeProfile { address, ..profile.clone() }
+    }
+}

@@ -1,0 +1,115 @@
+//! The identity of a cluster, and the change that admits a node which found the cluster through its seeds.
+//! The protocol around that change is in [`crate::formation`].
+
+use super::merge::NodeSecret;
+use super::{ClusterNode, JoiningNode, Shard, Topology, TopologyError};
+use crate::ids::{ClusterId, MemberId, NodeId};
+use aikv_sys::util::checksum::crc64;
+use serde::{Deserialize, Serialize};
+
+/// How a cluster came to exist.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// An operator built the cluster with commands, and no node has joined through its seeds.
+    #[default]
+    Manual,
+    Founded(ClusterId),
+    /// This is the provisional topology of a node that has been admitted to the given cluster.
+    Joining(ClusterId),
+}
+
+/// The fields of a [`ClusterNode`] that a [`JoiningNode`] lacks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeDetails {
+    pub machine: String,
+    pub zone: String,
+    pub secret: NodeSecret,
+}
+
+/// The contents of [`super::TopologyChange::AdmitNode`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admission {
+    /// The node keeps this shard only if the cluster has unassigned slots and the node has no predecessor.
+    pub node: JoiningNode,
+    pub details: NodeDetails,
+    /// The node's member ID in any other shard.
+    pub replica_member_id: MemberId,
+    /// The node that this one was before it lost its disk.
+    pub predecessor: Option<NodeId>,
+    /// [`Topology::last_joined_version`] when the predecessor was determined.
+    pub last_joined_version: u64,
+}
+
+impl Topology {
+    /// Returns the ID that tells this cluster from others. A manual cluster derives it from its lowest node
+    /// ID until a node joins through its seeds.
+    pub fn cluster_id(&self) -> ClusterId {
+        match self.origin {
+            Origin::Founded(id) | Origin::Joining(id) => id,
+            Origin::Manual => ClusterId(self.nodes.keys().next().map_or(0, |id| crc64(id.as_bytes()))),
+        }
+    }
+
+    pub fn is_provisional(&self) -> bool {
+        matches!(self.origin, Origin::Joining(_))
+    }
+
+    /// Returns the topology version at which the newest node joined.
+    pub fn last_joined_version(&self) -> u64 {
+        self.nodes.values().map(|node| node.joined_version).max().unwrap_or(0)
+    }
+
+    /// Returns true if the node is the only data member of a shard that may have keys.
+    pub fn has_only_copy(&self, node_id: &NodeId) -> bool {
+        self.shard_of(node_id).is_some_and(|(id, shard)| shard.members.len() == 1 && self.may_have_keys(id))
+    }
+
+    /// Completes the entry of a node that has just been added.
+    pub(crate) fn describe_node(&mut self, node_id: &NodeId, details: NodeDetails) {
+        if let Some(node) = self.nodes.get_mut(node_id) {
+            NodeDetails { machine: node.machine, zone: node.zone, secret: node.secret } = details;
+        }
+    }
+
+    pub(super) fn admit_node(&mut self, version: u64, admission: &Admission) -> Result<(), TopologyError> {
+        let Admission { node, details, replica_member_id, predecessor, last_joined_version } = admission;
+        let node_id = &node.node_id;
+        let is_replaceable = |old: &NodeId| self.nodes.contains_key(old) && !self.has_only_copy(old);
+        if self.nodes.contains_key(node_id)
+            || self.forgotten.contains(node_id)
+            || *last_joined_version != self.last_joined_version()
+            || !predecessor.as_ref().is_none_or(is_replaceable)
+        {
+            return Err(TopologyError::OutdatedAdmission);
+        }
+        let cluster_id = self.cluster_id();
+        let neighbor = predecessor.clone().or_else(|| self.member_of_weakest_shard(node, details));
+        self.add_node(version, node)?;
+        self.origin = Origin::Founded(cluster_id);
+        self.describe_node(node_id, details.clone());
+        if let Some(neighbor) = &neighbor {
+            self.add_replica(node_id, neighbor, *replica_member_id)?;
+        }
+        predecessor.as_ref().map_or(Ok(()), |old| self.forget_node(old))
+    }
+
+    /// Returns a member of the shard that needs another replica most: the one with the fewest healthy
+    /// members, and then the fewest in the new node's zone and on its host. Returns `None` if a slot is
+    /// unassigned, because the operator then needs a primary to assign it to.
+    fn member_of_weakest_shard(&self, node: &JoiningNode, details: &NodeDetails) -> Option<NodeId> {
+        if self.slot_owners.contains(&None) {
+            return None;
+        }
+        let strength = |shard: &&Shard| {
+            let members = || shard.members.values().filter_map(|node_id| self.nodes.get(node_id));
+            let count = |is_counted: &dyn Fn(&ClusterNode) -> bool| {
+                members().filter(|member| !member.failed && is_counted(member)).count()
+            };
+            let in_zone = count(&|member| member.zone == details.zone);
+            (count(&|_| true), in_zone, count(&|member| member.address.host == node.address.host))
+        };
+        let with_slots = self.shards.iter().filter(|(id, _)| self.has_slots(**id)).map(|(_, shard)| shard);
+        with_slots.min_by_key(strength)?.members.values().next().cloned()
+    }
+}

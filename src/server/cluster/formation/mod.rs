@@ -1,0 +1,236 @@
+//! The server's side of declarative bootstrap (`cluster-seeds`). The decisions are made in
+//! [`aikv_cluster::formation`].
+//!
+//! An empty node has a [`ClusterState`](super::state::ClusterState) but no Raft thread, and serves no data.
+//!
+//! - This file schedules the rounds of probes and acts on their results.
+//! - `startup`: opens the node directory, and starts the first Raft members.
+//! - `responder`: answers probes, and rejects commands while the node waits.
+
+mod responder;
+mod startup;
+
+pub(crate) use responder::check_membership;
+
+use super::NodeBootstrap;
+use crate::server::Server;
+use crate::server::environment::{NetOp, SeedRound, loopback_alias};
+use aikv_cluster::formation::{
+    Decision, EmptyNode, ProbeRequest, Round, SeedReply, WaitReason, plan_file, provisional_members,
+};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+use std::net::SocketAddr;
+
+/// Interval between the rounds of a waiting node for [`PROGRESS_WINDOW_MS`] after its situation has changed.
+const FAST_INTERVAL_MS: u64 = 50;
+const PROGRESS_WINDOW_MS: u64 = 3_000;
+/// Interval between the rounds of a waiting node otherwise.
+const WAITING_INTERVAL_MS: u64 = 400;
+/// Interval between the rounds of a member while another node is silent. The interval grows with the number
+/// of addresses, because every member probes all of them.
+const SEARCH_INTERVAL_MS: u64 = 500;
+const SEARCH_INTERVAL_PER_ADDRESS_MS: u64 = 100;
+/// Interval between the rounds of a member otherwise. They only detect mistakes in the seeds.
+const IDLE_INTERVAL_MS: u64 = 60_000;
+/// Minimum interval between two log lines that differ, and between two that are equal.
+const LOG_CHANGE_INTERVAL_MS: u64 = 1_000;
+const LOG_REPEAT_INTERVAL_MS: u64 = 60_000;
+
+/// The state of declarative bootstrap. It stays at its default without `cluster-seeds`.
+#[derive(Default)]
+pub(crate) struct Formation {
+    /// `Some` until this node has Raft members.
+    empty: Option<Box<EmptyState>>,
+    /// `Some` until this node belongs to a cluster.
+    waiting: Option<Waiting>,
+    /// Rounds never overlap. Each decision thus rests on replies that are newer than the previous decision.
+    is_probing: bool,
+    /// `None` before the first round.
+    last_round: Option<FinishedRound>,
+    last_log: Option<LoggedLine>,
+}
+
+struct EmptyState {
+    node: EmptyNode,
+    /// The node's identity and directory, without members.
+    bootstrap: NodeBootstrap,
+    /// The node directory has a copy of the RDB file, for the cluster's first snapshot.
+    has_data: bool,
+}
+
+struct Waiting {
+    reason: WaitReason,
+    since: MonoMs,
+}
+
+#[derive(Clone, Copy)]
+struct FinishedRound {
+    time: MonoMs,
+    addresses: usize,
+}
+
+struct LoggedLine {
+    text: String,
+    time: MonoMs,
+}
+
+impl Formation {
+    /// Returns true if `text` may be logged now, and records that it was.
+    fn should_log(&mut self, text: &str, now: MonoMs) -> bool {
+        let is_due = self.last_log.as_ref().is_none_or(|last| {
+            let interval_ms = if last.text == text { LOG_REPEAT_INTERVAL_MS } else { LOG_CHANGE_INTERVAL_MS };
+            now.ms_since(last.time) >= interval_ms
+        });
+        if is_due {
+            self.last_log = Some(LoggedLine { text: text.to_owned(), time: now });
+        }
+        is_due
+    }
+}
+
+impl Server {
+    /// Returns true if this node is to found or join a cluster, and has not done so yet.
+    pub(crate) fn is_waiting_for_cluster(&self) -> bool {
+        self.formation.waiting.is_some()
+    }
+
+    /// Returns what this node is waiting for, or `None` if it belongs to a cluster or is not a node.
+    pub(crate) fn wait_reason(&self) -> Option<&WaitReason> {
+        self.formation.waiting.as_ref().map(|waiting| &waiting.reason)
+    }
+
+    /// Starts a round if one is due, and logs what this node is waiting for.
+    pub(crate) fn formation_cron(&mut self) {
+        let now = self.time.now.mono();
+        if let Some(reason) = self.wait_reason().filter(|reason| **reason != WaitReason::FirstRound) {
+            let level = if reason.is_routine() { log::Level::Info } else { log::Level::Warn };
+            let line = format!("Waiting for {reason}");
+            if self.formation.should_log(&line, now) {
+                log::log!(level, "{line}");
+            }
+        }
+        if self.config.cluster_seeds.is_empty() || self.formation.is_probing {
+            return;
+        }
+        if self
+            .formation
+            .last_round
+            .is_none_or(|last| now.ms_since(last.time) >= self.round_interval_ms(last))
+        {
+            self.start_round();
+        }
+    }
+
+    fn round_interval_ms(&self, last: FinishedRound) -> u64 {
+        let is_recent = |time: MonoMs| self.time.now.mono().ms_since(time) < PROGRESS_WINDOW_MS;
+        match &self.formation.waiting {
+            Some(waiting) if is_recent(waiting.since) => FAST_INTERVAL_MS,
+            Some(_) => WAITING_INTERVAL_MS,
+            None if self.has_silent_node() => {
+                SEARCH_INTERVAL_MS.max(SEARCH_INTERVAL_PER_ADDRESS_MS * last.addresses as u64)
+            }
+            None => IDLE_INTERVAL_MS,
+        }
+    }
+
+    fn has_silent_node(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| {
+            cluster.raft_status.health().running_nodes().len() < cluster.topology().nodes.len()
+        })
+    }
+
+    fn start_round(&mut self) {
+        let uptime_ms = self.time.now.mono().ms_since(self.env.process.started_mono);
+        let empty = self.formation.empty.as_ref();
+        let round = SeedRound {
+            seeds: self.config.cluster_seeds.clone(),
+            default_port: self.config.seed_port(),
+            tls: self.config.tls_cluster,
+            credentials: self.meet_credentials(),
+            request: empty.map_or_else(ProbeRequest::default, |empty| empty.node.request(uptime_ms)),
+        };
+        self.formation.is_probing = true;
+        self.env.request(NetOp::ProbeSeeds(Box::new(round)));
+    }
+
+    /// Handles the result of a [`NetOp::ProbeSeeds`].
+    pub(crate) fn on_seed_replies(&mut self, mut replies: Vec<SeedReply>) {
+        for response in replies.iter_mut().filter_map(|reply| reply.result.as_mut().ok()) {
+            let bound = self.env.process.addresses.iter().map(SocketAddr::ip);
+            if let Some(alias) = response.prober_host.parse().ok().and_then(|ip| loopback_alias(bound, ip)) {
+                response.prober_host = alias.to_string();
+            }
+        }
+        let round = Round::new(replies);
+        self.formation.is_probing = false;
+        self.formation.last_round =
+            Some(FinishedRound { time: self.time.now.mono(), addresses: round.size() });
+        if let Err(error) = self.decide(&round) {
+            let dir = self.config.dir.display();
+            return self.exit_with_error(format!("Cannot write to the node directory in {dir}: {error}"));
+        }
+        if self.formation.empty.is_none() {
+            self.find_members(&round);
+        }
+    }
+
+    /// Lets an empty node take its next step.
+    fn decide(&mut self, round: &Round) -> std::io::Result<()> {
+        let (Some(profile), settings) = (self.node_profile(), self.formation_settings()) else {
+            return Ok(());
+        };
+        let Some(empty) = &mut self.formation.empty else { return Ok(()) };
+        match empty.node.on_round(&profile, &settings, round) {
+            Decision::Wait(reason) => self.set_wait_reason(Some(reason)),
+            Decision::Accept => {
+                // The process exits after a failure, and reports no plan until then.
+                let stored = plan_file::store(&empty.bootstrap.dir, empty.node.accepted_plans());
+                stored.inspect_err(|_| empty.node = EmptyNode::new(Vec::new(), 0))?;
+                self.set_wait_reason(Some(WaitReason::Acceptance));
+                self.start_round();
+            }
+            Decision::Found(plan) => {
+                let members = plan.members(&profile.node_id, empty.bootstrap.initial_snapshot_data());
+                log::info!("Founding cluster {:016x} with {} nodes", plan.cluster_id(), plan.founder_count());
+                self.start_first_members(members)?;
+            }
+            Decision::Join(cluster_id) => {
+                log::info!("Admitted to cluster {cluster_id:016x}");
+                self.start_first_members(provisional_members(&profile, &settings, cluster_id))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Connects to the silent nodes that a round has found, because they may have moved.
+    fn find_members(&mut self, round: &Round) {
+        let Some(cluster) = &self.cluster else { return };
+        let cluster_id = cluster.topology().cluster_id();
+        let running = cluster.raft_status.health().running_nodes();
+        for contact in round.contacts(cluster_id) {
+            if contact.node_id != *cluster.my_id() && !running.contains(&contact.node_id) {
+                self.env.request(NetOp::ConnectToNode(contact));
+            }
+        }
+        if let Some(warning) = round.warning_for_member(cluster_id)
+            && self.formation.should_log(&warning, self.time.now.mono())
+        {
+            log::warn!("Ignoring some of cluster-seeds: {warning}");
+        }
+    }
+
+    /// Makes a node with Raft members wait for as long as its topology is provisional.
+    pub(super) fn update_waiting_for_topology(&mut self) {
+        let Some(topology) = self.cluster.as_ref().map(|cluster| cluster.topology()) else { return };
+        let reason = topology.is_provisional().then(|| WaitReason::FirstContact(topology.cluster_id()));
+        self.set_wait_reason(reason);
+    }
+
+    fn set_wait_reason(&mut self, reason: Option<WaitReason>) {
+        if self.wait_reason() != reason.as_ref() {
+            self.formation.waiting = reason.map(|reason| Waiting { reason, since: self.time.now.mono() });
+            self.refresh_derived_state();
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Answers the probes of other nodes, and the commands of clients that arrive before the cluster exists.
+
+use crate::client::Client;
+use crate::command::error::CmdError;
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::config::ClusterMode;
+use crate::resp::Args;
+use crate::server::Server;
+use crate::server::exec::admission::Rejection;
+use aikv_cluster::formation::{JoinAnswer, Membership, NodeProfile, ProbeRequest, ProbeResponse, Settings};
+use aikv_cluster::meet::MeetError;
+use aikv_cluster::node_file::NodeIdentity;
+use aikv_cluster::topology::TopologyMode;
+use aikv_cluster::topology::merge::NodeSecret;
+use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_sys::process;
+use std::sync::atomic::Ordering;
+
+/// The admission check of a waiting node. Only the commands that need no dataset pass, as during a load.
+pub(crate) fn check_membership(
+    server: &mut Server,
+    _: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let needs_no_cluster = command.spec.flags.any(Flags::LOADING | Flags::HEALTH_CHECK | Flags::NO_AUTH);
+    // A reset is the way out of a provisional topology whose cluster is gone.
+    let is_reset = command.spec.name == "cluster|reset" && server.formation.empty.is_none();
+    match server.wait_reason() {
+        Some(reason) if !needs_no_cluster && !is_reset => {
+            Err(Rejection::Error(CmdError::text(format!("CLUSTERDOWN This node is waiting for {reason}"))))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Server {
+    pub(super) fn formation_settings(&self) -> Settings {
+        let config = &self.config;
+        let (mode, databases) = match config.cluster_mode {
+            ClusterMode::Sharded => (TopologyMode::Sharded, 1),
+            ClusterMode::Single => (TopologyMode::Single, config.databases),
+        };
+        let (initial_nodes, shards) = (config.cluster_initial_nodes, config.cluster_shards);
+        Settings { mode, databases, initial_nodes, shards, protocol_version: PROTOCOL_VERSION }
+    }
+
+    /// Describes an empty node. Its secret has a fixed incarnation, because it must compare equal after a
+    /// restart.
+    pub(super) fn profile_of(&self, identity: &NodeIdentity, has_data: bool) -> NodeProfile {
+        let announced = &self.config.cluster_announce_hostname;
+        NodeProfile {
+            node_id: identity.node_id.clone(),
+            address: self.my_address(),
+            machine: if announced.is_empty() { process::hostname() } else { announced.clone() },
+            zone: self.zone().to_owned(),
+            secret: NodeSecret { value: identity.cluster_secret.clone(), incarnation: 1 },
+            has_data,
+        }
+    }
+
+    /// Describes this node. Returns `None` for a standalone server or a forgotten node.
+    pub(super) fn node_profile(&self) -> Option<NodeProfile> {
+        if let Some(empty) = &self.formation.empty {
+            return Some(self.profile_of(&empty.bootstrap.identity, empty.has_data));
+        }
+        let cluster = self.cluster.as_ref()?;
+        let myself = cluster.topology().nodes.get(cluster.my_id())?;
+        Some(NodeProfile {
+            node_id: cluster.my_id().clone(),
+            address: self.my_address(),
+            machine: myself.machine.clone(),
+            zone: myself.zone.clone(),
+            secret: myself.secret.clone(),
+            has_data: false,
+        })
+    }
+
+    /// Handles the probe of an authenticated node at `prober_host`.
+    pub(in crate::server::cluster) fn handle_probe(
+        &mut self,
+        request: &ProbeRequest,
+        prober_host: &str,
+    ) -> Result<ProbeResponse, MeetError> {
+        let (profile, settings) = (self.node_profile(), self.formation_settings());
+        let Some(cluster) = &mut self.cluster else {
+            return Err(MeetError::Rejected("that server is standalone; give it cluster-seeds".to_owned()));
+        };
+        let is_forgotten = cluster.raft_status.is_forgotten.load(Ordering::Relaxed);
+        let profile = profile.filter(|_| !is_forgotten).ok_or_else(|| {
+            MeetError::Rejected("that node was removed from its cluster; run CLUSTER RESET on it".to_owned())
+        })?;
+        let JoinAnswer { state, proposal } = match &self.formation.empty {
+            Some(empty) => JoinAnswer { state: empty.node.state(), proposal: None },
+            None => Membership {
+                node_id: cluster.my_id(),
+                topology: cluster.topology(),
+                has_leader: cluster.has_current_topology(),
+                running_nodes: &cluster.raft_status.health().running_nodes(),
+            }
+            .answer(request),
+        };
+        proposal.into_iter().for_each(|change| cluster.propose(change));
+        Ok(ProbeResponse { profile, settings, state, prober_host: prober_host.to_owned() })
+    }
+}

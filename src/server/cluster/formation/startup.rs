@@ -1,0 +1,125 @@
+//! Starts a node that has `cluster-seeds`: as a member if its directory has Raft members, and otherwise as an
+//! empty node, which starts its first members later.
+
+use super::EmptyState;
+use crate::config::ClusterMode;
+use crate::rdb::check::{RdbCheckResult, check};
+use crate::server::Server;
+use crate::server::cluster::NodeBootstrap;
+use crate::server::cluster::bootstrap::random_hex;
+use crate::server::cluster::state::ClusterState;
+use crate::value::EncodingLimits;
+use aikv_cluster::formation::{EmptyNode, Plan, WaitReason, plan_file};
+use aikv_cluster::ids::MemberId;
+use aikv_cluster::multi_raft::RecoveredMember;
+use aikv_cluster::node_file::{self, DiskIntegrity};
+use aikv_cluster::wal;
+use aikv_sys::util::rng::Rng;
+use aikv_sys::{file, log};
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+impl Server {
+    /// Starts this server as a node with `cluster-seeds`.
+    ///
+    /// # Errors
+    /// Fails if the node directory is unusable, or the data directory has data that the node cannot load.
+    pub(crate) fn start_with_seeds(&mut self) -> Result<(), String> {
+        let dir = node_file::lock_node_dir(self.identifying_port(), true);
+        let dir = dir.map_err(|error| format!("{}: {error}", self.config.dir.display()))?;
+        self.prepare_for_cluster_mode(&dir);
+        self.open_node_with_seeds(dir)
+    }
+
+    /// Starts the node in `dir`, at startup or after `CLUSTER RESET`.
+    pub(in crate::server::cluster) fn open_node_with_seeds(&mut self, dir: PathBuf) -> Result<(), String> {
+        let path = self.config.dir.join(&dir);
+        let describe = |error: io::Error| format!("{}: {error}", path.display());
+        let (mut bootstrap, integrity) = self.load_node_dir(dir).map_err(describe)?;
+        if !bootstrap.recovered.is_empty() {
+            plan_file::remove(&bootstrap.dir).map_err(describe)?;
+            self.check_files_of_standalone_server()?;
+            self.start_cluster_node(bootstrap);
+            return Ok(());
+        }
+        let has_data = self.copy_initial_data(&bootstrap)?;
+        let accepted = resume_or_renew_identity(&mut bootstrap, integrity).map_err(describe)?;
+        let (identity, settings) = (&bootstrap.identity, self.formation_settings());
+        log::info!("Starting as an empty cluster node with node ID {}", identity.node_id);
+        let topology = self.profile_of(identity, has_data).lone_topology(&settings);
+        let rng = Rng::from_seed(bootstrap.seed);
+        let cluster = ClusterState::new(identity, MemberId::default(), topology, bootstrap.dir.clone(), rng);
+        self.cluster = Some(Box::new(cluster));
+        self.lifecycle.set_replica(true);
+        let node = EmptyNode::new(accepted, bootstrap.seed);
+        self.formation.empty = Some(Box::new(EmptyState { node, bootstrap, has_data }));
+        self.set_wait_reason(Some(WaitReason::FirstRound));
+        self.refresh_derived_state();
+        Ok(())
+    }
+
+    /// Copies the RDB file into the node directory and verifies the copy, so that no cluster is founded on a
+    /// file that cannot be loaded. The original stays. Returns false if there is no data.
+    fn copy_initial_data(&self, bootstrap: &NodeBootstrap) -> Result<bool, String> {
+        let (files, source) = (self.standalone_data_files(), Path::new(&self.config.dbfilename));
+        if files.is_empty() {
+            return Ok(false);
+        }
+        if self.config.cluster_mode != ClusterMode::Single {
+            return Err(self.unloadable_files_error(&files));
+        }
+        let dir = self.config.dir.display();
+        if let Some(aof) = files.iter().find(|path| *path != source) {
+            return Err(format!(
+                "data_dir {dir} contains the AOF {}, but a cluster can start only from an RDB file. Start the \
+                 server standalone, run SAVE, stop it and move the AOF away",
+                aof.display()
+            ));
+        }
+        let (target, name) = (bootstrap.initial_snapshot_path(), &self.config.dbfilename);
+        let (limits, now_ms) = (EncodingLimits::from_config(&self.config), self.time.clock.wall_ms());
+        let copy_and_check = || {
+            file::replace_atomically(&target, |mut copy| {
+                io::copy(&mut File::open(source)?, &mut copy).map(drop)
+            })?;
+            if check(File::open(&target)?, name, limits, now_ms, &mut io::sink())? == RdbCheckResult::Corrupt
+            {
+                return Err(io::Error::other("the file is corrupt; aikv --check-rdb shows the details"));
+            }
+            wal::read_rdb_file(&target, |_| Ok(()))
+        };
+        copy_and_check().map_err(|error| format!("Cannot found a cluster from {name} in {dir}: {error}"))?;
+        log::info!("{name} in {dir} will be the initial data of the new cluster");
+        Ok(true)
+    }
+
+    /// Ends the empty stage. The members are durable before they run, so that a restart never repeats this
+    /// step with a member that has already voted.
+    pub(super) fn start_first_members(&mut self, members: Vec<RecoveredMember>) -> io::Result<()> {
+        if let Some(EmptyState { bootstrap, .. }) = self.formation.empty.as_deref() {
+            wal::create_members(&bootstrap.dir, &members)?;
+            plan_file::remove(&bootstrap.dir)?;
+        }
+        if let Some(empty) = self.formation.empty.take() {
+            self.start_cluster_node(NodeBootstrap { recovered: members, ..empty.bootstrap });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the plans that an empty node accepted before a restart. The node gets a new ID unless its plan
+/// file proves that the old one has never had Raft members. A copy of the file proves nothing.
+fn resume_or_renew_identity(
+    bootstrap: &mut NodeBootstrap,
+    integrity: DiskIntegrity,
+) -> io::Result<Vec<Plan>> {
+    let NodeBootstrap { identity, dir, .. } = bootstrap;
+    if let Some(plans) = plan_file::load(dir)?.filter(|_| integrity != DiskIntegrity::Copied) {
+        return identity.write(dir).map(|()| plans);
+    }
+    plan_file::remove(dir)?;
+    (identity.node_id, identity.cluster_secret) = (random_hex(20).into(), random_hex(32));
+    identity.write(dir)?;
+    plan_file::store(dir, &[]).map(|()| Vec::new())
+}

@@ -1,0 +1,339 @@
+//! Declarative bootstrap with real processes: founding in both modes, lost disks, changed addresses, initial
+//! data, and the message for each mistake.
+
+use super::harness::{call, text};
+use crate::common::port::free_port;
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, http_get, wait_until};
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+const SINGLE: &[&str] = &["--cluster-mode", "single", "--cluster-initial-nodes", "3"];
+
+/// Nodes that all have the same seeds and secret file.
+struct Fleet {
+    nodes: Vec<Option<ServerProcess>>,
+    root: tempfile::TempDir,
+    ports: Vec<u16>,
+    options: Vec<String>,
+}
+
+impl Fleet {
+    /// Prepares `size` nodes without starting them.
+    fn new(size: usize, options: &[&str]) -> Fleet {
+        let root = tempfile::tempdir().expect("create a temporary directory");
+        fs::write(root.path().join("secret"), "a secret for the tests\n").expect("write the secret");
+        Fleet {
+            nodes: (0..size).map(|_| None).collect(),
+            root,
+            ports: (0..size).map(|_| free_port()).collect(),
+            options: options.iter().map(|option| (*option).to_owned()).collect(),
+        }
+    }
+
+    fn dir(&self, index: usize) -> PathBuf {
+        let dir = self.root.path().join(index.to_string());
+        fs::create_dir_all(&dir).expect("create the data directory");
+        dir
+    }
+
+    /// Starts or restarts a node, each time on another cluster port. `overrides` come last, so they win.
+    fn start(&mut self, index: usize, overrides: &[&str]) {
+        self.nodes[index] = None;
+        let seeds: Vec<String> = self.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let (seeds, port, cluster_port) =
+            (seeds.join(" "), self.ports[index].to_string(), free_port().to_string());
+        let mut args = vec!["--bind", "127.0.0.1", "--port", &port, "--cluster-port", &cluster_port];
+        args.extend(["--cluster-seeds", &seeds, "--cluster-secret-file", "../secret"]);
+        args.extend(self.options.iter().map(String::as_str).chain(overrides.iter().copied()));
+        self.nodes[index] = Some(ServerProcess::start(AIKV, &self.dir(index), &args, Readiness::Logged));
+    }
+
+    fn form(&mut self, count: usize) {
+        (0..count).for_each(|index| self.start(index, &[]));
+        self.wait_until_formed(count);
+    }
+
+    /// Starts the last of three nodes.
+    fn form_again(&mut self, index: usize) {
+        self.start(index, &[]);
+        self.wait_until_formed(3);
+    }
+
+    fn wipe(&mut self, index: usize) {
+        self.nodes[index] = None;
+        fs::remove_dir_all(self.dir(index)).expect("remove the data directory");
+    }
+
+    fn node(&self, index: usize) -> &ServerProcess {
+        self.nodes[index].as_ref().expect("the node is running")
+    }
+
+    fn connect(&self, index: usize) -> Client {
+        let mut client = self.node(index).connect();
+        if self.options.iter().any(|option| option == "--requirepass") {
+            client.line("AUTH password");
+        }
+        client
+    }
+
+    fn text(&self, index: usize, line: &str) -> String {
+        text(self.connect(index).line(line))
+    }
+
+    fn cluster_info(&self, index: usize, field: &str) -> Option<String> {
+        let info = self.text(index, "CLUSTER INFO");
+        info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).map(str::to_owned)
+    }
+
+    /// Waits until the first `count` nodes list exactly each other, and every member of every group votes or
+    /// learns as planned.
+    fn wait_until_formed(&self, count: usize) {
+        let ids: Vec<String> = (0..count).map(|index| self.text(index, "CLUSTER MYID")).collect();
+        let is_formed = |index: usize| {
+            let nodes = self.text(index, "CLUSTER NODES");
+            let lists = |(id, port): (&String, &u16)| nodes.contains(&format!("{id} 127.0.0.1:{port}@"));
+            let raft = self.text(index, "CLUSTER RAFT");
+            self.cluster_info(index, "cluster_state").as_deref() == Some("ok")
+                && nodes.lines().count() == count
+                && ids.iter().zip(&self.ports).all(lists)
+                && !raft.contains("failures_tolerated=0")
+                && !raft.contains("unreachable")
+        };
+        wait_until("the cluster to form", || (0..count).all(is_formed));
+    }
+
+    /// Waits until CLUSTER INFO and the log say that the node waits for something that contains `reason`.
+    #[track_caller]
+    fn wait_for_reason(&self, index: usize, reason: &str) {
+        wait_until(reason, || {
+            let is_logged = |line: &str| line.contains("Waiting for") && line.contains(reason);
+            self.cluster_info(index, "cluster_waiting_for").is_some_and(|shown| shown.contains(reason))
+                && self.node(index).log().lines().any(is_logged)
+        });
+    }
+
+    /// Sends a command to the primary of its key.
+    fn call(&self, line: &str) -> Reply {
+        let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        let ports: Vec<u16> = self.nodes.iter().flatten().map(|node| node.port).collect();
+        let mut reply = None;
+        wait_until(line, || {
+            reply = call(&ports, &mut ports[0].clone(), &args);
+            !matches!(reply, None | Some(Reply::Error(_)))
+        });
+        reply.expect("a reply")
+    }
+
+    /// Gives a stopped node an RDB file with one key.
+    fn write_rdb_file(&self, index: usize, key: &str) {
+        let mut server = ServerProcess::aikv(&self.dir(index), &[]);
+        server.connect().line(&format!("SET {key} saved"));
+        server.shut_down(b"SAVE");
+    }
+
+    /// Runs AiKv in the directory of node 0, and returns its error output.
+    fn startup_error(&self, args: &[&str]) -> String {
+        let mut command = Command::new(AIKV);
+        command.args(["--port", &self.ports[0].to_string()]).args(args).current_dir(self.dir(0));
+        let output = command.output().expect("run AiKv");
+        assert!(!output.status.success());
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    }
+}
+
+#[test]
+fn single_mode_cluster_survives_a_wiped_disk_and_new_addresses() {
+    let mut fleet = Fleet::new(3, SINGLE);
+    fleet.form(3);
+    let (cluster_id, lost_id) = (fleet.cluster_info(0, "cluster_id"), fleet.text(0, "CLUSTER MYID"));
+    assert_eq!(fleet.cluster_info(0, "cluster_size").as_deref(), Some("1"));
+    fleet.call("SET key value");
+
+    fleet.wipe(0);
+    fleet.form_again(0);
+    assert!(!fleet.text(1, "CLUSTER NODES").contains(&lost_id));
+    wait_until("the new node to have the data", || fleet.connect(0).info("db0").starts_with("keys=1"));
+
+    fleet.nodes.fill_with(|| None);
+    fleet.ports.fill_with(free_port);
+    fleet.form(3);
+    assert_eq!(fleet.call("GET key"), Reply::Text("value".into()));
+    assert!(
+        cluster_id.is_some() && (0..3).all(|index| fleet.cluster_info(index, "cluster_id") == cluster_id)
+    );
+
+    // The survivor must not help two empty nodes found a second cluster.
+    for index in [1, 2] {
+        fleet.wipe(index);
+    }
+    (0..3).for_each(|index| fleet.start(index, &[]));
+    fleet.wait_for_reason(1, "a majority of cluster");
+    fleet.connect(0).line("CLUSTER FAILOVER TAKEOVER");
+    fleet.wait_until_formed(3);
+    assert_eq!(fleet.call("GET key"), Reply::Text("value".into()));
+}
+
+#[test]
+fn sharded_cluster_forms_across_zones_with_a_password_and_admits_a_replica() {
+    let options = ["--cluster-initial-nodes", "4", "--cluster-shards", "2", "--requirepass", "password"];
+    let mut fleet = Fleet::new(5, &options);
+    for (index, zone) in ["a", "b", "b", "a"].into_iter().enumerate() {
+        fleet.start(index, &["--cluster-zone", zone]);
+    }
+    fleet.wait_until_formed(4);
+    let shard = |index: usize| fleet.text(index, "CLUSTER MYSHARDID");
+    assert!(shard(0) != shard(3) && shard(1) != shard(2), "each shard has one node in each zone");
+    assert_eq!(fleet.cluster_info(0, "cluster_slots_assigned").as_deref(), Some("16384"));
+
+    fleet.start(4, &["--cluster-initial-nodes", "0"]);
+    fleet.wait_until_formed(5);
+    assert_eq!(fleet.cluster_info(4, "cluster_size").as_deref(), Some("2"));
+
+    let old_id = fleet.text(4, "CLUSTER MYID");
+    wait_until("the reset", || fleet.connect(4).line("CLUSTER RESET") == Reply::Text("OK".into()));
+    assert_ne!(fleet.text(4, "CLUSTER MYID"), old_id);
+    fleet.wait_until_formed(5);
+}
+
+#[test]
+fn nodes_probe_each_other_with_tls_and_without_a_default_user() {
+    let (certificates, _) = crate::tls::certificate_dir();
+    let file = |name: &str| certificates.path().join(name).display().to_string();
+    let (cert, key, ca) = (file("server.crt"), file("server.key"), file("ca.crt"));
+    let tls_ports = [free_port(), free_port()];
+    let seeds = format!("localhost:{},localhost:{}", tls_ports[0], tls_ports[1]);
+    let mut fleet = Fleet::new(2, &["--cluster-initial-nodes", "2", "--cluster-seeds", &seeds]);
+    for (index, port) in tls_ports.iter().enumerate() {
+        let tls = ["--tls-cluster", "yes", "--tls-cert-file", &cert, "--tls-key-file", &key];
+        let rest = ["--tls-ca-cert-file", &ca, "--tls-port", &port.to_string(), "--user", "default", "off"];
+        fleet.start(index, &[&tls[..], &rest].concat());
+    }
+    wait_until("the cluster", || (0..2).all(|index| fleet.node(index).log().contains("state changed: ok")));
+}
+
+#[test]
+fn waiting_node_serves_no_data_and_names_each_obstacle() {
+    let mut fleet = Fleet::new(3, SINGLE);
+    let metrics_port = free_port();
+    fleet.start(0, &["--metrics-port", &metrics_port.to_string()]);
+    let missing = "3 empty nodes to found a cluster, but the seeds show 1 (127.0.0.1:";
+    fleet.wait_for_reason(0, missing);
+    for path in ["/health", "/readyz"] {
+        wait_until(path, || http_get(metrics_port, path).contains(missing));
+        assert!(http_get(metrics_port, path).starts_with("HTTP/1.1 503"));
+    }
+    for line in
+        ["GET key", "FLUSHALL", "SAVE", "CLUSTER ADDSLOTS 1", "CLUSTER MEET 127.0.0.1 1", "CLUSTER RESET"]
+    {
+        let reply = fleet.connect(0).line(line);
+        assert!(
+            matches!(&reply, Reply::Error(error) if error.starts_with("CLUSTERDOWN")),
+            "{line}: {reply:?}"
+        );
+    }
+
+    fs::write(fleet.root.path().join("other"), "another secret for the tests").unwrap();
+    fleet.start(1, &["--cluster-secret-file", "../other"]);
+    fleet.wait_for_reason(0, &format!("the secret differs on 127.0.0.1:{}", fleet.ports[1]));
+    wait_until("the rejection", || fleet.node(0).log().contains("Rejected a cluster node at 127.0.0.1"));
+    let node_id = fleet.text(1, "CLUSTER MYID");
+
+    fleet.start(1, &["--cluster-initial-nodes", "5"]);
+    fleet.wait_for_reason(
+        0,
+        &format!("cluster-initial-nodes is 3 here and 5 on 127.0.0.1:{}", fleet.ports[1]),
+    );
+    fleet.start(2, &["--cluster-initial-nodes", "0"]);
+    fleet.wait_for_reason(2, "To found a new cluster, set cluster-initial-nodes");
+    assert_eq!(fleet.text(1, "CLUSTER MYID"), node_id, "an empty node keeps its ID");
+}
+
+#[test]
+fn extra_node_prevents_founding_and_two_clusters_are_refused() {
+    let mut fleet = Fleet::new(3, &["--cluster-initial-nodes", "1"]);
+    let seeds: Vec<String> = fleet.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    // Node 0 stays empty, because its own seed does not respond.
+    fleet.start(0, &["--cluster-seeds", "127.0.0.1:1"]);
+    fleet.start(1, &[]);
+    fleet.wait_for_reason(1, "exactly 1 empty nodes to found a cluster, but the seeds show 2");
+    fleet.start(1, &["--cluster-seeds", &seeds[0]]);
+    fleet.wait_for_reason(1, "cluster-seeds does not include this node");
+
+    [0, 1].into_iter().for_each(|index| fleet.start(index, &["--cluster-seeds", &seeds[index]]));
+    wait_until("two clusters", || (0..2).all(|index| fleet.cluster_info(index, "cluster_id").is_some()));
+    fleet.start(2, &[]);
+    fleet.wait_for_reason(2, "the seeds to show only one cluster");
+    fleet.start(0, &[]);
+    wait_until("the warning", || fleet.node(0).log().contains("never merged automatically"));
+    assert_eq!(fleet.cluster_info(0, "cluster_known_nodes").as_deref(), Some("1"));
+
+    fleet.start(2, &["--cluster-seeds", &seeds[0], "--cluster-mode", "single"]);
+    fleet.wait_for_reason(2, "cluster-mode is single here and sharded on");
+}
+
+#[test]
+fn rdb_file_of_one_founder_becomes_the_initial_data() {
+    let mut fleet = Fleet::new(3, SINGLE);
+    fleet.write_rdb_file(1, "first");
+    fleet.write_rdb_file(2, "second");
+    let (kept, moved) = (fleet.dir(1).join("dump.rdb"), fleet.root.path().join("moved.rdb"));
+    let original = fs::read(&kept).unwrap();
+    (0..3).for_each(|index| fleet.start(index, &[]));
+    fleet.wait_for_reason(0, "at most one founder with data");
+    fleet.nodes[1].as_mut().unwrap().shut_down(b"SAVE");
+    assert_eq!(fs::read(&kept).unwrap(), original, "an empty node must not save");
+
+    fs::rename(fleet.dir(2).join("dump.rdb"), &moved).unwrap();
+    fleet.start(2, &[]);
+    fleet.form_again(1);
+    wait_until("every node to have the data", || {
+        (0..3).all(|index| fleet.connect(index).info("db0").starts_with("keys=1"))
+    });
+    assert_eq!(fs::read(&kept).unwrap(), original);
+
+    fleet.wipe(1);
+    fs::copy(&moved, fleet.dir(1).join("dump.rdb")).unwrap();
+    fleet.start(1, &[]);
+    fleet.wait_for_reason(1, "the RDB file to be moved out of the data directory");
+    assert_eq!(fleet.call("GET first"), Reply::Text("saved".into()));
+}
+
+#[test]
+fn invalid_options_and_unusable_data_files_are_startup_errors() {
+    let fleet = Fleet::new(1, &[]);
+    fs::write(fleet.dir(0).join("empty"), "\n").unwrap();
+    let valid = "cluster-seeds a:1 [::1]:2 ::1,b\ncluster-secret-file ../secret\n";
+    for (config, error) in [
+        ("cluster-seeds a:1".to_owned(), "requires cluster-secret-file"),
+        ("cluster-initial-nodes 3".to_owned(), "requires cluster-seeds"),
+        (format!("{valid}cluster-seeds a:70000"), "'a:70000' is not host, host:port"),
+        (format!("{valid}cluster-seeds 7001"), "'7001' is not host, host:port"),
+        (format!("{valid}cluster-secret-file missing"), "missing: No such file or directory"),
+        (format!("{valid}cluster-secret-file empty"), "the file is empty"),
+        (
+            format!("{valid}cluster-initial-nodes 2\ncluster-shards 3"),
+            "must not exceed cluster-initial-nodes",
+        ),
+        (format!("{valid}cluster-mode single\ncluster-shards 2"), "must be 1 with cluster-mode single"),
+        (format!("{valid}replicaof a 1"), "not allowed in cluster mode"),
+    ] {
+        fs::write(fleet.dir(0).join("test.conf"), &config).unwrap();
+        let output = fleet.startup_error(&["--check-config", "test.conf"]);
+        assert!(output.contains(error), "{config}: {output}");
+    }
+
+    fleet.write_rdb_file(0, "key");
+    let sharded = ["--cluster-seeds", "127.0.0.1", "--cluster-secret-file", "../secret"];
+    let single = [&sharded, SINGLE].concat();
+    // The second start finds the node directory of the first.
+    (0..2)
+        .for_each(|_| assert!(fleet.startup_error(&sharded).contains("which a cluster node does not load")));
+    let (path, mut rdb) = (fleet.dir(0).join("dump.rdb"), fs::read(fleet.dir(0).join("dump.rdb")).unwrap());
+    fs::write(fleet.dir(0).join("appendonly.aof"), "*1\r\n$4\r\nPING\r\n").unwrap();
+    assert!(fleet.startup_error(&single).contains("can start only from an RDB file"));
+    fs::remove_file(fleet.dir(0).join("appendonly.aof")).unwrap();
+    *rdb.last_mut().unwrap() ^= 1;
+    fs::write(path, rdb).unwrap();
+    assert!(fleet.startup_error(&single).contains("the file is corrupt"));
+}
