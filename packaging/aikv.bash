@@ -58,6 +58,8 @@ _aikv() {
         --repl-diskless-load) words='disabled on-empty-db swapdb flushdb flush-before-load' ;;
         --propagation-error-behavior) words='ignore panic panic-on-replicas' ;;
         --cluster-enabled) words='yes no' ;;
+        --cluster-mode) words='sharded single' ;;
+        --cluster-ignore-replicated-acl) words='yes no' ;;
         --cluster-preferred-endpoint-type) words='ip hostname unknown-endpoint' ;;
         --cluster-write-acks) words='quorum local' ;;
         --cluster-require-full-coverage) words='yes no' ;;
@@ -253,6 +255,10 @@ _aikv() {
             --min-replicas-max-lag
             --propagation-error-behavior
             --cluster-enabled
+            --cluster-mode
+            --service-port
+            --service-tls-port
+            --cluster-ignore-replicated-acl
             --cluster-node-timeout
             --cluster-port
             --cluster-announce-ip

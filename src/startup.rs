@@ -263,10 +263,10 @@ fn remove_interrupted_rewrites(config: &Config) {
 
 /// Raises the open file limit to fit `maxclients`, or lowers `maxclients` if that fails.
 fn adjust_open_files_limit(config: &mut Config) {
-    let wanted = u64::from(config.maxclients) + RESERVED_FILES;
+    let wanted = u64::from(config.maxclients) * config.files_per_client() + RESERVED_FILES;
     let limit = process::raise_open_files(wanted);
     if limit < wanted {
-        let possible = limit.saturating_sub(RESERVED_FILES).max(1) as u32;
+        let possible = (limit.saturating_sub(RESERVED_FILES) / config.files_per_client()).max(1) as u32;
         log::warn!(
             "maxclients lowered from {} to {possible} because of the open file limit. Raise the limit with \
              'ulimit -n {wanted}' or LimitNOFILE in the unit file.",

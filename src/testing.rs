@@ -36,7 +36,7 @@ pub mod command {
 }
 
 pub mod config {
-    pub use crate::config::{CommandLine, Config, Engine, TlsAuthClients, TlsAuthClientsUser};
+    pub use crate::config::{ClusterMode, CommandLine, Config, Engine, TlsAuthClients, TlsAuthClientsUser};
 
     pub mod completion {
         pub use crate::config::completion::{bash, zsh};

@@ -1,7 +1,8 @@
 //! Fault test with six real servers, each in its own network namespace. Primaries are killed, paused and
 //! partitioned in one or both directions, while slots move between the shards. Clients can always reach every
 //! node, so a write that an isolated primary acknowledged would show up as lost. Requires root, `ip`, `nft`
-//! and `redis-cli`.
+//! and `redis-cli`. A variant has three nodes with `cluster-mode single`, and standalone clients in several
+//! databases behind a round-robin balancer.
 //!
 //! Run with `AIKV_SECONDS=3600 cargo test --release --test partitions -- --ignored --nocapture`. Set
 //! `AIKV_PEER` to the absolute path of another server, or its name on `PATH`, to test that one instead.
@@ -10,8 +11,9 @@
 mod common;
 
 use aikv_sys::util::hash_slot::key_slot;
-use common::{AIKV, Client, Reply, ServerProcess};
+use common::{AIKV, Client, Reply, ServerProcess, wait_until};
 use std::collections::HashSet;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +23,8 @@ use std::time::{Duration, Instant};
 const NODES: usize = 6;
 const WORKERS: usize = 12;
 const PORT: u16 = 7000;
+const SERVICE_NODES: usize = 3;
+const SERVICE_PORT: u16 = 6379;
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Returns the server binary to test instead of AiKv, if any.
@@ -141,8 +145,12 @@ fn start_node(program: &str, dir: &Path, idx: usize) -> ServerProcess {
     start_node_at(program, dir, idx, &host(idx))
 }
 
-/// `ip netns exec` replaces itself with the server, so signals reach the server directly.
 fn start_node_at(program: &str, dir: &Path, idx: usize, host: &str) -> ServerProcess {
+    start_node_with(program, dir, idx, host, &[])
+}
+
+/// `ip netns exec` replaces itself with the server, so signals reach the server directly.
+fn start_node_with(program: &str, dir: &Path, idx: usize, host: &str, args: &[&str]) -> ServerProcess {
     let dir = dir.join(idx.to_string());
     std::fs::create_dir_all(&dir).expect("create directory");
     let mut command = Command::new("ip");
@@ -150,7 +158,7 @@ fn start_node_at(program: &str, dir: &Path, idx: usize, host: &str) -> ServerPro
     command.args(["--port", &PORT.to_string(), "--bind", host, "--appendonly", "yes"]);
     command.args(["--cluster-enabled", "yes", "--protected-mode", "no", "--save", ""]);
     command.args(["--cluster-node-timeout", "2000", "--dir", &dir.display().to_string()]);
-    ServerProcess::spawn(&mut command, &dir, PORT)
+    ServerProcess::spawn(command.args(args), &dir, PORT)
 }
 
 /// The observations of one worker.
@@ -210,16 +218,75 @@ fn call_cluster(client: &mut Option<(usize, Client)>, args: &[&str], stop: &Atom
     None
 }
 
+/// A worker's connection.
+enum WorkerClient {
+    /// A cluster client, and the node that it is connected to.
+    Cluster(Option<(usize, Client)>),
+    /// A standalone client of the balancer on this local port.
+    Standalone(u16, Option<Client>),
+}
+
+impl WorkerClient {
+    fn new(balancer_port: Option<u16>) -> WorkerClient {
+        balancer_port.map_or(WorkerClient::Cluster(None), |port| WorkerClient::Standalone(port, None))
+    }
+
+    /// Sends a request. Returns `None` if the outcome is unknown.
+    fn call(&mut self, args: &[&str], stop: &AtomicBool) -> Option<Reply> {
+        match self {
+            WorkerClient::Cluster(client) => call_cluster(client, args, stop),
+            WorkerClient::Standalone(port, client) => call_standalone(*port, client, args, stop),
+        }
+    }
+}
+
+/// Sends a request through the balancer. The last digit of the key selects the database.
+fn call_standalone(
+    port: u16,
+    client: &mut Option<Client>,
+    args: &[&str],
+    stop: &AtomicBool,
+) -> Option<Reply> {
+    let db = &args[1][args[1].len() - 1..];
+    while client.is_none() && !stop.load(Ordering::Relaxed) {
+        *client = Client::connect_timeout("127.0.0.1", port, REPLY_TIMEOUT);
+        client.take_if(|client| client.try_call(&[b"SELECT", db.as_bytes()]).is_none());
+    }
+    let argv: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
+    let reply = client.as_mut()?.try_call(&argv);
+    assert!(!matches!(reply, Some(Reply::Error(_))), "a standalone client got {reply:?}");
+    client.take_if(|_| reply.is_none());
+    reply
+}
+
+/// Starts a TCP balancer without health checks for the service ports, and returns its local port.
+fn start_balancer() -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind the balancer");
+    let port = listener.local_addr().expect("a bound socket").port();
+    let copy = |from: &TcpStream, to: &TcpStream| {
+        let _closed = from.set_nodelay(true).and_then(|()| std::io::copy(&mut &*from, &mut &*to));
+        let _closed = to.shutdown(Shutdown::Both);
+    };
+    let forward = move |client: TcpStream, idx: usize| {
+        let address = SocketAddr::new(host(idx).parse().expect("an IP address"), SERVICE_PORT);
+        let Ok(server) = TcpStream::connect_timeout(&address, REPLY_TIMEOUT) else { return };
+        std::thread::scope(|scope| {
+            scope.spawn(|| copy(&client, &server));
+            copy(&server, &client);
+        });
+    };
+    std::thread::spawn(move || {
+        for (client, idx) in listener.incoming().flatten().zip((0..SERVICE_NODES).cycle()) {
+            std::thread::spawn(move || forward(client, idx));
+        }
+    });
+    port
+}
+
 /// Reads the last `count` numbers of a list. A write that has timed out may still be executed after later
 /// ones, so the last acknowledged write need not be the last element.
-fn read_tail(
-    client: &mut Option<(usize, Client)>,
-    key: &str,
-    count: usize,
-    stop: &AtomicBool,
-) -> Option<Vec<i64>> {
-    let Reply::Array(found) = call_cluster(client, &["LRANGE", key, &format!("-{count}"), "-1"], stop)?
-    else {
+fn read_tail(client: &mut WorkerClient, key: &str, count: usize, stop: &AtomicBool) -> Option<Vec<i64>> {
+    let Reply::Array(found) = client.call(&["LRANGE", key, &format!("-{count}"), "-1"], stop)? else {
         return None;
     };
     Some(found.iter().map(parse_number).collect())
@@ -232,14 +299,13 @@ fn parse_number(reply: &Reply) -> i64 {
     }
 }
 
-fn run_worker(key: &str, stop: &AtomicBool, stats: &Mutex<WorkerStats>) {
-    let mut client = None;
+fn run_worker(mut client: WorkerClient, key: &str, stop: &AtomicBool, stats: &Mutex<WorkerStats>) {
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
             return;
         }
         let text = number.to_string();
-        let pushed = call_cluster(&mut client, &["RPUSH", key, &text], stop);
+        let pushed = client.call(&["RPUSH", key, &text], stop);
         let mut worker = stats.lock().expect("no worker panics");
         match pushed {
             Some(Reply::Int(_)) => {
@@ -256,7 +322,10 @@ fn run_worker(key: &str, stop: &AtomicBool, stats: &Mutex<WorkerStats>) {
         {
             let mut worker = stats.lock().expect("no worker panics");
             if !tail.contains(&last) {
-                let node = client.as_ref().map(|(idx, _)| *idx);
+                let node = match &client {
+                    WorkerClient::Cluster(client) => client.as_ref().map(|(idx, _)| *idx),
+                    WorkerClient::Standalone(..) => None,
+                };
                 println!("stale read of {key} on node {node:?}: {last} is not in {tail:?}");
                 worker.stale += 1;
             } else if tail.last().is_some_and(|newest| *newest < last) {
@@ -436,24 +505,53 @@ fn longest_gap(stats: &[Arc<Mutex<WorkerStats>>], from: Instant, to: Instant) ->
 #[test]
 #[ignore = "needs root; AIKV_SECONDS sets the duration"]
 fn acknowledged_writes_survive_kills_pauses_and_partitions() {
-    let seconds = std::env::var("AIKV_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(90);
     let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
     let network = Network::new();
     let start_server = |idx: usize| start_node(&program, dir.path(), idx);
     let mut servers: Vec<ServerProcess> = (0..NODES).map(start_server).collect();
     create_cluster(&program);
+    run_under_faults(&program, None, &mut |kind, idx| {
+        inject_fault(kind, idx, &network, &mut servers, &start_server)
+    });
+}
+
+#[test]
+#[ignore = "needs root; AIKV_SECONDS sets the duration"]
+fn standalone_clients_behind_a_balancer_lose_no_write_in_single_mode() {
+    assert!(other_program().is_none(), "only AiKv has this mode");
+    let dir = tempfile::tempdir().expect("create directory");
+    let network = Network::new();
+    let args = ["--cluster-mode", "single", "--service-port", &SERVICE_PORT.to_string()];
+    let start_server = |idx: usize| start_node_with(AIKV, dir.path(), idx, &host(idx), &args);
+    let mut servers: Vec<ServerProcess> = (0..SERVICE_NODES).map(start_server).collect();
+    wait_until("the first node", || operate(0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).is_some());
+    let leader = text_reply(&host(0), &["CLUSTER", "MYID"]);
+    for idx in 1..SERVICE_NODES {
+        wait_until("a MEET", || operate(idx, &["CLUSTER", "MEET", &host(0), &PORT.to_string()]).is_some());
+        wait_until("a replica", || operate(idx, &["CLUSTER", "REPLICATE", &leader]).is_some());
+    }
+    let mut inject = |kind, idx| inject_fault(kind, idx, &network, &mut servers, &start_server);
+    run_under_faults(AIKV, Some(start_balancer()), &mut inject);
+}
+
+/// Runs the workers while `inject` applies faults to the primaries, and checks the result. With a
+/// `balancer_port`, the workers are standalone clients and no slots move.
+fn run_under_faults(program: &str, balancer_port: Option<u16>, inject: &mut dyn FnMut(usize, usize)) {
+    let seconds = std::env::var("AIKV_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(90);
     let stop = Arc::new(AtomicBool::new(false));
     let stats: Vec<Arc<Mutex<WorkerStats>>> = (0..WORKERS).map(|_| Arc::default()).collect();
     let start = |(number, stats): (usize, &Arc<Mutex<WorkerStats>>)| {
         let (stop, stats) = (Arc::clone(&stop), Arc::clone(stats));
-        std::thread::spawn(move || run_worker(&format!("list:{number}"), &stop, &stats))
+        std::thread::spawn(move || {
+            run_worker(WorkerClient::new(balancer_port), &format!("list:{number}"), &stop, &stats)
+        })
     };
     let workers: Vec<_> = stats.iter().enumerate().map(start).collect();
     // Redis 7.0 has no atomic slot migration, so another server gets only the faults.
     let stop_resharding = Arc::clone(&stop);
-    let resharding =
-        other_program().is_none().then(|| std::thread::spawn(move || run_resharding(&stop_resharding)));
+    let moves_slots = other_program().is_none() && balancer_port.is_none();
+    let resharding = moves_slots.then(|| std::thread::spawn(move || run_resharding(&stop_resharding)));
     let started = Instant::now();
     let mut gaps: Vec<(Duration, usize)> = Vec::new();
     for round in 0.. {
@@ -467,7 +565,7 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
             continue;
         };
         let (kind, fault_time) = (round % FAULTS.len(), Instant::now());
-        inject_fault(kind, idx, &network, &mut servers, &start_server);
+        inject(kind, idx);
         std::thread::sleep(Duration::from_secs(4));
         gaps.push((longest_gap(&stats, fault_time, Instant::now()), kind));
     }
@@ -477,7 +575,7 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
     let moves = resharding.map(|resharding| resharding.join().expect("every slot move finishes"));
     println!("slots moved: {moves:?}");
     assert_ne!(moves, Some(0), "no slot has moved");
-    let lost = report(&program, &stats, gaps);
+    let lost = report(program, balancer_port, &stats, gaps);
     assert!(lost == 0 || other_program().is_some(), "{lost} acknowledged writes are lost");
     let stale: usize = stats.iter().map(|worker| worker.lock().expect("no worker panics").stale).sum();
     assert!(stale == 0 || other_program().is_some(), "{stale} reads missed an acknowledged write");
@@ -578,12 +676,12 @@ fn nodes_rejoin_after_address_change() {
 }
 
 /// Reads a whole list in pages, so that each request stays within the timeout.
-fn read_list(key: &str) -> Vec<Reply> {
+fn read_list(mut client: WorkerClient, key: &str) -> Vec<Reply> {
     const PAGE_LEN: usize = 1000;
-    let (stop, mut client, mut all) = (AtomicBool::new(false), None, Vec::new());
+    let (stop, mut all) = (AtomicBool::new(false), Vec::new());
     loop {
         let (first, last) = (all.len().to_string(), (all.len() + PAGE_LEN - 1).to_string());
-        let found = (0..20).find_map(|_| call_cluster(&mut client, &["LRANGE", key, &first, &last], &stop));
+        let found = (0..20).find_map(|_| client.call(&["LRANGE", key, &first, &last], &stop));
         let Some(Reply::Array(page)) = found else { panic!("{key} cannot be read: {found:?}") };
         if page.is_empty() {
             return all;
@@ -593,11 +691,16 @@ fn read_list(key: &str) -> Vec<Reply> {
 }
 
 /// Prints the results and returns the number of acknowledged writes that were lost.
-fn report(program: &str, stats: &[Arc<Mutex<WorkerStats>>], mut gaps: Vec<(Duration, usize)>) -> usize {
+fn report(
+    program: &str,
+    balancer_port: Option<u16>,
+    stats: &[Arc<Mutex<WorkerStats>>],
+    mut gaps: Vec<(Duration, usize)>,
+) -> usize {
     let (mut all, mut lost, mut duplicated, mut stale, mut unknown) = (0, 0, 0, 0, 0);
     for (number, worker) in stats.iter().enumerate() {
         let worker = worker.lock().expect("no worker panics");
-        let found = read_list(&format!("list:{number}"));
+        let found = read_list(WorkerClient::new(balancer_port), &format!("list:{number}"));
         let found: Vec<i64> = found.iter().map(parse_number).collect();
         let present: HashSet<i64> = found.iter().copied().collect();
         all += worker.acknowledged.len();

@@ -4,6 +4,7 @@
 mod catalog;
 mod foreign;
 mod log;
+mod replicated;
 mod save;
 mod selector;
 #[cfg(test)]
@@ -12,6 +13,7 @@ mod user;
 
 pub(crate) use catalog::CommandCatalog;
 pub(crate) use log::{AclLog, DenialContext, DenialEvent, DenialReason};
+pub(crate) use replicated::ReplicatedUsers;
 pub(crate) use selector::Selector;
 pub(crate) use user::{RuleContext, User};
 
@@ -93,6 +95,10 @@ pub(crate) type Users = BTreeMap<Vec<u8>, Arc<User>>;
 /// The server's ACL state: users, the command catalog and the ACL log.
 pub struct Acl {
     users: Users,
+    /// The users from the configuration or the ACL file, without later changes.
+    configured: Users,
+    /// The changes made on the service port, which are included in `users`.
+    pub(crate) replicated: ReplicatedUsers,
     catalog: CommandCatalog,
     /// Recent denials, for ACL LOG.
     pub log: AclLog,
@@ -101,7 +107,13 @@ pub struct Acl {
 impl Acl {
     /// Creates the state with only the `default` user, which has all permissions and no password.
     pub fn new(catalog: CommandCatalog) -> Acl {
-        let mut acl = Acl { users: Users::new(), catalog, log: AclLog::default() };
+        let mut acl = Acl {
+            users: Users::new(),
+            configured: Users::new(),
+            replicated: ReplicatedUsers::default(),
+            catalog,
+            log: AclLog::default(),
+        };
         let user = acl.unrestricted_default_user();
         acl.users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
         acl
@@ -172,12 +184,17 @@ impl Acl {
     }
 
     /// Replaces all users. If `users` has no default user, adds one with all permissions and `password`.
-    pub(crate) fn replace_all(&mut self, mut users: Users, password: &[u8]) {
+    pub(crate) fn replace_all(&mut self, users: Users, password: &[u8]) {
+        self.users = self.with_default_user(users, password);
+    }
+
+    /// Returns `users` with the default user that [`Acl::replace_all`] would add.
+    pub(crate) fn with_default_user(&self, mut users: Users, password: &[u8]) -> Users {
         if !users.contains_key(DEFAULT_USER) {
             let user = self.with_password(self.unrestricted_default_user(), password);
             users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
         }
-        self.users = users;
+        users
     }
 
     /// Removes a user and returns true if it existed.

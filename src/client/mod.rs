@@ -262,6 +262,8 @@ pub struct ConnInfo {
     pub is_tls: bool,
     /// Whether the connection comes from this host.
     pub is_local: bool,
+    /// Whether the client connected to the service port of this node or of a follower.
+    pub is_service: bool,
 }
 
 /// The kind of a client.

@@ -18,7 +18,7 @@ const MAX_NAME_BYTES: usize = 200;
 
 /// An option whose value contradicts another option.
 #[derive(Debug)]
-pub(super) struct Conflict {
+pub(crate) struct Conflict {
     pub option: &'static str,
     pub reason: String,
 }

@@ -45,6 +45,11 @@ impl Variables {
         let mut variables: Vec<Variable> = named
             .filter(|variable| variable.name.starts_with(PREFIX) && !variable.is_service_link())
             .collect();
+        // The port of a Kubernetes Service named `aikv` is not the option `service-port`.
+        if variables.iter().any(|variable| variable.name == "AIKV_SERVICE_HOST") {
+            variables
+                .retain(|variable| !["AIKV_SERVICE_HOST", "AIKV_SERVICE_PORT"].contains(&&*variable.name));
+        }
         variables.sort_by(|one, other| one.name.cmp(&other.name));
         Variables(variables)
     }

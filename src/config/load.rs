@@ -7,7 +7,7 @@ use super::environment::{Precedence, Variables};
 use super::error::{ConfigError, ConfigWarning, Location, redact_value};
 use super::setting::{Occurrence, ValueError};
 use super::spec::OptionSpec;
-use super::{ClusterMode, Config, Engine, OPTIONS, Secret, redis_conf, toml_file};
+use super::{Config, Engine, OPTIONS, Secret, ShutdownFlags, redis_conf, toml_file};
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::split_args;
 use aikv_sys::util::text::io_error_text;
@@ -146,12 +146,13 @@ impl Loader {
     fn finish(mut self) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         self.check_reachable()?;
         self.config.expand_dir();
+        self.apply_single_mode_defaults();
         self.config.cluster_enabled |= !self.config.cluster_seeds.is_empty();
         let checked = self.check_consistent().and_then(|()| self.check_seeds());
         checked.and_then(|()| self.read_cluster_secret()).map_err(|Conflict { option, reason }| {
             ConfigError::about(option, None, &ValueError::new(reason), &self.location_of(option))
         })?;
-        if self.config.cluster_enabled && self.config.databases > 1 {
+        if self.config.uses_slots() && self.config.databases > 1 {
             self.config.databases = 1;
             if self.is_set("databases") {
                 let location = self.location_of("databases");
@@ -168,10 +169,25 @@ impl Loader {
         Ok((self.config, self.warnings))
     }
 
+    /// Changes the defaults that `cluster-mode single` implies.
+    fn apply_single_mode_defaults(&mut self) {
+        if !self.config.is_single_mode() {
+            return;
+        }
+        self.config.cluster_enabled |= !self.is_set("cluster-enabled");
+        if !self.is_set("shutdown-on-sigterm") {
+            self.config.shutdown_on_sigterm = ShutdownFlags::FAILOVER;
+        }
+    }
+
     /// Rejects options that contradict each other.
     fn check_consistent(&self) -> Result<(), Conflict> {
         let config = &self.config;
         let reject = |option, reason: &str| Err(Conflict { option, reason: reason.to_owned() });
+        if config.is_single_mode() && !config.cluster_enabled {
+            return reject("cluster-enabled", "cluster-mode single needs a cluster node. Remove this option");
+        }
+        config.check_service_ports()?;
         if config.cluster_enabled && config.replicaof.is_some() {
             return reject("replicaof", "replicaof directive not allowed in cluster mode");
         }
@@ -204,11 +220,7 @@ impl Loader {
                 "cluster-seeds",
                 "nodes probe each other on port, or on tls-port with tls-cluster yes, but that port is 0",
             ),
-            (
-                shards > 1 && config.cluster_mode == ClusterMode::Single,
-                "cluster-shards",
-                "must be 1 with cluster-mode single",
-            ),
+            (shards > 1 && config.is_single_mode(), "cluster-shards", "must be 1 with cluster-mode single"),
             (nodes > 0 && shards > nodes, "cluster-shards", "must not exceed cluster-initial-nodes"),
         ];
         if let Some((_, option, reason)) = conflicts.into_iter().find(|(applies, ..)| *applies) {

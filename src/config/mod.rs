@@ -111,6 +111,42 @@ impl Config {
         self.appendonly && !self.cluster_enabled
     }
 
+    /// Returns true for `cluster-mode single`.
+    #[inline]
+    pub(crate) fn is_single_mode(&self) -> bool {
+        self.cluster_mode == ClusterMode::Single
+    }
+
+    /// Returns true if keys are divided into hash slots.
+    pub(crate) fn uses_slots(&self) -> bool {
+        self.cluster_enabled && !self.is_single_mode()
+    }
+
+    /// Returns the most file descriptors that a client needs. A relayed one has a second connection.
+    pub(crate) fn files_per_client(&self) -> u64 {
+        if self.is_single_mode() { 2 } else { 1 }
+    }
+
+    /// Checks that the service ports fit the other options.
+    pub(crate) fn check_service_ports(&self) -> Result<(), data_files::Conflict> {
+        let mut in_use = vec![self.port, self.tls_port, self.cluster_port, self.metrics_port];
+        let ports = [("service-port", self.service_port), ("service-tls-port", self.service_tls_port)];
+        for (option, port) in ports.into_iter().filter(|(_, port)| *port != 0) {
+            let reason = if !self.is_single_mode() {
+                "a service port requires cluster-mode single"
+            } else if in_use.contains(&port) {
+                "another option uses the same port. The node's own port and the service port must differ"
+            } else if port == self.service_tls_port && !self.tls_cluster {
+                "a TLS service port requires tls-cluster yes, because a follower relays its clients' data"
+            } else {
+                in_use.push(port);
+                continue;
+            };
+            return Err(data_files::Conflict { option, reason: reason.to_owned() });
+        }
+        Ok(())
+    }
+
     /// Returns the Redis version reported to clients in INFO and HELLO.
     pub(crate) fn announced_version(&self) -> &str {
         match &*self.announce_redis_version {

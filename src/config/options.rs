@@ -63,6 +63,7 @@ options_with_ignored! {
         /// SHUTDOWN modifiers to apply on SIGTERM.
         /// With `failover`, a primary first hands its role over to a replica. With `safe`, a cluster node
         /// keeps running if it is still the primary of any slot, unless `force` is given too.
+        /// With `cluster-mode single`, the default is `failover`.
         "shutdown-on-sigterm" shutdown_on_sigterm: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
             MODIFIABLE | MULTI_ARG;
         /// Availability zone reported by INFO and HELLO, so that clients can prefer nearby replicas.
@@ -539,9 +540,18 @@ options_with_ignored! {
         /// Run as a cluster node.
         "cluster-enabled" cluster_enabled: bool = false, YesNo, IMMUTABLE;
         /// How the cluster divides its data.
-        /// `sharded` distributes hash slots over shards. `single` keeps all databases in one replicated shard,
-        /// for clients without cluster support, and implies `cluster-enabled`.
-        "cluster-mode" cluster_mode: ClusterMode = ClusterMode::Sharded, OneOf, IMMUTABLE;
+        /// `sharded` distributes hash slots over shards. `single` keeps all databases in one replicated
+        /// shard, for clients without cluster support, and implies `cluster-enabled`.
+        "cluster-mode" cluster_mode: ClusterMode = ClusterMode::Sharded, OneOf, IMMUTABLE | ALLOW_SAME_VALUE;
+        /// TCP port on which a node with `cluster-mode single` acts as a standalone server. 0 disables it.
+        /// The leader serves this port, and a follower relays each connection to the leader.
+        "service-port" service_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE;
+        /// Like `service-port`, for TLS connections. Requires `tls-cluster`.
+        "service-tls-port" service_tls_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE;
+        /// Use only the configured users, and ignore the ACL changes that were made on the service port.
+        /// This restores access after a lost password.
+        "cluster-ignore-replicated-acl" cluster_ignore_replicated_acl: bool = false, YesNo,
+            IMMUTABLE | ALLOW_SAME_VALUE;
         /// Client addresses through which this node founds or finds its cluster. Implies `cluster-enabled`.
         /// A name may have many addresses. A seed without a port uses this node's port. With `tls-cluster`,
         /// seeds name TLS ports. Requires `cluster-secret-file`.

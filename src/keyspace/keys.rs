@@ -110,6 +110,11 @@ impl Keyspace {
         self.invisible_slots.as_ref().is_some_and(|invisible| invisible[usize::from(slot)])
     }
 
+    /// Returns true if any database has a key.
+    pub(crate) fn has_keys(&self) -> bool {
+        self.dbs.iter().any(|db| !db.is_empty())
+    }
+
     /// Returns the number of keys outside invisible slots.
     pub fn visible_len(&self, db: usize) -> usize {
         let db = &self.dbs[db];

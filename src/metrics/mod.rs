@@ -23,6 +23,8 @@ pub(crate) struct MetricsSnapshot {
     pub unready_reason: Option<String>,
     /// Why `cluster_state` is `fail`, or `None` if it is `ok` or the server is standalone.
     pub cluster_failure: Option<String>,
+    /// True if the server accepts writes as a primary.
+    pub is_primary: bool,
     /// `None` on a standalone server.
     pub raft: Option<RaftDurations>,
     pub access: HttpAccess,
@@ -73,6 +75,12 @@ impl MetricsSnapshot {
     /// Like [`MetricsSnapshot::readiness_failure`], but also fails if any part of the cluster is down.
     fn health_failure(&self, now_ns: u64) -> Option<String> {
         self.readiness_failure(now_ns).or_else(|| self.cluster_failure.clone())
+    }
+
+    /// Like [`MetricsSnapshot::health_failure`], but also fails unless the server is a primary.
+    fn primary_failure(&self, now_ns: u64) -> Option<String> {
+        self.health_failure(now_ns)
+            .or_else(|| (!self.is_primary).then(|| "this server is a replica".to_owned()))
     }
 }
 

@@ -143,7 +143,7 @@ pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory, now_n
             "Commandstats" => add_command_stats(&mut text, name, value),
             "Errorstats" => add_error_stats(&mut text, name, value),
             "Keyspace" => add_database(&mut text, name, value),
-            "Raft" => super::raft_metrics::add_raft_field(&mut text, name, value),
+            "Cluster" | "Raft" => super::raft_metrics::add_raft_field(&mut text, name, value),
             "Server" => add_certificate_expiry(&mut text, name, value),
             _ => {}
         }
@@ -544,6 +544,7 @@ mod tests {
             info: fields + LABELED_FIELDS,
             unready_reason: None,
             cluster_failure: None,
+            is_primary: true,
             raft: Some(Default::default()),
             access: HttpAccess::default(),
             dashboard: Default::default(),

@@ -1,4 +1,5 @@
-//! The Prometheus metrics of a cluster node, which are modeled on etcd's. They derive from INFO raft.
+//! The Prometheus metrics of a cluster node, which are modeled on etcd's. They derive from INFO raft,
+//! and from the fields of the service port in INFO cluster.
 
 use super::info_subfield;
 use super::prometheus::MetricType::{self, Counter, Gauge};
@@ -54,6 +55,20 @@ const RAFT_METRICS: &[RaftMetric] = &[
         "Number of zones and hosts whose loss would stop a shard or the metadata group."),
     metric("raft_nodes_without_zone", "aikv_cluster_nodes_without_zone", Gauge,
         "Number of nodes on which cluster-zone is not set."),
+    metric("service_state", "aikv_service_up", Gauge,
+        "1 if the service port serves or relays clients, otherwise 0."),
+    metric("service_clients", "aikv_service_clients", Gauge,
+        "Number of clients of any service port that this node serves as the leader."),
+    metric("relay_connections", "aikv_relay_connections", Gauge,
+        "Number of connections that this node relays to the leader, or holds until there is one."),
+    metric("relay_connections_total", "aikv_relay_connections_received_total", Counter,
+        "Number of connections that this node has relayed to a leader."),
+    metric("relay_connections_refused", "aikv_relay_connections_refused_total", Counter,
+        "Number of connections that the relay closed because it had no leader or reached maxclients."),
+    metric("relay_input_bytes", "aikv_relay_input_bytes_total", Counter,
+        "Data that this node has relayed from clients, in bytes."),
+    metric("relay_output_bytes", "aikv_relay_output_bytes_total", Counter,
+        "Data that this node has relayed to clients, in bytes."),
 ];
 
 /// The parts of a `raft_groupN` field that are exported with the label `group`.
@@ -71,7 +86,7 @@ const GROUP_METRICS: &[RaftMetric] = &[
 
 /// Converts a number, a role or a state to a sample value.
 fn to_number(value: &str) -> u64 {
-    value.parse().unwrap_or_else(|_| u64::from(matches!(value, "leader" | "ok")))
+    value.parse().unwrap_or_else(|_| u64::from(matches!(value, "leader" | "ok" | "serving" | "relaying")))
 }
 
 /// Adds the metrics for one field of INFO raft.

@@ -166,7 +166,7 @@ impl Router {
         };
         // Probes and load balancers connect from other hosts and send no credentials.
         match path {
-            "/health" => return Response::probe("ready", snapshot.health_failure(now_ns)),
+            "/health" => return health(snapshot, query, now_ns),
             "/readyz" => return Response::probe("ready", snapshot.readiness_failure(now_ns)),
             "/livez" => return Response::probe("alive", snapshot.stall(now_ns, LIVENESS_THRESHOLD_NS)),
             _ => {}
@@ -195,6 +195,15 @@ impl Router {
             }
             _ => Response::new("404 Not Found", "Not found. Try /, /metrics, /health, /readyz or /livez.\n"),
         }
+    }
+}
+
+/// Responds to `/health`. With `role=primary`, a load balancer finds the server that takes writes.
+fn health(snapshot: &MetricsSnapshot, query: &str, now_ns: u64) -> Response {
+    match query.split('&').find_map(|part| part.strip_prefix("role=")) {
+        None => Response::probe("ready", snapshot.health_failure(now_ns)),
+        Some("primary") => Response::probe("primary", snapshot.primary_failure(now_ns)),
+        Some(_) => Response::new("400 Bad Request", "Unknown role. Try /health?role=primary.\n"),
     }
 }
 

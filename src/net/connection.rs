@@ -79,7 +79,7 @@ impl Stream {
     }
 
     /// Returns true if the TLS layer may have data to read that epoll will not report.
-    fn may_have_more(&self) -> bool {
+    pub(super) fn may_have_more(&self) -> bool {
         matches!(self, Stream::Tls(s) if s.may_have_more())
     }
 
@@ -340,6 +340,7 @@ impl Connection {
                 is_unix: false,
                 is_tls: self.is_tls(),
                 is_local: address.ip().is_loopback(),
+                is_service: false,
             })),
             (Ok(None), Err(_)) => None,
         }
@@ -484,7 +485,7 @@ pub(super) fn reject(mut stream: Stream, conn_info: &ConnInfo, text: &[u8]) {
 
 /// Enables TCP keepalive as Redis does: the first probe after `seconds` of idle time, then three probes at a
 /// third of that interval. 0 leaves keepalive off.
-fn set_keepalive(tcp: &TcpStream, seconds: u32) -> io::Result<()> {
+pub(super) fn set_keepalive(tcp: &TcpStream, seconds: u32) -> io::Result<()> {
     if seconds == 0 {
         return Ok(());
     }

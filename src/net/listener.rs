@@ -306,6 +306,7 @@ fn accepted_tcp(stream: mio::net::TcpStream, address: SocketAddr, is_tls: bool) 
         is_unix: false,
         is_tls,
         is_local,
+        is_service: false,
     };
     (Stream::Tcp(stream), conn_info)
 }
@@ -313,7 +314,7 @@ fn accepted_tcp(stream: mio::net::TcpStream, address: SocketAddr, is_tls: bool) 
 fn accepted_unix(stream: mio::net::UnixStream, path: &Path) -> (Stream, ConnInfo) {
     let addr = format!("{}:0", path.display());
     let (fd, laddr) = (stream.as_raw_fd(), addr.clone());
-    let conn_info = ConnInfo { addr, laddr, fd, is_unix: true, is_tls: false, is_local: true };
+    let conn_info = ConnInfo { addr, laddr, fd, is_unix: true, is_local: true, ..ConnInfo::default() };
     (Stream::Unix(stream), conn_info)
 }
 

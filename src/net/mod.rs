@@ -14,6 +14,7 @@ mod connection;
 mod http;
 mod listener;
 mod read;
+mod relay;
 mod resolver;
 mod tls_handshake;
 mod write;
@@ -38,6 +39,7 @@ use listener::Listeners;
 pub(crate) use listener::probe as probe_listeners;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
+use relay::RelayHandle;
 use resolver::{Resolved, Resolver};
 use std::io;
 use std::time::Duration;
@@ -63,6 +65,9 @@ const INDEX_BITS: u32 = 24;
 
 /// The main thread's event loop. Owns the [`Server`] and all client sockets.
 pub(crate) struct Reactor {
+    /// `None` unless `cluster-mode` is `single`. Dropped first, so that the service port closes before its
+    /// clients are disconnected.
+    relay: Option<RelayHandle>,
     poll: Poll,
     server: Server,
     listeners: Listeners,
@@ -119,6 +124,7 @@ impl Reactor {
         poll.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
         let resolver = Resolver::new(poll.registry(), WAKER)?;
         let mut reactor = Reactor {
+            relay: RelayHandle::start(&server, resolver.waker())?,
             meet_client: MeetClient::new(resolver.waker()),
             seed_prober: cluster::SeedProber::new(resolver.waker()),
             resolver,
@@ -214,6 +220,9 @@ impl Reactor {
         // Handshakes are expensive, so they run after the replies are sent.
         self.process_handshakes();
         self.close_clients();
+        if let Some(relay) = &mut self.relay {
+            relay.publish(&self.server);
+        }
         self.server.end_iteration(start_ns);
     }
 
@@ -224,6 +233,7 @@ impl Reactor {
             WAKER => {
                 self.connect_resolved();
                 self.receive_cluster_events();
+                self.receive_service_connections();
             }
             RDB_PIPE => self.server.on_rdb_pipe_readable(),
             METRICS => self.publish_metrics(),
@@ -493,12 +503,7 @@ impl Reactor {
                     self.rebind();
                     self.server.announce();
                 }
-                NetOp::ReloadClusterTls => {
-                    let tls = self.cluster_tls();
-                    if let Some(raft_thread) = &self.raft_thread {
-                        raft_thread.send([cluster::RaftThreadMsg::SetTls(tls)].into_iter());
-                    }
-                }
+                NetOp::ReloadClusterTls => self.reload_cluster_tls(),
                 NetOp::Connect(index, address) => {
                     let id = self.server.clients.get(index).map_or(ClientId::INTERNAL, |client| client.id);
                     if let Some(resolved) = self.resolver.resolve(index, id, address) {
@@ -549,12 +554,25 @@ impl Reactor {
         let listener = ClusterListener::bind(&self.server.env.process.addresses, params.cluster_port, choice);
         self.server.env.process.cluster_port = listener.port();
         match RaftThreadHandle::start(params, listener, self.cluster_tls(), self.resolver.waker()) {
-            Ok(raft_thread) => self.raft_thread = Some(raft_thread),
+            Ok(raft_thread) => {
+                raft_thread
+                    .send(self.relay.iter().map(|relay| cluster::RaftThreadMsg::SetRelay(relay.link())));
+                self.raft_thread = Some(raft_thread);
+            }
             Err(error) => self.exit = Some(Err(format!("Failed to start the cluster node: {error}"))),
         }
         // A standalone server whose metrics port was in use may take another one now that it is a node.
         self.start_http_server();
         self.server.announce();
+    }
+
+    fn reload_cluster_tls(&self) {
+        if let Some(raft_thread) = &self.raft_thread {
+            raft_thread.send([cluster::RaftThreadMsg::SetTls(self.cluster_tls())].into_iter());
+        }
+        if let Some(relay) = &self.relay {
+            relay.set_tls(self.server.env.tls.clone());
+        }
     }
 
     /// Returns the current TLS settings for node-to-node connections.

@@ -176,10 +176,10 @@ impl Reactor {
                 ReadResult::Closed => {
                     client.query_buf.return_shared(&mut self.shared_query_buffer);
                     // The client may have half-closed the connection and still expect a reply that is held
-                    // until it is durable.
-                    let has_held_reply =
-                        client.has_held_output() && client.blocked.is_none() && !connection.has_failed();
-                    let close = if has_held_reply { CloseMode::AfterReply } else { CloseMode::Now };
+                    // until it is durable, or that was released earlier in this iteration.
+                    let can_reply = client.blocked.is_none() && !connection.has_failed();
+                    let has_reply = client.has_held_output() || self.server.clients.is_write_pending(index);
+                    let close = if can_reply && has_reply { CloseMode::AfterReply } else { CloseMode::Now };
                     self.server.close_client(index, close);
                     return false;
                 }

@@ -8,6 +8,8 @@ use aikv_sys::log;
 /// The error reply to send before closing a rejected connection.
 pub(super) type RejectionReply = &'static [u8];
 
+pub(crate) const MAXCLIENTS_REACHED: &[u8] = b"-ERR max number of clients reached\r\n";
+
 /// Sent to a remote client when `protected-mode` is on and the default user has no password.
 const PROTECTED_MODE: &[u8] =
     b"-DENIED Redis is running in protected mode because protected mode is enabled \
@@ -22,9 +24,10 @@ impl Server {
     /// # Errors
     /// Returns the reply to send if `maxclients` or protected mode rejects the connection.
     pub fn accept(&mut self, conn: ConnInfo) -> Result<ClientIndex, RejectionReply> {
-        if self.clients.len() >= self.config.maxclients as usize && !self.close_lingering_client() {
+        let clients = self.clients.len() + self.service.relay_connections();
+        if clients >= self.config.maxclients as usize && !self.close_lingering_client() {
             self.stats.counters.rejected_connections += 1;
-            return Err(b"-ERR max number of clients reached\r\n");
+            return Err(MAXCLIENTS_REACHED);
         }
         // A TLS client cannot receive a reply before the handshake. `on_tls_established` checks it.
         if !conn.is_tls && self.is_denied_by_protected_mode(&conn) {

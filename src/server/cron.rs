@@ -31,6 +31,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::resume_postponed_clients),
     (1000, Server::replica_migration_cron),
     (1000, Server::stray_keys_cron),
+    (1000, Server::service_cron),
     (100, Server::big_keys_cron),
     (100, Server::compact_tables),
     (1000, |server| server.time.clock.recalibrate()),

@@ -62,6 +62,7 @@ impl Server {
             persistence: Persistence::default(),
             replication: Replication::default(),
             cluster: None,
+            service: Default::default(),
             meets: super::cluster::meet::Meets::new(),
             formation: Default::default(),
             slot_migrations: SlotMigrationState::default(),
@@ -88,6 +89,7 @@ impl Server {
         self.env.process.started_mono = self.time.now.mono();
         self.apply_all();
         self.load_users()?;
+        self.acl.set_configured_users(self.acl.users().clone());
         // The limits for unauthenticated clients depend on the default user.
         self.refresh_derived_state();
         self.stats.memory.startup = aikv_sys::alloc::used_memory();

@@ -62,6 +62,10 @@ impl Server {
             info: info::all_sections(self, access.show_keys) + &self.cluster_info(),
             unready_reason: self.unready_reason(),
             cluster_failure: self.cluster_failure(),
+            is_primary: self
+                .cluster
+                .as_ref()
+                .map_or(!self.lifecycle.is_replica(), |cluster| cluster.is_primary()),
             raft: self.cluster.as_ref().map(|cluster| RaftDurations {
                 commits: cluster.stats.commits.clone(),
                 wal_fsyncs: cluster.stats.wal_fsyncs.clone(),

@@ -4,7 +4,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod commands;
-mod connections;
+pub(crate) mod connections;
 pub(crate) mod cron;
 mod derived_state;
 pub(crate) mod environment;
@@ -118,6 +118,8 @@ pub struct Server {
     pub replication: Replication,
     /// `None` unless the server is a cluster node.
     pub cluster: Option<Box<ClusterState>>,
+    /// The service port of `cluster-mode single`.
+    pub(crate) service: cluster::service::ServiceState,
     /// The `CLUSTER MEET` handshakes in progress.
     meets: cluster::meet::Meets,
     /// Founding or joining a cluster through `cluster-seeds`.

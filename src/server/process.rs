@@ -17,9 +17,9 @@ impl Server {
         }
     }
 
-    /// Returns the mode reported by INFO and HELLO.
-    pub fn mode(&self) -> &'static str {
-        if self.config.cluster_enabled { "cluster" } else { "standalone" }
+    /// Returns the mode reported by INFO and HELLO, on the service port or on the server's own ports.
+    pub(crate) fn mode(&self, is_service: bool) -> &'static str {
+        if self.config.cluster_enabled && !is_service { "cluster" } else { "standalone" }
     }
 
     fn process_title(&self) -> String {

@@ -118,6 +118,12 @@ impl World {
         worker == WORKERS - 1
     }
 
+    /// Returns true for the connections of two workers in single mode.
+    pub fn prefers_service_port(&self, conn_id: u64) -> bool {
+        let owner = self.connections.get(&conn_id).map(|connection| connection.owner);
+        self.is_single_mode && matches!(owner, Some(ConnOwner::Worker(0 | 1)))
+    }
+
     /// Starts a worker's next operation.
     pub fn start_op(&mut self, worker: usize) {
         if self.healed || self.workers[worker].op.is_some() {
@@ -150,6 +156,10 @@ impl World {
         let (mut bytes, mut skip) = (Vec::new(), 0);
         if is_new && World::reads_replicas(worker) {
             bytes.extend(request(&["READONLY"]));
+            skip += 1;
+        }
+        if self.is_single_mode {
+            bytes.extend(request(&["SELECT", &self.db_of(KEYS[key as usize]).to_string()]));
             skip += 1;
         }
         if asking {

@@ -60,6 +60,11 @@ fn nodes_converge_after_power_loss_everywhere() {
 }
 
 #[test]
+fn single_mode_history_is_linearizable_in_several_databases() {
+    run_seeds(4, 10_000, failures::run_single_mode);
+}
+
+#[test]
 fn one_broken_link_marks_no_node_as_failed() {
     run_seeds(8, 1000, failures::run_with_broken_link);
 }

@@ -4,7 +4,7 @@
 use crate::world::{self, ConnOwner, world};
 use aikv::testing::client::{CloseMode, ConnInfo};
 use aikv::testing::client_id::ClientIndex;
-use aikv::testing::config::Config;
+use aikv::testing::config::{ClusterMode, Config};
 use aikv::testing::server::Server;
 use aikv::testing::server::cluster::{MeetId, NodeBootstrap};
 use aikv::testing::server::environment::NetOp;
@@ -83,7 +83,13 @@ pub struct SimServer {
 
 impl SimServer {
     /// Starts a server in cluster mode.
-    pub fn start(idx: usize, zone: &str, clock: Clock, bootstrap: NodeBootstrap) -> SimServer {
+    pub fn start(
+        idx: usize,
+        zone: &str,
+        mode: ClusterMode,
+        clock: Clock,
+        bootstrap: NodeBootstrap,
+    ) -> SimServer {
         let mut config = Config::default();
         let options = [("save", ""), ("cluster-enabled", "yes"), ("cluster-node-timeout", "1500")];
         let options = options.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
@@ -92,6 +98,7 @@ impl SimServer {
         let options = [("cluster-zone", zone), ("cluster-manual-failover-timeout", "2000")];
         config.set(&options.map(|(name, value)| (name.as_bytes(), value.as_bytes()))).expect("known options");
         config.port = PORT;
+        config.cluster_mode = mode;
         // The debug assertions would scan all keys after every iteration.
         config.enable_debug_assert = false;
         let seed = bootstrap.seed;
@@ -100,7 +107,7 @@ impl SimServer {
         server.persistence.inline_child = true;
         server.env.process.port = PORT;
         server.env.dial = dial;
-        server.partition_keyspace_by_slot();
+        server.prepare_keyspace_for_cluster();
         server.start_cluster_node(bootstrap);
         SimServer { server, client_indexes: BTreeMap::new(), ready_again: Vec::new(), host: host(idx) }
     }
@@ -111,8 +118,11 @@ impl SimServer {
             let from = world(|world| world.client_host(connection));
             let (addr, laddr) =
                 (format!("{from}:{}", 10_000 + connection % 50_000), format!("{host}:{PORT}"));
+            // The relay is not simulated, so only a primary has clients on its service port.
+            let is_service = world(|world| world.prefers_service_port(connection))
+                && server.cluster.as_ref().is_some_and(|cluster| cluster.shard.term().is_some());
             server
-                .accept(ConnInfo { addr, laddr, is_local: true, ..ConnInfo::default() })
+                .accept(ConnInfo { addr, laddr, is_service, is_local: true, ..ConnInfo::default() })
                 .expect("maxclients is not reached")
         })
     }

@@ -2,6 +2,7 @@
 //! cluster connections. The tests generate their certificates and connect with the server's own
 //! [`TlsStream`], and with Redis if it is installed.
 
+use crate::cluster::single::ServiceCluster;
 use crate::common::port::free_port;
 use crate::common::{
     AIKV, Client, Reply, ServerProcess, TEST_TIMEOUT, has, read_log, serial_guard, wait_until,
@@ -662,4 +663,32 @@ fn certificate_expiry_is_exported_and_follows_reload() {
     server.process.connect().line("CONFIG SET tls-cert-file renewed.crt tls-key-file renewed.key");
     let sample = "aikv_tls_certificate_expiry_timestamp_seconds{certificate=\"server\"} 4102444800";
     wait_until("the new expiry time", || crate::common::http_get(port, "/metrics").contains(sample));
+}
+
+#[test]
+fn follower_relays_tls_client_with_its_certificate_user() {
+    let (dir, _ca) = certificate_dir();
+    let ports = [(); 3].map(|()| free_port());
+    let service = ServiceCluster::start_with(|index| {
+        let (dir, tls_port, service_port) = (dir.path().display(), free_port(), ports[index]);
+        let line = format!(
+            "--tls-port {tls_port} --service-tls-port {service_port} --tls-cluster yes --tls-cert-file \
+             {dir}/server.crt --tls-key-file {dir}/server.key --tls-ca-cert-file {dir}/ca.crt \
+             --tls-auth-clients-user CN"
+        );
+        line.split(' ').map(str::to_owned).collect()
+    });
+    // This plaintext client is relayed over TLS, and must not become the user of the follower's certificate.
+    assert_eq!(service.connect(1).line("ACL SETUSER server on +@all"), Reply::Text("OK".into()));
+    let mut plaintext = service.connect(1);
+    assert_eq!(plaintext.line("ACL WHOAMI"), Reply::Text("default".into()));
+    assert_eq!(plaintext.line("ACL SETUSER client on ~* +@all"), Reply::Text("OK".into()));
+    assert!(matches!(plaintext.line("CONFIG SET tls-cluster no"), Reply::Error(_)));
+    let (context, value) = (client_context(dir.path(), "ca", "client"), "v".repeat(300_000));
+    for port in ports {
+        let mut client = connect_tls(port, &context);
+        assert_eq!(client.line("ACL WHOAMI"), Reply::Text("client".into()));
+        assert_eq!(client.call(&[b"SET", b"key", value.as_bytes()]), Reply::Text("OK".into()));
+        assert!(client.line("GET key") == Reply::Text(value.clone()));
+    }
 }

@@ -232,7 +232,7 @@ fn check_pattern_access(
     denied: CmdError,
 ) -> Result<(), CmdError> {
     let is_element = pattern == b"#";
-    if ctx.config.cluster_enabled && !is_element && pattern_slot(pattern) != Some(key_slot(ctx.args.get(1))) {
+    if ctx.config.uses_slots() && !is_element && pattern_slot(pattern) != Some(key_slot(ctx.args.get(1))) {
         return Err(slots);
     }
     if ctx.reads_all_keys { Ok(()) } else { Err(denied) }

@@ -9,6 +9,7 @@
 //! - `send_queue`: the output queue of a connection.
 //! - `discovery`: the address and the secret with which to dial a node.
 //! - `duplicates`: refuses a second process with the ID of a running node.
+//! - `relay_link`: the connections on which a follower relays clients to its leader.
 //! - `wal_writer`: the threads that write and fsync the WAL.
 //! - `snapshot_transfer`, `meet` and `seeds`: blocking exchanges, each with its own thread and connection.
 //! - `blocking`: the connection type that those exchanges and the address probes use.
@@ -19,12 +20,14 @@ mod discovery;
 mod duplicates;
 mod listener;
 mod meet;
+mod relay_link;
 mod seeds;
 mod send_queue;
 mod snapshot_transfer;
 mod transport;
 mod wal_writer;
 
+use crate::net::relay::RelayLink;
 use crate::server::environment::RaftStartParams;
 use aikv_cluster::address_book::{AddressChange, ProbeResult};
 use aikv_cluster::ids::{MemberId, NodeId};
@@ -43,6 +46,8 @@ use duplicates::Duplicates;
 pub(super) use listener::{ClusterListener, PortChoice, reserve_port};
 pub(super) use meet::{MeetClient, MeetResult};
 use mio::{Events, Poll, Token, Waker};
+use relay_link::RelayFeed;
+pub(super) use relay_link::{RelayDial, RelayTarget};
 pub(super) use seeds::SeedProber;
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
@@ -70,6 +75,8 @@ const FRAME_SNAPSHOT_CHUNK: u8 = b'F';
 const FRAME_SNAPSHOT_END: u8 = b'E';
 /// The last frame for a process whose node ID is in use. The payload is the host of the other process.
 const FRAME_DUPLICATE: u8 = b'D';
+/// The only frame of a relayed client connection. The payload describes the client.
+const FRAME_RELAY: u8 = b'R';
 
 /// Input to the Raft thread, from the main thread or a helper thread.
 pub(super) enum RaftThreadMsg {
@@ -79,6 +86,8 @@ pub(super) enum RaftThreadMsg {
     Connect(NodeContact),
     /// From the main thread: new TLS settings for node-to-node connections.
     SetTls(ClusterTls),
+    /// From the main thread: this node has a relay thread.
+    SetRelay(RelayLink),
     /// From the WAL writer: these batches have been written.
     WalWritten(Vec<WalCompletion>),
     /// An outgoing snapshot transfer between two members has finished.
@@ -142,6 +151,7 @@ impl RaftThreadHandle {
             pools: [ConnPool::default(), ConnPool::default()],
             discovery: Discovery::default(),
             duplicates: Duplicates::default(),
+            relay: None,
             last_conn_warning_us: 0,
             last_snapshot_warning_us: 0,
             last_conn_id: 0,
@@ -231,6 +241,8 @@ struct RaftThread {
     pools: [ConnPool; 2],
     discovery: Discovery,
     duplicates: Duplicates,
+    /// `None` unless `cluster-mode` is `single`.
+    relay: Option<RelayFeed>,
     /// When the last warning about a failed connection was logged.
     last_conn_warning_us: u64,
     last_snapshot_warning_us: u64,
@@ -287,6 +299,7 @@ impl RaftThread {
             self.multi_raft.handle_ready(&mut output);
             self.multi_raft.publish_status(&self.raft_status, &mut output);
             self.dispatch(output);
+            self.publish_relay_target(now_us);
             // This thread frees buffers that the main thread allocated. Without publishing its counter,
             // `used_memory` would only grow.
             alloc::publish();
@@ -312,6 +325,7 @@ impl RaftThread {
             RaftThreadMsg::Request(request) => self.multi_raft.handle_request(request, output),
             RaftThreadMsg::Connect(contact) => self.connect_to_node(contact),
             RaftThreadMsg::SetTls(tls) => self.set_tls(tls),
+            RaftThreadMsg::SetRelay(link) => self.relay = Some(RelayFeed::new(link)),
             RaftThreadMsg::WalWritten(results) => {
                 for WalCompletion { member_id, number, messages, offloaded } in results {
                     self.multi_raft.offload(member_id, offloaded);

@@ -3,7 +3,7 @@
 
 use super::connection::{ConnState, NodeConn, sender_of_hello};
 use super::{
-    BULK, CONTROL, ClusterTls, FRAME_DUPLICATE, FRAME_MESSAGE, FRAME_SNAPSHOT_CHUNK, RaftThread,
+    BULK, CONTROL, ClusterTls, FRAME_DUPLICATE, FRAME_MESSAGE, FRAME_RELAY, FRAME_SNAPSHOT_CHUNK, RaftThread,
     RaftThreadMsg, WARNING_LOG_INTERVAL_US,
 };
 use crate::server::environment::loopback_alias;
@@ -312,6 +312,7 @@ impl RaftThread {
                     None => {}
                 },
                 FRAME_SNAPSHOT_CHUNK => return self.receive_snapshot(id, bytes),
+                FRAME_RELAY => return self.receive_relay(id, &bytes),
                 FRAME_DUPLICATE => {
                     self.on_duplicate_report(node_id, &String::from_utf8_lossy(&bytes), output)
                 }

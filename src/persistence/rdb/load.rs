@@ -183,6 +183,11 @@ impl RdbLoad {
         self.stats.stream_db
     }
 
+    /// Returns the replicated ACL users of a Raft snapshot, one line each.
+    pub(crate) fn replicated_users(&self) -> &[String] {
+        &self.stats.replicated_users
+    }
+
     /// Returns the database and name of each key skipped as expired. Replicas may still have these keys, so a
     /// primary must propagate their deletion.
     pub(crate) fn take_expired_keys(&mut self) -> Vec<(usize, Box<[u8]>)> {
@@ -206,6 +211,8 @@ struct LoadStats {
     repl_position: StoredReplPosition,
     /// The `repl-stream-db` aux field.
     stream_db: usize,
+    /// The `aikv-acl-user` aux fields.
+    replicated_users: Vec<String>,
     /// Keys skipped as expired. Collected only if the RDB has a replication ID.
     expired_keys: Vec<(usize, Box<[u8]>)>,
     /// If set, function libraries are collected here instead of being loaded immediately.
@@ -280,6 +287,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
                 let age = self.now_s.saturating_sub(text.parse().unwrap_or(self.now_s));
                 log::info!("RDB age {} seconds", age.max(0));
             }
+            b"aikv-acl-user" => self.stats.replicated_users.push(text.into_owned()),
             b"repl-id" => self.stats.repl_position.replid = text.into_owned(),
             b"repl-stream-db" => self.stats.stream_db = text.parse().unwrap_or_default(),
             // Offsets are signed in the protocol, which also leaves room for them to grow.

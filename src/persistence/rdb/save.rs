@@ -151,13 +151,20 @@ fn streaming_rdb_version(ctx: &PersistCtx<'_>) -> u16 {
 }
 
 /// Writes an RDB to `temp` and fsyncs it. The caller renames the file, or deletes it after an error.
-fn write_rdb_file(ctx: &PersistCtx<'_>, temp: &Path, observer: &mut dyn SaveObserver) -> io::Result<()> {
+/// `users` are the replicated ACL users of a Raft snapshot.
+fn write_rdb_file(
+    ctx: &PersistCtx<'_>,
+    temp: &Path,
+    users: &[String],
+    observer: &mut dyn SaveObserver,
+) -> io::Result<()> {
     let writeback =
         if ctx.config.rdb_save_incremental_fsync { WritebackMode::Incremental } else { WritebackMode::AtEnd };
     let file = SequentialFile::create(temp, writeback)?;
     let libraries = ctx.functions.sources();
     let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
     options.aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
+    options.aux_fields.extend(users.iter().map(|user| ("aikv-acl-user", user.clone())));
     let (file, _) = rdb::write(file, ctx.keyspace, &libraries, &options, observer)?;
     file.finish()
 }
@@ -189,7 +196,8 @@ impl Persistence {
         let temp = temp_rdb_path(process::pid() as Pid);
         let mut observer = KeySaveDelay(ctx.config.rdb_key_save_delay);
         self.rdb.saves += 1;
-        let written = self.reenter_data_dir(ctx).and_then(|()| write_rdb_file(ctx, &temp, &mut observer));
+        let written =
+            self.reenter_data_dir(ctx).and_then(|()| write_rdb_file(ctx, &temp, &[], &mut observer));
         match written.and_then(|()| self.install_rdb(ctx, &temp)) {
             Ok(()) => {
                 log::info!("DB saved on disk");
@@ -215,7 +223,7 @@ impl Persistence {
             let installer = self.rdb_installer(ctx);
             self.start_child(ctx, ChildKind::Rdb, temp_rdb_path, &[], |ctx, reporter| {
                 let temp = temp_rdb_path(process::pid() as Pid);
-                write_rdb_file(ctx, &temp, reporter)?;
+                write_rdb_file(ctx, &temp, &[], reporter)?;
                 let fingerprint = Fingerprint::of(&temp)?;
                 reporter.report_rdb(fingerprint);
                 installer.install(&temp, fingerprint)
@@ -238,16 +246,21 @@ impl Persistence {
     /// Writes the snapshot from which a new shard starts, on the main thread. The dataset has no keys.
     pub(crate) fn save_first_raft_snapshot(ctx: &PersistCtx<'_>, path: &Path) -> io::Result<()> {
         let temp = path.with_extension("part.rdb");
-        write_rdb_file(ctx, &temp, &mut ()).and_then(|()| rename_durably(&temp, path))
+        write_rdb_file(ctx, &temp, &[], &mut ()).and_then(|()| rename_durably(&temp, path))
     }
 
     /// Forks a child that writes the shard's Raft snapshot to `path`.
-    pub(crate) fn save_raft_snapshot(&mut self, ctx: &mut PersistCtx<'_>, path: &Path) -> io::Result<()> {
+    pub(crate) fn save_raft_snapshot(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+        path: &Path,
+        users: &[String],
+    ) -> io::Result<()> {
         // Keep the temporary file in the target directory, because a rename cannot cross file systems.
         let temp = path.with_extension("part.rdb");
         let temp_of = |_| temp.clone();
         self.start_child(ctx, ChildKind::RaftSnapshot, temp_of, &[], |ctx, reporter| {
-            write_rdb_file(ctx, &temp, reporter).and_then(|()| rename_durably(&temp, path))
+            write_rdb_file(ctx, &temp, users, reporter).and_then(|()| rename_durably(&temp, path))
         })
     }
 

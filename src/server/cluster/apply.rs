@@ -1,6 +1,7 @@
 //! Connects the keyspace to the shard's Raft log. A primary submits the writes that it has executed, and a
 //! replica applies committed entries. Role changes and Raft snapshots are handled here too.
 
+use crate::acl::ReplicatedUsers;
 use crate::client::{Client, ClientRole, Clients, CloseMode, HeldReply};
 use crate::command::table::Command;
 use crate::config::WriteAcks;
@@ -148,6 +149,7 @@ impl Server {
             self.repl_stream.ack(sink, SinkAck::Closed);
             self.update_quorum_durability();
         }
+        self.close_service_clients();
         self.lifecycle.set_replica(true);
         self.refresh_derived_state();
         self.unblock_clients_on_role_change();
@@ -239,6 +241,8 @@ impl Server {
     fn apply_entry(&mut self, entry: &Bytes) {
         let mut client = Clients::internal(self.time.now.mono());
         client.role = ClientRole::Primary;
+        // An entry has a SELECT only if the database differs from that at the end of the previous entry.
+        client.db = self.repl_stream.selected_db();
         let mut input = QueryBuffer::new();
         input.feed(entry);
         loop {
@@ -257,6 +261,7 @@ impl Server {
         self.empty_for_full_resync();
         self.with_cluster(|cluster| cluster.shard.record_applied(snapshot.last_included.index));
         if snapshot.data.is_empty() {
+            self.restore_replicated_users(ReplicatedUsers::default());
             self.restart_aof_if_stopped();
             return self.send_apply_result(ApplyResult::SnapshotLoaded);
         }
@@ -276,11 +281,15 @@ impl Server {
         }
     }
 
-    /// Resumes normal operation after a Raft snapshot has been loaded. The arguments are the snapshot's
-    /// replication ID, which may be empty, and offset.
-    pub(crate) fn on_raft_snapshot_loaded(&mut self, repl_id: String, offset: ReplOffset) {
-        let repl_id = if repl_id.is_empty() { new_repl_id() } else { repl_id };
-        self.reset_repl_stream(repl_id, offset);
+    /// Resumes normal operation after a Raft snapshot has been loaded.
+    pub(crate) fn on_raft_snapshot_loaded(&mut self, snapshot: &RdbLoad) {
+        let position = snapshot.repl_position();
+        let repl_id = if position.replid.is_empty() { new_repl_id() } else { position.replid };
+        self.reset_repl_stream(repl_id, ReplOffset(position.offset));
+        // The RDB file from which a cluster was founded may name a missing database. No entry depends on it.
+        let db = snapshot.stream_db();
+        self.repl_stream.forward(&[], if db < self.keyspace.databases() { db } else { 0 });
+        self.restore_replicated_users(ReplicatedUsers::decode(snapshot.replicated_users()));
         self.with_cluster(|cluster| cluster.stats.snapshots_loaded += 1);
         self.repl_stream.mark_shared();
         self.restart_aof_if_stopped();
@@ -302,8 +311,10 @@ impl Server {
         let name = cluster.snapshots.next_file_name(self.time.clock.boot_time_us());
         let file = cluster.dir().join(name);
         self.repl_stream.mark_shared();
+        let users = self.acl.replicated.encode();
         let started = source.filter(|_| {
-            let saving = self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file));
+            let saving =
+                self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file, &users));
             if let Err(error) = &saving {
                 log::warn!("Failed to start a Raft snapshot: {error}");
                 self.with_cluster(|cluster| cluster.stats.snapshots_failed += 1);

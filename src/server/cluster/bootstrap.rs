@@ -150,7 +150,7 @@ impl Server {
 
     /// Adapts the keyspace and persistence to a node whose directory is `dir`.
     pub(super) fn prepare_for_cluster_mode(&mut self, dir: &Path) {
-        self.partition_keyspace_by_slot();
+        self.prepare_keyspace_for_cluster();
         // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
         self.persistence.rdb.automatic = false;
         self.persistence.store_rdb_list_at(dir.join(node_file::RDB_LIST_FILE));
@@ -178,6 +178,9 @@ impl Server {
         let new_credentials = || (random_hex(20).into(), random_hex(32));
         let (identity, integrity) = NodeIdentity::open(&dir, self.time.clock.wall_ms(), new_credentials)?;
         let mut recovered = wal::load_members(&dir, integrity)?;
+        if let Some(topology) = recover_topology(&recovered) {
+            self.check_topology_mode(&topology).map_err(io::Error::other)?;
+        }
         let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
         let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
         if !recovered.is_empty() && !is_complete {
@@ -232,6 +235,7 @@ impl Server {
         });
         let secret = NodeSecret { value: identity.cluster_secret.clone(), incarnation: identity.incarnation };
         single_node.set_secret(my_id, secret);
+        single_node.mode = self.configured_topology_mode();
         let recovered =
             if recovered.is_empty() { first_members(my_id, &single_node, &dir) } else { recovered };
         let multi_raft = MultiRaft::new(MultiRaftParams {

@@ -45,6 +45,9 @@ impl Server {
     }
 
     fn on_topology_change(&mut self, topology: Arc<Topology>) {
+        if let Err(error) = self.check_topology_mode(&topology) {
+            return self.exit_with_error(error);
+        }
         let Some(cluster) = &mut self.cluster else { return };
         let lost_slots = cluster.set_topology(topology);
         cluster.propose_trim_barrier();

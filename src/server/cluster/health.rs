@@ -140,6 +140,9 @@ impl Server {
         let Some(shard_id) = cluster.shard_id() else {
             return Some("the cluster has forgotten this node".to_owned());
         };
+        if let Some(reason) = self.service_failure() {
+            return Some(reason);
+        }
         let is_behind = !cluster.is_primary() && self.shard_link_state() != "connected";
         cluster
             .shard_outage(&cluster.raft_status.health(), shard_id)

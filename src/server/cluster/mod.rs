@@ -14,6 +14,7 @@
 //!   one.
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
+//! - `service`: the service port of `cluster-mode single`. `replicated_acl`: ACL changes on that port.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: startup checks for the files of the other mode. `wal_fsync`: WAITAOF.
@@ -29,8 +30,10 @@ mod health;
 pub(crate) mod meet;
 mod mode_switch;
 pub(crate) mod replica_migration;
+pub(crate) mod replicated_acl;
 pub(crate) mod route_error;
 pub(crate) mod routing;
+pub(crate) mod service;
 pub(crate) mod shard_replicas;
 pub(crate) mod slot_migration;
 pub(crate) mod state;

@@ -40,7 +40,7 @@ impl Server {
         if self.cluster.is_some() {
             return Ok(());
         }
-        let has_keys = (0..self.keyspace.databases()).any(|db| !self.keyspace.db(db).is_empty());
+        let has_keys = self.keyspace.has_keys();
         let reasons: [(bool, &str); 4] = [
             (self.unit.deny_blocking, "ERR Cannot switch to cluster mode inside a transaction"),
             (self.config.replicaof.is_some(), "ERR This server is a replica; run REPLICAOF NO ONE first"),
@@ -94,12 +94,14 @@ impl Server {
         self.memory.big_keys = BigKeys::default();
     }
 
-    /// Switches the keyspace to one database with a table per hash slot.
-    pub fn partition_keyspace_by_slot(&mut self) {
-        aikv_collections::hash::enable_slot_hashes();
+    /// Switches the keyspace to one database with a table per hash slot, unless `cluster-mode` is `single`.
+    pub fn prepare_keyspace_for_cluster(&mut self) {
         self.config.cluster_enabled = true;
-        self.keyspace.set_databases(1);
-        self.keyspace.use_slot_tables();
+        if self.config.uses_slots() {
+            aikv_collections::hash::enable_slot_hashes();
+            self.keyspace.set_databases(1);
+            self.keyspace.use_slot_tables();
+        }
         self.set_process_title();
     }
 
@@ -150,7 +152,7 @@ impl Server {
             return Err("ERR An empty node must not have data files; move the RDB file out of the data \
                 directory first");
         }
-        if !self.has_primary_copy() || self.keyspace.db(0).is_empty() {
+        if !self.has_primary_copy() || !self.keyspace.has_keys() {
             return Ok(());
         }
         match mode {
@@ -171,7 +173,7 @@ impl Server {
         let Some(cluster) = &self.cluster else { return false };
         cluster.raft_status.is_forgotten.load(Ordering::Relaxed)
             && !cluster.is_primary()
-            && !self.keyspace.db(0).is_empty()
+            && self.keyspace.has_keys()
     }
 
     /// Returns true if this node is the recorded primary, or has been forgotten and still leads its shard

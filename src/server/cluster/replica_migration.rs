@@ -52,7 +52,7 @@ impl Server {
         let topology = Arc::clone(cluster.topology());
         let is_idle = cluster.shard_id().is_some_and(|id| topology.is_idle(id));
         let mut new_shard = cluster.replica_migration.take_last_slot_target().filter(|_| is_idle);
-        if !self.keyspace.db(0).is_empty() {
+        if self.keyspace.has_keys() {
             // Changing shards would discard this node's keys, so wait until there are none. Keys in slots
             // released with DELSLOTS exist nowhere else.
             cluster.replica_migration.set_last_slot_target(new_shard.take());

@@ -8,13 +8,14 @@ use crate::command::error::CmdError;
 use crate::command::key_specs::{KeyRef, find_keys, single_key_index};
 use crate::command::spec::access::NOT_KEY;
 use crate::command::spec::{Flags, Spec};
-use crate::command::table::Command;
+use crate::command::table::{Command, Handler};
 use crate::config::EndpointType;
 use crate::keyspace::HashedKey;
 use crate::resp::Args;
 use crate::server::Server;
 use crate::server::cluster::route_error::{Redirect, RouteError};
 use crate::server::cluster::state::ClusterState;
+use crate::server::commands::cluster::DISABLED;
 use crate::server::exec::admission::{Rejection, queued_commands};
 use crate::server::exec::held_replies::reveals_data;
 use aikv_cluster::ids::NodeId;
@@ -32,7 +33,8 @@ const TOPOLOGY_WAIT_MS: u64 = 150;
 enum KeySlots {
     None,
     One(u16),
-    Multiple,
+    /// Several slots, starting with the given one.
+    Multiple(u16),
 }
 
 /// How a request uses its slot.
@@ -95,8 +97,8 @@ fn slot_of<'a>(calls: impl Iterator<Item = Call<'a>>) -> KeySlots {
         find_keys(command.spec, &args, &mut keys);
         for (index, _) in &keys {
             let slot = key_slot(args.get(*index));
-            if found.is_some_and(|other| other != slot) {
-                return KeySlots::Multiple;
+            if let Some(first) = found.filter(|first| *first != slot) {
+                return KeySlots::Multiple(first);
             }
             found = Some(slot);
         }
@@ -125,6 +127,9 @@ pub(crate) fn route(
         return Ok(());
     }
     let request = RoutedRequest { client, command, args };
+    if server.config.is_single_mode() {
+        return server.route_in_single_mode(request);
+    }
     let first_key = server.cluster.as_ref().and_then(|cluster| cluster.routing.first_key());
     if queued_commands(client, command).is_none_or(MultiQueue::is_empty)
         && let Some((index, slot)) = first_key
@@ -135,18 +140,10 @@ pub(crate) fn route(
     }
     let slot = match slot_of(request.calls()) {
         KeySlots::None => None,
-        KeySlots::Multiple => return Err(reject(RouteError::CrossSlot)),
+        KeySlots::Multiple(_) => return Err(reject(RouteError::CrossSlot)),
         KeySlots::One(slot) => Some(slot),
     };
-    if let Some(cluster) = &mut server.cluster {
-        cluster.routing.set_script_slot(slot);
-    }
-    server.route_keyless_write(request)?;
-    let is_unresolved = server.cluster.as_ref().is_some_and(|cluster| cluster.shard.has_unresolved_writes());
-    if is_unresolved && slot.is_none() && reveals_data(command) {
-        return Err(reject(RouteError::ClusterDown));
-    }
-    slot.map_or(Ok(()), |slot| server.route_slot(request, slot, request.access()))
+    server.route_request(request, slot)
 }
 
 #[cold]
@@ -160,6 +157,42 @@ impl Server {
         let has_full_coverage =
             self.cluster.as_ref().is_some_and(|cluster| cluster.routing.has_full_coverage());
         has_full_coverage || !self.config.cluster_require_full_coverage
+    }
+
+    /// Routes a request whose keys are in `slot`, or which has no keys.
+    fn route_request(&mut self, request: RoutedRequest<'_>, slot: Option<u16>) -> Result<(), Rejection> {
+        self.with_cluster(|cluster| cluster.routing.set_script_slot(slot));
+        self.route_keyless_write(request)?;
+        let is_unresolved =
+            self.cluster.as_ref().is_some_and(|cluster| cluster.shard.has_unresolved_writes());
+        if is_unresolved && slot.is_none() && reveals_data(request.command) {
+            return Err(reject(RouteError::ClusterDown));
+        }
+        slot.map_or(Ok(()), |slot| self.route_slot(request, slot, request.access()))
+    }
+
+    /// Routes a request with `cluster-mode single`, where the primary serves any combination of keys.
+    fn route_in_single_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
+        let RoutedRequest { client, command, .. } = request;
+        // Client libraries detect a standalone server by this error.
+        if client.conn.is_service
+            && !matches!(command.handler, Handler::Data(_))
+            && command.spec.group == "cluster"
+        {
+            return Err(Rejection::Error(DISABLED));
+        }
+        if self.is_serving_service() {
+            return Ok(());
+        }
+        if client.conn.is_service {
+            // Leadership is being transferred. The client is disconnected if that succeeds.
+            self.with_cluster(|cluster| cluster.routing.record_postponed_client());
+            return Err(Rejection::Postpone);
+        }
+        match slot_of(request.calls()) {
+            KeySlots::None => self.route_request(request, None),
+            KeySlots::One(slot) | KeySlots::Multiple(slot) => self.route_request(request, Some(slot)),
+        }
     }
 
     /// Admits a request for `slot`, postpones it, or returns the error to reply with.
@@ -336,7 +369,7 @@ impl Server {
     /// Unblocks a client with a MOVED error if it is blocked on keys whose slot has moved. If the cluster is
     /// down, every client blocked on keys gets CLUSTERDOWN.
     pub(super) fn redirect_blocked_clients(&mut self) {
-        let Some(cluster) = &self.cluster else { return };
+        let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_sharded()) else { return };
         let is_up = self.is_cluster_up();
         let moved = |client: &Client| {
             let Some(BlockReason::Keys(waiting)) = client.blocked.as_deref() else { return None };
@@ -423,15 +456,16 @@ impl Server {
         wrote: bool,
     ) -> Result<(), RouteError<'static>> {
         let is_applying = client.role == ClientRole::Primary || self.lifecycle.is_applying();
-        let Some(cluster) = self.cluster.as_ref().filter(|_| !is_applying) else { return Ok(()) };
+        let needs_check = !is_applying && !self.is_serving_service();
+        let Some(cluster) = self.cluster.as_ref().filter(|_| needs_check) else { return Ok(()) };
         let request = RoutedRequest { client, command, args };
         let slot = match slot_of(request.calls()) {
             KeySlots::None if command.has_flag(Flags::WRITE) && cluster.routing.is_in_cutover() => {
                 return Err(RouteError::TryAgain);
             }
             KeySlots::None => return Ok(()),
-            KeySlots::Multiple => return Err(RouteError::CrossSlotInScript),
-            KeySlots::One(slot) => slot,
+            KeySlots::Multiple(_) if self.is_sharded() => return Err(RouteError::CrossSlotInScript),
+            KeySlots::One(slot) | KeySlots::Multiple(slot) => slot,
         };
         let access = request.access();
         if !wrote && self.check_cluster_state(access).is_err() {
@@ -442,7 +476,12 @@ impl Server {
         {
             return Err(RouteError::NotLocalInScript);
         }
-        let run = self.scripting.scripts.run.as_mut().filter(|run| run.single_slot);
+        let run = self
+            .scripting
+            .scripts
+            .run
+            .as_mut()
+            .filter(|run| run.single_slot && !self.config.is_single_mode());
         let script_slot = run.map_or(slot, |run| *run.slot.get_or_insert(slot));
         if script_slot == slot { Ok(()) } else { Err(RouteError::CrossSlotInScript) }
     }

@@ -200,6 +200,7 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let all_channels = ctx.server.config.new_users_have_all_channels();
     let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
     ctx.server.change_user(user, Some(ctx.client));
+    ctx.server.replicate_user(ctx.client, name);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -221,7 +222,8 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR The 'default' user cannot be removed"));
     }
     let args = ctx.args;
-    let removed = args.iter().skip(2).filter(|name| ctx.server.remove_user(name, ctx.client)).count();
+    let removed = args.iter().skip(2).filter(|name| ctx.server.remove_user(name, Some(ctx.client))).count();
+    args.iter().skip(2).for_each(|name| ctx.server.replicate_user(ctx.client, name));
     ctx.client.reply.len_int(removed);
     Ok(Outcome::Done)
 }
@@ -299,7 +301,7 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(NO_ACL_FILE);
     }
     let users = ctx.server.read_acl_file().map_err(|error| CmdError::text(format!("ERR {error}")))?;
-    ctx.server.change_all_users(users, ctx.client);
+    ctx.server.load_users_from_file(users, ctx.client);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

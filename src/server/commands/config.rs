@@ -147,6 +147,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     pending.iter().for_each(|hook| ctx.server.apply_infallible(hook.apply));
     if pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
         ctx.server.apply_password(Some(ctx.client));
+        ctx.server.replicate_user(ctx.client, crate::acl::DEFAULT_USER);
     }
     // Covers options that have no hook, such as the lazy free and LFU settings.
     ctx.server.apply_all();
@@ -233,7 +234,10 @@ impl Server {
         match apply {
             ApplyHook::Bind => self.apply_listeners("Failed to bind to specified addresses."),
             ApplyHook::Port => self.apply_listeners("Unable to listen on this port. Check server logs."),
-            ApplyHook::Tls => self.load_tls().map_err(tls_error),
+            ApplyHook::Tls => {
+                self.config.check_service_ports().map_err(|conflict| conflict.reason)?;
+                self.load_tls().map_err(tls_error)
+            }
             ApplyHook::TlsPort => {
                 self.load_tls().map_err(tls_error)?;
                 self.apply_listeners("Unable to listen on this port. Check server logs.")
@@ -293,7 +297,7 @@ impl Server {
 
     /// Raises the open file limit to cover `maxclients` plus [`RESERVED_FILES`].
     fn apply_maxclients(&mut self) -> Result<(), String> {
-        let wanted = u64::from(self.config.maxclients) + RESERVED_FILES;
+        let wanted = u64::from(self.config.maxclients) * self.config.files_per_client() + RESERVED_FILES;
         if process::raise_open_files(wanted) >= wanted {
             return Ok(());
         }

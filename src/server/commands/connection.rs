@@ -208,7 +208,7 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.bulk_str("id");
     reply.int(id);
     reply.bulk_str("mode");
-    reply.bulk_str(ctx.server.mode());
+    reply.bulk_str(ctx.server.mode(ctx.client.conn.is_service));
     reply.bulk_str("role");
     reply.bulk_str(if ctx.server.lifecycle.is_replica() { "replica" } else { "master" });
     reply.bulk_str("modules");
@@ -246,7 +246,7 @@ fn auth(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn select(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let databases = ctx.server.keyspace.databases() as i64;
-    if ctx.server.cluster.is_some() && ctx.args.get(1) != b"0" {
+    if ctx.server.is_sharded() && ctx.args.get(1) != b"0" {
         return Err(CmdError::new("ERR SELECT is not allowed in cluster mode"));
     }
     let db = int_in(ctx.args.get(1), 0, databases - 1, error::DB_OUT_OF_RANGE)?;

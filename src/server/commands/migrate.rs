@@ -262,7 +262,7 @@ impl MigrateJob<'_, '_> {
         let now_ms = server.keyspace.now_ms();
         let compression = Compression::from_enabled(server.config.rdbcompression);
         // The target node does not own the slot yet.
-        let restore: &[u8] = if server.cluster.is_some() { b"RESTORE-ASKING" } else { b"RESTORE" };
+        let restore: &[u8] = if server.is_sharded() { b"RESTORE-ASKING" } else { b"RESTORE" };
         let mut out = Vec::new();
         for (i, key) in self.keys.iter().enumerate() {
             let entry = server.keyspace.peek(self.local_db, *key);

@@ -10,6 +10,7 @@ use crate::config::PrimaryAddress;
 use crate::propagation::ReplOffset;
 use crate::replication::primary_link::PrimaryLink;
 use crate::replication::replicas::SyncFilter;
+use crate::server::cluster::replicated_acl::REPLCONF_ACL_USER;
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::exec::blocking::deadline_after;
 use crate::server::lifecycle::PauseReason;
@@ -304,6 +305,12 @@ fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let is_from_primary = ctx.client.role == ClientRole::Primary;
+    if is_from_primary && ctx.args.len() == 4 && is_keyword(ctx.args.get(1), REPLCONF_ACL_USER) {
+        ctx.server.apply_replicated_user(ctx.args.get(2), ctx.args.get(3));
+        ctx.client.reply.ok();
+        return Ok(Outcome::Done);
+    }
     if ctx.args.len().is_multiple_of(2) {
         return Err(error::SYNTAX);
     }

@@ -238,11 +238,11 @@ impl Server {
     }
 
     /// Removes a user and disconnects its clients. Returns false if the user does not exist.
-    pub(crate) fn remove_user(&mut self, name: &[u8], running: &mut Client) -> bool {
+    pub(crate) fn remove_user(&mut self, name: &[u8], running: Option<&mut Client>) -> bool {
         if !self.acl.remove(name) {
             return false;
         }
-        self.refresh_users(Some(running), &|other: &[u8]| (other == name).then_some(None));
+        self.refresh_users(running, &|other: &[u8]| (other == name).then_some(None));
         true
     }
 

@@ -4,8 +4,8 @@
 //!
 //! - The reply to a write depends on that write.
 //! - The reply to a read depends on the non-durable writes to the keys that it names.
-//! - A data command that names no keys (KEYS), EXEC and scripts depend on all writes. Other commands depend
-//!   on none.
+//! - A data command that names no keys (KEYS), EXEC, scripts and SORT depend on all writes. Other commands
+//!   depend on none.
 //! - A push depends on all writes up to the end of its execution unit, because it may reveal them.
 //! - A message from a top-level PUBLISH depends only on the publisher's own writes. The client composed it
 //!   before the command arrived, so it cannot reveal anything newer.
@@ -107,7 +107,7 @@ impl Server {
         if !reveals_data(command) {
             return ReplOffset::default();
         }
-        if command.has_flag(Flags::EXEC) || command.has_flag(Flags::SCRIPT_RUNNER) {
+        if command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER | Flags::READS_OTHER_KEYS) {
             return end;
         }
         if let Some(key) = single_key_index(command.spec).and_then(|index| args.try_get(index)) {

@@ -272,7 +272,7 @@ impl Server {
     pub(crate) fn exec_queue(&mut self, client: &mut Client, mut queue: MultiQueue) -> Outcome {
         while let Some((command, args, hash_hint)) = queue.take_next() {
             // Cluster mode hashes keys differently, and may have been enabled since the command was queued.
-            let hash_hint = if self.cluster.is_some() { KeyHashHint::default() } else { hash_hint };
+            let hash_hint = if self.is_sharded() { KeyHashHint::default() } else { hash_hint };
             match self.admit_queued(client, command, &args) {
                 Err(Rejection::Error(error)) => self.reply_error(client, &error),
                 _ => {

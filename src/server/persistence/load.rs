@@ -254,7 +254,8 @@ impl Server {
         match requester {
             LoadRequester::FullResync => self.finish_full_resync(input),
             LoadRequester::RaftGroup => {
-                self.on_raft_snapshot_loaded(repl_position.replid, ReplOffset(repl_position.offset))
+                let LoadInput::Rdb(snapshot) = &input else { unreachable!("a Raft snapshot is an RDB file") };
+                self.on_raft_snapshot_loaded(snapshot)
             }
             LoadRequester::Startup(ready) => {
                 if !self.persistence.aof.files().manifest().is_empty() {

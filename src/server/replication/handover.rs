@@ -7,6 +7,7 @@ use crate::server::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
+use std::sync::atomic::Ordering;
 
 /// The time that a handover gets even if the shutdown is not supposed to wait for replicas.
 const MIN_HANDOVER_MS: u64 = 2_000;
@@ -43,7 +44,9 @@ impl Server {
         if cluster.is_primary() {
             cluster.send(ClusterRequest::HandOver);
         }
-        self.is_recorded_as_primary()
+        // If all nodes are stopped together, none is left to take over.
+        let is_alone = cluster.is_stale() && cluster.raft_status.is_partitioned.load(Ordering::Relaxed);
+        !is_alone && self.is_recorded_as_primary()
     }
 
     /// Logs the result of the handover.

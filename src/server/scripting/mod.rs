@@ -134,7 +134,7 @@ impl Server {
         if flags.has(ScriptFlags::UNDECLARED) && self.has_stale_data() {
             return Err(admission::STALE);
         }
-        if flags.has(ScriptFlags::NO_CLUSTER) && self.cluster.is_some() {
+        if flags.has(ScriptFlags::NO_CLUSTER) && self.is_sharded() {
             return Err(NO_CLUSTER);
         }
         if flags.has(ScriptFlags::UNDECLARED) || flags.has(ScriptFlags::NO_WRITES) {

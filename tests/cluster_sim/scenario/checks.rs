@@ -15,7 +15,13 @@ pub fn call_key(key: u8, append: Option<u32>) -> Result<RespReply, String> {
 }
 
 pub fn call_key_at(first: usize, key: u8, append: Option<u32>) -> Result<RespReply, String> {
-    let args = command_for(key, append);
+    let mut args = command_for(key, append);
+    let db = world(|world| world.db_of(&args[1]));
+    if db != 0 {
+        // The operator sends one request per connection.
+        let script = format!("redis.call('select', {db}) return redis.call(unpack(ARGV))");
+        args = [vec!["EVAL".to_owned(), script, "1".to_owned(), args[1].clone()], args].concat();
+    }
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let start = world(|world| world.now);
     let mut idx = first;

@@ -19,6 +19,33 @@ pub fn run(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &ScenarioConfig::from_seed(seed), &main_scenario)
 }
 
+/// Runs clients in several databases against three nodes with `cluster-mode single`, under faults and
+/// failovers.
+pub fn run_single_mode(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig { merges: false, shards: 1, members: 3, ..ScenarioConfig::from_seed(seed) };
+    run_in_world(seed, &config, &|config, size| {
+        world(|world| world.is_single_mode = true);
+        make_cluster(config, size)?;
+        start_workers_and_faults();
+        let until = world(|world| world.now) + config.fault_duration.as_micros() as u64;
+        while world(|world| world.now < until && world.failure.is_none()) {
+            step_until(Duration::from_secs(1), || false);
+            let _may_fail =
+                call(world(|world| world.rng.below(size as u64)) as usize, &["CLUSTER", "FAILOVER"]);
+        }
+        world(World::heal);
+        final_check(size)
+    })
+}
+
+fn start_workers_and_faults() {
+    world(|world| {
+        world.log_trace(|| "cluster created".to_owned());
+        (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker)));
+        world.schedule(300_000, SimEvent::Fault);
+    });
+}
+
 /// Powers off all primaries and forces a takeover on the replicas. The old primaries then restart and must
 /// rejoin.
 pub fn run_forced_takeover(seed: u64) -> Result<SimStats, String> {
@@ -228,11 +255,7 @@ pub fn measure_propagation(shards: usize) -> Result<Duration, String> {
 
 pub fn main_scenario(config: &ScenarioConfig, size: usize) -> Result<(), String> {
     make_cluster(config, size)?;
-    world(|world| {
-        world.log_trace(|| "cluster created".to_owned());
-        (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker)));
-        world.schedule(300_000, SimEvent::Fault);
-    });
+    start_workers_and_faults();
     let until = world(|world| world.now) + config.fault_duration.as_micros() as u64;
     let mut operator = Operator { moving: None };
     while world(|world| world.now < until && world.failure.is_none()) {

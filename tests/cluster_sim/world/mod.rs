@@ -218,6 +218,8 @@ pub struct World {
     events: BTreeMap<u64, SimEvent>,
     pub rng: Rng,
     pub everysec: bool,
+    /// The nodes start with `cluster-mode single`, and the keys are in several databases.
+    pub is_single_mode: bool,
     dir: PathBuf,
     file_count: u64,
     pub nodes: Vec<SimNode>,
@@ -305,6 +307,7 @@ impl World {
             events: BTreeMap::new(),
             rng: Rng::from_seed(seed),
             everysec,
+            is_single_mode: false,
             dir,
             file_count: 0,
             nodes: Vec::new(),
@@ -370,7 +373,7 @@ impl World {
     /// Reads a list directly from a node's keyspace, regardless of its role and slots.
     pub fn list(&mut self, idx: usize, key: &str) -> Vec<u32> {
         let server = self.nodes[idx].server.as_ref().expect("the server is between iterations");
-        let entry = server.server.keyspace.peek(0, HashedKey::new(key.as_bytes()));
+        let entry = server.server.keyspace.peek(self.db_of(key), HashedKey::new(key.as_bytes()));
         let mut all = Vec::new();
         let mut add = |value: ListpackValue<'_>| match value {
             ListpackValue::Int(number) => all.push(number as u32),
@@ -381,6 +384,11 @@ impl World {
             list.range(0, list.len(), Direction::Forward, &mut add);
         });
         all
+    }
+
+    /// Returns the database that holds a test key.
+    pub fn db_of(&self, key: &str) -> usize {
+        if self.is_single_mode { key.len() % 4 } else { 0 }
     }
 
     // ---- events ----

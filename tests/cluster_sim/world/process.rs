@@ -5,6 +5,7 @@ use super::{
     World, WrittenBatch,
 };
 use crate::node::{LoopInput, LoopOutput, SimServer};
+use aikv::testing::config::ClusterMode;
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::environment::NetOp;
 use aikv_cluster::multi_raft::{MultiRaftReady, RecoveredMember};
@@ -68,7 +69,8 @@ impl World {
             seed,
         };
         let clock = node.clock.clone();
-        node.server = Some(SimServer::start(idx, &node.zone, clock, bootstrap));
+        let mode = if self.is_single_mode { ClusterMode::Single } else { ClusterMode::Sharded };
+        node.server = Some(SimServer::start(idx, &node.zone, mode, clock, bootstrap));
         self.log_trace(|| format!("node {idx} starts"));
         self.wake_main_thread(idx, 0);
     }

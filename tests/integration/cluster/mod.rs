@@ -16,5 +16,6 @@ mod membership;
 mod repair;
 mod seeds;
 mod shutdown;
+pub mod single;
 mod slots;
 mod storage;

@@ -17,7 +17,6 @@ const MAX_LISTED_FAILURES: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub mode: TopologyMode,
-    pub databases: u32,
     /// 0 if the node never founds a cluster.
     pub initial_nodes: usize,
     pub shards: usize,
@@ -35,8 +34,8 @@ pub(super) struct Difference {
 impl Settings {
     /// Returns the first option that keeps two nodes from being in one cluster.
     pub(super) fn difference_for_joining(&self, other: &Settings) -> Option<Difference> {
-        differ("cluster-mode", self.mode, other.mode)
-            .or_else(|| differ("databases", self.databases, other.databases))
+        differ("cluster-mode", self.mode.name(), other.mode.name())
+            .or_else(|| differ("databases", self.mode.databases(), other.mode.databases()))
     }
 
     /// Returns the first option that keeps two nodes from founding a cluster together.

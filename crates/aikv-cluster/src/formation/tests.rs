@@ -8,7 +8,7 @@ use crate::version::PROTOCOL_VERSION;
 
 fn settings(initial_nodes: usize, shards: usize) -> Settings {
     let (mode, protocol_version) = (TopologyMode::Sharded, PROTOCOL_VERSION);
-    Settings { mode, databases: 1, initial_nodes, shards, protocol_version }
+    Settings { mode, initial_nodes, shards, protocol_version }
 }
 
 /// Describes node `n{n}` on the machine `m{n}`, which does not know its own IP address.

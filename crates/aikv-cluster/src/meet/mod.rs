@@ -154,6 +154,20 @@ impl Introduction {
         Ok(())
     }
 
+    /// Checks that a standalone server can become a node and join this node's cluster now.
+    ///
+    /// # Errors
+    /// Fails like [`Introduction::check_can_merge`], and in single mode, which needs a restart.
+    pub fn check_can_add_standalone(&self) -> Result<(), MeetError> {
+        if self.topology.mode.is_sharded() {
+            return self.check_can_merge();
+        }
+        Err(MeetError::Rejected(format!(
+            "a standalone server cannot join this cluster; restart it with {}",
+            self.topology.mode
+        )))
+    }
+
     /// Checks that the merge would not replace a node of this cluster that is still running. A node that was
     /// reset stops reporting within seconds. One whose directory was copied and then reset does not.
     fn check_no_running_twin(&self, other: &Introduction) -> Result<(), MeetError> {

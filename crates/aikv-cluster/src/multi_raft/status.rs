@@ -1,7 +1,7 @@
 //! Publishes the state of the groups to the main thread, through [`SharedRaftStatus`].
 
 use super::{ClusterEvent, LEADERLESS_TIMEOUT_US, MultiRaft, MultiRaftReady, SharedRaftStatus};
-use crate::ids::{MemberId, NodeId};
+use crate::ids::{MemberId, NodeId, Term};
 use crate::raft_group::Follower;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -31,6 +31,14 @@ impl StatusTimes {
 }
 
 impl MultiRaft {
+    /// Returns the term and the node of the shard's leader, if that is another data member and is in contact.
+    pub fn remote_shard_leader(&self) -> Option<(Term, &NodeId)> {
+        let group = self.groups.data();
+        let leader = group.live_leader_id().filter(|leader| *leader != group.id())?;
+        let node_id = self.topology().shards.get(&self.groups.shard_id())?.members.get(&leader)?;
+        Some((group.term(), node_id))
+    }
+
     fn report_fsyncs(&mut self, ready: &mut MultiRaftReady) {
         if let Some(offsets) = self.groups.data().fsynced_offsets()
             && offsets != self.reported_fsyncs

@@ -2,7 +2,7 @@
 
 use super::merge::{MergeRank, PendingMerge};
 use super::slot_migration::{Cutover, SlotMigration};
-use super::{Admission, JoiningNode, NodeAddress, Topology, codec};
+use super::{Admission, JoiningNode, NodeAddress, Topology, TopologyMode, codec};
 use crate::ids::{MemberId, MergeId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_sys::clock::UnixMs;
 use serde::{Deserialize, Serialize};
@@ -148,6 +148,15 @@ pub enum TopologyError {
     SlotOnBothNodes(u16),
     #[error("ERR Slot {0} is assigned in both clusters; delete it from one of them first")]
     SlotInBothClusters(u16),
+    #[error(
+        "ERR With cluster-mode single, one shard owns all slots, and they cannot be divided or moved. Assign \
+         them once with CLUSTER ADDSLOTSRANGE 0 16383, and add nodes with CLUSTER REPLICATE"
+    )]
+    SingleShard,
+    #[error("ERR One server has {0} and the other has {1}; all nodes of a cluster need the same settings")]
+    ModeMismatch(TopologyMode, TopologyMode),
+    #[error("ERR Both clusters have cluster-mode single and their own data; only an empty node can join")]
+    DataInBothClusters,
     #[error("ERR Slot {0} is already being migrated")]
     SlotMigrating(u16),
     #[error("ERR Slot {0} is not served by this node")]

@@ -86,7 +86,7 @@ impl Topology {
     /// Checks that the two clusters can merge, in either direction.
     ///
     /// # Errors
-    /// Fails if the cluster versions differ, or both clusters own the same slot.
+    /// Fails if the cluster versions or modes differ, or both clusters own the same slot.
     pub fn check_merge(&self, other: &Topology) -> Result<(), TopologyError> {
         self.merged_with(other, self.version).map(drop)
     }
@@ -134,6 +134,7 @@ impl Topology {
         incoming.cluster_version().map_or(Ok(()), |version| self.check_version(version))?;
         let mut merged = self.without_reset_nodes(incoming)?;
         let incoming = incoming.without_reset_nodes(self)?;
+        merged.check_mode_allows_merge(&incoming)?;
         for (slot, (local, other)) in (0..).zip(merged.slot_owners.iter_mut().zip(&incoming.slot_owners)) {
             if local.is_some() && other.is_some() {
                 return Err(TopologyError::SlotInBothClusters(slot));

@@ -8,6 +8,7 @@ mod change;
 mod codec;
 mod failure_domain;
 pub mod merge;
+mod mode;
 mod placement;
 pub mod slot_migration;
 mod slots;
@@ -20,6 +21,7 @@ use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
 pub use failure_domain::{FailureDomain, FailureRisk};
 use merge::{NodeSecret, PendingMerge};
+pub use mode::TopologyMode;
 use serde::{Deserialize, Serialize};
 use slot_migration::SlotMigration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,24 +114,6 @@ impl Shard {
     /// Returns the node that hosts a data member or witness.
     pub fn node_of(&self, id: MemberId) -> Option<&NodeId> {
         self.members.get(&id).or_else(|| self.witnesses.get(&id))
-    }
-}
-
-/// How a cluster divides its data (`cluster-mode`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TopologyMode {
-    #[default]
-    Sharded,
-    Single,
-}
-
-impl std::fmt::Display for TopologyMode {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            TopologyMode::Sharded => "sharded",
-            TopologyMode::Single => "single",
-        })
     }
 }
 
@@ -350,6 +334,7 @@ impl Topology {
     }
 
     fn apply_change(&mut self, version: u64, change: &TopologyChange) -> Result<(), TopologyError> {
+        self.check_mode_allows(change)?;
         match change {
             TopologyChange::Noop => Ok(()),
             TopologyChange::Batch(changes) => self.apply_batch(version, changes),

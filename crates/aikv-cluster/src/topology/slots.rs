@@ -55,6 +55,7 @@ impl Topology {
         ranges: &[SlotRange],
         deleted: &[SlotRange],
     ) -> Result<(), TopologyError> {
+        self.check_mode_allows_slots(ranges)?;
         let primary = self.shards.get(&shard).and_then(|shard| shard.members.values().next());
         let primary = self.primary_of(shard).or(primary).ok_or(TopologyError::NodeMoved)?.clone();
         let is_busy = |slot: &u16| {

@@ -4,14 +4,12 @@ use crate::client::Client;
 use crate::command::error::CmdError;
 use crate::command::spec::Flags;
 use crate::command::table::Command;
-use crate::config::ClusterMode;
 use crate::resp::Args;
 use crate::server::Server;
 use crate::server::exec::admission::Rejection;
 use aikv_cluster::formation::{JoinAnswer, Membership, NodeProfile, ProbeRequest, ProbeResponse, Settings};
 use aikv_cluster::meet::MeetError;
 use aikv_cluster::node_file::NodeIdentity;
-use aikv_cluster::topology::TopologyMode;
 use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_sys::process;
@@ -38,12 +36,9 @@ pub(crate) fn check_membership(
 impl Server {
     pub(super) fn formation_settings(&self) -> Settings {
         let config = &self.config;
-        let (mode, databases) = match config.cluster_mode {
-            ClusterMode::Sharded => (TopologyMode::Sharded, 1),
-            ClusterMode::Single => (TopologyMode::Single, config.databases),
-        };
+        let mode = self.configured_topology_mode();
         let (initial_nodes, shards) = (config.cluster_initial_nodes, config.cluster_shards);
-        Settings { mode, databases, initial_nodes, shards, protocol_version: PROTOCOL_VERSION }
+        Settings { mode, initial_nodes, shards, protocol_version: PROTOCOL_VERSION }
     }
 
     /// Describes an empty node. Its secret has a fixed incarnation, because it must compare equal after a

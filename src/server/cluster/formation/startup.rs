@@ -2,7 +2,6 @@
 //! empty node, which starts its first members later.
 
 use super::EmptyState;
-use crate::config::ClusterMode;
 use crate::rdb::check::{RdbCheckResult, check};
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
@@ -66,7 +65,7 @@ impl Server {
         if files.is_empty() {
             return Ok(false);
         }
-        if self.config.cluster_mode != ClusterMode::Single {
+        if !self.config.is_single_mode() {
             return Err(self.unloadable_files_error(&files));
         }
         let dir = self.config.dir.display();

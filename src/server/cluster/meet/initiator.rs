@@ -145,7 +145,7 @@ impl Server {
             MeetResponse::Ready { is_node, .. } => {
                 match self.introduction(host) {
                     // The other server must not leave standalone mode for a cluster that cannot take it.
-                    Some(mine) if !is_node => mine.check_can_merge()?,
+                    Some(mine) if !is_node => mine.check_can_add_standalone()?,
                     Some(_) => {}
                     None => return self.become_node_for(client).map(|()| Outcome::Converted),
                 }

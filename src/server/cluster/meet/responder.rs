@@ -117,7 +117,7 @@ impl Server {
         self.check_can_become_node().map_err(|error| other_server_refuses(&error))?;
         let is_listening = match self.introduction("") {
             // The initiator must not leave standalone mode for a cluster that cannot take it.
-            Some(mine) if !initiator_is_node => mine.check_can_merge().map(|()| true)?,
+            Some(mine) if !initiator_is_node => mine.check_can_add_standalone().map(|()| true)?,
             Some(_) => true,
             None => self.reserve_cluster_port()?,
         };

@@ -112,7 +112,7 @@ pub(super) fn remove_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub(super) fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let shard_id = my_shard(ctx)?;
-    if !ctx.server.keyspace.db(0).is_empty() {
+    if ctx.server.keyspace.has_keys() {
         return Err(CmdError::new("ERR DB must be empty to perform CLUSTER FLUSHSLOTS."));
     }
     let slots = cluster_state(ctx)?.topology().slot_ranges(shard_id);
@@ -224,7 +224,7 @@ pub(super) fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !cluster.topology().is_primary(&primary) {
         return Err(CmdError::new("ERR I can only replicate a master, not a replica."));
     }
-    let has_data = !ctx.server.keyspace.db(0).is_empty();
+    let has_data = ctx.server.keyspace.has_keys();
     if cluster.topology().is_primary(&my_id) && (has_data || cluster.topology().has_slots(my_shard(ctx)?)) {
         let text = "ERR To set a master the node must be empty and without assigned slots.";
         return Err(CmdError::new(text));

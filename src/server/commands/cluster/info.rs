@@ -104,7 +104,7 @@ pub(super) fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// Parses the slot argument of COUNTKEYSINSLOT or GETKEYSINSLOT. For an open slot, only a primary may
 /// reply: a resharding tool treats an empty result as the end of the migration, and a replica may be stale.
 fn parse_key_query_slot(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
-    let (cluster, slot) = (cluster_state(ctx)?, parse_slot(ctx.args.get(2))?);
+    let (cluster, slot) = (super::sharded_state(ctx)?, parse_slot(ctx.args.get(2))?);
     let is_open = cluster.topology().migrating.contains_key(&slot) || cluster.is_importing(slot);
     if is_open && !cluster.is_primary() {
         Err(CmdError::text(format!("TRYAGAIN Slot {slot} is migrating; query its primary")))

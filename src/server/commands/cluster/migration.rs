@@ -277,7 +277,7 @@ pub(super) fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(error::SYNTAX);
     }
     let slots: Vec<u16> = slots_in(&ranges).collect();
-    let cluster = cluster_state(ctx)?;
+    let cluster = super::sharded_state(ctx)?;
     if matches!(ctx.client.role, ClientRole::Normal | ClientRole::Script)
         && let Some(slot) = slots
             .iter()

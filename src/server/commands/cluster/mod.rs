@@ -539,7 +539,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
 ];
 
-const DISABLED: CmdError = CmdError::new("ERR This instance has cluster support disabled");
+pub(crate) const DISABLED: CmdError = CmdError::new("ERR This instance has cluster support disabled");
 
 impl From<TopologyError> for CmdError {
     fn from(error: TopologyError) -> CmdError {
@@ -550,6 +550,14 @@ impl From<TopologyError> for CmdError {
 /// Returns the cluster state, or an error outside cluster mode.
 fn cluster_state<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a ClusterState, CmdError> {
     ctx.server.cluster.as_deref().ok_or(DISABLED)
+}
+
+/// Like [`cluster_state`], for the subcommands that need keys to be stored by slot.
+fn sharded_state<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a ClusterState, CmdError> {
+    if ctx.server.config.is_single_mode() {
+        return Err(CmdError::new("ERR With cluster-mode single, keys are not stored by slot"));
+    }
+    cluster_state(ctx)
 }
 
 /// ASKING: allows the next command to access a slot that is being imported. If that command is MULTI, the

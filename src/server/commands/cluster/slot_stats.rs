@@ -1,7 +1,7 @@
 //! CLUSTER SLOT-STATS: key count, CPU time and network traffic for each slot of this node's shard.
 
-use super::cluster_state;
 use super::info::parse_slot;
+use super::sharded_state;
 use crate::command::Outcome;
 use crate::command::args::{ArgCursor, int_in, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
@@ -40,7 +40,7 @@ const METRICS: &[Metric] = &[
 
 pub(super) fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let args = ctx.args;
-    cluster_state(ctx)?;
+    sharded_state(ctx)?;
     let enabled = ctx.server.config.cluster_slot_stats_enabled;
     let metrics: Vec<&Metric> = METRICS.iter().filter(|metric| enabled.contains(metric.requires)).collect();
     let rows = match args.len() {

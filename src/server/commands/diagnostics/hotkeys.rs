@@ -82,7 +82,8 @@ fn start(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.stats.hot_keys.has_active_session(now.mono(), cpu_time) {
         return Err(RUNNING);
     }
-    let options = parse_options(&mut ArgCursor::new(ctx.args, 2), ctx.server.cluster.as_deref())?;
+    let cluster = ctx.server.cluster.as_deref().filter(|_| ctx.server.is_sharded());
+    let options = parse_options(&mut ArgCursor::new(ctx.args, 2), cluster)?;
     ctx.server.stats.hot_keys.start_session(options, now, cpu_time);
     ctx.server.refresh_derived_state();
     ctx.client.reply.ok();

@@ -78,19 +78,23 @@ const SECTIONS: &[Section] = &[
 const KEY_SECTIONS: [&str; 2] = ["hotkeys", "bigkeys"];
 
 /// Builds the `name:value` lines of an INFO reply.
-struct Fields(String);
+struct Fields {
+    text: String,
+    /// The reply is for the service port, where a node presents itself as a standalone server.
+    is_service: bool,
+}
 
 impl Fields {
     /// Adds a line. Clients choose some of the texts, so characters that could end the line are replaced.
     fn add(&mut self, name: impl Display, value: impl Display) {
-        let start = self.0.len();
-        write!(self.0, "{name}:{value}").expect("writing to a String cannot fail");
+        let start = self.text.len();
+        write!(self.text, "{name}:{value}").expect("writing to a String cannot fail");
         let ends_line = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
-        if self.0[start..].contains(ends_line) {
-            let line = self.0.split_off(start);
-            self.0.push_str(&line.replace(ends_line, "_"));
+        if self.text[start..].contains(ends_line) {
+            let line = self.text.split_off(start);
+            self.text.push_str(&line.replace(ends_line, "_"));
         }
-        self.0.push_str("\r\n");
+        self.text.push_str("\r\n");
     }
 
     /// Adds a size in bytes and its `_human` form.
@@ -107,7 +111,7 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
         requested.iter_mut().filter(|name| KEY_SECTIONS.contains(&name.as_str())).for_each(String::clear);
     }
     ctx.server.stats.memory.sample();
-    let text = render(ctx.server, &requested);
+    let text = render(ctx.server, &requested, ctx.client.conn.is_service);
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
@@ -118,30 +122,30 @@ pub(crate) fn all_sections(server: &Server, with_keys: bool) -> String {
     let key_sections = KEY_SECTIONS.into_iter().filter(|_| with_keys);
     let sections: Vec<String> =
         ["everything", "debug"].into_iter().chain(key_sections).map(str::to_owned).collect();
-    render(server, &sections)
+    render(server, &sections, false)
 }
 
-fn render(server: &Server, requested: &[String]) -> String {
+fn render(server: &Server, requested: &[String], is_service: bool) -> String {
     let is_requested = |section: &str| requested.iter().any(|a| a == section);
     let all = is_requested("all") || is_requested("everything");
     let default = requested.is_empty() || is_requested("default");
-    let mut fields = Fields(String::with_capacity(8192));
+    let mut fields = Fields { text: String::with_capacity(8192), is_service };
     for (name, inclusion, write) in SECTIONS {
         let is_implied = match inclusion {
             Inclusion::ByDefault => all || default,
-            Inclusion::InCluster => (all || default) && server.cluster.is_some(),
+            Inclusion::InCluster => (all || default) && server.cluster.is_some() && !is_service,
             Inclusion::WithAll => all,
             Inclusion::WhenNamed => false,
         };
         if is_implied || is_requested(&name.to_ascii_lowercase()) {
-            if !fields.0.is_empty() {
-                fields.0.push_str("\r\n");
+            if !fields.text.is_empty() {
+                fields.text.push_str("\r\n");
             }
-            write!(fields.0, "# {name}\r\n").expect("writing to a String cannot fail");
+            write!(fields.text, "# {name}\r\n").expect("writing to a String cannot fail");
             write(server, &mut fields);
         }
     }
-    fields.0
+    fields.text
 }
 
 fn server(s: &Server, f: &mut Fields) {
@@ -151,7 +155,7 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("redis_git_sha1", env!("AIKV_GIT_SHA1"));
     f.add("redis_git_dirty", 0);
     f.add("redis_build_id", env!("AIKV_GIT_SHA1"));
-    f.add("redis_mode", s.mode());
+    f.add("redis_mode", s.mode(f.is_service));
     f.add("os", process::uname());
     f.add("arch_bits", 64);
     f.add("monotonic_clock", s.time.clock.name());
@@ -162,7 +166,8 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("process_id", process::pid());
     f.add("process_supervised", if std::env::var_os("NOTIFY_SOCKET").is_some() { "systemd" } else { "no" });
     f.add("run_id", &s.env.process.run_id);
-    f.add("tcp_port", s.env.process.any_port());
+    let service_port = [s.config.service_port, s.config.service_tls_port].into_iter().find(|port| *port > 0);
+    f.add("tcp_port", service_port.filter(|_| f.is_service).unwrap_or(s.env.process.any_port()));
     f.add("server_time_usec", s.time.clock.wall_us());
     f.add("uptime_in_seconds", up_s);
     f.add("uptime_in_days", up_s / 86_400);
@@ -215,7 +220,7 @@ fn clients(s: &Server, f: &mut Fields) {
 
 fn memory(s: &Server, f: &mut Fields) {
     // Exclude the reply under construction, which could push `used_memory` above `maxmemory`.
-    let (m, used) = (&s.stats.memory, alloc::used_memory().saturating_sub(f.0.capacity()) as u64);
+    let (m, used) = (&s.stats.memory, alloc::used_memory().saturating_sub(f.text.capacity()) as u64);
     let peak = (m.peak as u64).max(used);
     let overhead = s.overhead_bytes() as u64;
     let dataset = used.saturating_sub(overhead);
@@ -684,7 +689,10 @@ fn raft(s: &Server, f: &mut Fields) {
 }
 
 fn cluster(s: &Server, f: &mut Fields) {
-    f.add("cluster_enabled", u8::from(s.cluster.is_some()));
+    f.add("cluster_enabled", u8::from(s.cluster.is_some() && !f.is_service));
+    if s.config.is_single_mode() && !f.is_service {
+        s.service_info_fields(&mut |name, value| f.add(name, value));
+    }
 }
 
 fn keyspace(s: &Server, f: &mut Fields) {

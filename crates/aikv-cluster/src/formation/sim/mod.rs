@@ -87,7 +87,7 @@ impl<'a> Sim<'a> {
         const LAYOUTS: [(usize, usize); 8] = [(3, 1), (3, 1), (3, 1), (3, 1), (3, 1), (4, 2), (5, 1), (6, 3)];
         let mut rng = Rng::from_seed(seed);
         let (initial_nodes, shards) = LAYOUTS[rng.below(LAYOUTS.len() as u64) as usize];
-        let mode = if shards == 1 { TopologyMode::Single } else { TopologyMode::Sharded };
+        let mode = if shards == 1 { TopologyMode::Single { databases: 16 } } else { TopologyMode::Sharded };
         let has_data = shards == 1 && rng.below(4) == 0;
         let faults = Faults::random(&mut rng, initial_nodes, shards);
         let machine = |index: usize| Machine {
@@ -103,13 +103,7 @@ impl<'a> Sim<'a> {
             rng,
             now_us: 0,
             rule,
-            settings: Settings {
-                mode,
-                databases: 1,
-                initial_nodes,
-                shards,
-                protocol_version: PROTOCOL_VERSION,
-            },
+            settings: Settings { mode, initial_nodes, shards, protocol_version: PROTOCOL_VERSION },
             former_hosts: Vec::new(),
             faults,
             writers: BTreeSet::new(),

@@ -1,0 +1,82 @@
+//! The mode of a cluster, and the changes that `cluster-mode single` rules out.
+//!
+//! In single mode, one shard owns all slots. The slots only mark that shard as the one that holds the data:
+//! its nodes do not store keys by slot, so no slot can ever move.
+
+use super::{Topology, TopologyChange, TopologyError, slots_in};
+use crate::ids::SlotRange;
+use aikv_sys::util::hash_slot::SLOTS;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The `cluster-mode` with which a cluster was created. It never changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopologyMode {
+    #[default]
+    Sharded,
+    /// All nodes must have the same `databases`, because each applies every write.
+    Single { databases: u32 },
+}
+
+impl TopologyMode {
+    pub fn is_sharded(&self) -> bool {
+        *self == TopologyMode::Sharded
+    }
+
+    /// Returns the value of `cluster-mode`.
+    pub fn name(self) -> &'static str {
+        if self.is_sharded() { "sharded" } else { "single" }
+    }
+
+    pub fn databases(self) -> u32 {
+        match self {
+            TopologyMode::Sharded => 1,
+            TopologyMode::Single { databases } => databases,
+        }
+    }
+}
+
+/// Formats the options that select this mode.
+impl fmt::Display for TopologyMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TopologyMode::Sharded => f.write_str("cluster-mode sharded"),
+            TopologyMode::Single { databases } => write!(f, "cluster-mode single with databases {databases}"),
+        }
+    }
+}
+
+impl Topology {
+    /// Rejects a change that would take slots from the only shard.
+    pub(super) fn check_mode_allows(&self, change: &TopologyChange) -> Result<(), TopologyError> {
+        let moves_slots = matches!(
+            change,
+            TopologyChange::DelSlots { .. }
+                | TopologyChange::SetSlot { .. }
+                | TopologyChange::StartMigrations(_)
+        );
+        if moves_slots && !self.mode.is_sharded() { Err(TopologyError::SingleShard) } else { Ok(()) }
+    }
+
+    /// Rejects an assignment that would leave room for a second shard, or create one.
+    pub(super) fn check_mode_allows_slots(&self, ranges: &[SlotRange]) -> Result<(), TopologyError> {
+        let is_only_shard = || slots_in(ranges).count() == usize::from(SLOTS) && !self.has_assigned_slots();
+        if self.mode.is_sharded() || is_only_shard() { Ok(()) } else { Err(TopologyError::SingleShard) }
+    }
+
+    /// Rejects a merge of clusters with different modes, or of two single-mode clusters that hold data.
+    pub(super) fn check_mode_allows_merge(&self, other: &Topology) -> Result<(), TopologyError> {
+        if self.mode != other.mode {
+            return Err(TopologyError::ModeMismatch(self.mode, other.mode));
+        }
+        if !self.mode.is_sharded() && self.has_assigned_slots() && other.has_assigned_slots() {
+            return Err(TopologyError::DataInBothClusters);
+        }
+        Ok(())
+    }
+
+    fn has_assigned_slots(&self) -> bool {
+        self.slot_owners.iter().any(Option::is_some)
+    }
+}

@@ -1,0 +1,83 @@
+//! The users that were changed on the service port of a single-mode cluster. These changes are part of the
+//! replicated state. Each one overrides the user of the same name from the configuration or the ACL file.
+
+use super::{Acl, DEFAULT_USER, User, Users, merge_selector_args};
+use aikv_sys::log;
+use aikv_sys::util::quote::{join_args, split_args};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The complete rules of each changed user, by name. The rules are those of ACL LIST, so they contain
+/// password hashes and no passwords. A deleted user has no rules, and keeps its record because a
+/// configuration file may still declare it.
+#[derive(Clone, Default)]
+pub(crate) struct ReplicatedUsers(BTreeMap<Vec<u8>, Vec<u8>>);
+
+impl ReplicatedUsers {
+    /// Decodes the lines of [`ReplicatedUsers::encode`].
+    pub(crate) fn decode(lines: &[String]) -> ReplicatedUsers {
+        let decode = |line: &String| {
+            let [name, rules] = <[Vec<u8>; 2]>::try_from(split_args(line.as_bytes())?).ok()?;
+            Some((name, rules))
+        };
+        ReplicatedUsers(lines.iter().filter_map(decode).collect())
+    }
+
+    /// Returns one line per user, for a Raft snapshot.
+    pub(crate) fn encode(&self) -> Vec<String> {
+        let encode = |(name, rules): (&Vec<u8>, &Vec<u8>)| {
+            String::from_utf8(join_args([&name[..], &rules[..]])).expect("non-ASCII bytes are escaped")
+        };
+        self.0.iter().map(encode).collect()
+    }
+
+    pub(crate) fn insert(&mut self, name: &[u8], rules: &[u8]) {
+        self.0.insert(name.to_vec(), rules.to_vec());
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.0.keys()
+    }
+}
+
+impl Acl {
+    /// Returns the rules that replicate the current state of the user `name`.
+    pub(crate) fn rules_to_replicate(&self, name: &[u8]) -> Vec<u8> {
+        self.users.get(name).map_or_else(Vec::new, |user| user.describe())
+    }
+
+    /// Records the users from the configuration or the ACL file, to which a user returns if its replicated
+    /// change is undone.
+    pub(crate) fn set_configured_users(&mut self, users: Users) {
+        self.configured = users;
+    }
+
+    /// Returns the user `name` as the replicated changes and the configuration define it, or `None` if it
+    /// must not exist.
+    pub(crate) fn resolve_user(&self, name: &[u8]) -> Option<Arc<User>> {
+        match self.replicated.0.get(name) {
+            None => self.configured.get(name).cloned(),
+            Some(rules) if rules.is_empty() && name != DEFAULT_USER => None,
+            Some(rules) => Some(Arc::new(self.parse_replicated(name, rules))),
+        }
+    }
+
+    /// Builds a user from replicated rules. Rules from a newer release may name unknown commands. The user is
+    /// then disabled, because skipping a rule could grant what it denies.
+    fn parse_replicated(&self, name: &[u8], rules: &[u8]) -> User {
+        let context = self.rule_context(false);
+        let args: Vec<&[u8]> = rules.split(|byte| *byte == b' ').collect();
+        let mut user = User::new(name, context);
+        let is_valid = merge_selector_args(&args)
+            .is_ok_and(|merged| merged.iter().all(|rule| user.apply(rule, context).is_ok()));
+        if is_valid {
+            return user;
+        }
+        log::warn!(
+            "Disabling the replicated user '{}', because this release does not support its rules. Upgrade \
+             this node",
+            name.escape_ascii()
+        );
+        User::new(name, context)
+    }
+}

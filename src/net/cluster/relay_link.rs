@@ -1,0 +1,136 @@
+//! Relayed client connections on the cluster port. A follower opens a one-way node connection to its leader,
+//! authenticates, and sends one [`FRAME_RELAY`] that describes the client. From then on, the connection has
+//! no frames and belongs to `net::relay`.
+
+use super::connection::{ConnState, LINE_MAX, NodeConn};
+use super::{ClusterTls, FRAME_RELAY, RaftThread};
+use crate::net::connection::Stream;
+use crate::net::relay::{ClientOrigin, RelayLink, ServiceConn};
+use aikv_cluster::ids::{NodeId, Term};
+use aikv_cluster::message::EncodedMessage;
+use std::io;
+use std::net::SocketAddr;
+
+/// Interval at which the leader's address and the TLS settings are published again.
+const REFRESH_INTERVAL_US: u64 = 500_000;
+
+/// The leader to which this node relays its clients, and everything needed to connect to it.
+pub(crate) struct RelayTarget {
+    term: Term,
+    node_id: NodeId,
+    address: SocketAddr,
+    secret: String,
+    my_id: NodeId,
+    tls: ClusterTls,
+}
+
+impl RelayTarget {
+    /// Returns true if the connections that were opened for `earlier` may stay open.
+    pub(crate) fn continues(&self, earlier: &RelayTarget) -> bool {
+        self.term == earlier.term && self.node_id == earlier.node_id && (earlier.is_tls() || !self.is_tls())
+    }
+
+    pub(crate) fn is_tls(&self) -> bool {
+        self.tls.outgoing().is_some()
+    }
+
+    pub(crate) fn node_id(&self) -> &NodeId {
+        &self.node_id
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+}
+
+/// A connection to the leader whose node handshake is in progress.
+pub(crate) struct RelayDial(Box<NodeConn>);
+
+impl RelayDial {
+    /// Starts a non-blocking connect. The preamble is sent once the leader has authenticated.
+    pub(crate) fn start(target: &RelayTarget, origin: &ClientOrigin) -> io::Result<RelayDial> {
+        let mut conn = NodeConn::dial(target.address, None, target.node_id.clone(), &target.tls)?;
+        conn.one_way = true;
+        conn.push_frame(FRAME_RELAY, EncodedMessage { bytes: origin.encode(), ..Default::default() });
+        Ok(RelayDial(Box::new(conn)))
+    }
+
+    /// Continues the handshake. Returns true once the preamble has been sent.
+    pub(crate) fn advance(&mut self, target: &RelayTarget) -> io::Result<bool> {
+        let conn = &mut self.0;
+        if !conn.poll_connected()? {
+            return Ok(false);
+        }
+        if conn.state != ConnState::Open {
+            conn.send_hello(&target.my_id, 0)?;
+            conn.read(&mut [0; LINE_MAX])?;
+            let Some(line) = conn.take_line()? else { return Ok(false) };
+            conn.advance_handshake(&line, &target.my_id, Some(&target.secret))?;
+        }
+        conn.flush()?;
+        Ok(conn.queued_bytes() == 0)
+    }
+
+    pub(crate) fn stream_mut(&mut self) -> &mut Stream {
+        &mut self.0.stream
+    }
+
+    pub(crate) fn into_stream(self) -> Stream {
+        self.0.stream
+    }
+}
+
+/// The Raft thread's side of the relay.
+pub(super) struct RelayFeed {
+    link: RelayLink,
+    /// The term and the node of the leader that was last published.
+    leader: Option<(Term, NodeId)>,
+    refresh_at_us: u64,
+}
+
+impl RelayFeed {
+    pub(super) fn new(link: RelayLink) -> RelayFeed {
+        // The Raft thread that ran before a CLUSTER RESET may have published a leader.
+        link.set_target(None);
+        RelayFeed { link, leader: None, refresh_at_us: 0 }
+    }
+}
+
+impl RaftThread {
+    /// Sends the current leader to the relay thread. The main thread is not involved, so a node that is busy
+    /// or loading a snapshot still follows a leader change.
+    pub(super) fn publish_relay_target(&mut self, now_us: u64) {
+        let Some(feed) = &mut self.relay else { return };
+        let leader = self.multi_raft.remote_shard_leader();
+        let published = feed.leader.as_ref().map(|(term, node_id)| (*term, node_id));
+        if leader == published && (leader.is_none() || now_us < feed.refresh_at_us) {
+            return;
+        }
+        feed.leader = leader.map(|(term, node_id)| (term, node_id.clone()));
+        feed.refresh_at_us = now_us + REFRESH_INTERVAL_US;
+        let (link, leader) = (feed.link.clone(), feed.leader.clone());
+        link.set_target(leader.and_then(|(term, node_id)| self.relay_target(term, node_id)));
+    }
+
+    fn relay_target(&mut self, term: Term, node_id: NodeId) -> Option<RelayTarget> {
+        let (address, secret) = (self.address_of(&node_id)?, self.secret_of(&node_id)?);
+        Some(RelayTarget { term, node_id, address, secret, my_id: self.my_id.clone(), tls: self.tls.clone() })
+    }
+
+    /// Passes a connection that has sent a relay preamble to the main thread.
+    pub(super) fn receive_relay(&mut self, id: usize, preamble: &[u8]) -> io::Result<()> {
+        let origin =
+            ClientOrigin::decode(preamble).ok_or_else(|| io::Error::other("invalid relay preamble"))?;
+        let Some(feed) = &self.relay else {
+            return Err(io::Error::other("the peer relays a client, but cluster-mode is not single"));
+        };
+        let Some(mut conn) = self.connections.remove(&id) else { return Ok(()) };
+        self.poll.registry().deregister(conn.stream.source())?;
+        if let Some(tcp) = conn.stream.tcp() {
+            // The short timeout of a node connection would disconnect a client that reads slowly.
+            socket2::SockRef::from(tcp).set_tcp_user_timeout(None)?;
+        }
+        feed.link.serve(ServiceConn { stream: conn.stream, origin, relay_node: Some(conn.node_id) });
+        Ok(())
+    }
+}

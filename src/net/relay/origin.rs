@@ -1,0 +1,73 @@
+//! The facts about a client that the leader cannot learn from a relayed socket. A follower sends them as the
+//! preamble of the connection.
+
+use crate::client::ConnInfo;
+use crate::config::TlsAuthClientsUser;
+use crate::net::connection::Stream;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+
+/// A client of the service port, as seen by the node that accepted it.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct ClientOrigin {
+    addr: String,
+    laddr: String,
+    is_tls: bool,
+    /// The names in the client's verified certificate. The leader's `tls-auth-clients-user` selects a list.
+    common_names: Vec<Vec<u8>>,
+    uris: Vec<Vec<u8>>,
+}
+
+impl ClientOrigin {
+    pub(super) fn new(conn: ConnInfo) -> ClientOrigin {
+        ClientOrigin { addr: conn.addr, laddr: conn.laddr, is_tls: conn.is_tls, ..ClientOrigin::default() }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("all fields are strings, booleans or lists")
+    }
+
+    pub(crate) fn decode(preamble: &[u8]) -> Option<ClientOrigin> {
+        serde_json::from_slice(preamble).ok()
+    }
+
+    pub(super) fn addr(&self) -> &str {
+        &self.addr
+    }
+
+    pub(super) fn is_tls(&self) -> bool {
+        self.is_tls
+    }
+
+    /// Records the names in the client's certificate, after the TLS handshake.
+    pub(super) fn record_certificate(&mut self, client: &Stream) {
+        if let Stream::Tls(tls) = client {
+            self.common_names = tls.peer_names(TlsAuthClientsUser::CommonName).unwrap_or_default();
+            self.uris = tls.peer_names(TlsAuthClientsUser::Uri).unwrap_or_default();
+        }
+    }
+
+    pub(super) fn certificate_names(&self, field: TlsAuthClientsUser) -> &[Vec<u8>] {
+        match field {
+            TlsAuthClientsUser::Off => &[],
+            TlsAuthClientsUser::CommonName => &self.common_names,
+            TlsAuthClientsUser::Uri => &self.uris,
+        }
+    }
+
+    /// Describes this client when it is served on `stream`, which may come from a follower.
+    pub(super) fn conn_info(&self, stream: &Stream) -> ConnInfo {
+        ConnInfo {
+            addr: self.addr.clone(),
+            laddr: self.laddr.clone(),
+            fd: stream.tcp().map_or(-1, AsRawFd::as_raw_fd),
+            is_unix: false,
+            is_tls: stream.is_tls(),
+            // This unlocks protected mode and DEBUG. A follower on the leader's host connects from the
+            // loopback address on behalf of any client, so the socket must not decide.
+            is_local: self.addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_loopback()),
+            is_service: true,
+        }
+    }
+}

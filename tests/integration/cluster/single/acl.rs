@@ -1,0 +1,118 @@
+//! Users and databases in the replicated state: the log, snapshots and restarts.
+
+use super::{ServiceCluster, assert_error, ok};
+use crate::common::{Reply, wait_until};
+use std::path::Path;
+
+const PASSWORD: &str = "never-in-a-file";
+
+fn has_text(dir: &Path, text: &str) -> bool {
+    std::fs::read_dir(dir).expect("read the directory").flatten().map(|entry| entry.path()).any(|path| {
+        let contains = |bytes: Vec<u8>| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+        if path.is_dir() { has_text(&path, text) } else { std::fs::read(&path).is_ok_and(contains) }
+    })
+}
+
+/// Starts a cluster whose nodes each have an ACL file with the users `revoked` and `kept`.
+fn start_with_acl_files(dir: &Path) -> ServiceCluster {
+    ServiceCluster::start_with(|index| {
+        let path = dir.join(format!("{index}.acl"));
+        std::fs::write(&path, "user revoked on nopass +ping\nuser kept on nopass +ping\n").expect("write");
+        ["--aclfile", &path.display().to_string(), "--enable-debug-command", "yes"]
+            .map(str::to_owned)
+            .to_vec()
+    })
+}
+
+fn wait_for_reply(service: &ServiceCluster, index: usize, line: &str, expected: &Reply) {
+    wait_until(&format!("{line} on node {index}"), || service.cluster.run(index, line) == *expected);
+}
+
+#[test]
+fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_disk() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let mut service = start_with_acl_files(dir.path());
+    let mut client = service.connect(1);
+    assert_eq!(client.line(&format!("ACL SETUSER app on >{PASSWORD} ~app:* +@read (+set ~log:*)")), ok());
+    assert_eq!(client.line("ACL DELUSER revoked"), Reply::Int(1));
+    let users = client.line("ACL LIST");
+    (0..3).for_each(|index| wait_for_reply(&service, index, "ACL LIST", &users));
+    assert!(has_text(service.cluster.dirs[2].path(), "~app:*"), "the log has the user");
+    assert!(!service.cluster.dirs.iter().any(|dir| has_text(dir.path(), PASSWORD)));
+
+    // Only the first of these entries has a SELECT, and a snapshot replaces it.
+    assert_eq!(client.line("SELECT 7"), ok());
+    let snapshots = |index: usize| service.info(index, "raft_snapshots_saved");
+    let (before, value) = ([0, 1, 2].map(snapshots), vec![b'x'; 1 << 20]);
+    (0..66).for_each(|_| assert_eq!(client.call(&[b"SET", b"big", &value]), ok()));
+    wait_until("the snapshots", || (0..3).all(|index| snapshots(index) != before[index]));
+    for line in ["SET after snapshot", "ACL SETUSER late on nopass"] {
+        assert_eq!(client.line(line), ok());
+    }
+    let (users, digest) = (client.line("ACL LIST"), client.line("DEBUG DIGEST"));
+    service.cluster.nodes.iter_mut().for_each(|node| node.kill());
+    (1..3).for_each(|index| service.restart(index, &[]));
+    let leader = service.leader(&[1, 2]);
+    service.add_node(service.args[0][service.args[0].len() - 4..].to_vec());
+    service.join(3, leader);
+    for index in 1..4 {
+        wait_for_reply(&service, index, "DEBUG DIGEST", &digest);
+        wait_for_reply(&service, index, "ACL LIST", &users);
+    }
+    let mut client = service.connect(3);
+    assert_error(client.line("AUTH revoked any"), "WRONGPASS");
+    assert_eq!(client.line(&format!("AUTH app {PASSWORD}")), ok());
+}
+
+#[test]
+fn replicated_users_override_the_acl_file_until_it_is_loaded_on_the_service_port() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let mut service = start_with_acl_files(dir.path());
+    let names = |names: &[&str]| Reply::Array(names.iter().map(|name| Reply::Text((*name).into())).collect());
+    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
+    let mut client = service.connect(follower);
+    assert_eq!((client.line("ACL DELUSER revoked"), client.line("ACL SETUSER app")), (Reply::Int(1), ok()));
+    let changed = names(&["app", "default", "kept"]);
+    wait_for_reply(&service, follower, "ACL USERS", &changed);
+    // A change on a node's own port stays there, and the file does not bring a revoked user back.
+    service.cluster.run_ok(follower, "ACL SETUSER local");
+    assert_eq!(client.line("ACL USERS"), changed);
+    service.cluster.run_ok(follower, "ACL LOAD");
+    assert_eq!(service.cluster.run(follower, "ACL USERS"), changed);
+    assert_eq!(client.line("ACL LOAD"), ok());
+    wait_for_reply(&service, follower, "ACL USERS", &names(&["default", "kept", "revoked"]));
+
+    assert_eq!(client.line(&format!("CONFIG SET requirepass {PASSWORD}")), ok());
+    assert_eq!(client.line("SET key value"), ok());
+    wait_until("the password", || matches!(service.cluster.run(follower, "PING"), Reply::Error(_)));
+    assert!(!service.cluster.dirs.iter().any(|dir| has_text(dir.path(), PASSWORD)));
+    // The procedure for a lost password.
+    service.cluster.nodes[follower].kill();
+    service.restart(follower, &["--cluster-ignore-replicated-acl", "yes"]);
+    wait_for_reply(&service, follower, "DBSIZE", &Reply::Int(1));
+    wait_until("the failover", || {
+        service.cluster.run(follower, "CLUSTER FAILOVER");
+        service.info(follower, "service_state") == "serving"
+    });
+    assert_eq!(service.connect(follower).line("ACL SETUSER default nopass"), ok());
+    (0..3).for_each(|index| wait_for_reply(&service, index, "PING", &Reply::Text("PONG".into())));
+}
+
+#[test]
+fn uncommitted_acl_change_is_undone() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let mut service = start_with_acl_files(dir.path());
+    let leader = service.leader(&[0, 1, 2]);
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let mut client = service.connect(leader);
+    let users = client.line("ACL LIST");
+    followers.iter().for_each(|index| service.cluster.nodes[*index].kill());
+    client.send_raw(b"ACL SETUSER ghost\r\nACL DELUSER kept\r\n");
+    assert_eq!(client.read(), None, "the change has no quorum");
+    service.cluster.nodes[leader].signal(libc::SIGSTOP);
+    followers.iter().for_each(|index| service.restart(*index, &[]));
+    assert_eq!(service.connect(followers[0]).line("SET key value"), ok());
+    service.cluster.nodes[leader].signal(libc::SIGCONT);
+    wait_for_reply(&service, leader, "DBSIZE", &Reply::Int(1));
+    assert_eq!(service.cluster.run(leader, "ACL LIST"), users);
+}

@@ -1,0 +1,133 @@
+//! The service port while the leader changes.
+
+use super::{ServiceCluster, ok};
+use crate::common::port::free_port;
+use crate::common::{Reply, ServerProcess, http_get, wait_until};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+/// A standalone client that appends to a list in its own database, and tries the next node after any
+/// disconnect.
+#[derive(Default)]
+struct Writer {
+    db: usize,
+    acknowledged_count: AtomicUsize,
+}
+
+impl Writer {
+    /// Returns the acknowledged numbers. Panics on an error reply.
+    fn run(&self, ports: &[u16], stop: &AtomicBool) -> Vec<Reply> {
+        let (mut acknowledged, mut numbers) = (Vec::new(), (0..).map(|number: u64| number.to_string()));
+        for port in ports.iter().cycle().skip(self.db).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            let Some(mut client) = ServerProcess::try_connect(*port) else { continue };
+            let Some(selected) = client.try_call(&[b"SELECT", self.db.to_string().as_bytes()]) else {
+                continue;
+            };
+            assert_eq!(selected, ok());
+            for number in numbers.by_ref().take_while(|_| !stop.load(Ordering::Relaxed)) {
+                let Some(reply) = client.try_call(&[b"RPUSH", b"list", number.as_bytes()]) else { break };
+                assert!(matches!(reply, Reply::Int(_)), "{reply:?}");
+                acknowledged.push(Reply::Text(number));
+                self.acknowledged_count.fetch_add(1, Ordering::Relaxed);
+                std::thread::sleep(std::time::Duration::from_millis(2));
+            }
+        }
+        acknowledged
+    }
+
+    fn wait_for_progress(&self) {
+        let count = || self.acknowledged_count.load(Ordering::Relaxed);
+        let target = count() + 20;
+        wait_until("more acknowledged writes", || count() >= target);
+    }
+}
+
+/// Stops the writers even if the test panics, because the scope waits for them.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn writes_in_several_databases_survive_a_kill_and_a_rolling_restart() {
+    let mut service = ServiceCluster::start(&[]);
+    let (ports, stop) = (service.service_ports.clone(), AtomicBool::new(false));
+    let writers = [0, 1, 5].map(|db| Writer { db, ..Writer::default() });
+    let acknowledged = std::thread::scope(|scope| {
+        let threads = writers.each_ref().map(|writer| scope.spawn(|| writer.run(&ports, &stop)));
+        let guard = StopOnDrop(&stop);
+        for signal in [libc::SIGKILL, libc::SIGTERM, libc::SIGTERM] {
+            let leader = service.leader(&[0, 1, 2]);
+            writers.iter().for_each(Writer::wait_for_progress);
+            service.cluster.nodes[leader].signal(signal);
+            assert_eq!(service.cluster.nodes[leader].wait_for_exit().success(), signal == libc::SIGTERM);
+            writers.iter().for_each(Writer::wait_for_progress);
+            service.restart(leader, &[]);
+            service.wait_until_redundant();
+        }
+        drop(guard);
+        threads.map(|thread| thread.join().expect("a writer gets no error reply"))
+    });
+    assert!(service.cluster.nodes.iter().any(|node| node.log().contains("A replica has taken over")));
+    for (writer, acknowledged) in writers.iter().zip(acknowledged) {
+        let mut client = service.connect(0);
+        assert_eq!(client.line(&format!("SELECT {}", writer.db)), ok());
+        let Reply::Array(mut list) = client.line("LRANGE list 0 -1") else { panic!("a list") };
+        list.retain(|number| acknowledged.contains(number));
+        assert_eq!(list, acknowledged, "database {}", writer.db);
+    }
+}
+
+#[test]
+fn leader_change_closes_all_service_connections_and_no_others() {
+    let service = ServiceCluster::start(&[]);
+    let leader = service.leader(&[0, 1, 2]);
+    let mut operator = service.cluster.nodes[leader].connect();
+    let mut clients: Vec<_> = (0..6).map(|index| service.connect(index % 3)).collect();
+    clients[3..].iter_mut().for_each(|client| client.send_raw(b"BLPOP jobs 0\r\n"));
+    wait_until("the blocked clients", || operator.info("blocked_clients") == "3");
+    service.cluster.run_ok((leader + 1) % 3, "CLUSTER FAILOVER");
+    clients.iter_mut().for_each(|client| assert_eq!(client.read_until_closed(), ""));
+    assert_eq!(operator.line("PING"), Reply::Text("PONG".into()));
+    assert_eq!(service.connect(leader).line("SET key value"), ok());
+}
+
+#[test]
+fn node_without_leader_closes_its_relays_and_holds_new_connections() {
+    let metrics_ports = [(); 3].map(|()| free_port());
+    let service =
+        ServiceCluster::start_with(|index| vec!["--metrics-port".into(), metrics_ports[index].to_string()]);
+    let leader = service.leader(&[0, 1, 2]);
+    let (survivor, others) = ((leader + 1) % 3, [leader, (leader + 2) % 3]);
+    let mut relayed = service.connect(survivor);
+    // A stopped process keeps its TCP connections open, like one behind a partition.
+    others.iter().for_each(|index| service.cluster.nodes[*index].signal(libc::SIGSTOP));
+    assert_eq!(relayed.read_until_closed(), "");
+    wait_until("the health check", || http_get(metrics_ports[survivor], "/health").contains(" 503 "));
+    assert_eq!(service.info(survivor, "service_state"), "waiting");
+    let connect = || ServerProcess::try_connect(service.service_ports[survivor]).expect("the port is open");
+    assert_eq!(connect().try_call(&[b"PING"]), None);
+    assert!(service.cluster.nodes[survivor].log().contains("this node knows no leader"));
+    let mut held = Vec::new();
+    wait_until("a connection to be held", || {
+        held.push(connect());
+        service.info(survivor, "relay_connections") != "0"
+    });
+    others.iter().for_each(|index| service.cluster.nodes[*index].signal(libc::SIGCONT));
+    assert_eq!(service.connect(survivor).line("PING"), Reply::Text("PONG".into()));
+}
+
+#[test]
+fn follower_delivers_outstanding_replies_before_it_exits() {
+    let mut service = ServiceCluster::start(&["--enable-debug-command", "yes"]);
+    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
+    let mut client = service.connect(follower);
+    let relayed_bytes = |service: &ServiceCluster| service.info(follower, "relay_input_bytes");
+    let before = relayed_bytes(&service);
+    client.send_raw(b"DEBUG SLEEP 0.3\r\n");
+    wait_until("the request to be relayed", || relayed_bytes(&service) != before);
+    service.cluster.nodes[follower].shut_down(b"NOW");
+    assert_eq!(client.read_until_closed(), "+OK\r\n");
+}

@@ -1,0 +1,118 @@
+//! Tests of `cluster-mode single`, with standalone clients on the service ports of three real nodes.
+
+mod acl;
+mod failover;
+mod mode;
+mod relay;
+
+use super::harness::{Cluster, text};
+use crate::common::port::free_port;
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+
+/// A cluster in single mode. `cluster.run` uses a node's own port.
+pub struct ServiceCluster {
+    pub cluster: Cluster,
+    pub service_ports: Vec<u16>,
+    /// The command line of each node, for restarts.
+    args: Vec<Vec<String>>,
+}
+
+pub fn ok() -> Reply {
+    Reply::Text("OK".into())
+}
+
+#[track_caller]
+fn assert_error(reply: Reply, part: &str) {
+    assert!(matches!(&reply, Reply::Error(error) if error.contains(part)), "{reply:?} lacks {part:?}");
+}
+
+impl ServiceCluster {
+    /// Starts three nodes, of which node 0 is the leader.
+    pub fn start(args: &[&str]) -> ServiceCluster {
+        ServiceCluster::start_with(|_| args.iter().map(|arg| (*arg).to_owned()).collect())
+    }
+
+    /// Like [`ServiceCluster::start`], with different arguments for each node.
+    pub fn start_with(args_of: impl Fn(usize) -> Vec<String>) -> ServiceCluster {
+        let mut service = ServiceCluster::empty();
+        (0..3).for_each(|index| service.add_node(args_of(index)));
+        service.cluster.run_ok(0, "CLUSTER ADDSLOTSRANGE 0 16383");
+        (1..3).for_each(|index| service.join(index, 0));
+        service.wait_until_redundant();
+        service
+    }
+
+    fn empty() -> ServiceCluster {
+        ServiceCluster { cluster: Cluster::start(0, &[]), service_ports: Vec::new(), args: Vec::new() }
+    }
+
+    /// Starts an empty node that belongs to no cluster.
+    fn add_node(&mut self, extra_args: Vec<String>) {
+        let [port, cluster_port, service_port] = [(); 3].map(|()| free_port());
+        let line = format!(
+            "--port {port} --cluster-port {cluster_port} --service-port {service_port} --cluster-mode single \
+             --bind 127.0.0.1 --dir ."
+        );
+        self.args.push(line.split(' ').map(str::to_owned).chain(extra_args).collect());
+        self.service_ports.push(service_port);
+        self.cluster.cluster_ports.push(cluster_port.to_string());
+        self.cluster.dirs.push(tempfile::tempdir().expect("create a temporary directory"));
+        let node = self.spawn(self.args.len() - 1, &[]);
+        self.cluster.nodes.push(node);
+    }
+
+    fn spawn(&self, index: usize, extra_args: &[&str]) -> ServerProcess {
+        let args = self.args[index].iter().map(String::as_str).chain(extra_args.iter().copied());
+        let dir = self.cluster.dirs[index].path();
+        ServerProcess::start(AIKV, dir, &args.collect::<Vec<_>>(), Readiness::Logged)
+    }
+
+    /// Makes an empty node a replica of `leader`.
+    fn join(&self, index: usize, leader: usize) {
+        let cluster = &self.cluster;
+        // The tests that set `tls-port` also set `tls-cluster`.
+        let tls_port = self.args[leader].iter().skip_while(|arg| *arg != "--tls-port").nth(1);
+        let port = tls_port.cloned().unwrap_or_else(|| cluster.nodes[leader].port.to_string());
+        cluster.run_ok(index, &format!("CLUSTER MEET 127.0.0.1 {port}"));
+        cluster.run_ok(index, &format!("CLUSTER REPLICATE {}", text(cluster.run(leader, "CLUSTER MYID"))));
+    }
+
+    /// Waits until the shard and the metadata group survive the loss of any node.
+    fn wait_until_redundant(&self) {
+        let is_redundant = |index: usize| {
+            let info = text(self.cluster.run(index, "INFO raft"));
+            let groups: Vec<&str> = info.lines().filter(|line| line.starts_with("raft_group")).collect();
+            groups.len() == 2 && groups.iter().all(|line| line.contains("failures_tolerated=1"))
+        };
+        wait_until("three voters in both groups", || (0..3).all(is_redundant));
+    }
+
+    fn restart(&mut self, index: usize, extra_args: &[&str]) {
+        self.cluster.nodes[index] = self.spawn(index, extra_args);
+    }
+
+    fn info(&self, index: usize, field: &str) -> String {
+        self.cluster.nodes[index].connect().info(field)
+    }
+
+    /// Returns a client that a leader has accepted through the service port of a node.
+    pub fn connect(&self, index: usize) -> Client {
+        let mut accepted = None;
+        wait_until("the service port", || {
+            let client = ServerProcess::try_connect(self.service_ports[index]);
+            accepted = client.and_then(|mut client| client.try_call(&[b"PING"]).map(|_| client));
+            accepted.is_some()
+        });
+        accepted.expect("the wait has ended")
+    }
+
+    /// Waits until one of `candidates` serves clients, and returns it.
+    fn leader(&self, candidates: &[usize]) -> usize {
+        let mut leader = None;
+        wait_until("a leader", || {
+            leader = candidates.iter().copied().find(|index| self.info(*index, "service_state") == "serving");
+            leader.is_some()
+        });
+        leader.expect("the wait has ended")
+    }
+}

@@ -1,0 +1,88 @@
+//! Settings and commands that contradict the mode of a cluster.
+
+use super::{Cluster, ServiceCluster, assert_error, text};
+use crate::common::{AIKV, Reply};
+use std::path::Path;
+use std::process::Command;
+
+/// Returns the output of a server that must fail to start.
+fn start_error(dir: &Path, line: &str) -> String {
+    let output = Command::new(AIKV).args(line.split(' ')).current_dir(dir).output().expect("run aikv");
+    assert!(!output.status.success(), "{line}");
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
+
+#[test]
+fn contradictory_options_are_rejected() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let cases = [
+        ("--service-port 6380", "requires cluster-mode single"),
+        ("--cluster-mode single --cluster-enabled no", "needs a cluster node"),
+        ("--cluster-mode single --port 6380 --service-port 6380", "uses the same port"),
+        ("--cluster-mode single --service-tls-port 6380", "requires tls-cluster yes"),
+    ];
+    for (line, reason) in cases {
+        let error = start_error(dir.path(), line);
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn single_mode_refuses_second_shard_resharding_and_other_modes() {
+    let mut service = ServiceCluster::empty();
+    (0..3).for_each(|_| service.add_node(Vec::new()));
+    service.add_node(vec!["--databases".into(), "4".into()]);
+    let cluster = &service.cluster;
+    let meet = |port: u16| format!("CLUSTER MEET 127.0.0.1 {port}");
+    assert_error(cluster.run(0, "CLUSTER ADDSLOTSRANGE 0 100"), "one shard owns all slots");
+    assert_eq!(service.info(0, "service_state"), "waiting");
+    [0, 2].iter().for_each(|index| cluster.run_ok(*index, "CLUSTER ADDSLOTSRANGE 0 16383"));
+    cluster.run_ok(1, &meet(cluster.nodes[0].port));
+    assert_error(cluster.run(1, "CLUSTER ADDSLOTSRANGE 0 16383"), "one shard owns all slots");
+    let other = text(cluster.run(1, "CLUSTER MYID"));
+    for line in ["DELSLOTS 1", "FLUSHSLOTS", "SETSLOT 1 NODE ID", "MIGRATESLOTS SLOTSRANGE 1 2 NODE ID"] {
+        assert_error(
+            cluster.run(0, &format!("CLUSTER {}", line.replace("ID", &other))),
+            "one shard owns all",
+        );
+    }
+    assert_error(cluster.run(0, "CLUSTER COUNTKEYSINSLOT 1"), "not stored by slot");
+    assert_error(cluster.run(0, &meet(cluster.nodes[2].port)), "only an empty node can join");
+    assert_error(cluster.run(0, &meet(cluster.nodes[3].port)), "with databases 4");
+    let (sharded, standalone) = (Cluster::start(1, &["--cluster-enabled", "yes"]), Cluster::start(1, &[]));
+    for (other, reason) in
+        [(&sharded, "cluster-mode sharded"), (&standalone, "a standalone server cannot join")]
+    {
+        assert_error(cluster.run(0, &meet(other.nodes[0].port)), reason);
+        assert_error(other.run(0, &meet(cluster.nodes[0].port)), reason);
+    }
+    assert_eq!(standalone.nodes[0].connect().info("cluster_enabled"), "0");
+}
+
+#[test]
+fn directory_of_another_mode_is_refused_and_keeps_its_data() {
+    let mut service = ServiceCluster::empty();
+    service.add_node(Vec::new());
+    service.cluster.run_ok(0, "CLUSTER ADDSLOTSRANGE 0 16383");
+    service.connect(0).assert_reply(b"SELECT 9\r\nSET key value\r\n", "+OK\r\n+OK\r\n");
+    assert_error(service.cluster.run(0, "CLUSTER RESET"), "containing keys");
+    let mut sharded = Cluster::start(1, &["--cluster-enabled", "yes"]);
+    sharded.assign_slots(1);
+    [&mut service.cluster, &mut sharded].iter_mut().for_each(|cluster| cluster.nodes[0].shut_down(b"NOSAVE"));
+    let cases = [
+        (&service.cluster, "--cluster-enabled yes", "created with cluster-mode single"),
+        (&service.cluster, "--cluster-mode single --databases 2", "single with databases 16"),
+        (&sharded, "--cluster-mode single", "created with cluster-mode sharded"),
+    ];
+    for (cluster, options, reason) in cases {
+        let error = start_error(
+            cluster.dirs[0].path(),
+            &format!("--dir . --port {} {options}", cluster.nodes[0].port),
+        );
+        assert!(error.contains(reason), "{error}");
+    }
+    service.restart(0, &[]);
+    let mut client = service.connect(0);
+    client.line("SELECT 9");
+    assert_eq!(client.line("GET key"), Reply::Text("value".into()));
+}

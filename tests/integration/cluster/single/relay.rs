@@ -1,0 +1,178 @@
+//! The service port while the leader stays the same.
+
+use super::{ServiceCluster, assert_error, ok, text};
+use crate::common::port::free_port;
+use crate::common::{Client, Reply, ServerProcess, encode_request, http_get, wait_until};
+use aikv_sys::util::digest::hmac_sha256_hex;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{Shutdown, TcpStream};
+
+fn strings(items: &[&str]) -> Reply {
+    Reply::Array(items.iter().map(|item| Reply::Text((*item).into())).collect())
+}
+
+fn check_identity(client: &mut Client) {
+    let fields = ["redis_mode", "role", "cluster_enabled"].map(|field| client.info(field));
+    assert_eq!(fields, ["standalone", "master", "0"]);
+    let Reply::Array(hello) = client.line("HELLO") else { panic!("HELLO returns an array") };
+    assert!(["standalone", "master"].iter().all(|word| hello.contains(&Reply::Text((*word).into()))));
+    assert!(matches!(client.line("ROLE"), Reply::Array(role) if role[0] == Reply::Text("master".into())));
+    for line in ["CLUSTER SLOTS", "CLUSTER RESET", "READONLY"] {
+        assert_error(client.line(line), "cluster support disabled");
+    }
+    let address = client.stream().local_addr().expect("a connected socket");
+    assert!(text(client.line("CLIENT INFO")).contains(&format!(" addr={address} ")));
+}
+
+fn check_databases_and_scripts(client: &mut Client) {
+    for line in ["FLUSHALL", "SELECT 3", "MSET w_a 2 w_b 1 moved 1", "MULTI"] {
+        assert_eq!(client.line(line), ok(), "{line}");
+    }
+    for line in ["RPUSH list a b", "MOVE moved 4", "COPY list copy DB 5"] {
+        assert_eq!(client.line(line), Reply::Text("QUEUED".into()), "{line}");
+    }
+    assert_eq!(client.line("EXEC"), Reply::Array([2, 1, 1].map(Reply::Int).to_vec()));
+    assert_eq!(client.line("SORT list BY w_* GET w_*"), strings(&["1", "2"]));
+    assert_eq!(client.line("SWAPDB 5 6"), ok());
+    let script = b"#!lua flags=no-cluster\nredis.call('mset', 'x', 1, 'y', 2) redis.call('select', 6) \
+                   return redis.call('rpush', 'copy', 'c')";
+    assert_eq!(client.call(&[b"EVAL", script, b"2", b"x", b"z"]), Reply::Int(3));
+}
+
+#[test]
+fn every_service_port_acts_as_one_standalone_server() {
+    let service = ServiceCluster::start(&["--enable-debug-command", "yes"]);
+    let cluster = &service.cluster;
+    for index in 0..3 {
+        check_identity(&mut service.connect(index));
+        check_databases_and_scripts(&mut service.connect(index));
+    }
+    let leader = service.leader(&[0, 1, 2]);
+    let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
+    let digest = |index: usize| cluster.run(index, "DEBUG DIGEST");
+    wait_until("equal data", || digest(first) == digest(leader) && digest(second) == digest(leader));
+    let [mut subscriber, mut blocked, mut writer] =
+        [first, first, second].map(|index| service.connect(index));
+    subscriber.line("SUBSCRIBE news");
+    blocked.send(&[b"BLPOP", b"jobs", b"other", b"0"]);
+    assert_eq!((writer.line("PUBLISH news x"), writer.line("RPUSH jobs 1")), (Reply::Int(1), Reply::Int(1)));
+    assert_eq!(subscriber.read(), Some(strings(&["message", "news", "x"])));
+    for channel in ["a", "b"] {
+        subscriber.line(&format!("SSUBSCRIBE {channel}"));
+        assert_eq!(writer.line(&format!("SPUBLISH {channel} x")), Reply::Int(1));
+        assert_eq!(subscriber.read(), Some(strings(&["smessage", channel, "x"])));
+    }
+    assert_eq!(blocked.read(), Some(strings(&["jobs", "1"])));
+    // The node's own port reaches the node itself.
+    assert_eq!(["role", "service_state"].map(|field| service.info(first, field)), ["slave", "relaying"]);
+    assert_error(
+        cluster.run(first, "MGET a b"),
+        &format!("MOVED 15495 127.0.0.1:{}", cluster.nodes[leader].port),
+    );
+    assert_eq!(cluster.run(leader, "MGET a b"), Reply::Array(vec![Reply::Nil, Reply::Nil]));
+}
+
+#[test]
+fn relay_passes_on_backpressure_and_half_close_and_ignores_a_busy_node() {
+    const VALUE_BYTES: usize = 1 << 20;
+    const REPLIES: usize = 48;
+    let service = ServiceCluster::start(&["--enable-debug-command", "yes"]);
+    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
+    let value: Vec<u8> = (0..VALUE_BYTES).map(|index| b'a' + (index % 23) as u8).collect();
+    let mut client = service.connect(follower);
+    assert_eq!(client.call(&[b"SET", b"big", &value]), ok());
+    client.send_raw(&encode_request(&["GET", "big"]).repeat(REPLIES));
+    let mut observer = service.connect(follower);
+    wait_until("the requests", || observer.info("cmdstat_get").starts_with(&format!("calls={REPLIES},")));
+    // The leader's short timeout for node connections must not apply to a slow client.
+    assert_eq!(observer.line("BLPOP nothing 2"), Reply::Nil);
+    let relayed: usize = service.info(follower, "relay_output_bytes").parse().expect("a number");
+    assert!(relayed < REPLIES * VALUE_BYTES / 2, "the relay has read {relayed} bytes ahead of its client");
+    let expected = Some(Reply::Text(String::from_utf8(value).expect("ASCII")));
+    assert!((0..REPLIES).all(|_| client.read() == expected));
+
+    let mut sleeper = service.cluster.nodes[follower].connect();
+    sleeper.send(&[b"DEBUG", b"SLEEP", b"600"]);
+    for number in 1..=20 {
+        let mut client = service.connect(follower);
+        client.send(&[b"INCR", b"counter"]);
+        client.stream().shutdown(Shutdown::Write).expect("half-close");
+        assert_eq!(client.read_until_closed(), format!(":{number}\r\n"));
+    }
+}
+
+#[test]
+fn relayed_connections_count_toward_maxclients_and_appear_in_metrics() {
+    let metrics_ports = [(); 3].map(|()| free_port());
+    let service =
+        ServiceCluster::start_with(|index| vec!["--metrics-port".into(), metrics_ports[index].to_string()]);
+    let leader = service.leader(&[0, 1, 2]);
+    let follower = (leader + 1) % 3;
+    let responds =
+        |index: usize, path: &str, status: &str| http_get(metrics_ports[index], path).contains(status);
+    wait_until("the health checks", || {
+        responds(leader, "/health?role=primary", " 200 ")
+            && responds(follower, "/health", " 200 ")
+            && responds(follower, "/health?role=primary", "not primary: this server is a replica")
+    });
+    assert!(responds(follower, "/health?role=leader", " 400 "));
+    let mut operator = service.cluster.nodes[follower].connect();
+    let _clients = [(); 2].map(|()| service.connect(follower));
+    wait_until("the metrics", || responds(follower, "/metrics", "\naikv_relay_connections 2\n"));
+    wait_until("the other clients to leave", || operator.info("connected_clients") == "1");
+    assert_eq!(operator.line("CONFIG SET maxclients 3"), ok());
+    assert_eq!(operator.info("relay_connections"), "2");
+    for port in [service.service_ports[follower], service.cluster.nodes[follower].port] {
+        let mut client = ServerProcess::try_connect(port).expect("the port is open");
+        assert_eq!(client.read_until_closed(), "-ERR max number of clients reached\r\n");
+    }
+    assert_eq!(operator.info("relay_connections_refused"), "1");
+    // The leader's limit applies to relayed clients too.
+    assert_eq!(service.connect(leader).line("CONFIG SET maxclients 1"), ok());
+    let mut client =
+        ServerProcess::try_connect(service.service_ports[(leader + 2) % 3]).expect("the port is open");
+    assert_eq!(client.read_until_closed(), "-ERR max number of clients reached\r\n");
+}
+
+/// Returns the secret that other nodes need to connect to a node.
+fn node_secret(service: &ServiceCluster, index: usize) -> String {
+    let path = service.cluster.dirs[index].path().join("cluster/node");
+    let file = std::fs::read_to_string(path).expect("read the node file");
+    file.split_whitespace().find(|word| word.len() == 64).expect("a secret").to_owned()
+}
+
+/// Acts as a follower on the loopback address that relays a client from `client_addr` to a node. Returns
+/// `None` if the node does not accept the client.
+fn relay(service: &ServiceCluster, index: usize, secret: &str, client_addr: &str) -> Option<Client> {
+    let address = format!("127.0.0.1:{}", service.cluster.cluster_ports[index]);
+    let mut stream = TcpStream::connect(address).expect("the cluster port is open");
+    stream.write_all(b"AIKV/1-1 relay nonce -\n").expect("send the greeting");
+    let mut line = String::new();
+    BufReader::new(&stream).read_line(&mut line).expect("read the greeting");
+    let words: Vec<&str> = line.split(' ').collect();
+    let tag =
+        hmac_sha256_hex(secret.as_bytes(), format!("dial nonce {} relay {}", words[2], words[1]).as_bytes());
+    let frame =
+        format!(r#"R{{"addr":"{client_addr}","laddr":"","is_tls":false,"common_names":[],"uris":[]}}"#);
+    let mut client = Client::new(stream);
+    client.send_raw(&[tag.as_bytes(), b"\n", &(frame.len() as u32).to_le_bytes(), frame.as_bytes()].concat());
+    client.read_bytes(1).ok().map(|_| client)
+}
+
+#[test]
+fn leader_trusts_the_preamble_of_an_authenticated_node_and_never_its_socket() {
+    let service = ServiceCluster::start(&["--enable-debug-command", "local"]);
+    let leader = service.leader(&[0, 1, 2]);
+    let (follower, secret) = ((leader + 1) % 3, node_secret(&service, leader));
+    let (local, remote) = ("127.0.0.1:5000", "192.0.2.1:5000");
+    assert!(relay(&service, leader, "wrong", local).is_none());
+    assert!(relay(&service, follower, &node_secret(&service, follower), local).is_none(), "a second hop");
+    let connect = |addr: &str| relay(&service, leader, &secret, addr).expect("the leader accepts");
+    assert_eq!(connect(local).line("DEBUG SLEEP 0"), ok());
+    assert!(connect(remote).read_until_closed().starts_with("-DENIED"));
+    service.cluster.run_ok(leader, "CONFIG SET protected-mode no");
+    let mut client = connect(remote);
+    assert_error(client.line("DEBUG SLEEP 0"), "DEBUG command not allowed");
+    // The relaying node is not running, so the leader does not wait for TCP to notice.
+    assert_eq!(client.try_call(&[b"BLPOP", b"jobs", b"0"]), None);
+}
