@@ -96,6 +96,8 @@ pub(crate) struct NodeConn {
     /// When the last message arrived, as the time since boot. `None` before the first one.
     pub last_message_us: Option<u64>,
     nonce: String,
+    /// epoll has reported a close or an error, and will not report it again.
+    is_read_closed: bool,
     input: BytesMut,
     output: SendQueue,
     /// The other node's cluster address, if it announced its port in the handshake.
@@ -170,6 +172,7 @@ impl NodeConn {
             process_id: ProcessId::default(),
             last_message_us: None,
             nonce: new_nonce(),
+            is_read_closed: false,
             input: BytesMut::new(),
             output: SendQueue::default(),
             listen_address: None,
@@ -289,12 +292,24 @@ impl NodeConn {
         self.output.send(|bytes| self.stream.write(bytes)).map_err(explain_tls_error)
     }
 
+    /// Makes [`NodeConn::read`] continue after a short read, until it reaches the EOF or the error.
+    pub(crate) fn mark_read_closed(&mut self) {
+        self.is_read_closed = true;
+    }
+
     /// Reads the available data through `buffer`. Returns true if there may be more: reading stops at a
     /// budget, because a snapshot can arrive as fast as it is read. EOF is an error.
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
         let mut left = READ_MAX;
         while left > 0 && self.prepare_read() > 0 {
+            let max_len = self.prepare_read().min(buffer.len());
             match self.receive(buffer) {
+                // A short read has drained the socket, and more data will cause a new event.
+                Ok(n)
+                    if (1..max_len).contains(&n) && !self.is_read_closed && !self.stream.may_have_more() =>
+                {
+                    return Ok(false);
+                }
                 Ok(n) => left = left.saturating_sub(n),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
                 Err(error) => return Err(error),
@@ -436,4 +451,26 @@ impl NodeConn {
 /// Replaces a TLS error with an explanation for the operator.
 fn explain_tls_error(error: io::Error) -> io::Error {
     if error.kind() == ErrorKind::InvalidData { io::Error::other(describe_error(&error)) } else { error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    /// Reads from a connection whose peer has sent a few bytes and closed it.
+    fn read_after_close(prepare: fn(&mut NodeConn)) -> io::Result<bool> {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+        std::net::TcpStream::connect(listener.local_addr()?)?.write_all(b"data")?;
+        let mut conn = NodeConn::accepted(TcpStream::from_std(listener.accept()?.0));
+        prepare(&mut conn);
+        conn.read(&mut [0; 64])
+    }
+
+    #[test]
+    fn short_read_ends_reading_unless_a_close_was_reported() {
+        assert!(read_after_close(|_| {}).is_ok_and(|more| !more));
+        let closed = read_after_close(NodeConn::mark_read_closed);
+        assert!(closed.is_err_and(|error| error.kind() == ErrorKind::UnexpectedEof));
+    }
 }

@@ -10,6 +10,8 @@
 //! - `discovery`: the address and the secret with which to dial a node.
 //! - `duplicates`: refuses a second process with the ID of a running node.
 //! - `relay_link`: the connections on which a follower relays clients to its leader.
+//! - `inbox`: the channel to the Raft thread.
+//! - `standby`: the loop, and the thread that continues it while the Raft thread is blocked in a WAL write.
 //! - `wal_writer`: the threads that write and fsync the WAL.
 //! - `snapshot_transfer`, `meet` and `seeds`: blocking exchanges, each with its own thread and connection.
 //! - `blocking`: the connection type that those exchanges and the address probes use.
@@ -18,12 +20,14 @@ mod blocking;
 mod connection;
 mod discovery;
 mod duplicates;
+mod inbox;
 mod listener;
 mod meet;
 mod relay_link;
 mod seeds;
 mod send_queue;
 mod snapshot_transfer;
+mod standby;
 mod transport;
 mod wal_writer;
 
@@ -43,6 +47,7 @@ pub(super) use connection::ClusterTls;
 use connection::NodeConn;
 use discovery::Discovery;
 use duplicates::Duplicates;
+use inbox::{Inbox, RaftThreadSender};
 pub(super) use listener::{ClusterListener, PortChoice, reserve_port};
 pub(super) use meet::{MeetClient, MeetResult};
 use mio::{Events, Poll, Token, Waker};
@@ -57,7 +62,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use wal_writer::{WalCompletion, WalJob, WalWriter};
+use wal_writer::{DirectWrite, WalCompletion, WalJob, WalWriter};
 
 const LISTENER: Token = Token(usize::MAX - 1);
 const WAKER: Token = Token(usize::MAX - 2);
@@ -106,8 +111,7 @@ pub(super) enum RaftThreadMsg {
 
 /// The main thread's handle to the Raft thread. Dropping it stops and joins the thread.
 pub(super) struct RaftThreadHandle {
-    sender: Sender<RaftThreadMsg>,
-    waker: Arc<Waker>,
+    sender: RaftThreadSender,
     /// Events from the Raft thread.
     pub events: Receiver<ClusterEvent>,
     thread: Option<JoinHandle<()>>,
@@ -124,14 +128,13 @@ impl RaftThreadHandle {
     ) -> io::Result<RaftThreadHandle> {
         let poll = Poll::new()?;
         listener.register(poll.registry(), LISTENER)?;
-        let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
-        let (sender, inbox) = channel();
+        let (sender, inbox) = Inbox::new(Waker::new(poll.registry(), WAKER)?);
         let (event_tx, events) = channel();
-        let thread_sender = RaftThreadSender { sender: sender.clone(), waker: Arc::clone(&waker) };
+        let thread_sender = sender.clone();
         let writer = wal_writer::start(&params, thread_sender.clone())?;
         params.identity.write(&params.dir)?;
         node_file::save_cluster_port(&params.dir, listener.port())?;
-        let mut thread = RaftThread {
+        let thread = RaftThread {
             poll,
             inbox,
             event_tx,
@@ -152,25 +155,20 @@ impl RaftThreadHandle {
             discovery: Discovery::default(),
             duplicates: Duplicates::default(),
             relay: None,
+            last_tick_us: 0,
             last_conn_warning_us: 0,
             last_snapshot_warning_us: 0,
             last_conn_id: 0,
             snapshots_received: 0,
         };
-        let thread = std::thread::Builder::new().name("aikv-peers".to_owned()).spawn(move || thread.run())?;
-        Ok(RaftThreadHandle { sender, waker, events, thread: Some(thread) })
+        let thread =
+            std::thread::Builder::new().name("aikv-peers".to_owned()).spawn(|| standby::run(thread))?;
+        Ok(RaftThreadHandle { sender, events, thread: Some(thread) })
     }
 
     /// Queues messages for the Raft thread and wakes it once.
     pub(super) fn send(&self, messages: impl Iterator<Item = RaftThreadMsg>) {
-        let mut any = false;
-        for message in messages {
-            // Sending fails only if the thread has already exited.
-            any |= self.sender.send(message).is_ok();
-        }
-        if any {
-            let _gone = self.waker.wake();
-        }
+        self.sender.send_all(messages);
     }
 }
 
@@ -179,21 +177,6 @@ impl Drop for RaftThreadHandle {
         self.send([RaftThreadMsg::Shutdown].into_iter());
         if let Some(thread) = self.thread.take() {
             let _panicked = thread.join();
-        }
-    }
-}
-
-/// Lets helper threads send a message to the Raft thread and wake it.
-#[derive(Clone)]
-struct RaftThreadSender {
-    sender: Sender<RaftThreadMsg>,
-    waker: Arc<Waker>,
-}
-
-impl RaftThreadSender {
-    fn send(&self, message: RaftThreadMsg) {
-        if self.sender.send(message).is_ok() {
-            let _gone = self.waker.wake();
         }
     }
 }
@@ -220,10 +203,11 @@ const BULK: usize = 1;
 
 struct RaftThread {
     poll: Poll,
-    inbox: Receiver<RaftThreadMsg>,
+    inbox: Inbox,
     event_tx: Sender<ClusterEvent>,
     main_waker: Arc<Waker>,
     thread_sender: RaftThreadSender,
+    /// `None` after shutdown.
     writer: Option<WalWriter>,
     multi_raft: MultiRaft,
     my_id: NodeId,
@@ -243,6 +227,7 @@ struct RaftThread {
     duplicates: Duplicates,
     /// `None` unless `cluster-mode` is `single`.
     relay: Option<RelayFeed>,
+    last_tick_us: u64,
     /// When the last warning about a failed connection was logged.
     last_conn_warning_us: u64,
     last_snapshot_warning_us: u64,
@@ -251,59 +236,90 @@ struct RaftThread {
 }
 
 impl RaftThread {
-    fn run(&mut self) {
-        let mut events = Events::with_capacity(256);
-        let mut tick_us = 0;
-        loop {
-            let now_us = boot_time_us();
-            let until_tick_us =
-                (tick_us + TICK_INTERVAL_US).saturating_sub(now_us).clamp(100, TICK_INTERVAL_US);
-            let wait = Duration::from_micros(if self.pending_conns.is_empty() { until_tick_us } else { 0 });
-            if let Err(error) = self.poll.poll(&mut events, Some(wait))
-                && error.kind() != ErrorKind::Interrupted
-            {
-                log::error!("poll failed: {error}");
-            }
-            let mut output = MultiRaftReady::default();
-            // Serve the connections left over from the previous iteration first.
-            let mut ready: Vec<Token> = self.pending_conns.drain(..).map(Token).collect();
-            ready.extend(events.iter().map(mio::event::Event::token));
-            let mut handshake_deadline_us = None;
-            let mut is_over_budget = || {
-                boot_time_us() > *handshake_deadline_us.get_or_insert(boot_time_us() + HANDSHAKE_BUDGET_US)
-            };
-            for token in ready {
-                match token {
-                    LISTENER => self.accept(),
-                    WAKER => {}
-                    Token(id) if self.is_unauthenticated(id) && is_over_budget() => self.serve_again(id),
-                    Token(id) => self.serve(id, &mut output),
-                }
-            }
-            while let Ok(message) = self.inbox.try_recv() {
-                if matches!(message, RaftThreadMsg::Shutdown) {
-                    return self.shutdown();
-                }
-                self.handle_message(message, &mut output);
-            }
-            let now_us = boot_time_us();
-            // After a stall, tick once instead of catching up on missed ticks.
-            if now_us >= tick_us + TICK_INTERVAL_US {
-                tick_us = now_us;
-                self.listener.maybe_retry(self.poll.registry(), LISTENER, now_us);
-                self.time_out_handshakes(now_us);
-                self.publish_connection_count();
-                self.reconcile_addresses(now_us);
-                self.multi_raft.tick(now_us, &mut output);
-            }
-            self.multi_raft.handle_ready(&mut output);
-            self.multi_raft.publish_status(&self.raft_status, &mut output);
-            self.dispatch(output);
-            self.publish_relay_target(now_us);
-            // This thread frees buffers that the main thread allocated. Without publishing its counter,
-            // `used_memory` would only grow.
-            alloc::publish();
+    fn is_running(&self) -> bool {
+        self.writer.is_some()
+    }
+
+    /// Waits for socket events or messages, at most until the next tick.
+    fn poll(&mut self, events: &mut Events) {
+        let until_tick_us = (self.last_tick_us + TICK_INTERVAL_US)
+            .saturating_sub(boot_time_us())
+            .clamp(100, TICK_INTERVAL_US);
+        let may_sleep = self.pending_conns.is_empty() && self.inbox.try_sleep();
+        let wait = Duration::from_micros(if may_sleep { until_tick_us } else { 0 });
+        if let Err(error) = self.poll.poll(events, Some(wait))
+            && error.kind() != ErrorKind::Interrupted
+        {
+            log::error!("poll failed: {error}");
         }
+    }
+
+    /// Handles the events, the inbox and a due tick, and sends the resulting messages. WAL jobs are only
+    /// queued, so [`RaftThread::wake_wal_thread`] must follow.
+    fn process(&mut self, events: &Events) {
+        if !self.is_running() {
+            return;
+        }
+        self.inbox.mark_awake();
+        let mut output = MultiRaftReady::default();
+        self.serve_connections(events, &mut output);
+        while let Some(message) = self.inbox.messages().next() {
+            if matches!(message, RaftThreadMsg::Shutdown) {
+                return self.shutdown();
+            }
+            self.handle_message(message, &mut output);
+        }
+        let now_us = boot_time_us();
+        // After a stall, tick once instead of catching up on missed ticks.
+        let is_tick = now_us >= self.last_tick_us + TICK_INTERVAL_US;
+        if is_tick {
+            self.last_tick_us = now_us;
+            self.listener.maybe_retry(self.poll.registry(), LISTENER, now_us);
+            self.time_out_handshakes(now_us);
+            self.publish_connection_count();
+            self.reconcile_addresses(now_us);
+            self.multi_raft.tick(now_us, &mut output);
+        }
+        self.multi_raft.handle_ready(&mut output);
+        self.multi_raft.publish_status(&self.raft_status, &mut output);
+        self.dispatch(output);
+        self.publish_relay_target(now_us);
+        if is_tick {
+            self.writer.iter_mut().for_each(WalWriter::expedite_deferred_jobs);
+        }
+        // This thread frees buffers that the main thread allocated. Without publishing its counter,
+        // `used_memory` would only grow.
+        alloc::publish();
+    }
+
+    fn serve_connections(&mut self, events: &Events, output: &mut MultiRaftReady) {
+        for event in events.iter().filter(|event| event.is_read_closed() || event.is_error()) {
+            self.connections.entry(event.token().0).and_modify(NodeConn::mark_read_closed);
+        }
+        // Serve the connections left over from the previous iteration first.
+        let mut ready: Vec<Token> = self.pending_conns.drain(..).map(Token).collect();
+        ready.extend(events.iter().map(mio::event::Event::token));
+        let mut handshake_deadline_us = None;
+        let mut is_over_budget =
+            || boot_time_us() > *handshake_deadline_us.get_or_insert(boot_time_us() + HANDSHAKE_BUDGET_US);
+        for token in ready {
+            match token {
+                LISTENER => self.accept(),
+                WAKER => {}
+                Token(id) if self.is_unauthenticated(id) && is_over_budget() => self.serve_again(id),
+                Token(id) => self.serve(id, output),
+            }
+        }
+    }
+
+    /// Returns the queued WAL jobs if this thread should run them itself. A primary never does, because it
+    /// can commit through its followers while its own disk is slow.
+    fn take_direct_write(&mut self) -> Option<DirectWrite> {
+        self.writer.as_mut().filter(|_| !self.multi_raft.is_shard_leader())?.take_direct_write()
+    }
+
+    fn wake_wal_thread(&mut self) {
+        self.writer.iter_mut().for_each(WalWriter::wake_if_needed);
     }
 
     /// Flushes the WAL, stops its writer and, if that succeeded, records a clean shutdown in the node file.
@@ -372,7 +388,7 @@ impl RaftThread {
         connections.into_iter().for_each(|id| self.flush(id));
     }
 
-    fn submit_wal_job(&self, job: WalJob) {
-        self.writer.as_ref().expect("the WAL writer runs until shutdown").submit(job);
+    fn submit_wal_job(&mut self, job: WalJob) {
+        self.writer.as_mut().expect("the WAL writer runs until shutdown").submit(job);
     }
 }

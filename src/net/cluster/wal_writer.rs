@@ -1,5 +1,7 @@
-//! The WAL writer thread, and a second thread that fsyncs the WAL once per second. The Raft thread therefore
-//! never waits for WAL I/O.
+//! The WAL writer thread, and a second thread that fsyncs the WAL once per second.
+//!
+//! All jobs pass through one queue, and the thread that holds the lock on [`JobRunner`] runs them in order.
+//! That is the WAL thread, or the Raft thread during a [`DirectWrite`].
 
 use super::{RaftThreadMsg, RaftThreadSender};
 use crate::server::environment::RaftStartParams;
@@ -16,10 +18,10 @@ use std::collections::hash_map::Entry;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_channel};
+use std::sync::{Arc, Mutex};
+use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
 
 /// Interval between background fsyncs, and between retries after a disk error.
@@ -28,6 +30,10 @@ const FSYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for collecting jobs that share one fsync and one completion message. The limit matters because
 /// the Raft thread treats a long time without completions as a disk stall.
 const BATCH_WINDOW_US: u64 = 10_000;
+
+/// Maximum payload bytes in a batch that the Raft thread writes itself. A larger write takes longer than the
+/// context switches that it would save.
+const DIRECT_WRITE_MAX_BYTES: usize = 64 << 10;
 
 /// The completion of one WAL batch.
 pub(crate) struct WalCompletion {
@@ -50,17 +56,87 @@ pub(super) enum WalJob {
     RemoveSnapshot(Bytes),
 }
 
+/// How queued jobs get started. The highest value among the jobs applies to all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Scheduling {
+    /// The WAL thread has been woken for all queued jobs.
+    Done,
+    /// No entry or message waits, so the jobs can wait for another job or the next tick. Most such batches
+    /// only advance the commit index.
+    Deferred,
+    /// A follower's acknowledgment waits for a small append that needs no fsync.
+    Direct,
+    /// The WAL thread must run the jobs now.
+    WalThread,
+}
+
+impl WalJob {
+    fn scheduling(&self) -> Scheduling {
+        let WalJob::Write { batch, .. } = self else { return Scheduling::WalThread };
+        let WalBatch {
+            ready_number: Some(_),
+            hard_state: _,
+            entries,
+            install_snapshot: None,
+            snapshot: None,
+            compact_index: _,
+            lost_tail: None,
+            must_sync: false,
+            messages,
+        } = &**batch
+        else {
+            return Scheduling::WalThread;
+        };
+        let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
+        match (entries.len(), messages.len()) {
+            (0, 0) => Scheduling::Deferred,
+            (1.., 1..) if bytes <= DIRECT_WRITE_MAX_BYTES => Scheduling::Direct,
+            _ => Scheduling::WalThread,
+        }
+    }
+}
+
 /// The Raft thread's handle to the WAL writer thread.
 pub(super) struct WalWriter {
     jobs: Sender<WalJob>,
+    scheduling: Scheduling,
+    runner: Arc<Mutex<JobRunner>>,
     thread: JoinHandle<bool>,
+    fsync_always: Arc<AtomicBool>,
     shutting_down: Arc<AtomicBool>,
 }
 
 impl WalWriter {
-    /// Queues a job. Jobs run in submission order.
-    pub(crate) fn submit(&self, job: WalJob) {
+    /// Queues a job without starting it. Jobs run in submission order.
+    pub(super) fn submit(&mut self, job: WalJob) {
+        self.scheduling = self.scheduling.max(job.scheduling());
         self.jobs.send(job).expect("the WAL writer runs until shutdown");
+    }
+
+    /// Makes the next [`WalWriter::wake_if_needed`] start the deferred jobs. Call this on every tick, because
+    /// a batch without a completion counts as a disk stall.
+    pub(super) fn expedite_deferred_jobs(&mut self) {
+        if self.scheduling == Scheduling::Deferred {
+            self.scheduling = Scheduling::WalThread;
+        }
+    }
+
+    /// Wakes the WAL thread if a queued job cannot wait.
+    pub(super) fn wake_if_needed(&mut self) {
+        if self.scheduling > Scheduling::Deferred {
+            self.scheduling = Scheduling::Done;
+            self.thread.thread().unpark();
+        }
+    }
+
+    /// Lets the caller run the queued jobs, if they are expected to take only microseconds.
+    pub(super) fn take_direct_write(&mut self) -> Option<DirectWrite> {
+        if self.scheduling != Scheduling::Direct || self.fsync_always.load(Ordering::Relaxed) {
+            return None;
+        }
+        // A write that exceeds the batch window leaves jobs in the queue.
+        self.scheduling = Scheduling::Deferred;
+        Some(DirectWrite { runner: Arc::clone(&self.runner), wal_thread: self.thread.thread().clone() })
     }
 
     /// Stops the thread and returns true if everything was written and fsynced. A failing disk is not retried
@@ -68,7 +144,24 @@ impl WalWriter {
     pub(super) fn shutdown(self) -> bool {
         self.shutting_down.store(true, Ordering::Relaxed);
         drop(self.jobs);
+        self.thread.thread().unpark();
         self.thread.join().unwrap_or(false)
+    }
+}
+
+/// Queued jobs that the Raft thread runs itself. See the `standby` module.
+pub(super) struct DirectWrite {
+    runner: Arc<Mutex<JobRunner>>,
+    wal_thread: Thread,
+}
+
+impl DirectWrite {
+    /// Runs the jobs, or leaves them to the WAL thread if that is busy. Blocks for as long as the disk does.
+    pub(super) fn run(self) {
+        match self.runner.try_lock() {
+            Ok(mut runner) => _ = runner.run_queued_jobs(),
+            Err(_) => self.wal_thread.unpark(),
+        }
     }
 }
 
@@ -81,12 +174,20 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
     }
     let (sender, jobs) = channel();
     let fsync_always = Arc::clone(&params.fsync_always);
-    let fsyncer = Fsyncer::start(&params.dir)?;
     let shutting_down = Arc::new(AtomicBool::new(false));
-    let disk = WalDisk { dir: params.dir.clone(), shutting_down: Arc::clone(&shutting_down) };
-    let work = move || run_writer(&disk, files, &jobs, &fsync_always, fsyncer, &thread_sender).is_some();
-    let thread = std::thread::Builder::new().name("aikv-log".to_owned()).spawn(work)?;
-    Ok(WalWriter { jobs: sender, thread, shutting_down })
+    let runner = Arc::new(Mutex::new(JobRunner {
+        disk: WalDisk { dir: params.dir.clone(), shutting_down: Arc::clone(&shutting_down) },
+        files,
+        jobs,
+        fsync_always: Arc::clone(&fsync_always),
+        fsyncer: Fsyncer::start(&params.dir)?,
+        thread_sender,
+        has_failed: false,
+    }));
+    let shared = Arc::clone(&runner);
+    let thread =
+        std::thread::Builder::new().name("aikv-log".to_owned()).spawn(move || run_writer(&shared))?;
+    Ok(WalWriter { jobs: sender, scheduling: Scheduling::Done, runner, thread, fsync_always, shutting_down })
 }
 
 /// The WAL directory, and the flag that stops retries at shutdown.
@@ -144,67 +245,111 @@ impl Fsyncer {
     }
 }
 
-/// Runs jobs until the channel closes. Returns `None` if shutdown was requested while the disk was failing.
-fn run_writer(
-    disk: &WalDisk,
-    mut files: HashMap<MemberId, Wal>,
-    jobs: &Receiver<WalJob>,
-    fsync_always: &AtomicBool,
-    mut fsyncer: Fsyncer,
-    thread_sender: &RaftThreadSender,
-) -> Option<()> {
+/// Runs jobs until the channel closes. Returns false if shutdown was requested while the disk was failing.
+fn run_writer(runner: &Mutex<JobRunner>) -> bool {
     loop {
-        match jobs.recv_timeout(FSYNC_INTERVAL) {
+        let progress = runner.lock().map_or(Progress::Failed, |mut runner| runner.run_queued_jobs());
+        match progress {
+            Progress::Ran => {}
+            Progress::Idle => std::thread::park_timeout(FSYNC_INTERVAL),
+            Progress::Closed => return true,
+            Progress::Failed => return false,
+        }
+    }
+}
+
+/// The result of [`JobRunner::run_queued_jobs`].
+enum Progress {
+    /// Jobs were completed, and more may be queued.
+    Ran,
+    /// The queue was empty.
+    Idle,
+    /// The queue is closed, and all files are fsynced.
+    Closed,
+    /// Shutdown was requested while the disk was failing.
+    Failed,
+}
+
+/// The open WALs and the job queue.
+struct JobRunner {
+    disk: WalDisk,
+    files: HashMap<MemberId, Wal>,
+    jobs: Receiver<WalJob>,
+    fsync_always: Arc<AtomicBool>,
+    fsyncer: Fsyncer,
+    thread_sender: RaftThreadSender,
+    /// A job was abandoned, so the later ones must not be written.
+    has_failed: bool,
+}
+
+impl JobRunner {
+    /// Runs the queued jobs for at most one batch window, and reports their completions in one message.
+    fn run_queued_jobs(&mut self) -> Progress {
+        if self.has_failed {
+            return Progress::Failed;
+        }
+        let progress = match self.jobs.try_recv() {
             Ok(first) => {
-                let mut written = Vec::new();
-                let until_us = boot_time_us() + BATCH_WINDOW_US;
-                let next = || if boot_time_us() < until_us { jobs.try_recv().ok() } else { None };
-                for job in std::iter::once(first).chain(std::iter::from_fn(next)) {
-                    match job {
-                        WalJob::Write { group_id, member_id, kind, batch } => {
-                            let wal = match files.entry(member_id) {
-                                Entry::Occupied(wal) => wal.into_mut(),
-                                Entry::Vacant(vacant) => {
-                                    let make = || {
-                                        Wal::open(&disk.dir, group_id, member_id, kind, &MemberLog::default())
-                                    };
-                                    vacant.insert(disk.retry_forever("Failed to create WAL files", make)?)
-                                }
-                            };
-                            disk.retry_forever("Failed to write the WAL", || wal.write(&batch))?;
-                            let messages =
-                                batch.messages.into_iter().map(|message| (group_id, message)).collect();
-                            written.push(WalCompletion {
-                                member_id,
-                                number: batch.ready_number,
-                                messages,
-                                offloaded: wal.take_offloaded(),
-                            });
+                let Some(written) = self.run_batch(first) else {
+                    self.has_failed = true;
+                    return Progress::Failed;
+                };
+                self.thread_sender.send(RaftThreadMsg::WalWritten(written));
+                alloc::publish();
+                Progress::Ran
+            }
+            Err(TryRecvError::Empty) => Progress::Idle,
+            Err(TryRecvError::Disconnected) => {
+                self.files.values_mut().for_each(Wal::sync);
+                return Progress::Closed;
+            }
+        };
+        self.fsyncer.maybe_submit(&mut self.files);
+        progress
+    }
+
+    /// Runs `first` and the jobs after it. Returns `None` if shutdown was requested while the disk was
+    /// failing.
+    fn run_batch(&mut self, first: WalJob) -> Option<Vec<WalCompletion>> {
+        let JobRunner { disk, files, jobs, .. } = self;
+        let mut written = Vec::new();
+        let until_us = boot_time_us() + BATCH_WINDOW_US;
+        let next = || if boot_time_us() < until_us { jobs.try_recv().ok() } else { None };
+        for job in std::iter::once(first).chain(std::iter::from_fn(next)) {
+            match job {
+                WalJob::Write { group_id, member_id, kind, batch } => {
+                    let wal = match files.entry(member_id) {
+                        Entry::Occupied(wal) => wal.into_mut(),
+                        Entry::Vacant(vacant) => {
+                            let make =
+                                || Wal::open(&disk.dir, group_id, member_id, kind, &MemberLog::default());
+                            vacant.insert(disk.retry_forever("Failed to create WAL files", make)?)
                         }
-                        WalJob::RemoveMember { group_id, member_id } => {
-                            files.remove(&member_id);
-                            if let Err(error) = wal::remove_member_files(&disk.dir, group_id, member_id) {
-                                log::warn!("Failed to remove WAL files: {error}");
-                            }
-                        }
-                        WalJob::RemoveSnapshot(path) => wal::remove_rdb_file(&wal::snapshot_data_path(&path)),
+                    };
+                    disk.retry_forever("Failed to write the WAL", || wal.write(&batch))?;
+                    let messages = batch.messages.into_iter().map(|message| (group_id, message)).collect();
+                    written.push(WalCompletion {
+                        member_id,
+                        number: batch.ready_number,
+                        messages,
+                        offloaded: wal.take_offloaded(),
+                    });
+                }
+                WalJob::RemoveMember { group_id, member_id } => {
+                    files.remove(&member_id);
+                    if let Err(error) = wal::remove_member_files(&disk.dir, group_id, member_id) {
+                        log::warn!("Failed to remove WAL files: {error}");
                     }
                 }
-                let always = fsync_always.load(Ordering::Relaxed);
-                let policy = if always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
-                for wal in files.values_mut() {
-                    disk.retry_forever("Failed to write the WAL", || wal.prepare_acks(policy))?;
-                }
-                thread_sender.send(RaftThreadMsg::WalWritten(written));
-                alloc::publish();
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => {
-                files.values_mut().for_each(Wal::sync);
-                return Some(());
+                WalJob::RemoveSnapshot(path) => wal::remove_rdb_file(&wal::snapshot_data_path(&path)),
             }
         }
-        fsyncer.maybe_submit(&mut files);
+        let always = self.fsync_always.load(Ordering::Relaxed);
+        let policy = if always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
+        for wal in files.values_mut() {
+            disk.retry_forever("Failed to write the WAL", || wal.prepare_acks(policy))?;
+        }
+        Some(written)
     }
 }
 
@@ -212,28 +357,25 @@ fn run_writer(
 mod tests {
     use super::*;
 
+    use crate::net::cluster::inbox::Inbox;
     use mio::{Poll, Token, Waker};
     use raft::eraftpb;
 
     /// Runs the writer until the job channel closes and returns the messages that it sent.
-    fn write_all(job_rx: &Receiver<WalJob>, files: SyncSender<Vec<Arc<File>>>) -> Vec<RaftThreadMsg> {
+    fn write_all(jobs: Receiver<WalJob>, files: SyncSender<Vec<Arc<File>>>) -> Vec<RaftThreadMsg> {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let poll = Poll::new().expect("epoll");
-        let waker = Arc::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));
-        let (sender, messages) = channel();
-        let disk = WalDisk { dir: dir.path().to_owned(), shutting_down: Arc::default() };
-        let fsync_always = AtomicBool::new(false);
-        let fsyncer = Fsyncer { files, submitted_us: boot_time_us() };
-        let result = run_writer(
-            &disk,
-            HashMap::new(),
-            job_rx,
-            &fsync_always,
-            fsyncer,
-            &RaftThreadSender { sender, waker },
-        );
-        assert!(result.is_some());
-        messages.try_iter().collect()
+        let (thread_sender, inbox) = Inbox::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));
+        assert!(run_writer(&Mutex::new(JobRunner {
+            disk: WalDisk { dir: dir.path().to_owned(), shutting_down: Arc::default() },
+            files: HashMap::new(),
+            jobs,
+            fsync_always: Arc::default(),
+            fsyncer: Fsyncer { files, submitted_us: boot_time_us() },
+            thread_sender,
+            has_failed: false,
+        })));
+        inbox.messages().collect()
     }
 
     fn entry(index: u64) -> WalJob {
@@ -247,14 +389,16 @@ mod tests {
     fn continuous_writes_are_still_fsynced() {
         let (files, unsynced) = sync_channel(0);
         let (jobs, job_rx) = channel();
+        let writer = std::thread::current();
         let written = std::thread::spawn(move || {
             let is_submitted = || unsynced.recv_timeout(Duration::from_millis(20)).is_ok();
             (1..1000).find(|index| {
                 jobs.send(entry(*index)).expect("the writer is running");
+                writer.unpark();
                 is_submitted()
             })
         });
-        write_all(&job_rx, files);
+        write_all(job_rx, files);
         assert!(written.join().expect("no panic").is_some(), "nothing was synced in 20 s");
     }
 
@@ -263,6 +407,6 @@ mod tests {
         let (jobs, job_rx) = channel();
         (1..30_000).for_each(|index| jobs.send(entry(index)).expect("the receiver is alive"));
         drop(jobs);
-        assert!(write_all(&job_rx, sync_channel(0).0).len() > 1);
+        assert!(write_all(job_rx, sync_channel(0).0).len() > 1);
     }
 }

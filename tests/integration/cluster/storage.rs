@@ -1,9 +1,10 @@
 //! Corrupt files, power loss, zones and memory limits on cluster nodes.
 
 use super::harness::{Cluster, call, text};
-use crate::common::{AIKV, Reply, wait_until};
+use crate::common::{AIKV, Reply, ServerProcess, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// Returns the files in `dir` and its subdirectories.
 fn files_in(dir: &Path) -> Vec<PathBuf> {
@@ -163,4 +164,64 @@ fn zone_reaches_all_nodes_and_its_risk_is_reported() {
     wait_until("the zone", || reports("the loss of zone east would stop") && reports("not set on 1 nodes"));
     cluster.run_ok(0, "CONFIG SET availability-zone west");
     wait_until("the second zone", || reports("the loss of zone west would stop") && !reports("not set"));
+}
+
+/// Starts one shard of three nodes, in which `DEBUG DISK-FAULT` is allowed.
+fn shard_of_three() -> Cluster {
+    let cluster = Cluster::start(3, &["--cluster-enabled", "yes", "--enable-debug-command", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(1);
+    let primary = text(cluster.run(0, "CLUSTER MYID"));
+    (1..3).for_each(|index| cluster.run_ok(index, &format!("CLUSTER REPLICATE {primary}")));
+    let has_voters =
+        |index| text(cluster.run(index, "INFO replication")).matches("state=online").count() == 2;
+    wait_until("both replicas to come online", || (0..3).any(has_voters));
+    cluster
+}
+
+/// Returns the bytes that a node's Raft thread has written to files.
+fn raft_thread_written_bytes(node: &ServerProcess) -> usize {
+    let pid = node.connect().info("process_id");
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("list the threads").flatten();
+    let read = |thread: &Path, file| std::fs::read_to_string(thread.join(file)).unwrap_or_default();
+    let thread = threads.map(|entry| entry.path()).find(|thread| read(thread, "comm") == "aikv-peers\n");
+    let io = read(&thread.expect("the node has a Raft thread"), "io");
+    io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok()).expect("the kernel counts writes")
+}
+
+#[test]
+fn replica_writes_on_its_raft_thread_and_stays_in_contact_while_a_write_is_blocked() {
+    const VALUE: &[u8] = &[b'v'; 60_000];
+    let mut cluster = shard_of_three();
+    let (ports, mut port) = (cluster.ports(), cluster.nodes[0].port);
+    let mut set = |key: &[u8]| {
+        wait_until("the write", || call(&ports, &mut port, &[b"SET", key, VALUE]).is_some());
+    };
+    wait_until("a direct write", || {
+        set(b"first");
+        cluster.nodes.iter().any(|node| raft_thread_written_bytes(node) >= VALUE.len())
+    });
+
+    let mut subscriber = cluster.nodes[2].connect();
+    subscriber.line("SUBSCRIBE channel");
+    subscriber.stream().set_read_timeout(Some(Duration::from_millis(500))).expect("set a timeout");
+    let failures = |node: &ServerProcess| node.log().matches("Failed to write the WAL").count();
+    cluster.run_ok(2, "DEBUG DISK-FAULT WRITE ENOSPC");
+    set(b"second");
+    wait_until("the write to fail", || failures(&cluster.nodes[2]) > 0);
+    wait_until("a message from another node", || {
+        cluster.run(0, "PUBLISH channel message");
+        subscriber.read().is_some()
+    });
+    cluster.run_ok(2, "DEBUG DISK-FAULT NONE");
+    wait_until("the replica to catch up", || has_keys(&cluster, 2, 2));
+
+    // The standby thread also handles a shutdown.
+    let earlier_failures = failures(&cluster.nodes[2]);
+    cluster.run_ok(2, "DEBUG DISK-FAULT WRITE ENOSPC");
+    set(b"third");
+    wait_until("the write to fail again", || failures(&cluster.nodes[2]) > earlier_failures);
+    cluster.nodes[2].shut_down(b"NOSAVE");
+    cluster.restart(2);
+    wait_until("the restarted replica to catch up", || has_keys(&cluster, 2, 3));
 }

@@ -197,6 +197,11 @@ impl MultiRaft {
         self.groups.data().id()
     }
 
+    /// Returns true if this node leads the shard whose data it holds.
+    pub fn is_shard_leader(&self) -> bool {
+        self.groups.data().is_leader()
+    }
+
     /// Returns true if the metadata group or this node's shard has fewer than two voters, so that no other
     /// node is guaranteed to have its committed entries.
     pub fn has_single_voter(&self) -> bool {

@@ -23,6 +23,11 @@ use std::sync::Arc;
 /// An [`ApplyTask::Apply`] batch ends once it reaches this many payload bytes.
 const MAX_APPLY_BATCH_BYTES: usize = 1 << 20;
 
+/// Under load, a replica collects this many committed entries or payload bytes before it wakes its state
+/// machine. No entry waits beyond the next tick.
+const DEFERRED_APPLY_ENTRIES: u64 = 16;
+const DEFERRED_APPLY_BYTES: u64 = 64 << 10;
+
 /// Delay before retrying a failed snapshot. Each attempt forks a child process.
 const SNAPSHOT_RETRY_TICKS: u64 = 100;
 /// Number of recent entries whose replication offset the primary remembers. A replica that lags further is
@@ -118,6 +123,8 @@ pub struct ApplyState {
     phase: ApplyPhase,
     /// Last index that the state machine has executed or has been sent.
     applied_index: LogIndex,
+    /// The tick at which committed entries were last sent to the state machine.
+    last_apply_tick: u64,
     /// Last index that the state machine is known to have executed. Not maintained on a primary.
     executed_index: LogIndex,
     /// Last index up to which the state machine is known to match the committed log.
@@ -155,6 +162,7 @@ impl ApplyState {
             kind,
             phase,
             applied_index: snapshot_index,
+            last_apply_tick: 0,
             executed_index: LogIndex::ZERO,
             verified_index: snapshot_index,
             tail_term: None,
@@ -472,8 +480,7 @@ impl RaftGroup {
                 if !tail_matches && self.rules.is_enabled(SafetyRule::UndoUncommitted) {
                     self.apply_state.schedule_load(None);
                 } else if self.apply_state.applied_index < commit_index {
-                    let (log, max_bytes) = (&self.raft.store().log, self.config.max_apply_queue_bytes);
-                    self.apply_state.send_committed(log, commit_index, max_bytes, out);
+                    self.apply_committed(out);
                 } else if had_tail && self.apply_state.tail_term.is_none() {
                     // The state machine needs its position to take a snapshot, without which a member that
                     // lost its log might never let this one commit again.
@@ -485,6 +492,28 @@ impl RaftGroup {
             ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_) => {}
         }
         self.apply_state.maybe_send_load_task(&self.raft.store().log.snapshot, out);
+    }
+
+    /// Sends the committed entries to the state machine, unless they can wait for the following ones.
+    fn apply_committed(&mut self, out: &mut GroupReady) {
+        if !self.can_defer_apply() {
+            let (commit_index, max_bytes) = (self.commit_index(), self.config.max_apply_queue_bytes);
+            self.apply_state.last_apply_tick = self.ticks;
+            self.apply_state.send_committed(&self.raft.store().log, commit_index, max_bytes, out);
+        }
+    }
+
+    /// Returns true if this replica is about to commit more entries, and no client waits for it. The last
+    /// write of a burst has no successor in the log, so it is applied as soon as it commits.
+    fn can_defer_apply(&self) -> bool {
+        let (log, sent, committed) = (self.log(), self.apply_state.applied_index, self.commit_index());
+        self.kind == MemberKind::Data
+            && !self.is_leader()
+            && committed < self.last_index()
+            && self.apply_state.last_apply_tick == self.ticks
+            && !self.notices.is_awaited_after(sent)
+            && committed.entries_since(sent) < DEFERRED_APPLY_ENTRIES
+            && log.bytes_after(sent) < DEFERRED_APPLY_BYTES
     }
 
     /// Promotes a new leader to primary once its first entry is committed and all earlier entries are applied

@@ -45,6 +45,13 @@ pub struct ReceivedNotices {
     reported_index: LogIndex,
 }
 
+impl ReceivedNotices {
+    /// Returns true if the leader has requested a report for an entry after `index`.
+    pub fn is_awaited_after(&self, index: LogIndex) -> bool {
+        self.requested_index > index
+    }
+}
+
 impl RaftGroup {
     /// Makes the replicas report as soon as they have applied the entries that the log now has.
     pub fn request_apply_reports(&mut self) {

@@ -4,7 +4,7 @@ use super::tests::{append, deliver, single_member, witness};
 use crate::ids::{LogIndex, MemberId};
 use crate::raft_group::safety_rules::SafetyRules;
 use crate::raft_group::{
-    ApplyResult, ApplyTask, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, RaftConfig,
+    ApplyResult, ApplyTask, GroupParams, GroupReady, LogId, MemberKind, MemberLog, MessageBody, RaftConfig,
     RaftGroup, RaftMessage,
 };
 
@@ -16,6 +16,8 @@ struct InstantGroup {
     extra_messages: usize,
     /// The last index that each state machine has applied.
     applied: Vec<LogIndex>,
+    /// The number of apply tasks so far, each of which wakes a main thread.
+    apply_tasks: usize,
     /// Member 2 is running a long command, and its reports wait here.
     delayed: Option<Vec<ApplyResult>>,
 }
@@ -30,7 +32,14 @@ impl InstantGroup {
         let log = MemberLog::bootstrap(&[MemberId(1), MemberId(2)]);
         let members = [1, 2].map(|id| data_member(id, log.clone(), RaftConfig::default())).into();
         let applied = vec![LogIndex::ZERO; 2];
-        let mut group = InstantGroup { members, end_offset: 0, extra_messages: 0, applied, delayed: None };
+        let mut group = InstantGroup {
+            members,
+            end_offset: 0,
+            extra_messages: 0,
+            applied,
+            apply_tasks: 0,
+            delayed: None,
+        };
         group.run(1, |_, _| {});
         group.run(0, |member, _| member.campaign());
         assert!(group.members[0].is_serving());
@@ -56,6 +65,7 @@ impl InstantGroup {
                 ApplyTask::LoadSnapshot(_) => ApplyResult::SnapshotLoaded,
                 ApplyTask::BecomePrimary(term) => ApplyResult::BecamePrimary(term),
                 ApplyTask::Apply { last_index, .. } => {
+                    self.apply_tasks += 1;
                     self.applied[idx] = self.applied[idx].max(last_index);
                     ApplyResult::Applied(last_index)
                 }
@@ -102,6 +112,30 @@ fn replica_applies_without_a_tick_when_idle_and_gets_no_notices_under_load() {
         (0..20).for_each(|_| group.write());
     }
     assert_eq!(group.extra_messages, before_load);
+}
+
+#[test]
+fn replica_applies_in_batches_under_load_and_catches_up_on_its_tick() {
+    let mut group = InstantGroup::new();
+    (0..20).for_each(|_| group.write());
+    let before_load = group.apply_tasks;
+    (0..160).for_each(|_| group.write());
+    assert_eq!(group.apply_tasks - before_load, 10);
+    assert!(group.applied[1] < group.members[1].commit_index());
+    group.run(1, |member, out| member.tick(0, out));
+    assert_eq!(group.applied[1], group.members[1].commit_index());
+}
+
+#[test]
+fn awaited_entry_is_applied_although_more_entries_follow() {
+    let mut group = InstantGroup::new();
+    (0..20).for_each(|_| group.write());
+    let (leader, replica) = (&group.members[0], &group.members[1]);
+    let committed = LogId { term: leader.term(), index: replica.commit_index() };
+    assert!(group.applied[1] < committed.index && committed.index < replica.log().last_id().index);
+    let body = MessageBody::CommitNotice { committed, wants_report: true };
+    group.send(RaftMessage { from: MemberId(1), to: MemberId(2), status: Default::default(), body });
+    assert_eq!(group.applied[1], committed.index);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The write-ahead log (WAL) of each Raft member, with its state and snapshot files. At run time only the WAL
-//! thread calls [`Wal`], so the Raft thread and the main thread never wait for its I/O.
+//! The write-ahead log (WAL) of each Raft member, with its state and snapshot files. The server calls [`Wal`]
+//! only where a blocked write can delay neither heartbeats nor the main thread.
 //!
 //! ```text
 //! cluster/<group>-<member>/state                   member kind, term, vote and recovery flags

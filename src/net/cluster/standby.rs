@@ -1,0 +1,97 @@
+//! The Raft thread's loop, and the standby thread that continues it during a blocked WAL write.
+//!
+//! A replica cannot acknowledge an entry before it is written. Passing the entry to the WAL thread and back
+//! costs two context switches, which take longer than a small write to the page cache. The Raft thread
+//! therefore makes such a write itself (a *direct write*). Any write can block, so the thread unlocks its
+//! state first. If the write does not return in time, the standby thread runs the loop until it does.
+
+use super::{RaftThread, TICK_INTERVAL_US};
+use aikv_sys::log;
+use mio::Events;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+/// Interval at which the standby thread checks the direct write. A blocked write stops the loop for at most
+/// twice this time, which is less than a heartbeat interval.
+const CHECK_INTERVAL: Duration = Duration::from_micros(TICK_INTERVAL_US);
+/// Maximum number of events per poll.
+const EVENTS_MAX: usize = 256;
+/// The value of [`SharedLoop::current_write`] between direct writes.
+const NO_WRITE: u64 = 0;
+
+struct SharedLoop {
+    /// The thread that holds this lock runs the loop.
+    state: Mutex<RaftThread>,
+    /// The sequence number of the direct write in progress, or [`NO_WRITE`].
+    current_write: AtomicU64,
+}
+
+/// Runs the Raft loop until shutdown.
+pub(super) fn run(state: RaftThread) {
+    let shared = &SharedLoop { state: Mutex::new(state), current_write: AtomicU64::new(NO_WRITE) };
+    std::thread::scope(|scope| {
+        let (standby, writes) = sync_channel(1);
+        let builder = std::thread::Builder::new().name("aikv-standby".to_owned());
+        let started = builder.spawn_scoped(scope, move || shared.run_standby(&writes));
+        if let Err(error) = &started {
+            log::warn!("Failed to start the standby thread: {error}. Replication will use more CPU time");
+        }
+        shared.run_loop(started.is_ok().then_some(&standby));
+    });
+}
+
+impl SharedLoop {
+    fn lock(&self) -> MutexGuard<'_, RaftThread> {
+        self.state.lock().expect("the Raft loop has not panicked")
+    }
+
+    /// Runs the loop on the Raft thread. Without a `standby`, the WAL thread makes all writes.
+    fn run_loop(&self, standby: Option<&SyncSender<()>>) {
+        let mut events = Events::with_capacity(EVENTS_MAX);
+        let mut last_write = NO_WRITE;
+        let mut state = self.lock();
+        while state.is_running() {
+            state.poll(&mut events);
+            state.process(&events);
+            if let Some(standby) = standby
+                && let Some(write) = state.take_direct_write()
+            {
+                drop(state);
+                last_write += 1;
+                self.current_write.store(last_write, Ordering::SeqCst);
+                // If the channel is full, the standby thread has yet to start its next check.
+                let _full = standby.try_send(());
+                write.run();
+                self.current_write.store(NO_WRITE, Ordering::SeqCst);
+                state = self.lock();
+                // Send the acknowledgments without another poll.
+                events.clear();
+                state.process(&events);
+            }
+            state.wake_wal_thread();
+        }
+    }
+
+    /// Runs the loop whenever one direct write spans a whole check interval. Sleeps while there are no
+    /// writes.
+    fn run_standby(&self, writes: &Receiver<()>) {
+        let mut events = Events::with_capacity(EVENTS_MAX);
+        while writes.recv().is_ok() {
+            let write = self.current_write.load(Ordering::SeqCst);
+            std::thread::sleep(CHECK_INTERVAL);
+            let is_blocked = || write != NO_WRITE && self.current_write.load(Ordering::SeqCst) == write;
+            // The lock is taken only if the write has just returned.
+            if is_blocked()
+                && let Ok(mut state) = self.state.try_lock()
+            {
+                while is_blocked() && state.is_running() {
+                    state.poll(&mut events);
+                    state.process(&events);
+                    state.wake_wal_thread();
+                }
+            }
+        }
+    }
+}
