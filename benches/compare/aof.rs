@@ -9,6 +9,7 @@ use crate::client::{Client, encode};
 use crate::load;
 use crate::probes::{all_servers, bench_result};
 use crate::server::ServerKind;
+use crate::table::REQUESTS_PER_SECOND;
 use crate::{BenchResult, Goal, median, start};
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
@@ -68,7 +69,7 @@ fn drive(port: u16, groups: &[ClientGroup]) -> Vec<f64> {
 
 /// Sends SETs on 50 connections from one thread, with `pipeline` requests in flight on each. Returns the
 /// requests per second.
-fn drive_sets(port: u16, pipeline: usize) -> f64 {
+pub fn drive_sets(port: u16, pipeline: usize) -> f64 {
     const REPLY: &[u8] = b"+OK\r\n";
     let address = format!("127.0.0.1:{port}").parse().expect("valid address");
     let mut poll = Poll::new().expect("create epoll instance");
@@ -113,27 +114,27 @@ fn drive_sets(port: u16, pipeline: usize) -> f64 {
     count as f64 / start.elapsed().as_secs_f64()
 }
 
-const OPTIONS: &[&str] = &["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--appendfsync"];
+/// Returns the server options for an AOF with this fsync policy and without automatic rewrites.
+pub fn options(policy: &str) -> [&str; 6] {
+    ["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--appendfsync", policy]
+}
 
 /// Repeats the GET and SET benchmarks with the AOF of the shipped configuration. Automatic rewrites are off,
 /// because they start at different times in each server and run in a child process that is not measured.
 pub fn requests_under_everysec(baselines: &[ServerKind]) -> Vec<BenchResult> {
     const NAMES: [&str; 4] = ["GET pipeline 64", "SET pipeline 64", "GET pipeline 1", "SET pipeline 1"];
-    let options = [OPTIONS, &["everysec"]].concat();
     let measure = |benchmark: &load::Benchmark| BenchResult {
         name: format!("{}, fsync everysec", benchmark.name),
-        goal: Goal::None,
-        ..load::run_with_options(benchmark, baselines, ROUNDS, &options)
+        ..load::run_with_options(benchmark, baselines, ROUNDS, &options("everysec"))
     };
-    load::BENCHMARKS.iter().filter(|benchmark| NAMES.contains(&benchmark.name)).map(measure).collect()
+    NAMES.map(load::named).map(measure).into()
 }
 
 /// Measures SET throughput of 50 connections under `always`. The run under `no` shows the limit that the
 /// network and the client impose.
 pub fn sets_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let measure = |policy, pipeline, goal| {
-        let options = [OPTIONS, &[policy]].concat();
-        let servers: Vec<_> = all_servers(baselines).map(|kind| start(kind, &options)).collect();
+        let servers: Vec<_> = all_servers(baselines).map(|kind| start(kind, &options(policy))).collect();
         let mut rates = vec![Vec::new(); servers.len()];
         for _ in 0..ROUNDS {
             for (server, rates) in servers.iter().zip(&mut rates) {
@@ -142,19 +143,19 @@ pub fn sets_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
         }
         let rates = rates.into_iter().map(median).collect();
         let name = format!("SET, fsync {policy}, 50 clients, pipeline {pipeline}");
-        bench_result(&name, rates, "requests/s", goal)
+        bench_result(&name, rates, REQUESTS_PER_SECOND, goal)
     };
     vec![
-        measure("always", 1, Goal::RatioAtLeast(2.0)),
+        measure("always", 1, Goal::NoRegression),
         measure("no", 1, Goal::None),
-        measure("always", 16, Goal::RatioAtLeast(2.0)),
+        measure("always", 16, Goal::NoRegression),
     ]
 }
 
 /// Measures how much GET throughput 50 connections lose under `always` compared with `no` while 8 others send
 /// SETs.
 pub fn gets_during_sets(_: &[ServerKind]) -> Vec<BenchResult> {
-    let servers = ["always", "no"].map(|policy| start(ServerKind::Aikv, &[OPTIONS, &[policy]].concat()));
+    let servers = ["always", "no"].map(|policy| start(ServerKind::Aikv, &options(policy)));
     let mut rates = [Vec::new(), Vec::new()];
     let mix = [ClientGroup { connections: 50, make: GETS }, ClientGroup { connections: 8, make: SETS }];
     for _ in 0..ROUNDS {

@@ -14,6 +14,13 @@ pub fn encode(out: &mut Vec<u8>, args: &[&[u8]]) {
     }
 }
 
+/// Opens a blocking connection to a local server.
+pub fn connect(port: u16) -> TcpStream {
+    let stream = TcpStream::connect(("127.0.0.1", port)).expect("connect to server");
+    stream.set_nodelay(true).expect("set TCP_NODELAY");
+    stream
+}
+
 /// A blocking connection for single requests.
 pub struct Client {
     stream: TcpStream,
@@ -22,9 +29,7 @@ pub struct Client {
 
 impl Client {
     pub fn connect(port: u16) -> Client {
-        let stream = TcpStream::connect(("127.0.0.1", port)).expect("connect to server");
-        stream.set_nodelay(true).expect("set TCP_NODELAY");
-        Client { stream, buf: Vec::new() }
+        Client { stream: connect(port), buf: Vec::new() }
     }
 
     /// Sends encoded requests and waits for `replies` replies, none of which may be an error.
@@ -102,12 +107,11 @@ pub struct LoadGenerator {
 impl LoadGenerator {
     /// Opens `n` connections.
     pub fn connect(port: u16, n: usize) -> LoadGenerator {
-        let connect = |_| {
-            let stream = TcpStream::connect(("127.0.0.1", port)).expect("connect to server");
-            stream.set_nodelay(true).expect("set TCP_NODELAY");
-            stream
-        };
-        LoadGenerator { streams: (0..n).map(connect).collect(), request: Vec::new(), chunk: vec![0; 1 << 20] }
+        LoadGenerator {
+            streams: (0..n).map(|_| connect(port)).collect(),
+            request: Vec::new(),
+            chunk: vec![0; 1 << 20],
+        }
     }
 
     /// Sends `pipeline` requests built by `make` on each connection and then reads the replies, which must be

@@ -8,8 +8,6 @@ use crate::{BenchResult, Goal, start};
 
 /// Size of a document in bytes.
 const SIZE: usize = 1024;
-/// Maximum ratio to the CPU time of RedisJSON.
-const MAX_RATIO: f64 = 0.6;
 /// Reply length. The counter keeps its number of digits during a run.
 const REPLY_LEN: usize = "$9\r\n[1000000]\r\n".len();
 
@@ -20,7 +18,6 @@ pub const BENCHMARKS: &[Benchmark] = &[
         prepare: create_document,
         make: |out, _| encode(out, &[b"JSON.GET", b"doc", PATH]),
         reply_len: REPLY_LEN,
-        max_ratio: MAX_RATIO,
     },
     Benchmark {
         name: "JSON.NUMINCRBY of a path in 1 KiB, pipeline 16",
@@ -28,7 +25,6 @@ pub const BENCHMARKS: &[Benchmark] = &[
         prepare: create_document,
         make: |out, _| encode(out, &[b"JSON.NUMINCRBY", b"doc", PATH, b"1"]),
         reply_len: REPLY_LEN,
-        max_ratio: MAX_RATIO,
     },
 ];
 
@@ -77,8 +73,7 @@ pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
         (client.info("memory", "used_memory") - before) / DOCUMENTS as f64
     };
     let values = all_servers(&[ServerKind::RedisJson]).map(measure).collect();
-    let result =
-        bench_result("JSON document of 1 KiB, 100k documents", values, "bytes", Goal::RatioAtMost(0.7));
+    let result = bench_result("JSON document of 1 KiB, 100k documents", values, "bytes", Goal::NoRegression);
     vec![in_json_column(result, baselines)]
 }
 

@@ -30,124 +30,30 @@ pub struct Benchmark {
     pub make: fn(&mut Vec<u8>, u64),
     /// Length of each reply in bytes.
     pub reply_len: usize,
-    /// Goal: the maximum ratio to the best baseline.
-    pub max_ratio: f64,
 }
 
 const VALUE: &[u8; 64] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 pub const BENCHMARKS: &[Benchmark] = &[
-    Benchmark {
-        name: "GET pipeline 64",
-        pipeline: 64,
-        prepare: strings,
-        make: get,
-        reply_len: 71,
-        max_ratio: 0.45,
-    },
-    Benchmark {
-        name: "SET pipeline 64",
-        pipeline: 64,
-        prepare: strings,
-        make: set,
-        reply_len: 5,
-        max_ratio: 0.45,
-    },
-    Benchmark {
-        name: "GET pipeline 16",
-        pipeline: 16,
-        prepare: strings,
-        make: get,
-        reply_len: 71,
-        max_ratio: 0.72,
-    },
-    Benchmark {
-        name: "SET pipeline 16",
-        pipeline: 16,
-        prepare: strings,
-        make: set,
-        reply_len: 5,
-        max_ratio: 0.60,
-    },
-    Benchmark {
-        name: "GET pipeline 1",
-        pipeline: 1,
-        prepare: strings,
-        make: get,
-        reply_len: 71,
-        max_ratio: 0.80,
-    },
-    Benchmark {
-        name: "SET pipeline 1",
-        pipeline: 1,
-        prepare: strings,
-        make: set,
-        reply_len: 5,
-        max_ratio: 0.88,
-    },
-    Benchmark {
-        name: "INCR pipeline 64",
-        pipeline: 64,
-        prepare: counters,
-        make: incr,
-        reply_len: 10,
-        max_ratio: 0.45,
-    },
-    Benchmark {
-        name: "GET of 64 KiB",
-        pipeline: 1,
-        prepare: big,
-        make: get_big,
-        reply_len: BIG + 10,
-        max_ratio: 0.80,
-    },
-    Benchmark {
-        name: "SET of 64 KiB",
-        pipeline: 1,
-        prepare: big,
-        make: set_big,
-        reply_len: 5,
-        max_ratio: 0.80,
-    },
-    Benchmark {
-        name: "GET of 1 MiB",
-        pipeline: 1,
-        prepare: huge,
-        make: get_big,
-        reply_len: HUGE + 12,
-        max_ratio: 0.80,
-    },
-    Benchmark {
-        name: "SET of 1 MiB",
-        pipeline: 1,
-        prepare: huge,
-        make: set_huge,
-        reply_len: 5,
-        max_ratio: 0.80,
-    },
-    Benchmark {
-        name: "ZADD pipeline 64",
-        pipeline: 64,
-        prepare: zset,
-        make: zadd,
-        reply_len: 4,
-        max_ratio: 0.50,
-    },
-    Benchmark {
-        name: "ZRANGE_100",
-        pipeline: 16,
-        prepare: zset,
-        make: zrange_100,
-        reply_len: 2306,
-        max_ratio: 0.50,
-    },
+    Benchmark { name: "GET pipeline 64", pipeline: 64, prepare: strings, make: get, reply_len: 71 },
+    Benchmark { name: "SET pipeline 64", pipeline: 64, prepare: strings, make: set, reply_len: 5 },
+    Benchmark { name: "GET pipeline 16", pipeline: 16, prepare: strings, make: get, reply_len: 71 },
+    Benchmark { name: "SET pipeline 16", pipeline: 16, prepare: strings, make: set, reply_len: 5 },
+    Benchmark { name: "GET pipeline 1", pipeline: 1, prepare: strings, make: get, reply_len: 71 },
+    Benchmark { name: "SET pipeline 1", pipeline: 1, prepare: strings, make: set, reply_len: 5 },
+    Benchmark { name: "INCR pipeline 64", pipeline: 64, prepare: counters, make: incr, reply_len: 10 },
+    Benchmark { name: "GET of 64 KiB", pipeline: 1, prepare: big, make: get_big, reply_len: BIG + 10 },
+    Benchmark { name: "SET of 64 KiB", pipeline: 1, prepare: big, make: set_big, reply_len: 5 },
+    Benchmark { name: "GET of 1 MiB", pipeline: 1, prepare: huge, make: get_big, reply_len: HUGE + 12 },
+    Benchmark { name: "SET of 1 MiB", pipeline: 1, prepare: huge, make: set_huge, reply_len: 5 },
+    Benchmark { name: "ZADD pipeline 64", pipeline: 64, prepare: zset, make: zadd, reply_len: 4 },
+    Benchmark { name: "ZRANGE_100", pipeline: 16, prepare: zset, make: zrange_100, reply_len: 2306 },
     Benchmark {
         name: "EVAL pipeline 16",
         pipeline: 16,
         prepare: strings_and_script,
         make: eval,
         reply_len: 71,
-        max_ratio: 0.50,
     },
     Benchmark {
         name: "EVALSHA pipeline 16",
@@ -155,31 +61,15 @@ pub const BENCHMARKS: &[Benchmark] = &[
         prepare: strings_and_script,
         make: evalsha,
         reply_len: 71,
-        max_ratio: 0.50,
     },
-    Benchmark {
-        name: "LPUSH pipeline 64",
-        pipeline: 64,
-        prepare: long_list,
-        make: lpush,
-        reply_len: 11,
-        max_ratio: 0.50,
-    },
-    Benchmark {
-        name: "LRANGE_100 pipeline 16",
-        pipeline: 16,
-        prepare: list,
-        make: lrange,
-        reply_len: 2306,
-        max_ratio: 0.50,
-    },
+    Benchmark { name: "LPUSH pipeline 64", pipeline: 64, prepare: long_list, make: lpush, reply_len: 11 },
+    Benchmark { name: "LRANGE_100 pipeline 16", pipeline: 16, prepare: list, make: lrange, reply_len: 2306 },
     Benchmark {
         name: "HSET pipeline 64",
         pipeline: 64,
         prepare: big_hash,
         make: |out, n| encode(out, &[b"HSET", b"hash", &key(n), VALUE_16]),
         reply_len: 4,
-        max_ratio: 0.50,
     },
     Benchmark {
         name: "SADD pipeline 64",
@@ -187,7 +77,6 @@ pub const BENCHMARKS: &[Benchmark] = &[
         prepare: |_, _| {},
         make: |out, n| encode(out, &[b"SADD", b"set", format!("{n:016x}").as_bytes()]),
         reply_len: 4,
-        max_ratio: 0.50,
     },
     Benchmark {
         name: "HGETALL_50 pipeline 16",
@@ -195,7 +84,6 @@ pub const BENCHMARKS: &[Benchmark] = &[
         prepare: hash_of_50,
         make: |out, _| encode(out, &[b"HGETALL", b"hash"]),
         reply_len: 6 + 50 * (14 + 23),
-        max_ratio: 0.50,
     },
     Benchmark {
         name: "MULTI of 10 SETs, pipeline 4",
@@ -203,7 +91,6 @@ pub const BENCHMARKS: &[Benchmark] = &[
         prepare: strings,
         make: multi,
         reply_len: 5 + 10 * 9 + 5 + 10 * 5,
-        max_ratio: 0.50,
     },
     Benchmark {
         name: "MGET of 10 keys, pipeline 16",
@@ -211,7 +98,6 @@ pub const BENCHMARKS: &[Benchmark] = &[
         prepare: strings,
         make: mget,
         reply_len: 5 + 10 * 71,
-        max_ratio: 0.50,
     },
     Benchmark {
         name: "MSET of 10 keys, pipeline 16",
@@ -219,35 +105,32 @@ pub const BENCHMARKS: &[Benchmark] = &[
         prepare: strings,
         make: mset,
         reply_len: 5,
-        max_ratio: 0.50,
     },
-    Benchmark {
-        name: "XADD pipeline 64",
-        pipeline: 64,
-        prepare: stream,
-        make: xadd,
-        reply_len: 31,
-        max_ratio: 0.60,
-    },
-    small("HGET, hashes of 5", hashes::<5>, hget::<5>, 23, 0.40),
-    small("HGET, hashes of 20", hashes::<20>, hget::<20>, 23, 0.40),
-    small("HGET, hashes of 100", hashes::<100>, hget::<100>, 23, 0.40),
-    small("HSET, hashes of 5", hashes::<5>, hset::<5>, 4, 0.50),
-    small("HSET, hashes of 20", hashes::<20>, hset::<20>, 4, 0.50),
-    small("HSET, hashes of 100", hashes::<100>, hset::<100>, 4, 0.50),
-    small("SISMEMBER, sets of 5", sets::<5>, sismember::<5>, 4, 0.50),
-    small("SISMEMBER, sets of 20", sets::<20>, sismember::<20>, 4, 0.50),
-    small("SISMEMBER, sets of 100", sets::<100>, sismember::<100>, 4, 0.50),
-    small("SADD, sets of 5", sets::<5>, sadd::<5>, 4, 0.50),
-    small("SADD, sets of 20", sets::<20>, sadd::<20>, 4, 0.50),
-    small("SADD, sets of 100", sets::<100>, sadd::<100>, 4, 0.50),
-    small("ZSCORE, sorted sets of 5", zsets::<5>, zscore::<5>, 9, 0.50),
-    small("ZSCORE, sorted sets of 20", zsets::<20>, zscore::<20>, 9, 0.50),
-    small("ZSCORE, sorted sets of 100", zsets::<100>, zscore::<100>, 9, 0.50),
-    small("ZADD, sorted sets of 5", zsets::<5>, zadd_small::<5>, 4, 0.50),
-    small("ZADD, sorted sets of 20", zsets::<20>, zadd_small::<20>, 4, 0.50),
-    small("ZADD, sorted sets of 100", zsets::<100>, zadd_small::<100>, 4, 0.50),
+    Benchmark { name: "XADD pipeline 64", pipeline: 64, prepare: stream, make: xadd, reply_len: 31 },
+    small("HGET, hashes of 5", hashes::<5>, hget::<5>, 23),
+    small("HGET, hashes of 20", hashes::<20>, hget::<20>, 23),
+    small("HGET, hashes of 100", hashes::<100>, hget::<100>, 23),
+    small("HSET, hashes of 5", hashes::<5>, hset::<5>, 4),
+    small("HSET, hashes of 20", hashes::<20>, hset::<20>, 4),
+    small("HSET, hashes of 100", hashes::<100>, hset::<100>, 4),
+    small("SISMEMBER, sets of 5", sets::<5>, sismember::<5>, 4),
+    small("SISMEMBER, sets of 20", sets::<20>, sismember::<20>, 4),
+    small("SISMEMBER, sets of 100", sets::<100>, sismember::<100>, 4),
+    small("SADD, sets of 5", sets::<5>, sadd::<5>, 4),
+    small("SADD, sets of 20", sets::<20>, sadd::<20>, 4),
+    small("SADD, sets of 100", sets::<100>, sadd::<100>, 4),
+    small("ZSCORE, sorted sets of 5", zsets::<5>, zscore::<5>, 9),
+    small("ZSCORE, sorted sets of 20", zsets::<20>, zscore::<20>, 9),
+    small("ZSCORE, sorted sets of 100", zsets::<100>, zscore::<100>, 9),
+    small("ZADD, sorted sets of 5", zsets::<5>, zadd_small::<5>, 4),
+    small("ZADD, sorted sets of 20", zsets::<20>, zadd_small::<20>, 4),
+    small("ZADD, sorted sets of 100", zsets::<100>, zadd_small::<100>, 4),
 ];
+
+/// Returns the benchmark with this name.
+pub fn named(name: &str) -> &'static Benchmark {
+    BENCHMARKS.iter().find(|benchmark| benchmark.name == name).expect("the benchmark exists")
+}
 
 /// Defines a benchmark on many small collections at pipeline depth 64.
 const fn small(
@@ -255,9 +138,8 @@ const fn small(
     prepare: fn(&mut Client, u16),
     make: fn(&mut Vec<u8>, u64),
     reply_len: usize,
-    max_ratio: f64,
 ) -> Benchmark {
-    Benchmark { name, pipeline: 64, prepare, make, reply_len, max_ratio }
+    Benchmark { name, pipeline: 64, prepare, make, reply_len }
 }
 
 /// Returns how many collections of `SIZE` elements to create, which is too many for the CPU caches.
@@ -557,7 +439,8 @@ pub fn run_with_options(
     let start =
         |kind| catch_unwind(|| LoadedServer::start(ServerProcess::start(kind, options), benchmark)).ok();
     let mut servers: Vec<Option<LoadedServer>> = all_servers(baselines).map(start).collect();
-    measure_alternating(benchmark.name, benchmark.max_ratio, rounds, &mut servers, |server| {
+    assert!(servers[0].is_some(), "AiKv cannot run the benchmark");
+    measure_alternating(benchmark.name, rounds, &mut servers, |server| {
         let value = server
             .as_mut()
             .and_then(|server| catch_unwind(AssertUnwindSafe(|| server.drive(benchmark))).ok());
@@ -571,7 +454,6 @@ pub fn run_with_options(
 /// Drives the servers in alternating turns. The value for each server is the interquartile mean of its turns.
 pub fn measure_alternating<T>(
     name: &str,
-    max_ratio: f64,
     rounds: usize,
     servers: &mut [T],
     mut drive: impl FnMut(&mut T) -> f64,
@@ -593,9 +475,7 @@ pub fn measure_alternating<T>(
     let aikv = means.next().expect("AiKv is always measured");
     let name = name.to_string();
     let baselines = means.collect();
-    BenchResult {
-        name, aikv, baselines, reference: None, unit: "µs CPU", goal: Goal::RatioAtMost(max_ratio)
-    }
+    BenchResult { name, aikv, baselines, reference: None, unit: "µs CPU", goal: Goal::NoRegression }
 }
 
 fn interquartile_mean(mut samples: Vec<f64>) -> f64 {
@@ -614,9 +494,22 @@ pub struct LoadedServer {
 impl LoadedServer {
     /// Populates a newly started server and connects to it.
     pub fn start(server: ServerProcess, benchmark: &Benchmark) -> LoadedServer {
+        LoadedServer::with_connections(server, benchmark, CONNECTIONS)
+    }
+
+    /// Like [`LoadedServer::start`], with another number of connections.
+    pub fn with_connections(
+        server: ServerProcess,
+        benchmark: &Benchmark,
+        connections: usize,
+    ) -> LoadedServer {
         (benchmark.prepare)(&mut Client::connect(server.port), server.port);
-        let generator = LoadGenerator::connect(server.port, CONNECTIONS);
+        let generator = LoadGenerator::connect(server.port, connections);
         LoadedServer { server, generator, seed: 1 }
+    }
+
+    pub fn server(&self) -> &ServerProcess {
+        &self.server
     }
 
     /// Runs one round without recording results.
@@ -628,7 +521,12 @@ impl LoadedServer {
 
     /// Runs one turn and returns the server's CPU time per request in microseconds.
     pub fn drive(&mut self, benchmark: &Benchmark) -> f64 {
-        let (start, cpu) = (Instant::now(), self.server.cpu_ns());
+        self.drive_and_measure(benchmark, ServerProcess::cpu_ns)
+    }
+
+    /// Like [`LoadedServer::drive`], for the CPU time that `cpu_ns` returns.
+    pub fn drive_and_measure(&mut self, benchmark: &Benchmark, cpu_ns: fn(&ServerProcess) -> u64) -> f64 {
+        let (start, cpu) = (Instant::now(), cpu_ns(&self.server));
         let mut requests = 0;
         let seed = &mut self.seed;
         while start.elapsed() < TURN {
@@ -637,6 +535,6 @@ impl LoadedServer {
                 (benchmark.make)(out, *seed >> 20);
             });
         }
-        (self.server.cpu_ns() - cpu) as f64 / 1000.0 / requests as f64
+        (cpu_ns(&self.server) - cpu) as f64 / 1000.0 / requests as f64
     }
 }

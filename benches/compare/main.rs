@@ -11,25 +11,29 @@
 //!   support a command is left out of that request benchmark. The other benchmarks need full support; use
 //!   `--only` to avoid them.
 //! - `AIKV_REJSON=PROGRAM:MODULE` enables the JSON benchmarks against that Redis binary and module.
+//! - `AIKV_SCALE=FACTOR` multiplies the 22 million keys of the snapshot benchmark.
 //! - `AIKV_BULLMQ=DIR` enables the BullMQ benchmark (see the `queue` module).
 //!
 //! If kevy is installed (`cargo install kevy`), it is shown but does not count toward the goals.
 //!
 //! # Options
 //!
-//! - `--only TEXT` runs the benchmarks whose name contains the text.
-//! - `--rounds N` sets the number of rounds.
-//! - `--write` updates `docs/performance.md` and its chart. Rows that were not run are kept as long as the
-//!   baselines are the same.
+//! - `--only TEXT` runs the benchmarks whose name contains the text, and can be repeated. `--list` prints the
+//!   names.
+//! - `--rounds N` sets the number of rounds of the request benchmarks.
+//! - `--timeout SECONDS` limits each benchmark. One that fails or times out does not stop the others.
+//! - `--write` updates `docs/performance.md` and its charts after each benchmark. Rows that were not run are
+//!   kept as long as the baselines are the same.
 //! - `--train` compares nothing and only runs a training workload for `make profile`.
 //!
-//! The exit code is 1 if a result is worse than in `docs/performance.md` or newly misses its goal. Two
-//! processes of the same binary can differ by 10%, so a request benchmark that appears worse is run three
-//! times and the median counts.
+//! The exit code is 1 if a benchmark fails, exceeds its limit in `docs/performance.md` or newly misses its
+//! goal. Two processes of the same binary can differ by 10%, so a request benchmark that appears worse is run
+//! three times and the median counts.
 #![allow(clippy::disallowed_types)] // Benchmarks measure real time.
 
 mod aof;
 mod client;
+mod fixed_rate;
 mod freeing;
 mod json;
 mod load;
@@ -39,168 +43,190 @@ mod plot;
 #[path = "../../tests/common/port.rs"]
 mod port;
 mod probes;
+mod production;
 mod publish;
 mod queue;
 mod replication;
+mod report;
 mod server;
 mod snapshots;
 mod table;
 mod train;
+mod watchdog;
 
+use report::{Report, Section};
 use server::{ServerKind, ServerProcess};
-use std::path::{Path, PathBuf};
-use table::PreviousRun;
+use std::time::Duration;
 pub use table::{BenchResult, Goal};
+
+/// Default time limit of one benchmark. The snapshots of 22 million keys take longest.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1200);
+
+const NOT_COMPARABLE: &str = "docs/performance.md is for other baselines, another CPU or another build";
 
 /// Command-line options.
 struct BenchOptions {
-    only: Option<String>,
+    /// Empty if all benchmarks run.
+    only: Vec<String>,
     rounds: usize,
+    timeout: Duration,
     write: bool,
     train: bool,
 }
 
+/// A run of the selected benchmarks.
+struct Run {
+    options: BenchOptions,
+    /// The servers besides AiKv, in column order.
+    servers: Vec<ServerKind>,
+    /// The content of `docs/performance.md`, updated with the new results.
+    recorded: Report,
+    /// Only the new results.
+    measured: Report,
+    /// The benchmarks that failed, regressed or newly miss their goal.
+    failures: Vec<String>,
+}
+
 fn main() {
     let options = parse_options();
+    server::pin_client();
     if options.train {
-        server::pin_client();
         return train::train();
     }
     let baselines = server::baselines();
     let json = [ServerKind::RedisJson].into_iter().filter(ServerKind::is_installed);
     let kevy = server::kevy();
-    let servers: Vec<ServerKind> = baselines.iter().copied().chain(json).chain(kevy).collect();
     let with_kevy: Vec<ServerKind> = baselines.iter().copied().chain(kevy).collect();
-    server::pin_client();
-    let previous = std::fs::read_to_string(docs_dir().join("performance.md")).unwrap_or_default();
-    let previous = PreviousRun::read(&previous, &servers, &build_and_cpu());
-    if previous.is_empty() {
-        println!(
-            "docs/performance.md is for other baselines, another CPU or another build; checking goals only"
-        );
-        assert!(!options.write || options.only.is_none(), "--write with --only cannot replace these results");
-    }
-    let mut results = Vec::new();
-    let mut add = |result: BenchResult| {
-        result.print(&servers);
-        results.push(result);
-    };
-    for benchmark in load::BENCHMARKS.iter().filter(|benchmark| is_selected(&options, benchmark.name)) {
-        add(previous.measure_confirmed(|| {
-            let mut result = load::run(benchmark, &with_kevy, options.rounds);
+    let recorded = Report::read(&baselines).unwrap_or_else(|| {
+        if options.write && !options.only.is_empty() {
+            usage_error(&format!("{NOT_COMPARABLE}. Omit --only to replace it"));
+        }
+        println!("{NOT_COMPARABLE}; checking goals only");
+        Report::new(&baselines)
+    });
+    let (rounds, servers) = (options.rounds, baselines.iter().copied().chain(json).chain(kevy).collect());
+    let mut run = Run { options, servers, recorded, measured: Report::new(&baselines), failures: Vec::new() };
+    for benchmark in load::BENCHMARKS {
+        run.measure_confirmed(benchmark.name, || {
+            let mut result = load::run(benchmark, &with_kevy, rounds);
             result.reference = kevy.and_then(|_| result.baselines.pop());
             result
-        }));
-    }
-    if ServerKind::RedisJson.is_installed() {
-        let benchmarks = json::BENCHMARKS.iter().filter(|benchmark| is_selected(&options, benchmark.name));
-        benchmarks.for_each(|benchmark| {
-            add(json::in_json_column(
-                load::run(benchmark, &[ServerKind::RedisJson], options.rounds),
-                &baselines,
-            ))
         });
     }
-    for probe in probes::PROBES.iter().filter(|probe| is_selected(&options, probe.0)) {
-        (probe.1)(&baselines).into_iter().for_each(&mut add);
+    for benchmark in json::BENCHMARKS.iter().filter(|_| ServerKind::RedisJson.is_installed()) {
+        run.measure_confirmed(benchmark.name, || {
+            json::in_json_column(load::run(benchmark, &[ServerKind::RedisJson], rounds), &baselines)
+        });
     }
-    report(&results, &servers, &previous, options.write);
-}
-
-fn docs_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
-}
-
-/// Prints the table and writes it if requested. Exits with code 1 if there are regressions.
-fn report(results: &[BenchResult], servers: &[ServerKind], previous: &PreviousRun, write: bool) {
-    let table = previous.table(results, servers);
-    println!("\n{table}");
-    if write {
-        let version = env!("CARGO_PKG_VERSION");
-        let text = format!(
-            "{INTRODUCTION}\nLast run: AiKv {version}{}\n\n{}",
-            build_and_cpu(),
-            previous.merge(&table)
-        );
-        let plot = plot::plot(&text);
-        std::fs::write(docs_dir().join("performance.md"), text).expect("write the results");
-        std::fs::write(docs_dir().join("performance.svg"), plot).expect("write the chart");
+    for probe in probes::PROBES {
+        run.measure(probe.name, probe.section, |_| (probe.run)(&baselines));
     }
-    let failures = previous.failures(results);
-    if !failures.is_empty() {
+    println!("\n{}", run.measured.format_sections());
+    if !run.failures.is_empty() {
         eprintln!(
-            "\nRegressions or newly missed goals compared with docs/performance.md: {}",
-            failures.join("; ")
+            "Failed, beyond the regression limit or newly missing the goal: {}",
+            run.failures.join("; ")
         );
         std::process::exit(1);
     }
 }
 
+impl Run {
+    /// Runs a benchmark if it is selected, and records its results.
+    fn measure(
+        &mut self,
+        name: &str,
+        section: &Section,
+        benchmark: impl FnOnce(&Report) -> Vec<BenchResult>,
+    ) {
+        if !self.options.only.is_empty() && !self.options.only.iter().any(|filter| name.contains(filter)) {
+            return;
+        }
+        let Some(results) = watchdog::run(name, self.options.timeout, || benchmark(&self.recorded)) else {
+            return self.failures.push(name.to_owned());
+        };
+        for result in results {
+            if self.recorded.is_regression(&result) || self.recorded.is_newly_missed(&result) {
+                self.failures.push(result.name.clone());
+            }
+            let [row, copy] = [(); 2].map(|()| result.to_row(&self.servers, self.recorded.row(&result.name)));
+            println!("  {}: {}", row.name(), row.describe());
+            self.recorded.insert(section, row);
+            self.measured.insert(section, copy);
+        }
+        if self.options.write {
+            self.recorded.write();
+        }
+    }
+
+    /// Runs a request benchmark. If the result looks like a regression, runs it twice more and takes the
+    /// median.
+    fn measure_confirmed(&mut self, name: &str, benchmark: impl Fn() -> BenchResult) {
+        self.measure(name, &report::REQUESTS, |recorded| {
+            let first = benchmark();
+            if !recorded.is_regression(&first) {
+                return vec![first];
+            }
+            let mut results = [first, benchmark(), benchmark()];
+            results.sort_by(|a, b| a.ratio().unwrap_or(f64::NAN).total_cmp(&b.ratio().unwrap_or(f64::NAN)));
+            let [_, median, _] = results;
+            vec![median]
+        });
+    }
+}
+
 fn parse_options() -> BenchOptions {
-    let mut options = BenchOptions { only: None, rounds: 5, write: false, train: false };
+    let mut options =
+        BenchOptions { only: Vec::new(), rounds: 5, timeout: DEFAULT_TIMEOUT, write: false, train: false };
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
+        let mut value = || args.next().unwrap_or_else(|| usage_error(&format!("{arg} needs a value")));
+        let mut number = || {
+            let number = value().parse::<u64>().ok().filter(|number| *number > 0);
+            number.unwrap_or_else(|| usage_error(&format!("{arg} needs a positive integer")))
+        };
         match arg.as_str() {
-            "--only" => options.only = args.next(),
-            "--rounds" => options.rounds = args.next().and_then(|n| n.parse().ok()).unwrap_or(5),
+            "--rounds" => options.rounds = number() as usize,
+            "--timeout" => options.timeout = Duration::from_secs(number()),
+            "--only" => options.only.push(value()),
             "--write" => options.write = true,
             "--train" => options.train = true,
+            "--list" => {
+                benchmark_names().for_each(|name| println!("{name}"));
+                std::process::exit(0);
+            }
             // Passed by `cargo bench`.
             "--bench" => {}
-            other => {
-                eprintln!("unknown option {other}");
-                std::process::exit(2);
-            }
+            other => usage_error(&format!("Unknown option {other}")),
         }
+    }
+    if let Some(filter) =
+        options.only.iter().find(|filter| !benchmark_names().any(|name| name.contains(*filter)))
+    {
+        usage_error(&format!("No benchmark has '{filter}' in its name. --list prints the names"));
     }
     options
 }
 
-fn is_selected(options: &BenchOptions, name: &str) -> bool {
-    options.only.as_ref().is_none_or(|filter| name.contains(filter.as_str()))
+fn benchmark_names() -> impl Iterator<Item = &'static str> {
+    let requests = load::BENCHMARKS.iter().chain(json::BENCHMARKS).map(|benchmark| benchmark.name);
+    requests.chain(probes::PROBES.iter().map(|probe| probe.name))
 }
 
-const INTRODUCTION: &str = "\
-# Performance
-
-This table compares AiKv with other servers in a single run on one machine. To measure on your own
-machine, run:
-
-    make bench                      # all benchmarks; rewrites this file
-    make bench ROWS='--only GET'    # only benchmarks whose name contains GET
-
-The server is pinned to one core and the client to another. The unit `µs CPU` is microseconds of server
-CPU time per request, as accounted by the kernel. On a shared machine, only the ratios are meaningful.
-
-Except in the fsync and RDB rows, all servers run **without persistence**: no AOF and no save points.
-The shipped `config.toml` enables the AOF with `appendfsync everysec`, which adds CPU time to every write.
-Rows marked `fsync everysec` measure that setting, without AOF rewrites or snapshots.
-
-- **Ratio to best** is AiKv's result divided by the better of Redis and Valkey. Lower is better, except
-  for requests/s. kevy, the closest alternative written in Rust, is shown but does not count.
-- **Status** is `met` or `MISSED` for the goal. `WORSE` marks a ratio that was more than 15% worse than in
-  the previous run.
-
-[Performance notes](design/performance-notes.md) analyzes the missed goals for requests and memory.
-";
-
-/// Describes the build and the CPU, for the "Last run" line.
-fn build_and_cpu() -> String {
-    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
-    let model = model.map_or("unknown CPU", |(_, model)| model);
-    let profiled = if std::env::var_os("AIKV_PROFILED").is_some() {
-        "profile-guided build (`make profile`)"
-    } else {
-        "default `make` build"
-    };
-    format!(", {profiled}, {model}.")
+fn usage_error(message: &str) -> ! {
+    eprintln!("{message}");
+    std::process::exit(2);
 }
 
 /// Returns the median, or NaN if there are no values.
-pub fn median(mut values: Vec<f64>) -> f64 {
+pub fn median(values: Vec<f64>) -> f64 {
+    percentile(values, 50.0)
+}
+
+/// Returns the value that `percent` of the values are below, or NaN if there are none.
+pub fn percentile(mut values: Vec<f64>, percent: f64) -> f64 {
     values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+    values.get((values.len() as f64 * percent / 100.0) as usize).copied().unwrap_or(f64::NAN)
 }
 
 /// Starts a server; see [`ServerProcess::start`].

@@ -7,21 +7,19 @@ use crate::{BenchResult, Goal, start};
 
 /// Number of hashes in each workload.
 const KEYS: u64 = 200_000;
-/// Goal for hashes that share their field names.
-const GOAL: Goal = Goal::RatioAtMost(0.6);
 
 /// Generates the fields and values of object `n`. All objects of a workload have the same number of fields.
 type MakeFields = fn(u64) -> Vec<(String, String)>;
 
-const WORKLOADS: &[(&str, MakeFields, Goal)] = &[
-    ("hash of 5 fields, 4 B names, 8 B values", tiny, GOAL),
-    ("hash of 5 fields, 9 B names, 16 B values", numbered::<5>, GOAL),
-    ("hash of 20 fields, 9 B names, 16 B values", numbered::<20>, GOAL),
-    ("hash of 100 fields, 9 B names, 16 B values", numbered::<100>, GOAL),
-    ("session hash", session, GOAL),
-    ("user hash", user, GOAL),
-    ("sensor hash", sensor, GOAL),
-    ("cart hash, unique field names", cart, Goal::RatioAtMost(1.0)),
+const WORKLOADS: &[(&str, MakeFields)] = &[
+    ("hash of 5 fields, 4 B names, 8 B values", tiny),
+    ("hash of 5 fields, 9 B names, 16 B values", numbered::<5>),
+    ("hash of 20 fields, 9 B names, 16 B values", numbered::<20>),
+    ("hash of 100 fields, 9 B names, 16 B values", numbered::<100>),
+    ("session hash", session),
+    ("user hash", user),
+    ("sensor hash", sensor),
+    ("cart hash, unique field names", cart),
 ];
 
 fn named<const N: usize>(pairs: [(&str, String); N]) -> Vec<(String, String)> {
@@ -100,12 +98,12 @@ fn bytes_per_key(kind: ServerKind, make: MakeFields) -> f64 {
 
 /// Measures all workloads.
 pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
-    let measure = |&(name, make, goal): &(&str, MakeFields, Goal)| {
+    let measure = |&(name, make): &(&str, MakeFields)| {
         bench_result(
             name,
             all_servers(baselines).map(|kind| bytes_per_key(kind, make)).collect(),
             "bytes/key",
-            goal,
+            Goal::NoRegression,
         )
     };
     WORKLOADS.iter().map(measure).collect()

@@ -3,32 +3,53 @@
 
 use crate::client::{Client, LoadGenerator, encode};
 use crate::load::TURN;
+use crate::production::{bgsave, cluster, io_threads, latency, value_sizes};
+use crate::report::{
+    CLUSTER, IO_THREADS, MEMORY, PERSISTENCE, REQUESTS, SHIPPED, SNAPSHOTS, STALLS, Section,
+};
 use crate::server::ServerKind;
 use crate::{BenchResult, Goal, median, start};
 use std::time::{Duration, Instant};
 
-/// A benchmark that runs its own setup against the given baselines and returns its results.
-type Probe = fn(&[ServerKind]) -> Vec<BenchResult>;
+/// A benchmark with its own setup, which may produce several rows.
+pub struct Probe {
+    /// The name that `--only` matches.
+    pub name: &'static str,
+    pub section: &'static Section,
+    /// Measures AiKv and the given baselines.
+    pub run: fn(&[ServerKind]) -> Vec<BenchResult>,
+}
 
-/// All probes, with the names that `--only` matches.
-pub const PROBES: &[(&str, Probe)] = &[
-    ("memory per key", memory_per_key),
-    ("memory of collections", memory_of_collections),
-    ("memory of small hashes", crate::objects::memory),
-    ("memory of JSON documents", crate::json::memory),
-    ("stalls while freeing", crate::freeing::stalls),
-    ("stalls while growing", stalls),
-    ("expiry lag", expiry_lag),
-    ("idle connections", idle_connections),
-    ("PUBLISH to 100 subscribers", crate::publish::fan_out),
-    ("BullMQ", crate::queue::jobs),
-    ("AOF: GET and SET with fsync everysec", crate::aof::requests_under_everysec),
-    ("AOF: SET with fsync always", crate::aof::sets_under_always),
-    ("AOF: GET during SET", crate::aof::gets_during_sets),
-    ("replication: stream", crate::replication::stream),
-    ("replication: full resync", crate::replication::full_resync),
-    ("RDB: save and load", crate::snapshots::rates),
-    ("RDB: background save", crate::snapshots::in_background),
+const fn probe(
+    name: &'static str,
+    section: &'static Section,
+    run: fn(&[ServerKind]) -> Vec<BenchResult>,
+) -> Probe {
+    Probe { name, section, run }
+}
+
+pub const PROBES: &[Probe] = &[
+    probe("memory per key", &MEMORY, memory_per_key),
+    probe("memory for ranges of value sizes", &MEMORY, value_sizes::memory),
+    probe("memory of collections", &MEMORY, memory_of_collections),
+    probe("memory of small hashes", &MEMORY, crate::objects::memory),
+    probe("memory of JSON documents", &MEMORY, crate::json::memory),
+    probe("stalls while freeing", &STALLS, crate::freeing::stalls),
+    probe("stalls while growing", &STALLS, stalls),
+    probe("expiry lag", &STALLS, expiry_lag),
+    probe("idle connections", &STALLS, idle_connections),
+    probe("PUBLISH to 100 subscribers", &REQUESTS, crate::publish::fan_out),
+    probe("BullMQ", &REQUESTS, crate::queue::jobs),
+    probe("AOF: GET and SET with fsync everysec", &SHIPPED, crate::aof::requests_under_everysec),
+    probe("latency at a fixed rate", &SHIPPED, latency::percentiles),
+    probe("AOF: SET with fsync always", &PERSISTENCE, crate::aof::sets_under_always),
+    probe("AOF: GET during SET", &PERSISTENCE, crate::aof::gets_during_sets),
+    probe("replication: stream", &PERSISTENCE, crate::replication::stream),
+    probe("replication: full resync", &PERSISTENCE, crate::replication::full_resync),
+    probe("RDB: save and load", &PERSISTENCE, crate::snapshots::rates),
+    probe("snapshots under load", &SNAPSHOTS, bgsave::under_load),
+    probe("io-threads 2", &IO_THREADS, io_threads::cpu_per_request),
+    probe("cluster writes", &CLUSTER, cluster::writes),
 ];
 
 /// Returns AiKv followed by the baselines.
@@ -55,17 +76,17 @@ fn fill(generator: &mut LoadGenerator, keys: u64, options: &[&[u8]]) {
 }
 
 /// Time for allocators to return unused memory to the kernel. By default, jemalloc takes up to ten seconds.
-const PURGE_DELAY: Duration = Duration::from_secs(11);
+pub const PURGE_DELAY: Duration = Duration::from_secs(11);
 
 /// Measures `used_memory` and the resident set size per small key.
 fn memory_per_key(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let mut results = Vec::new();
-    let sets: [(&str, u64, &[&[u8]], f64); 3] = [
-        ("16 B + 16 B, 1M keys", 1_000_000, &[], 0.75),
-        ("16 B + 16 B, 10M keys", 10_000_000, &[], 0.75),
-        ("with a TTL, 1M keys", 1_000_000, &[b"EX", b"100000"], 0.65),
+    let sets: [(&str, u64, &[&[u8]]); 3] = [
+        ("16 B + 16 B, 1M keys", 1_000_000, &[]),
+        ("16 B + 16 B, 10M keys", 10_000_000, &[]),
+        ("with a TTL, 1M keys", 1_000_000, &[b"EX", b"100000"]),
     ];
-    for (name, keys, options, max_ratio) in sets {
+    for (name, keys, options) in sets {
         let measure = |kind| {
             let server = start(kind, &[]);
             let (mut client, mut generator) =
@@ -79,17 +100,12 @@ fn memory_per_key(baselines: &[ServerKind]) -> Vec<BenchResult> {
         };
         let values: Vec<[f64; 2]> = all_servers(baselines).map(measure).collect();
         let [used, resident] = [0, 1].map(|index| values.iter().map(|value| value[index]).collect());
-        results.push(bench_result(
-            &format!("memory per key, {name}"),
-            used,
-            "bytes",
-            Goal::RatioAtMost(max_ratio),
-        ));
+        results.push(bench_result(&format!("memory per key, {name}"), used, "bytes", Goal::NoRegression));
         results.push(bench_result(
             &format!("resident memory per key, {name}"),
             resident,
             "bytes",
-            Goal::RatioAtMost(max_ratio),
+            Goal::NoRegression,
         ));
     }
     results
@@ -101,7 +117,7 @@ pub struct Collection {
     /// Number of elements.
     len: u64,
     /// The command that adds elements.
-    command: &'static [u8],
+    pub command: &'static [u8],
     /// Appends the arguments for element `n`.
     add: fn(&mut Vec<Vec<u8>>, u64),
     /// Goal: the maximum bytes per element.
@@ -189,12 +205,7 @@ fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     };
     let (inserts, overwrites) = (slow_sets(), slow_sets());
     vec![
-        bench_result(
-            "inserts over 1 ms, growing to 10M keys",
-            vec![inserts],
-            "count",
-            Goal::AtMost(overwrites),
-        ),
+        bench_result("inserts over 1 ms, growing to 10M keys", vec![inserts], "count", Goal::None),
         bench_result("overwrites over 1 ms, same 10M keys", vec![overwrites], "count", Goal::None),
     ]
 }

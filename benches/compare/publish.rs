@@ -62,7 +62,7 @@ pub fn fan_out(baselines: &[ServerKind]) -> Vec<BenchResult> {
         let mut servers: Vec<PubsubServer> =
             all_servers(baselines).map(|kind| PubsubServer::start(kind, pipeline)).collect();
         let name = format!("PUBLISH to 100 subscribers, pipeline {pipeline}");
-        measure_alternating(&name, 0.50, ROUNDS, &mut servers, PubsubServer::drive)
+        measure_alternating(&name, ROUNDS, &mut servers, PubsubServer::drive)
     };
     PIPELINE_DEPTHS.map(measure).into()
 }

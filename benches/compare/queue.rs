@@ -59,5 +59,5 @@ pub fn jobs(baselines: &[ServerKind]) -> Vec<BenchResult> {
     };
     let mut servers: Vec<QueueServer> =
         all_servers(baselines).map(|kind| QueueServer::start(kind, Path::new(&dir))).collect();
-    vec![measure_alternating("BullMQ, add and process a job", 0.50, ROUNDS, &mut servers, QueueServer::drive)]
+    vec![measure_alternating("BullMQ, add and process a job", ROUNDS, &mut servers, QueueServer::drive)]
 }

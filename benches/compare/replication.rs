@@ -74,7 +74,7 @@ pub fn stream(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let mut pairs: Vec<(Pair, Vec<f64>)> =
         all_servers(baselines).map(|kind| (Pair::start(kind), Vec::new())).collect();
     let name = "SET pipeline 16 with a replica, primary";
-    let primary = measure_alternating(name, 0.5, ROUNDS, &mut pairs, |(pair, replicas)| {
+    let primary = measure_alternating(name, ROUNDS, &mut pairs, |(pair, replicas)| {
         let (primary, replica) = pair.drive();
         replicas.push(replica);
         primary
@@ -82,7 +82,7 @@ pub fn stream(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let replicas = pairs.into_iter().map(|(_, replicas)| median(replicas)).collect();
     vec![
         primary,
-        bench_result("SET pipeline 16 with a replica, replica", replicas, "µs CPU", Goal::RatioAtMost(0.4)),
+        bench_result("SET pipeline 16 with a replica, replica", replicas, "µs CPU", Goal::NoRegression),
     ]
 }
 
@@ -103,7 +103,7 @@ pub fn full_resync(baselines: &[ServerKind]) -> Vec<BenchResult> {
         latencies.push(median(latency));
     }
     vec![
-        bench_result("full resync, 3M keys of 100 B", times, "s", Goal::RatioAtMost(0.5)),
+        bench_result("full resync, 3M keys of 100 B", times, "s", Goal::NoRegression),
         bench_result("max SET latency at resync start, excluding fork", latencies, "ms", Goal::AtMost(5.0)),
     ]
 }

@@ -4,6 +4,7 @@
 use crate::port::free_port;
 use std::io::Write;
 use std::net::TcpStream;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -103,7 +104,13 @@ pub struct ServerProcess {
 impl ServerProcess {
     /// Starts a server without persistence. `extra` holds options as `--name`, `value`.
     pub fn start(kind: ServerKind, extra: &[&str]) -> ServerProcess {
-        ServerProcess::start_in(tempfile::tempdir().expect("create temp dir"), kind, extra)
+        ServerProcess::start_in(tempfile::tempdir().expect("create temp dir"), SERVER_CORE, kind, extra)
+    }
+
+    /// Like [`ServerProcess::start`], but the server may also use the client's core.
+    pub fn start_on_both_cores(kind: ServerKind, extra: &[&str]) -> ServerProcess {
+        let cores = format!("{SERVER_CORE},{CLIENT_CORE}");
+        ServerProcess::start_in(tempfile::tempdir().expect("create temp dir"), &cores, kind, extra)
     }
 
     /// Restarts the server with the files that it left behind.
@@ -111,10 +118,10 @@ impl ServerProcess {
         let dir = std::mem::replace(&mut self.dir, tempfile::tempdir().expect("create temp dir"));
         let kind = self.kind;
         drop(self);
-        ServerProcess::start_in(dir, kind, extra)
+        ServerProcess::start_in(dir, SERVER_CORE, kind, extra)
     }
 
-    fn start_in(dir: tempfile::TempDir, kind: ServerKind, extra: &[&str]) -> ServerProcess {
+    fn start_in(dir: tempfile::TempDir, cores: &str, kind: ServerKind, extra: &[&str]) -> ServerProcess {
         let port = free_port();
         let command_line = kind.command_line();
         let mut command = Command::new(&command_line[0]);
@@ -122,39 +129,83 @@ impl ServerProcess {
         command.args(["--port", &port.to_string(), "--save", ""]).args(extra);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         // A child inherits its parent's CPU affinity, so move this process to the server core while spawning.
-        pin(SERVER_CORE);
+        pin(cores);
         let child = command.spawn().expect("start server");
         pin(CLIENT_CORE);
-        let server = ServerProcess { child, port, kind, dir };
-        server.wait_until_ready();
+        let mut server = ServerProcess { child, port, kind, dir };
+        wait_until("the server to listen", || {
+            assert!(matches!(server.child.try_wait(), Ok(None)), "the server has exited: {command:?}");
+            TcpStream::connect(("127.0.0.1", port)).is_ok()
+        });
         server
     }
 
-    fn wait_until_ready(&self) {
-        let start = Instant::now();
-        while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
-            assert!(start.elapsed() < Duration::from_secs(10), "timed out waiting for the server to listen");
-            std::thread::sleep(Duration::from_millis(10));
+    /// Pins the main thread to the server's core, and all other threads to the client's.
+    pub fn isolate_main_thread(&self) {
+        let pid = self.child.id().to_string();
+        for args in [["-apc", CLIENT_CORE, &pid], ["-pc", SERVER_CORE, &pid]] {
+            let output = Command::new("taskset").args(args).output().expect("run taskset from util-linux");
+            assert!(output.status.success(), "{}", output.stderr.escape_ascii());
         }
     }
 
     /// Returns the resident set size in bytes.
     pub fn resident_bytes(&self) -> f64 {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("read /proc");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("status has VmRSS");
-        let kib = line.trim().trim_end_matches(" kB").parse::<f64>().expect("a number");
-        kib * 1024.0
+        proc_field_bytes(self.child.id(), "status", "VmRSS:").expect("the server is running")
+    }
+
+    pub fn child_pids(&self) -> Vec<u32> {
+        child_pids(self.child.id())
     }
 
     /// Returns the total CPU time of all threads in nanoseconds.
     pub fn cpu_ns(&self) -> u64 {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("read /proc");
-        let task_cpu_ns = |path: std::path::PathBuf| -> u64 {
-            let text = std::fs::read_to_string(path.join("schedstat")).unwrap_or_default();
-            text.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)
-        };
-        tasks.flatten().map(|task| task_cpu_ns(task.path())).sum()
+        tasks.flatten().map(|task| task_cpu_ns(&task.path())).sum()
+    }
+
+    /// Returns the CPU time of the main thread in nanoseconds.
+    pub fn main_thread_cpu_ns(&self) -> u64 {
+        task_cpu_ns(Path::new(&format!("/proc/{0}/task/{0}", self.child.id())))
+    }
+}
+
+/// Returns the CPU time of the thread with this directory in `/proc`, or 0 if the thread has exited.
+fn task_cpu_ns(task: &Path) -> u64 {
+    let text = std::fs::read_to_string(task.join("schedstat")).unwrap_or_default();
+    text.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)
+}
+
+/// Returns a numeric field of a file in `/proc/<pid>`, or `None` if the process has exited.
+fn proc_field(pid: u32, file: &str, field: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
+    text.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok())
+}
+
+/// Like [`proc_field`], for a field in KiB.
+fn proc_field_bytes(pid: u32, file: &str, field: &str) -> Option<f64> {
+    proc_field(pid, file, field).map(|kib| kib as f64 * 1024.0)
+}
+
+/// Returns the bytes that a child process no longer shares with its parent or has allocated, or 0 if it has
+/// exited.
+pub fn private_bytes(pid: u32) -> f64 {
+    proc_field_bytes(pid, "smaps_rollup", "Private_Dirty:").unwrap_or(0.0)
+}
+
+/// Returns the IDs of the processes that `parent` has started.
+pub fn child_pids(parent: u32) -> Vec<u32> {
+    let entries = std::fs::read_dir("/proc").expect("read /proc").flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(|pid| proc_field(*pid, "status", "PPid:") == Some(parent.into())).collect()
+}
+
+/// Polls `condition`, and panics if it stays false for a minute.
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < Duration::from_secs(60), "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
 

@@ -1,221 +1,205 @@
-//! Benchmark results and their goals. Also reads and writes the table in `docs/performance.md`, which the
-//! next run is compared with.
+//! Benchmark results, their goals and regression limits, and their rows in `docs/performance.md`.
 
 use crate::server::ServerKind;
-use std::fmt::Write;
 
-/// The result of one benchmark, which is one row of the table.
+/// The result of one benchmark, which is one row of a table.
 pub struct BenchResult {
     pub name: String,
     pub aikv: f64,
     /// The baselines' values in column order. NaN if a baseline cannot run the benchmark.
     pub baselines: Vec<f64>,
-    /// The value of a server that is shown in the last column but does not count toward the goal.
+    /// The value of a server that is shown in the last column but does not count toward the ratio.
     pub reference: Option<f64>,
     pub unit: &'static str,
     pub goal: Goal,
 }
 
-/// The goal of a benchmark. A ratio goal is undecided if no baseline is installed.
+/// The goal of a benchmark. A ratio is relative to the best baseline, and is undecided if none is installed.
 #[derive(Clone, Copy)]
 pub enum Goal {
-    /// At most this multiple of the lowest baseline value.
+    /// The ratio must stay within the limit in `docs/performance.md`, which the first run sets.
+    NoRegression,
     RatioAtMost(f64),
+    RatioAtLeast(f64),
     /// At most this absolute value.
     AtMost(f64),
-    /// At least this multiple of the highest baseline value.
-    RatioAtLeast(f64),
     /// No goal; the result is informational.
     None,
 }
 
-/// A ratio must be worse than the previous one by more than this factor to count as a regression. This
-/// absorbs the noise of a shared machine.
-const NOISE_FACTOR: f64 = 1.15;
+/// The only unit for which a higher value is better.
+pub const REQUESTS_PER_SECOND: &str = "requests/s";
 
-/// Whether a result meets its goal.
+/// A regression limit allows a ratio this much worse than the first one, to absorb the noise.
+const TIME_TOLERANCE: f64 = 1.15;
+const MEMORY_TOLERANCE: f64 = 1.05;
+const LIMIT_PREFIX: &str = "limit ";
+
+/// Whether a result meets its goal or limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+pub enum Status {
     Met,
     Missed,
+    Worse,
     Undecided,
 }
 
-impl Verdict {
+impl Status {
     fn label(self) -> &'static str {
         match self {
-            Verdict::Met => "met",
-            Verdict::Missed => "MISSED",
-            Verdict::Undecided => "",
+            Status::Met => "met",
+            Status::Missed => "MISSED",
+            Status::Worse => "WORSE",
+            Status::Undecided => "",
         }
     }
 }
 
 impl BenchResult {
-    /// Returns the index and value of the best baseline.
-    fn best(&self) -> Option<(usize, f64)> {
-        let values = self.baselines.iter().copied().enumerate().filter(|(_, value)| *value > 0.0);
-        match self.goal {
-            Goal::RatioAtLeast(_) => values.max_by(|a, b| a.1.total_cmp(&b.1)),
-            _ => values.min_by(|a, b| a.1.total_cmp(&b.1)),
-        }
+    fn is_higher_better(&self) -> bool {
+        self.unit == REQUESTS_PER_SECOND
     }
 
-    fn ratio(&self) -> Option<f64> {
-        self.best().map(|(_, best)| self.aikv / best)
+    /// Returns AiKv's value divided by that of the best baseline.
+    pub fn ratio(&self) -> Option<f64> {
+        let better = if self.is_higher_better() { f64::max } else { f64::min };
+        let best = self.baselines.iter().copied().filter(|value| value.is_finite()).reduce(better)?;
+        (best > 0.0).then_some(self.aikv / best)
     }
 
-    fn verdict(&self) -> Verdict {
-        let ratio = self.ratio();
+    /// Returns the regression limit of the previous row, or else derives one from this result.
+    fn limit(&self, previous: Option<&Row>) -> Option<f64> {
+        let tolerance = if self.unit.starts_with("bytes") { MEMORY_TOLERANCE } else { TIME_TOLERANCE };
+        let factor = if self.is_higher_better() { 1.0 / tolerance } else { tolerance };
+        let recorded = previous.and_then(|row| row.goal.strip_prefix(LIMIT_PREFIX)?.parse().ok());
+        recorded.or(self.ratio().map(|ratio| ratio * factor))
+    }
+
+    /// Compares the result with its goal, or with the limit in its `previous` row.
+    pub fn status(&self, previous: Option<&Row>) -> Status {
+        let is_within =
+            |(ratio, limit)| if self.is_higher_better() { ratio >= limit } else { ratio <= limit };
         let is_met = match self.goal {
-            Goal::RatioAtMost(max) => ratio.map(|ratio| ratio <= max),
-            Goal::RatioAtLeast(min) => ratio.map(|ratio| ratio >= min),
+            Goal::NoRegression => self.ratio().zip(self.limit(previous)).map(is_within),
+            Goal::RatioAtMost(max) => self.ratio().map(|ratio| ratio <= max),
+            Goal::RatioAtLeast(min) => self.ratio().map(|ratio| ratio >= min),
             Goal::AtMost(max) => Some(self.aikv <= max),
             Goal::None => None,
         };
-        match is_met {
-            Some(true) => Verdict::Met,
-            Some(false) => Verdict::Missed,
-            None => Verdict::Undecided,
+        match (is_met, self.goal) {
+            (Some(true), _) => Status::Met,
+            (Some(false), Goal::NoRegression) => Status::Worse,
+            (Some(false), _) => Status::Missed,
+            (None, _) => Status::Undecided,
         }
     }
 
-    /// Returns true if the ratio is worse than the previous one by more than the noise.
-    fn is_worse(&self, before: Option<&PreviousRow>) -> bool {
-        match (self.goal, self.ratio(), before.and_then(|before| before.ratio)) {
-            (Goal::RatioAtMost(_), Some(now), Some(before)) => now > before * NOISE_FACTOR,
-            (Goal::RatioAtLeast(_), Some(now), Some(before)) => now * NOISE_FACTOR < before,
-            _ => false,
-        }
-    }
-
-    /// Prints the result on one line, to show progress.
-    pub fn print(&self, servers: &[ServerKind]) {
-        let baselines: Vec<String> = self.baselines.iter().map(|value| format!("{value:.3}")).collect();
-        print!("{:<44} {:>10.3} vs {} {}", self.name, self.aikv, baselines.join(" "), self.unit);
-        match self.best() {
-            Some((at, best)) => {
-                let name = servers.get(at).map_or("baseline", ServerKind::name);
-                println!(", {:.2} of {name}", self.aikv / best);
-            }
-            None => println!(),
+    /// Formats the result. `servers` names the baselines, followed by the reference server if there is one.
+    pub fn to_row(&self, servers: &[ServerKind], previous: Option<&Row>) -> Row {
+        let values = [(&ServerKind::Aikv, self.aikv)]
+            .into_iter()
+            .chain(servers.iter().zip(self.baselines.iter().copied()))
+            .chain(servers.last().zip(self.reference))
+            .filter(|(_, value)| value.is_finite())
+            .map(|(server, value)| Measurement {
+                server: server.name().to_owned(),
+                value: format_value(value),
+            });
+        let goal = match self.goal {
+            Goal::NoRegression => self.limit(previous).map(|limit| format!("{LIMIT_PREFIX}{limit:.2}")),
+            Goal::RatioAtMost(max) => Some(format!("ratio ≤ {max:.2}")),
+            Goal::RatioAtLeast(min) => Some(format!("ratio ≥ {min:.2}")),
+            Goal::AtMost(max) => Some(format!("≤ {}", (max * 10.0).round() / 10.0)),
+            Goal::None => None,
+        };
+        Row {
+            name: self.name.clone(),
+            unit: self.unit.to_owned(),
+            values: values.collect(),
+            ratio: self.ratio().map(|ratio| format!("{ratio:.2}")).unwrap_or_default(),
+            goal: goal.unwrap_or_default(),
+            status: self.status(previous).label().to_owned(),
         }
     }
 }
 
-/// A row of the previous table.
-struct PreviousRow {
+fn format_value(value: f64) -> String {
+    let decimals = match value.abs() {
+        ..10.0 => 3,
+        ..1000.0 => 1,
+        _ => 0,
+    };
+    format!("{value:.decimals$}")
+}
+
+/// One server's cell in a row.
+struct Measurement {
+    server: String,
+    value: String,
+}
+
+/// The cells of a table row, as text.
+pub struct Row {
     name: String,
-    ratio: Option<f64>,
-    missed: bool,
+    unit: String,
+    /// AiKv comes first.
+    values: Vec<Measurement>,
+    ratio: String,
+    goal: String,
+    status: String,
 }
 
-/// The results of the previous run, parsed from `docs/performance.md`.
-pub struct PreviousRun {
-    text: String,
-    rows: Vec<PreviousRow>,
+impl Row {
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub fn is_missed(&self) -> bool {
+        self.status == Status::Missed.label()
+    }
+
+    /// Describes the values in one line, such as `0.325 µs CPU (Redis 8.8.0: 0.774)`.
+    pub fn describe(&self) -> String {
+        let Some((aikv, others)) = self.values.split_first() else { return "no result".to_owned() };
+        let others: Vec<_> =
+            others.iter().map(|other| format!("{}: {}", other.server, other.value)).collect();
+        let others = if others.is_empty() { String::new() } else { format!(" ({})", others.join(", ")) };
+        format!("{} {}{others}", aikv.value, self.unit)
+    }
 }
 
-impl PreviousRun {
-    /// Parses the table. Discards all rows if the baselines, the build or the CPU (`machine`) differ, because
-    /// the ratios are then not comparable.
-    pub fn read(text: &str, servers: &[ServerKind], machine: &str) -> PreviousRun {
-        let is_comparable = text.contains(&table_header(servers)) && text.contains(machine);
-        let text = if is_comparable { text.to_owned() } else { String::new() };
-        let row = |line: &str| {
-            let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-            let from_end = |n: usize| cells.len().checked_sub(n).map_or("", |at| cells[at]);
-            let (ratio, missed) =
-                (from_end(4).parse().ok(), from_end(2).starts_with(Verdict::Missed.label()));
-            PreviousRow { name: cells[1].to_owned(), ratio, missed }
-        };
-        PreviousRun { rows: text.lines().filter(is_row).map(row).collect(), text }
-    }
+/// Parses the Markdown table in `text`.
+pub fn parse_table(text: &str) -> Vec<Row> {
+    let mut lines = text.lines().filter(|line| line.starts_with("| ")).map(crate::plot::cells);
+    let head = lines.next().unwrap_or_default();
+    let parse = |cells: Vec<&str>| {
+        let [name, unit, values @ .., ratio, goal, status] = &cells[..] else { return None };
+        let values = head.iter().skip(2).zip(values).filter(|(_, value)| !value.is_empty());
+        let values = values
+            .map(|(server, value)| Measurement { server: server.to_string(), value: value.to_string() });
+        let [name, unit, ratio, goal, status] =
+            [name, unit, ratio, goal, status].map(|cell| cell.to_string());
+        Some(Row { name, unit, values: values.collect(), ratio, goal, status })
+    };
+    lines.filter_map(parse).collect()
+}
 
-    /// Returns true if there are no comparable results.
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
-    }
-
-    fn row(&self, name: &str) -> Option<&PreviousRow> {
-        self.rows.iter().find(|row| row.name == name)
-    }
-
-    /// Returns the names of the benchmarks that regressed or newly miss their goal.
-    pub fn failures<'a>(&self, results: &'a [BenchResult]) -> Vec<&'a str> {
-        let fails = |result: &&BenchResult| {
-            let before = self.row(&result.name);
-            let is_newly_missed =
-                result.verdict() == Verdict::Missed && !before.is_some_and(|row| row.missed);
-            result.is_worse(before) || is_newly_missed
-        };
-        results.iter().filter(fails).map(|result| result.name.as_str()).collect()
-    }
-
-    /// Runs `measure`. If the result looks like a regression, runs it twice more and returns the median.
-    pub fn measure_confirmed(&self, measure: impl Fn() -> BenchResult) -> BenchResult {
-        let first = measure();
-        if !first.is_worse(self.row(&first.name)) {
-            return first;
+/// Formats a Markdown table, with a column for each server that has a value in any row.
+pub fn format_table(rows: &[Row]) -> String {
+    let mut servers: Vec<&str> = Vec::new();
+    for Measurement { server, .. } in rows.iter().flat_map(|row| &row.values) {
+        if !servers.contains(&server.as_str()) {
+            servers.push(server);
         }
-        let mut results = [first, measure(), measure()];
-        results.sort_by(|a, b| a.ratio().unwrap_or(f64::NAN).total_cmp(&b.ratio().unwrap_or(f64::NAN)));
-        let [_, median, _] = results;
-        median
     }
-
-    /// Formats the results as a Markdown table.
-    pub fn table(&self, results: &[BenchResult], servers: &[ServerKind]) -> String {
-        let mut out = table_header(servers);
-        for result in results {
-            write!(out, "| {} | {} | {:.3} |", result.name, result.unit, result.aikv)
-                .expect("write to String");
-            for at in 0..servers.len() {
-                let reference = result.reference.as_ref().filter(|_| at + 1 == servers.len());
-                match reference.or(result.baselines.get(at)).filter(|value| value.is_finite()) {
-                    Some(value) => write!(out, " {value:.3} |").expect("write to String"),
-                    None => out.push_str(" |"),
-                }
-            }
-            let ratio = result.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}"));
-            let goal = match result.goal {
-                Goal::RatioAtMost(max) => format!("ratio ≤ {max:.2}"),
-                Goal::RatioAtLeast(min) => format!("ratio ≥ {min:.2}"),
-                Goal::AtMost(max) => format!("≤ {max}"),
-                Goal::None => String::new(),
-            };
-            let verdict = result.verdict().label();
-            let worse = if result.is_worse(self.row(&result.name)) { ", WORSE" } else { "" };
-            writeln!(out, " {ratio} | {goal} | {verdict}{worse} |").expect("write to String");
-        }
-        out
+    let line = |cells: &[&[&str]]| format!("| {} |\n", cells.concat().join(" | "));
+    let mut out = line(&[&["benchmark", "unit"], &servers, &["ratio to best", "goal", "status"]]);
+    out += &format!("|{}\n", "---|".repeat(servers.len() + 5));
+    for row in rows {
+        let value_of = |server: &&str| row.values.iter().find(|cell| cell.server == *server);
+        let values: Vec<&str> =
+            servers.iter().map(|server| value_of(server).map_or("", |cell| &cell.value)).collect();
+        out += &line(&[&[&row.name, &row.unit], &values, &[&row.ratio, &row.goal, &row.status]]);
     }
-
-    /// Merges `table` into the previous table, keeping the rows that were not measured again.
-    pub fn merge(&self, table: &str) -> String {
-        let name = |line: &str| line.split('|').nth(1).map(str::trim).map(str::to_owned);
-        let mut fresh: Vec<&str> = table.lines().filter(is_row).collect();
-        let mut merged: Vec<&str> = table.lines().take(2).collect();
-        for old in self.text.lines().filter(is_row) {
-            match fresh.iter().position(|line| name(line) == name(old)) {
-                Some(at) => merged.push(fresh.remove(at)),
-                None => merged.push(old),
-            }
-        }
-        merged.extend(fresh);
-        merged.join("\n") + "\n"
-    }
-}
-
-fn is_row(line: &&str) -> bool {
-    line.starts_with("| ") && !line.starts_with("| benchmark |")
-}
-
-/// Returns the two header lines of the table.
-fn table_header(servers: &[ServerKind]) -> String {
-    let names: String = servers.iter().map(|server| format!(" {} |", server.name())).collect();
-    format!(
-        "| benchmark | unit | AiKv |{names} ratio to best | goal | status |\n|---|---|---|{}---|---|---|\n",
-        "---|".repeat(servers.len())
-    )
+    out
 }

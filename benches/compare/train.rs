@@ -23,7 +23,7 @@ pub fn train() {
         LoadedServer::start(node, benchmark).exercise(benchmark);
     }
     let is_selected = |name: &str| PROBE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    for (_, probe) in probes::PROBES.iter().filter(|probe| is_selected(probe.0)) {
-        probe(&[]);
+    for probe in probes::PROBES.iter().filter(|probe| is_selected(probe.name)) {
+        (probe.run)(&[]);
     }
 }

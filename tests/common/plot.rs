@@ -1,9 +1,33 @@
-//! Renders selected rows of `docs/performance.md` as the SVG bar chart in the README. Runs no benchmarks.
+//! Renders selected rows of `docs/performance.md` as SVG bar charts. Runs no benchmarks.
 
 use std::fmt::Write;
 
-/// The plotted rows: name in the table, label in the chart, and unit.
-const PLOTTED_ROWS: [(&str, &str, &str); 11] = [
+/// A bar chart in `docs/`.
+pub struct Chart {
+    pub file: &'static str,
+    /// The plotted rows: name in the table, label in the chart, and unit. Rows without a result are left out.
+    rows: &'static [(&'static str, &'static str, &'static str)],
+}
+
+pub const CHARTS: [Chart; 2] = [
+    Chart { file: "performance.svg", rows: WITHOUT_PERSISTENCE },
+    Chart { file: "performance-production.svg", rows: PRODUCTION },
+];
+
+const PRODUCTION: &[(&str, &str, &str)] = &[
+    ("GET pipeline 1, fsync everysec", "GET with AOF", "µs CPU"),
+    ("SET pipeline 1, fsync everysec", "SET with AOF", "µs CPU"),
+    ("SET pipeline 64, fsync everysec", "pipelined SET, AOF", "µs CPU"),
+    ("SET p99 at 30,000 requests/s", "SET with AOF, p99", "ms"),
+    ("extra memory under writes, share of dataset, thread", "BGSAVE, extra RAM", "% of the dataset"),
+    ("longest SET during BGSAVE, thread", "BGSAVE, longest SET", "ms"),
+    ("GET, main thread", "GET, io-threads 2", "µs in main thread"),
+    ("replicated SET, 1 client", "replicated SET", "ms"),
+    ("resident memory per key, values of 33 to 128 B", "RSS, 33 to 128 B", "bytes per key"),
+    ("resident memory per key, values of 513 to 4096 B", "RSS, 513 to 4096 B", "bytes per key"),
+];
+
+const WITHOUT_PERSISTENCE: &[(&str, &str, &str)] = &[
     ("GET pipeline 64", "GET, pipelined", "µs CPU"),
     ("SET pipeline 64", "SET, pipelined", "µs CPU"),
     ("GET pipeline 1", "GET, no pipelining", "µs CPU"),
@@ -30,22 +54,47 @@ const BAR: usize = 15;
 const GAP: usize = 14;
 
 /// Splits a Markdown table row into trimmed cells.
-fn cells(line: &str) -> Vec<&str> {
+pub fn cells(line: &str) -> Vec<&str> {
     line.trim().trim_matches('|').split('|').map(str::trim).collect()
 }
 
-/// Returns the SVG chart for a Markdown benchmark table.
-pub fn plot(table: &str) -> String {
-    let row = |name: &str| table.lines().map(cells).find(|cells| cells[0] == name);
-    let head = row("benchmark").expect("the table has a head");
-    // The last three columns are the ratio, the goal and the verdict.
-    let servers = &head[2..(head.len() - 3).min(2 + MAX_SERVERS)];
+/// Returns the servers that have a value in the named row, with those values.
+fn row_values<'a>(document: &'a str, name: &str) -> Vec<(&'a str, f64)> {
+    let mut head = Vec::new();
+    for cells in document.lines().filter(|line| line.starts_with("| ")).map(cells) {
+        if cells[0] == "benchmark" {
+            head = cells;
+        } else if cells[0] == name {
+            // The last three columns are the ratio, the goal and the status.
+            return (2..head.len() - 3).filter_map(|i| Some((head[i], cells[i].parse().ok()?))).collect();
+        }
+    }
+    Vec::new()
+}
+
+impl Chart {
+    /// Returns the SVG for the Markdown tables in `document`.
+    pub fn render(&self, document: &str) -> String {
+        plot(document, self.rows)
+    }
+}
+
+fn plot(document: &str, rows: &[(&str, &str, &str)]) -> String {
+    let mut servers = Vec::new();
+    for (server, _) in rows.iter().flat_map(|(name, ..)| row_values(document, name)) {
+        if !servers.contains(&server) && servers.len() < MAX_SERVERS {
+            servers.push(server);
+        }
+    }
     let (mut body, mut y) = (String::new(), 40);
-    for (name, label, unit) in PLOTTED_ROWS {
-        let Some(cells) = row(name) else { continue };
-        let parse_value = |i: usize| Some((i, cells[2 + i].parse::<f64>().ok()?));
-        let values: Vec<(usize, f64)> = (0..servers.len()).filter_map(parse_value).collect();
-        let max_value = values.iter().map(|(_, value)| *value).fold(0.0, f64::max);
+    for &(name, label, unit) in rows {
+        let with_color = |(server, value)| Some((servers.iter().position(|name| *name == server)?, value));
+        let values: Vec<(usize, f64)> =
+            row_values(document, name).into_iter().filter_map(with_color).collect();
+        if values.is_empty() {
+            continue;
+        }
+        let max_value = values.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
         let middle = y + values.len() * BAR / 2 + 5;
         write!(body, "<text x=\"{}\" y=\"{middle}\" text-anchor=\"end\">{label}</text>", LEFT - 10.0)
             .expect(INFALLIBLE);
@@ -68,7 +117,7 @@ pub fn plot(table: &str) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 760 {y}\" \
          font-family=\"system-ui, sans-serif\" font-size=\"14\"><style>{STYLE}</style>\n{}\n{body}</svg>\n",
-        legend(servers)
+        legend(&servers)
     )
 }
 
@@ -89,7 +138,12 @@ fn legend(servers: &[&str]) -> String {
 }
 
 fn format_value(value: f64) -> String {
-    if value < 20.0 { format!("{value:.2}") } else { format!("{value:.0}") }
+    let decimals = match value {
+        ..10.0 => 2,
+        ..20.0 => 1,
+        _ => 0,
+    };
+    format!("{value:.decimals$}")
 }
 
 const INFALLIBLE: &str = "writing to a String cannot fail";

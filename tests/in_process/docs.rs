@@ -26,12 +26,12 @@ fn package_files_are_up_to_date() {
 }
 
 #[test]
-fn performance_svg_is_up_to_date() {
-    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/performance.md");
-    assert_up_to_date(
-        "docs/performance.svg",
-        &plot::plot(&std::fs::read_to_string(table).expect("read table")),
-    );
+fn performance_charts_are_up_to_date() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/performance.md");
+    let results = std::fs::read_to_string(path).expect("read the results");
+    for chart in plot::CHARTS {
+        assert_up_to_date(&format!("docs/{}", chart.file), &chart.render(&results));
+    }
 }
 
 #[test]
