@@ -60,8 +60,15 @@ profile:
 check: lint
 	$(CARGO) test --lib --test in_process -- --skip sim:: --skip aof::writer::tests::random_corruption
 
+# These tests run a second time, with I/O threads.
+IO_THREAD_TESTS := batched_io:: debugger:: tls::certificate_ tls::invalid_client tls::replication_ \
+	server::a_half_closed server::client_disconnects server::disconnect_ server::killed_blocked \
+	server::long_pipelines server::maxclients server::monitors server::non_reading server::oversized \
+	server::quit_ server::shutdown_ server::slow_reader server::sync_ server::unbounded server::unix_socket
+
 test: lint rustdoc
 	$(CARGO) test
+	AIKV_IO_THREADS=3 $(CARGO) test --test integration -- $(IO_THREAD_TESTS)
 	if [ -n "$${CI+set}" ] || { command -v tclsh && command -v redis-cli; } >/dev/null; then \
 		$(MAKE) all && tests-tcl/run; \
 	else echo "Skipping tests-tcl: tclsh or redis-cli is missing"; fi

@@ -201,6 +201,7 @@ _aikv() {
             --lazyfree-lazy-user-del
             --lazyfree-lazy-user-flush
             --jemalloc-bg-thread
+            --io-threads
             --io-uring
             --disable-thp
             --oom-score-adj
@@ -304,7 +305,6 @@ _aikv() {
             --rdma-completion-vector
             --socket-mark-id
             --dynamic-hz
-            --io-threads
             --io-threads-do-reads
             --events-per-io-thread
             --prefetch-batch-max-size

@@ -16,7 +16,7 @@ use crate::net::Reactor;
 use crate::progress_bar::{ProgressReader, ProgressStdout};
 use crate::rdb;
 use crate::server::Server;
-use crate::server::commands::config::RESERVED_FILES;
+use crate::server::commands::config::reserved_files;
 use crate::value::EncodingLimits;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
@@ -263,10 +263,11 @@ fn remove_interrupted_rewrites(config: &Config) {
 
 /// Raises the open file limit to fit `maxclients`, or lowers `maxclients` if that fails.
 fn adjust_open_files_limit(config: &mut Config) {
-    let wanted = u64::from(config.maxclients) * config.files_per_client() + RESERVED_FILES;
+    let wanted = u64::from(config.maxclients) * config.files_per_client() + reserved_files(config);
     let limit = process::raise_open_files(wanted);
     if limit < wanted {
-        let possible = (limit.saturating_sub(RESERVED_FILES) / config.files_per_client()).max(1) as u32;
+        let possible =
+            (limit.saturating_sub(reserved_files(config)) / config.files_per_client()).max(1) as u32;
         log::warn!(
             "maxclients lowered from {} to {possible} because of the open file limit. Raise the limit with \
              'ulimit -n {wanted}' or LimitNOFILE in the unit file.",

@@ -133,6 +133,7 @@ pub(crate) fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'
     line.number(" resp", client.reply.proto.number());
     line.text(" lib-name", &client.info.lib_name);
     line.text(" lib-ver", &client.info.lib_version);
+    line.number(" io-thread", u64::from(client.io_thread));
     line.number(" tot-net-in", client.bytes_in);
     line.number(" tot-net-out", client.bytes_out);
     line.number(" tot-cmds", client.commands.saturating_sub(u64::from(in_progress)));
@@ -245,7 +246,7 @@ mod tests {
         assert!(line.starts_with(start), "{line}");
         assert!(
             line.ends_with(
-                " events=rw cmd=NULL user=(superuser) redir=-1 resp=2 lib-name= lib-ver= \
+                " events=rw cmd=NULL user=(superuser) redir=-1 resp=2 lib-name= lib-ver= io-thread=0 \
                  tot-net-in=0 tot-net-out=0 tot-cmds=0\n"
             ),
             "{line}"

@@ -47,6 +47,8 @@ pub struct Client {
     /// The output buffer, which also holds the protocol version.
     pub reply: Reply,
     pub conn: ConnInfo,
+    /// The number of the I/O thread that owns the socket. The main thread is 0.
+    pub io_thread: u8,
     pub info: ClientInfo,
     pub flags: ClientFlags,
     pub buffer_stats: BufferStats,
@@ -338,6 +340,7 @@ impl Client {
             query_buf: QueryBuffer::new(),
             reply: Reply::default(),
             conn,
+            io_thread: 0,
             info: ClientInfo { created_at: now, last_active_at: now, ..ClientInfo::default() },
             flags: ClientFlags::default(),
             buffer_stats: BufferStats::new(now),
@@ -423,6 +426,12 @@ impl Client {
     /// Marks the client for immediate closing, overriding a close after the reply.
     pub(crate) fn close_now(&mut self) {
         self.close = Some(CloseMode::Now);
+    }
+
+    /// Marks the client for closing once its output has been sent. An immediate close stays in effect,
+    /// because part of the output may have been dropped.
+    pub(crate) fn close_after_reply(&mut self) {
+        self.close.get_or_insert(CloseMode::AfterReply);
     }
 
     /// Enables or disables an admission check for this client.

@@ -3,7 +3,8 @@
 //!
 //! The entries have the format of the table in the `options` module, and are expanded there.
 
-pub(super) const NO_IO_THREADS: Option<&str> = Some("AiKv runs commands on one thread");
+pub(super) const NO_IO_TUNING: Option<&str> =
+    Some("I/O threads do all reads and writes of their clients, and need no tuning");
 pub(super) const UNSUPPORTED_TRANSPORT: Option<&str> = Some("AiKv supports only TCP, TLS and Unix sockets");
 pub(super) const SINGLE_CONNECTION: Option<&str> = Some("replication uses a single connection");
 pub(super) const SINGLE_ADDRESS: Option<&str> =
@@ -40,13 +41,11 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Raise `hz` automatically when many clients are connected.
         "dynamic-hz" dynamic_hz: bool = true, YesNo, MODIFIABLE,
             note: Some("each periodic task has its own interval");
-        /// Number of I/O threads.
-        "io-threads" io_threads: u32 = 1, int(1, 256), IMMUTABLE, note: NO_IO_THREADS;
         /// Use I/O threads for reads as well as writes.
-        "io-threads-do-reads" io_threads_do_reads: bool = false, YesNo, IMMUTABLE, note: NO_IO_THREADS;
+        "io-threads-do-reads" io_threads_do_reads: bool = false, YesNo, IMMUTABLE, note: NO_IO_TUNING;
         /// Number of pending events per active I/O thread.
         "events-per-io-thread" events_per_io_thread: u32 = 2, int(0, INT_MAX), MODIFIABLE,
-            note: NO_IO_THREADS;
+            note: NO_IO_TUNING;
         /// Maximum number of commands whose keys are prefetched in one batch.
         "prefetch-batch-max-size" prefetch_batch_max_size: u32 = 16, int(0, 128), MODIFIABLE,
             note: AUTOMATIC_PREFETCH;
@@ -63,16 +62,16 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "lookahead" lookahead: u32 = 16, int(1, INT_MAX), MODIFIABLE, note: AUTOMATIC_PREFETCH;
         /// Keep the I/O threads active without load.
         "io-threads-always-active" io_threads_always_active: bool = false, YesNo, MODIFIABLE | HIDDEN,
-            note: NO_IO_THREADS;
+            note: NO_IO_TUNING;
         /// Number of I/O threads from which replies are sent without a copy.
         "min-io-threads-avoid-copy-reply" min_io_threads_avoid_copy_reply: u32 = 7, int(0, INT_MAX),
-            MODIFIABLE | HIDDEN, note: NO_IO_THREADS;
+            MODIFIABLE | HIDDEN, note: NO_IO_TUNING;
         /// Size in bytes from which a string is sent without a copy.
         "min-string-size-avoid-copy-reply" min_string_size_avoid_copy_reply: u32 = 16384, int(0, INT_MAX),
             MODIFIABLE | HIDDEN, note: Some("the size is fixed");
         /// Size in bytes from which I/O threads send a string without a copy.
         "min-string-size-avoid-copy-reply-threaded" min_string_size_avoid_copy_reply_threaded: u32 = 65536,
-            int(0, INT_MAX), MODIFIABLE | HIDDEN, note: NO_IO_THREADS;
+            int(0, INT_MAX), MODIFIABLE | HIDDEN, note: NO_IO_TUNING;
     }
     Clients {
         /// RESP version of new connections.

@@ -584,7 +584,7 @@ mod tests {
 
     #[test]
     fn ignored_options_produce_warnings() {
-        let conf = "io-threads 4\nio-threads-do-reads no\nlist-max-ziplist-value 5\ndatabases 16\n\
+        let conf = "lookahead 4\nio-threads-do-reads no\nlist-max-ziplist-value 5\ndatabases 16\n\
                     cluster-enabled yes\n";
         let (_directory, result) = start(&[("a.conf", conf)], &["a.conf"]);
         let (config, warnings) = result.unwrap();
@@ -593,7 +593,8 @@ mod tests {
         assert_eq!(texts.len(), 3, "{texts:?}");
         assert!(texts[0].starts_with("a.conf:3: list-max-ziplist-value: accepted but ignored"), "{texts:?}");
         assert!(texts[1].starts_with("a.conf:4: databases: "), "{texts:?}");
-        assert_eq!(texts[2], "a.conf:1: io-threads: accepted but ignored: AiKv runs commands on one thread");
+        let note = "AiKv prefetches the keys of pipelined commands automatically";
+        assert_eq!(texts[2], format!("a.conf:1: lookahead: accepted but ignored: {note}"));
         assert_eq!(start(&[], &["--cluster-enabled", "yes"]).1.unwrap().1, []);
     }
 

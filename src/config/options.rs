@@ -364,6 +364,10 @@ options_with_ignored! {
         /// Let jemalloc return unused memory to the OS from a background thread.
         "jemalloc-bg-thread" jemalloc_bg_thread: bool = true, YesNo, MODIFIABLE,
             apply: ApplyHook::JemallocThread;
+        /// Number of threads for client sockets and TLS, including the main thread, which runs all commands.
+        /// Raise it if the main thread is saturated by clients that do not pipeline, and other CPUs are idle.
+        /// At most one additional thread is started for each available CPU.
+        "io-threads" io_threads: u32 = 1, int(1, 256), IMMUTABLE;
         /// Use io_uring, if available, to read from and write to many clients in one system call.
         "io-uring" io_uring: bool = true, YesNo, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Disable transparent huge pages for this process.

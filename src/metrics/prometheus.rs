@@ -142,6 +142,7 @@ pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory, now_n
             "Replication" => add_replication(&mut text, &mut primary, name, value),
             "Commandstats" => add_command_stats(&mut text, name, value),
             "Errorstats" => add_error_stats(&mut text, name, value),
+            "Threads" => add_io_thread(&mut text, name, value),
             "Keyspace" => add_database(&mut text, name, value),
             "Cluster" | "Raft" => super::raft_metrics::add_raft_field(&mut text, name, value),
             "Server" => add_certificate_expiry(&mut text, name, value),
@@ -172,6 +173,16 @@ fn add_info_field(text: &mut MetricsWriter, metric: &InfoMetric, value: &str) {
     if !text.families.contains_key(&name) && number.parse::<f64>().is_ok() {
         text.add(&name, metric.kind, metric.help, &[], number);
     }
+}
+
+fn add_io_thread(text: &mut MetricsWriter, name: &str, value: &str) {
+    let Some(thread) = name.strip_prefix("io_thread_") else { return };
+    let mut add = |part_name, name, kind, help| {
+        text.add(name, kind, help, &[("thread", thread)], info_subfield(value, part_name).unwrap_or("0"));
+    };
+    add("clients", "aikv_io_thread_clients", MetricType::Gauge, "Number of clients that a thread serves.");
+    add("reads", "aikv_io_thread_reads_total", MetricType::Counter, "Number of socket reads by a thread.");
+    add("writes", "aikv_io_thread_writes_total", MetricType::Counter, "Number of socket writes by a thread.");
 }
 
 /// The primary's address, which INFO lists before the fields that describe the link.

@@ -176,29 +176,37 @@ pub(super) enum ReadResult {
     Closed,
 }
 
-/// The open connections, by client index.
-#[derive(Default)]
-pub(super) struct Connections(Vec<Option<Connection>>);
+/// Values by client index.
+pub(super) struct ClientTable<T>(Vec<Option<T>>);
 
-impl Connections {
+/// The connections that the main thread serves.
+pub(super) type Connections = ClientTable<Connection>;
+
+impl<T> Default for ClientTable<T> {
+    fn default() -> Self {
+        ClientTable(Vec::new())
+    }
+}
+
+impl<T> ClientTable<T> {
     #[inline]
-    pub(super) fn get(&self, index: ClientIndex) -> Option<&Connection> {
+    pub(super) fn get(&self, index: ClientIndex) -> Option<&T> {
         self.0.get(index.get())?.as_ref()
     }
 
     #[inline]
-    pub(super) fn get_mut(&mut self, index: ClientIndex) -> Option<&mut Connection> {
+    pub(super) fn get_mut(&mut self, index: ClientIndex) -> Option<&mut T> {
         self.0.get_mut(index.get())?.as_mut()
     }
 
-    pub(super) fn insert(&mut self, index: ClientIndex, connection: Connection) {
+    pub(super) fn insert(&mut self, index: ClientIndex, value: T) {
         if self.0.len() <= index.get() {
             self.0.resize_with(index.get() + 1, || None);
         }
-        self.0[index.get()] = Some(connection);
+        self.0[index.get()] = Some(value);
     }
 
-    pub(super) fn remove(&mut self, index: ClientIndex) -> Option<Connection> {
+    pub(super) fn remove(&mut self, index: ClientIndex) -> Option<T> {
         self.0.get_mut(index.get())?.take()
     }
 }
@@ -302,18 +310,20 @@ impl Connection {
 
     /// Sets the TCP options and registers the stream for both read and write events.
     pub(super) fn register(
-        mut stream: Stream,
+        stream: Stream,
         token: usize,
         config: &Config,
         registry: &Registry,
     ) -> io::Result<Connection> {
-        if let Some(tcp) = stream.tcp() {
-            // These fail if the client has already disconnected. The first read will detect that.
-            let _gone = tcp.set_nodelay(true);
-            let _gone = set_keepalive(tcp, config.tcp_keepalive);
-        }
-        registry.register(stream.source(), Token(token), Interest::READABLE | Interest::WRITABLE)?;
-        Ok(Connection {
+        let mut connection = Connection::new(stream, token);
+        connection.set_tcp_options(config.tcp_keepalive);
+        connection.attach(registry)?;
+        Ok(connection)
+    }
+
+    /// Creates a connection that is not registered with any poll.
+    pub(super) fn new(stream: Stream, token: usize) -> Connection {
+        Connection {
             stream,
             token,
             readable: true,
@@ -325,7 +335,28 @@ impl Connection {
             connecting: false,
             last_read: usize::MAX,
             low_water_mark: 1,
-        })
+        }
+    }
+
+    pub(super) fn set_tcp_options(&self, keepalive_s: u32) {
+        if let Some(tcp) = self.stream.tcp() {
+            // These fail if the client has already disconnected. The first read will detect that.
+            let _gone = tcp.set_nodelay(true);
+            let _gone = set_keepalive(tcp, keepalive_s);
+        }
+    }
+
+    /// Registers the stream for both read and write events.
+    pub(super) fn attach(&mut self, registry: &Registry) -> io::Result<()> {
+        registry.register(self.stream.source(), Token(self.token), Interest::READABLE | Interest::WRITABLE)
+    }
+
+    /// Deregisters an established connection, so that another thread can attach it.
+    pub(super) fn detach(&mut self, registry: &Registry) {
+        let _not_registered = registry.deregister(self.stream.source());
+        self.set_low_water_mark(None);
+        self.mark_dequeued();
+        self.mark_established();
     }
 
     /// Returns the result of a non-blocking connect, or `None` while it is still in progress.
@@ -348,6 +379,11 @@ impl Connection {
 
     pub(crate) fn is_tls(&self) -> bool {
         self.stream.is_tls()
+    }
+
+    /// Returns true if the stream's TLS handshake is not complete.
+    pub(super) fn needs_handshake(&self) -> bool {
+        matches!(&self.stream, Stream::Tls(tls) if tls.is_handshaking())
     }
 
     pub(crate) fn is_unix(&self) -> bool {
@@ -374,8 +410,19 @@ impl Connection {
 
     /// Reads once into the client's query buffer. `budget` limits the bytes read, except for a big argument.
     pub(super) fn read(&mut self, input: &mut QueryBuffer, budget: usize) -> ReadResult {
+        self.read_with(|stream| input.read_from(budget, stream))
+    }
+
+    /// Reads once into `buffer`, which must not be empty.
+    pub(super) fn read_into(&mut self, buffer: &mut [u8]) -> ReadResult {
+        self.read_with(|stream| Ok((stream.read(buffer)?, buffer.len())))
+    }
+
+    /// `read` returns the number of bytes read and the number of bytes requested.
+    #[inline]
+    fn read_with(&mut self, mut read: impl FnMut(&mut Stream) -> io::Result<(usize, usize)>) -> ReadResult {
         loop {
-            match input.read_from(budget, &mut self.stream) {
+            match read(&mut self.stream) {
                 Ok((0, _)) => return ReadResult::Closed,
                 Ok((n, requested)) => {
                     self.record_read(n, requested);
@@ -451,18 +498,47 @@ impl Connection {
                     self.stream.write_vectored(&slices)
                 }
             };
-            match result {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(n) => {
-                    reply.advance(n);
-                    total += n;
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.writable = false,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
+            let n = self.record_write(result)?;
+            reply.advance(n);
+            total += n;
         }
         Ok(total)
+    }
+
+    /// Writes `slices`, which must not be empty, until the socket is full. The first `already_sent` bytes
+    /// were sent by a batched write. Returns the total bytes written, including those.
+    pub(super) fn write_slices(
+        &mut self,
+        mut slices: &mut [IoSlice<'_>],
+        already_sent: usize,
+    ) -> io::Result<usize> {
+        IoSlice::advance_slices(&mut slices, already_sent);
+        let mut total = already_sent;
+        while !slices.is_empty() && self.writable {
+            let result = match &*slices {
+                [only] => self.stream.write(only),
+                several => self.stream.write_vectored(several),
+            };
+            let n = self.record_write(result)?;
+            IoSlice::advance_slices(&mut slices, n);
+            total += n;
+        }
+        self.blocked_on_write = !slices.is_empty();
+        Ok(total)
+    }
+
+    /// Updates the readiness flag after a write. Returns the number of bytes written, which can be 0.
+    #[inline]
+    fn record_write(&mut self, result: io::Result<usize>) -> io::Result<usize> {
+        match result {
+            Ok(0) => Err(io::ErrorKind::WriteZero.into()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.writable = false;
+                Ok(0)
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(0),
+            result => result,
+        }
     }
 
     /// Closes the connection, after sending a TLS `close_notify` if applicable.

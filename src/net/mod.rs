@@ -12,6 +12,7 @@ mod blocking_conn;
 mod cluster;
 mod connection;
 mod http;
+mod io_threads;
 mod listener;
 mod read;
 mod relay;
@@ -35,6 +36,7 @@ pub(crate) use blocking_conn::dial;
 use cluster::{ClusterListener, ClusterTls, MeetClient, MeetResult, PortChoice, RaftThreadHandle};
 use connection::{Connection, Connections, Stream};
 use http::MetricsHandle;
+use io_threads::IoThreads;
 use listener::Listeners;
 pub(crate) use listener::probe as probe_listeners;
 use mio::unix::SourceFd;
@@ -49,7 +51,7 @@ use tls_handshake::TlsHandshakes;
 const RESERVED_TOKENS: usize = usize::MAX - 64;
 const SIGNALS: Token = Token(RESERVED_TOKENS);
 const BACKGROUND: Token = Token(RESERVED_TOKENS + 1);
-/// The shared waker: a DNS lookup has finished, or the Raft thread has sent events.
+/// The shared waker: a DNS lookup has finished, or the Raft thread or an I/O thread has sent events.
 const WAKER: Token = Token(RESERVED_TOKENS + 2);
 /// The RDB pipe of a diskless full resync is readable.
 const RDB_PIPE: Token = Token(RESERVED_TOKENS + 3);
@@ -63,7 +65,7 @@ const EVENTS_MAX: usize = 1024;
 /// which identify stale events.
 const INDEX_BITS: u32 = 24;
 
-/// The main thread's event loop. Owns the [`Server`] and all client sockets.
+/// The main thread's event loop. Owns the [`Server`] and the client sockets that no I/O thread owns.
 pub(crate) struct Reactor {
     /// `None` unless `cluster-mode` is `single`. Dropped first, so that the service port closes before its
     /// clients are disconnected.
@@ -104,6 +106,7 @@ pub(crate) struct Reactor {
     metrics: Option<MetricsHandle>,
     /// TLS handshakes in progress.
     handshakes: TlsHandshakes,
+    io_threads: IoThreads,
     /// Set to stop the loop: the exit status, or a fatal error.
     exit: Option<Result<i32, String>>,
 }
@@ -123,12 +126,14 @@ impl Reactor {
         let wake_fd = server.background.wake_fd();
         poll.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
         let resolver = Resolver::new(poll.registry(), WAKER)?;
+        let uring = open_uring(&server.config);
         let mut reactor = Reactor {
+            io_threads: IoThreads::start(&mut server, &resolver.waker(), uring.is_some())?,
             relay: RelayHandle::start(&server, resolver.waker())?,
             meet_client: MeetClient::new(resolver.waker()),
             seed_prober: cluster::SeedProber::new(resolver.waker()),
             resolver,
-            uring: open_uring(&server.config),
+            uring,
             batch_buffers: vec![0; read::BATCH_BUFFERS_BYTES],
             prefetch_batch: Vec::new(),
             metrics: None,
@@ -184,6 +189,9 @@ impl Reactor {
         while self.exit.is_none() {
             self.run_iteration(&mut events);
         }
+        // The service port closes before its clients are disconnected.
+        self.relay = None;
+        self.stop_workers();
         self.server.keyspace.leak_on_exit();
         self.exit.unwrap_or(Ok(0))
     }
@@ -191,7 +199,7 @@ impl Reactor {
     /// Runs one iteration: polls, serves the ready clients, runs cron and sends replies.
     fn run_iteration(&mut self, events: &mut Events) {
         let has_ready_clients = !self.next_ready.is_empty() || self.handshakes.has_ready();
-        let busy = has_ready_clients || self.server.has_urgent_work();
+        let busy = has_ready_clients || self.server.has_urgent_work() || !self.io_threads.try_sleep();
         let timeout_ms = if busy { 0 } else { self.server.sleep_ms() };
         if let Err(error) = self.poll.poll(events, Some(Duration::from_millis(timeout_ms)))
             && error.kind() != io::ErrorKind::Interrupted
@@ -203,6 +211,10 @@ impl Reactor {
         std::mem::swap(&mut self.ready, &mut self.next_ready);
         for event in events.iter() {
             self.handle_event(event);
+        }
+        if self.io_threads.is_active() {
+            self.receive_from_workers();
+            self.process_worker_clients();
         }
         self.process_ready_clients();
         self.retry_accepts();
@@ -220,6 +232,7 @@ impl Reactor {
         // Handshakes are expensive, so they run after the replies are sent.
         self.process_handshakes();
         self.close_clients();
+        self.io_threads.post();
         if let Some(relay) = &mut self.relay {
             relay.publish(&self.server);
         }
@@ -290,6 +303,7 @@ impl Reactor {
     fn resume_clients(&mut self) {
         for index in self.server.clients.take_woken() {
             self.enqueue_next(index);
+            self.io_threads.enqueue(index);
         }
     }
 
@@ -300,6 +314,8 @@ impl Reactor {
             }
             if let Some(connection) = self.connections.remove(index) {
                 connection.close(self.poll.registry());
+            } else {
+                self.close_on_worker(index);
             }
             self.server.on_connection_closed(index);
         }
@@ -371,6 +387,10 @@ impl Reactor {
             (true, Some(context)) => stream.into_tls(context, None),
             (true, None) => Err(io::Error::other(TLS_IS_OFF)),
             (false, _) => Ok(stream),
+        };
+        let stream = match stream {
+            Ok(stream) if self.io_threads.is_active() => return self.assign_to_worker(stream, token),
+            stream => stream,
         };
         let register =
             |stream| Connection::register(stream, token, &self.server.config, self.poll.registry());
@@ -531,11 +551,10 @@ impl Reactor {
                     let tls = self.server.env.tls.clone().filter(|_| round.tls);
                     self.seed_prober.start(*round, tls);
                 }
-                NetOp::Coalesce(index) => {
-                    if let Some(connection) = self.connections.get(index) {
-                        connection.enable_coalescing();
-                    }
-                }
+                NetOp::Coalesce(index) => match self.connections.get(index) {
+                    Some(connection) => connection.enable_coalescing(),
+                    None => self.io_threads.enable_coalescing(index),
+                },
                 NetOp::WatchFd(fd) => {
                     let registry = self.poll.registry();
                     if let Err(error) = registry.register(&mut SourceFd(&fd), RDB_PIPE, Interest::READABLE) {

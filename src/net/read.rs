@@ -16,9 +16,9 @@ pub(super) const READ_BUDGET: usize = 16 * 1024;
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
 /// Input of up to this many bytes counts as short. It holds too few requests for prefetching to overlap their
 /// cache misses.
-const SHORT_INPUT: usize = 256;
+pub(super) const SHORT_INPUT: usize = 256;
 /// Buffer size per client in a batched read.
-const BATCH_READ_BYTES: usize = 2048;
+pub(super) const BATCH_READ_BYTES: usize = 2048;
 pub(super) const BATCH_BUFFERS_BYTES: usize = BATCH_READ_BYTES * PREFETCH_CLIENTS;
 
 /// Returns the socket if the client is eligible for a batched read: a normal plaintext client that is between
@@ -194,7 +194,7 @@ impl Reactor {
 
     /// Runs one batch of a client's requests. Returns true if the client must be served again without a new
     /// event.
-    fn run_client(&mut self, index: ClientIndex) -> bool {
+    pub(super) fn run_client(&mut self, index: ClientIndex) -> bool {
         let result = self.server.process_input(index);
         if let Some(client) = self.server.clients.get_mut(index) {
             client.query_buf.return_shared(&mut self.shared_query_buffer);

@@ -2,6 +2,7 @@
 //! handshakes are queued and get a fixed time budget per iteration. A connection storm therefore does not
 //! stall established clients. Clients that do not finish their handshake in time are disconnected.
 
+use super::connection::Connection;
 use super::{Reactor, token_index};
 use crate::client::{ClientRole, CloseMode};
 use crate::client_id::ClientIndex;
@@ -12,13 +13,13 @@ use std::collections::VecDeque;
 use std::io;
 
 /// Time budget per iteration. No further handshake step starts once it is used up.
-const HANDSHAKE_BUDGET_NS: u64 = 500_000;
+pub(super) const HANDSHAKE_BUDGET_NS: u64 = 500_000;
 /// Time that a client has to complete its handshake.
 const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 /// Maximum number of failures logged per second. There can be thousands.
 const LOGGED_FAILURES_MAX: u32 = 10;
 
-/// TLS handshakes in progress, identified by their connection tokens.
+/// One thread's TLS handshakes in progress, identified by their connection tokens.
 #[derive(Default)]
 pub(super) struct TlsHandshakes {
     /// Handshakes that can make progress.
@@ -35,6 +36,52 @@ impl TlsHandshakes {
     /// Returns true if any handshake can make progress.
     pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
+    }
+
+    /// Returns true if an incoming handshake may still time out.
+    pub(super) fn has_timeouts(&self) -> bool {
+        !self.incoming.is_empty()
+    }
+
+    /// Starts the timeout for a newly accepted client.
+    pub(super) fn start_timeout(&mut self, token: usize, now: MonoMs) {
+        self.incoming.push_back((token, now));
+    }
+
+    /// Queues a handshake after an event on its socket.
+    pub(super) fn queue(&mut self, connection: &mut Connection) {
+        if connection.try_mark_queued() {
+            self.ready.push_back(connection.token());
+        }
+    }
+
+    /// Takes the token of the next handshake that can make progress.
+    pub(super) fn take_ready(&mut self) -> Option<usize> {
+        self.ready.pop_front()
+    }
+
+    /// Takes the token of the next handshake that has timed out. `find` looks up a connection by token.
+    #[inline]
+    pub(super) fn take_timed_out<'a>(
+        &mut self,
+        now: MonoMs,
+        find: impl Fn(usize) -> Option<&'a Connection>,
+    ) -> Option<usize> {
+        while let Some((token, since)) = self.incoming.front().copied() {
+            let connection = find(token).filter(|known| known.token() == token && known.is_connecting());
+            if connection.is_some() && now.ms_since(since) < HANDSHAKE_TIMEOUT_MS {
+                return None;
+            }
+            self.incoming.pop_front();
+            match connection {
+                None => {}
+                // The handshake is still queued on this server, so the client is not at fault. Restart its
+                // timeout.
+                Some(connection) if connection.is_queued() => self.start_timeout(token, now),
+                Some(_) => return Some(token),
+            }
+        }
+        None
     }
 
     /// Counts a failure and returns true if it is within the logging rate limit.
@@ -55,15 +102,13 @@ impl TlsHandshakes {
 impl Reactor {
     /// Starts the handshake timeout for a newly accepted client.
     pub(super) fn start_handshake_timeout(&mut self, token: usize) {
-        self.handshakes.incoming.push_back((token, self.server.time.now.mono()));
+        self.handshakes.start_timeout(token, self.server.time.now.mono());
     }
 
     /// Queues a handshake after an event on its socket.
     pub(super) fn queue_handshake(&mut self, index: ClientIndex) {
-        if let Some(connection) = self.connections.get_mut(index)
-            && connection.try_mark_queued()
-        {
-            self.handshakes.ready.push_back(connection.token());
+        if let Some(connection) = self.connections.get_mut(index) {
+            self.handshakes.queue(connection);
         }
     }
 
@@ -74,7 +119,7 @@ impl Reactor {
             return;
         }
         let start_ns = self.server.time.clock.mono_ns();
-        while let Some(token) = self.handshakes.ready.pop_front() {
+        while let Some(token) = self.handshakes.take_ready() {
             self.advance_handshake(token);
             if self.server.time.clock.mono_ns() - start_ns >= HANDSHAKE_BUDGET_NS {
                 break;
@@ -117,7 +162,7 @@ impl Reactor {
         self.enqueue_next(index);
     }
 
-    fn fail_handshake(&mut self, index: ClientIndex, error: &io::Error) {
+    pub(super) fn fail_handshake(&mut self, index: ClientIndex, error: &io::Error) {
         let Some(client) = self.server.clients.get(index) else { return };
         if client.role == ClientRole::Primary {
             return self.server.on_primary_connect_failed(
@@ -135,23 +180,10 @@ impl Reactor {
 
     fn time_out_handshakes(&mut self) {
         let now = self.server.time.now.mono();
-        while let Some((token, since)) = self.handshakes.incoming.front().copied() {
-            let index = token_index(token);
-            let connection = self.connections.get(index);
-            let connection = connection.filter(|known| known.token() == token && known.is_connecting());
-            if connection.is_some() && now.ms_since(since) < HANDSHAKE_TIMEOUT_MS {
-                return;
-            }
-            self.handshakes.incoming.pop_front();
-            match connection {
-                None => {}
-                // The handshake is still queued on this server, so the client is not at fault. Restart its
-                // timeout.
-                Some(connection) if connection.is_queued() => {
-                    self.handshakes.incoming.push_back((token, now))
-                }
-                Some(_) => self.fail_handshake(index, &io::ErrorKind::TimedOut.into()),
-            }
+        while let Some(token) =
+            self.handshakes.take_timed_out(now, |token| self.connections.get(token_index(token)))
+        {
+            self.fail_handshake(token_index(token), &io::ErrorKind::TimedOut.into());
         }
     }
 }

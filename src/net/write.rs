@@ -55,7 +55,7 @@ impl Reactor {
     /// a batched write.
     fn send(&mut self, index: ClientIndex, already_sent: usize) {
         let Some(client) = self.server.clients.client_for_write(index) else { return };
-        let Some(connection) = self.connections.get_mut(index) else { return };
+        let Some(connection) = self.connections.get_mut(index) else { return self.hand_over_output(index) };
         if client.close == Some(CloseMode::Now) {
             return;
         }

@@ -6,6 +6,7 @@ use aikv_sys::prefetch::{LINE, prefetch};
 use aikv_sys::util::num;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Values of at least this size are shared with the keyspace instead of copied into the buffer.
 pub(crate) const SHARED_BYTES_MIN: usize = 16 * 1024;
@@ -47,6 +48,22 @@ impl Proto {
 pub(crate) struct ReplyMark {
     len: usize,
     shared: usize,
+}
+
+/// A contiguous part of a [`Reply`].
+pub(crate) enum OutputPart<'a> {
+    Borrowed(&'a [u8]),
+    /// At least [`SHARED_BYTES_MIN`] bytes of a shared value.
+    Shared(Bytes),
+}
+
+impl OutputPart<'_> {
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            OutputPart::Borrowed(bytes) => bytes.len(),
+            OutputPart::Shared(bytes) => bytes.len(),
+        }
+    }
 }
 
 /// A client's output buffer, with methods that append RESP values.
@@ -200,6 +217,33 @@ impl Reply {
         if self.buf.len() > offset && out.len() < max {
             add(out, &self.buf[offset..]);
         }
+    }
+
+    /// Passes `range` of the pending bytes to `visit`, in order and without empty parts.
+    #[inline]
+    pub(crate) fn for_each_part(&self, range: Range<usize>, mut visit: impl FnMut(OutputPart<'_>)) {
+        // `start` is the position of `bytes` in the pending output.
+        let mut add = |start: usize, bytes: &[u8], shared: Option<&Bytes>| {
+            let [from, to] = [range.start, range.end].map(|at| at.saturating_sub(start).min(bytes.len()));
+            match shared {
+                Some(value) if to - from >= SHARED_BYTES_MIN => {
+                    visit(OutputPart::Shared(value.slice(from..to)))
+                }
+                _ if to > from => visit(OutputPart::Borrowed(&bytes[from..to])),
+                _ => {}
+            }
+            start + bytes.len()
+        };
+        let (mut start, mut offset) = (0, self.sent);
+        for (position, value) in &self.shared {
+            if start >= range.end {
+                return;
+            }
+            start = add(start, &self.buf[offset..*position], None);
+            start = add(start, value, Some(value));
+            offset = *position;
+        }
+        add(start, &self.buf[offset..], None);
     }
 
     /// Returns the pending bytes as one slice, or `None` if there are shared values.

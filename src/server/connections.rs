@@ -67,7 +67,7 @@ impl Server {
         if self.is_denied_by_protected_mode(&client.conn) {
             self.stats.counters.rejected_connections += 1;
             client.reply.raw(PROTECTED_MODE);
-            client.close = Some(CloseMode::AfterReply);
+            client.close_after_reply();
         } else {
             self.stats.counters.connections += 1;
         }

@@ -177,6 +177,7 @@ pub struct Environment {
     /// `None` if clients have no real sockets, as in tests.
     pub open_blocking_socket: Option<OpenBlockingSocket>,
     /// Shuts down a connection by descriptor, so that the other side notices before the iteration ends.
+    /// An I/O thread closes the descriptor only after its client has been removed.
     pub shutdown_socket: fn(i32),
     /// Opens a blocking connection to another server.
     pub dial: Dial,

@@ -24,6 +24,24 @@ pub(crate) use slowlog::SlowLog;
 use crate::config::Config;
 use aikv_sys::log;
 
+/// The current clients of one thread, and its socket operations since startup or CONFIG RESETSTAT.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct IoThreadStats {
+    pub clients: usize,
+    pub reads: u64,
+    pub writes: u64,
+}
+
+impl IoThreadStats {
+    pub(crate) fn sum(threads: &[IoThreadStats]) -> IoThreadStats {
+        threads.iter().fold(IoThreadStats::default(), |sum, thread| IoThreadStats {
+            clients: sum.clients + thread.clients,
+            reads: sum.reads + thread.reads,
+            writes: sum.writes + thread.writes,
+        })
+    }
+}
+
 /// Server-wide counters since startup or CONFIG RESETSTAT.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
@@ -86,6 +104,8 @@ pub struct RecentPeaks {
 /// All statistics of a server.
 pub struct Stats {
     pub counters: Counters,
+    /// One entry for each I/O thread other than the main thread.
+    pub io_workers: Vec<IoThreadStats>,
     pub recent: RecentPeaks,
     /// Per command.
     pub commands: CommandStats,
@@ -132,6 +152,7 @@ impl Stats {
     pub fn new(commands: usize) -> Self {
         Stats {
             counters: Counters::default(),
+            io_workers: Vec::new(),
             recent: RecentPeaks::default(),
             commands: CommandStats::new(commands),
             errors: ErrorStats::default(),
@@ -149,6 +170,9 @@ impl Stats {
     /// Implements CONFIG RESETSTAT.
     pub fn reset(&mut self) {
         self.counters = Counters::default();
+        for worker in &mut self.io_workers {
+            *worker = IoThreadStats { clients: worker.clients, ..IoThreadStats::default() };
+        }
         self.commands.reset();
         self.errors.reset();
         self.slots = SlotStats::default();

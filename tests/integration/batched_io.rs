@@ -63,6 +63,7 @@ fn requests_sent_before_disconnect_are_executed() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let path = dir.path().join("socket");
     let server = ServerProcess::aikv(dir.path(), &["--unixsocket", path.to_str().expect("a plain path")]);
+    let has_io_threads = server.connect().info("io_threads_active") == "1";
     let push = request(&["RPUSH", "list", &"e".repeat(223)]);
     assert_eq!(push.len(), 256, "some pipelines must end exactly at a buffer boundary");
     let connect = |pushes: usize| {
@@ -76,5 +77,9 @@ fn requests_sent_before_disconnect_are_executed() {
         client.write_all(push.repeat(pushes).as_bytes()).expect("send the pipeline");
     }
     common::signal(server.child.id(), libc::SIGCONT);
+    if has_io_threads {
+        // Requests on different I/O threads have no order.
+        common::wait_until("the requests have run", || server.connect().line("LLEN list") == Reply::Int(81));
+    }
     assert_eq!(server.connect().line("LLEN list"), Reply::Int(81));
 }

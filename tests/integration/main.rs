@@ -20,6 +20,7 @@ mod defrag;
 mod differential;
 mod fuzz_persistence;
 mod fuzz_scripts;
+mod io_threads;
 mod metrics;
 mod metrics_privacy;
 mod migrate;

@@ -54,9 +54,9 @@ pub fn certificate_dir() -> (tempfile::TempDir, Issuer) {
 // ---- servers and clients ----
 
 /// A server with a plaintext port and a TLS port.
-struct TlsServer {
-    process: ServerProcess,
-    tls_port: u16,
+pub struct TlsServer {
+    pub process: ServerProcess,
+    pub tls_port: u16,
 }
 
 fn tls_options(port: u16) -> Vec<String> {
@@ -70,7 +70,7 @@ fn tls_options(port: u16) -> Vec<String> {
     options.iter().flat_map(|(name, value)| [(*name).to_owned(), (*value).to_owned()]).collect()
 }
 
-fn start(dir: &Path, more: &[&str]) -> TlsServer {
+pub fn start(dir: &Path, more: &[&str]) -> TlsServer {
     let tls_port = free_port();
     let mut options = tls_options(tls_port);
     options.extend(more.iter().map(|option| (*option).to_owned()));
@@ -79,7 +79,7 @@ fn start(dir: &Path, more: &[&str]) -> TlsServer {
 }
 
 /// Returns a client context that trusts the given CA and presents the given certificate.
-fn client_context(dir: &Path, ca: &str, certificate_name: &str) -> TlsContext {
+pub fn client_context(dir: &Path, ca: &str, certificate_name: &str) -> TlsContext {
     let file = |name: String| dir.join(name).display().to_string();
     let config = Config {
         tls_replication: true,
@@ -93,7 +93,7 @@ fn client_context(dir: &Path, ca: &str, certificate_name: &str) -> TlsContext {
 }
 
 /// Adapts [`TlsStream`] on a blocking socket to the standard I/O traits.
-struct TlsSocket(TlsStream<TcpStream>);
+pub struct TlsSocket(pub TlsStream<TcpStream>);
 
 impl Read for TlsSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -113,7 +113,7 @@ impl Write for TlsSocket {
 
 type TlsClient = Client<TlsSocket>;
 
-fn handshake(port: u16, context: &TlsContext, server_name: &str) -> io::Result<TlsClient> {
+pub fn handshake(port: u16, context: &TlsContext, server_name: &str) -> io::Result<TlsClient> {
     let socket = TcpStream::connect(("127.0.0.1", port))?;
     socket.set_read_timeout(Some(TEST_TIMEOUT))?;
     let mut stream = TlsStream::connect(socket, context, server_name)?;

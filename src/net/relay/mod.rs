@@ -205,12 +205,16 @@ impl Reactor {
             self.server.service.record_relayed_client(id, node_id);
         }
         let is_tls = stream.is_tls();
-        match Connection::register(stream, client_token(index, id), &self.server.config, self.poll.registry())
-        {
-            Ok(connection) => self.connections.insert(index, connection),
-            Err(error) => {
-                log::warn!("Failed to register client connection: {error}");
-                return self.server.close_client(index, CloseMode::Now);
+        let token = client_token(index, id);
+        if self.io_threads.is_active() {
+            self.assign_to_worker(stream, token);
+        } else {
+            match Connection::register(stream, token, &self.server.config, self.poll.registry()) {
+                Ok(connection) => self.connections.insert(index, connection),
+                Err(error) => {
+                    log::warn!("Failed to register client connection: {error}");
+                    return self.server.close_client(index, CloseMode::Now);
+                }
             }
         }
         if is_tls {

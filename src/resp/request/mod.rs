@@ -255,6 +255,17 @@ impl QueryBuffer {
         *shared = std::mem::replace(&mut self.buf, rest);
     }
 
+    /// Discards the executed requests, and trims a mostly unused buffer of more than `kept_bytes`. A client
+    /// whose input is fed then holds as little memory as one that uses the shared query buffer.
+    #[inline]
+    pub(crate) fn release_spare(&mut self, kept_bytes: usize) {
+        self.compact();
+        // A buffer that grows by doubling is at least half full, so a long request is not copied repeatedly.
+        if self.buf.len() > kept_bytes && self.filled < self.buf.len() / 4 {
+            self.return_shared(&mut Vec::new());
+        }
+    }
+
     /// Returns the number of bytes still missing from the current big argument, including its CRLF. Returns
     /// `None` if no big argument is incomplete.
     pub(crate) fn big_arg_remaining(&self) -> Option<usize> {

@@ -3,7 +3,7 @@
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::config::{ApplyHook, ConfigCaller, ConfigSyntax, RewriteScope, SetError};
+use crate::config::{ApplyHook, Config, ConfigCaller, ConfigSyntax, RewriteScope, SetError};
 use crate::keyspace::LazyFreeOptions;
 use crate::keyspace::lru_lfu::AccessPolicy;
 use crate::persistence::Persistence;
@@ -295,9 +295,10 @@ impl Server {
         Ok(())
     }
 
-    /// Raises the open file limit to cover `maxclients` plus [`RESERVED_FILES`].
+    /// Raises the open file limit to cover `maxclients` plus [`reserved_files`].
     fn apply_maxclients(&mut self) -> Result<(), String> {
-        let wanted = u64::from(self.config.maxclients) * self.config.files_per_client() + RESERVED_FILES;
+        let wanted =
+            u64::from(self.config.maxclients) * self.config.files_per_client() + reserved_files(&self.config);
         if process::raise_open_files(wanted) >= wanted {
             return Ok(());
         }
@@ -312,5 +313,8 @@ fn tls_error(reason: String) -> String {
     format!("Unable to update TLS configuration: {reason}")
 }
 
-/// File descriptors reserved for data files, listeners and other internal use.
-pub(crate) const RESERVED_FILES: u64 = 32;
+/// Returns the number of file descriptors reserved for data files, listeners and other internal use. Each
+/// additional I/O thread has a poll, a waker and an io_uring instance.
+pub(crate) fn reserved_files(config: &Config) -> u64 {
+    32 + 3 * u64::from(config.io_threads - 1)
+}

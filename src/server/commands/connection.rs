@@ -1,6 +1,6 @@
 //! Connection commands: PING, ECHO, HELLO, AUTH, SELECT, RESET, QUIT.
 
-use crate::client::{AdmissionFlags, ClientRole, CloseMode, ReplyMode};
+use crate::client::{AdmissionFlags, ClientRole, ReplyMode};
 use crate::command::args::{ArgCursor, int_in};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
@@ -284,6 +284,6 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn quit(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.client.reply.ok();
-    ctx.client.close = Some(CloseMode::AfterReply);
+    ctx.client.close_after_reply();
     Ok(Outcome::Done)
 }

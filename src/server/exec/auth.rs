@@ -206,7 +206,7 @@ impl Server {
     ) -> Result<(), CmdError> {
         if let Some(user) = self.acl.authenticate(name, password).cloned() {
             if self.switch_user(client, user) == KeepClient::No {
-                client.close = Some(CloseMode::AfterReply);
+                client.close_after_reply();
             }
             client.set_authenticated(true);
             return Ok(());
@@ -251,7 +251,7 @@ impl Server {
         if let Some(client) = running
             && self.refresh_user(client, change_of) == KeepClient::No
         {
-            client.close = Some(CloseMode::AfterReply);
+            client.close_after_reply();
         }
         for index in self.clients.indexes() {
             let Some(mut client) = self.clients.check_out(index) else { continue };

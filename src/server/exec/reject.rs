@@ -2,7 +2,7 @@
 //! and protocol errors.
 
 use super::request::RequestResult;
-use crate::client::{Client, CloseMode, ReplyMode};
+use crate::client::{Client, ReplyMode};
 use crate::command::args::is_keyword;
 use crate::command::error::{CmdError, MAX_QUOTED_BYTES, clip, unknown_subcommand, wrong_arity};
 use crate::command::spec::Flags;
@@ -105,7 +105,7 @@ impl Server {
         if client.reply_mode != ReplyMode::On {
             self.suppress_reply(client, mark);
         }
-        client.close = Some(CloseMode::AfterReply);
+        client.close_after_reply();
     }
 }
 

@@ -6,7 +6,7 @@ use super::admission::Rejection;
 use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
 use crate::client::multi::MultiQueue;
-use crate::client::{BlockReason, Client, ClientRole, ReplyMode};
+use crate::client::{BlockReason, Client, ClientRole, DebugMode, ReplyMode};
 use crate::client_id::ClientIndex;
 use crate::command::spec::Flags;
 use crate::command::table::{Command, Handler};
@@ -90,8 +90,10 @@ impl Server {
                 input.unget();
                 break;
             }
-            if client.close.is_some() || client.blocked.is_some() || self.clients.is_over_output_limit(client)
-            {
+            // After SCRIPT DEBUG, an I/O thread must release the socket before a script can use it.
+            let must_yield =
+                client.close.is_some() || client.blocked.is_some() || client.debug != DebugMode::Off;
+            if must_yield || self.clients.is_over_output_limit(client) {
                 break;
             }
         }

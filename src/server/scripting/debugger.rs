@@ -65,7 +65,7 @@ impl Server {
                 let result = run_session(ctx, open_conn, run);
                 log::info!("Synchronous Lua debugging session ended");
                 // As in Redis, closing the connection signals the end of the session.
-                ctx.client.close.get_or_insert(CloseMode::AfterReply);
+                ctx.client.close_after_reply();
                 result
             }
         }

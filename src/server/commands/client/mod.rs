@@ -414,7 +414,7 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     for (id, index) in matched {
         if id == caller {
-            ctx.client.close = Some(CloseMode::AfterReply);
+            ctx.client.close_after_reply();
         } else {
             // Shut the socket down now, because an enclosing transaction may run for a long time.
             if let Some(client) = ctx.server.clients.get(index) {

@@ -15,6 +15,7 @@ use crate::replication::replicas::ReplicaState;
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::stats::IoThreadStats;
 use crate::value::MODULE_TYPES;
 use crate::value::module_type::ModuleType;
 use aikv_sys::util::memsize::human_bytes;
@@ -59,6 +60,7 @@ const SECTIONS: &[Section] = &[
     ("Clients", Inclusion::ByDefault, clients),
     ("Memory", Inclusion::ByDefault, memory),
     ("Persistence", Inclusion::ByDefault, persistence),
+    ("Threads", Inclusion::ByDefault, threads),
     ("Stats", Inclusion::ByDefault, stats),
     ("Replication", Inclusion::ByDefault, replication),
     ("CPU", Inclusion::ByDefault, cpu),
@@ -176,7 +178,7 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("lru_clock", s.keyspace.access.lru());
     f.add("executable", &s.env.process.executable);
     f.add("config_file", &s.env.process.config_file);
-    f.add("io_threads_active", 0);
+    f.add("io_threads_active", u8::from(!s.stats.io_workers.is_empty()));
     for expiry in &s.env.tls_expiries {
         f.add(format_args!("tls_{}_cert_not_after", expiry.usage), expiry.not_after_s);
     }
@@ -438,8 +440,9 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("dump_payload_sanitizations", c.sanitized_payloads);
     f.add("total_reads_processed", c.reads);
     f.add("total_writes_processed", c.writes);
-    f.add("io_threaded_reads_processed", 0);
-    f.add("io_threaded_writes_processed", 0);
+    let workers = IoThreadStats::sum(&s.stats.io_workers);
+    f.add("io_threaded_reads_processed", workers.reads);
+    f.add("io_threaded_writes_processed", workers.writes);
     f.add("client_query_buffer_limit_disconnections", s.clients.limit_stats.query_limit_disconnects);
     f.add("client_output_buffer_limit_disconnections", s.clients.limit_stats.output_limit_disconnects);
     f.add("reply_buffer_shrinks", s.clients.limit_stats.buffer_shrinks);
@@ -622,6 +625,20 @@ fn replicas(s: &Server, f: &mut Fields) {
             format_args!("slave{}", first_index + i),
             format_args!("ip={host},port={port},state={state},offset={offset},{lag}"),
         );
+    }
+}
+
+fn threads(s: &Server, f: &mut Fields) {
+    let workers = IoThreadStats::sum(&s.stats.io_workers);
+    let main = IoThreadStats {
+        clients: s.clients.len() - workers.clients,
+        reads: s.stats.counters.reads - workers.reads,
+        writes: s.stats.counters.writes - workers.writes,
+    };
+    for (i, IoThreadStats { clients, reads, writes }) in
+        [&main].into_iter().chain(&s.stats.io_workers).enumerate()
+    {
+        f.add(format_args!("io_thread_{i}"), format_args!("clients={clients},reads={reads},writes={writes}"));
     }
 }
 

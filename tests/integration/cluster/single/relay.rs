@@ -73,6 +73,17 @@ fn every_service_port_acts_as_one_standalone_server() {
 }
 
 #[test]
+fn io_threads_serve_direct_and_relayed_clients() {
+    let service = ServiceCluster::start(&["--io-threads", "3"]);
+    for index in 0..3 {
+        let mut client = service.connect(index);
+        assert_eq!(client.line("INCR n"), Reply::Int(index as i64 + 1));
+        let info = client.inline("CLIENT INFO");
+        assert!(info.contains(" io-thread=") && !info.contains(" io-thread=0 "), "{info}");
+    }
+}
+
+#[test]
 fn relay_passes_on_backpressure_and_half_close_and_ignores_a_busy_node() {
     const VALUE_BYTES: usize = 1 << 20;
     const REPLIES: usize = 48;

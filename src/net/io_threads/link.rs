@@ -1,0 +1,407 @@
+//! The main thread's side of a connection that a worker owns.
+//!
+//! Output stays in the client's buffer until the worker reports that it was written. The worker gets a copy
+//! of the next window. Output limits, memory accounting and closing after a reply therefore work as they do
+//! without workers.
+
+use super::IoThreads;
+use super::mailbox::Batch;
+use super::message::{
+    Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, PeerState, Report, ToWorker,
+};
+use crate::client::{Client, ClientRole, CloseMode, DebugMode};
+use crate::client_id::ClientIndex;
+use crate::net::connection::{Connection, Stream};
+use crate::net::{Reactor, token_index};
+use crate::resp::reply::OutputPart;
+use crate::server::exec::prefetch::PREFETCH_CLIENTS;
+use aikv_sys::log;
+
+/// Bounds on how many bytes of a client's output may be with its worker.
+const OUTPUT_WINDOW_BYTES_MIN: usize = 32 * 1024;
+const OUTPUT_WINDOW_BYTES_MAX: usize = 2 * 1024 * 1024;
+const INITIAL_OUTPUT_WINDOW_BYTES: usize = 256 * 1024;
+/// Once a batch holds this many bytes, further clients get the minimum output window.
+const LARGE_BATCH_BYTES: usize = 8 * 1024 * 1024;
+/// The output window at exit, when no acknowledgment is awaited. It exceeds the usual socket buffers.
+const FINAL_OUTPUT_WINDOW_BYTES: usize = 8 * 1024 * 1024;
+/// The maximum growth of the input window for a big argument.
+const BIG_ARG_WINDOW_BYTES: u64 = 1024 * 1024;
+/// The size up to which a query buffer is kept between requests.
+const KEPT_QUERY_BYTES: usize = 2048;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LinkState {
+    Serving,
+    /// The client has disconnected while blocked. It is closed in the next iteration, after its earlier
+    /// replies have been handed over.
+    Flushing,
+    /// The worker has been asked for the connection. No request runs until it arrives.
+    Releasing,
+}
+
+/// The main thread's record of a connection that a worker owns.
+pub(super) struct Link {
+    token: usize,
+    /// The worker's position in `IoThreads::workers`.
+    worker: usize,
+    state: LinkState,
+    peer: PeerState,
+    /// The client is on the ready list.
+    is_queued: bool,
+    /// Nagle's algorithm is to be enabled once the connection has been released.
+    wants_coalescing: bool,
+    /// Input that arrived while the client was checked out for a busy script.
+    stashed_input: Vec<u8>,
+    /// The end of the input window that the worker was last given.
+    window_end: u64,
+    /// The output offset up to which the worker has written. `Client::bytes_out` lags behind it while the
+    /// client is checked out.
+    written: u64,
+    /// The output offset up to which the worker has been given output.
+    handed_over: u64,
+    /// Grows with each write and falls to the minimum when the socket was full. A fast reader then keeps up
+    /// with large replies, and little output is copied in vain for a slow one.
+    output_window: usize,
+    /// The value of `handed_over` at the last `RequestAck`.
+    ack_requested: u64,
+}
+
+impl Link {
+    /// Returns a new input window if it has moved far enough to be worth a message.
+    fn advance_window(&mut self, client: &Client) -> Option<InputWindow> {
+        let (input, received) = (&client.query_buf, client.bytes_in);
+        let missing = input.big_arg_remaining().unwrap_or(0) as u64;
+        // Requests that are waiting to run occupy the window, so that a client cannot fill memory by sending
+        // faster than it is served. An incomplete request does not, because it may exceed the window.
+        let start = if input.has_more() {
+            received.saturating_sub(input.pending_bytes() as u64)
+        } else {
+            received + missing.min(BIG_ARG_WINDOW_BYTES)
+        };
+        let end = start + INPUT_WINDOW_BYTES;
+        (end >= self.window_end + INPUT_WINDOW_BYTES / 2).then(|| {
+            self.window_end = end;
+            InputWindow { end, big_arg_end: received + missing }
+        })
+    }
+
+    /// Adds the client's output to `batch`, up to the offset `end`.
+    fn copy_output(&mut self, client: &Client, end: u64, batch: &mut Batch<ToWorker>) {
+        let range = (self.handed_over - client.bytes_out) as usize..(end - client.bytes_out) as usize;
+        let start = self.handed_over;
+        client.reply.for_each_part(range, |part| {
+            let (offset, len) = (self.handed_over, part.len());
+            self.handed_over += len as u64;
+            let payload = match part {
+                OutputPart::Shared(bytes) => Payload::Shared(bytes),
+                OutputPart::Borrowed(bytes) => {
+                    batch.bytes.extend_from_slice(bytes);
+                    if offset > start
+                        && let Some(ToWorker::Output(previous)) = batch.messages.last_mut()
+                        && let Payload::Copied(copied) = &mut previous.payload
+                    {
+                        *copied += len;
+                        return;
+                    }
+                    Payload::Copied(len)
+                }
+            };
+            batch.push(ToWorker::Output(Output { token: self.token, offset, payload }));
+        });
+    }
+}
+
+impl IoThreads {
+    /// Adds a client to the ready list, if a worker owns its connection.
+    pub(in crate::net) fn enqueue(&mut self, index: ClientIndex) {
+        if let Some(link) = self.links.get_mut(index)
+            && !std::mem::replace(&mut link.is_queued, true)
+        {
+            self.ready.push(index);
+        }
+    }
+
+    /// Enables Nagle's algorithm for a new replica as soon as its worker has released the connection.
+    pub(in crate::net) fn enable_coalescing(&mut self, index: ClientIndex) {
+        if let Some(link) = self.links.get_mut(index) {
+            link.wants_coalescing = true;
+        }
+    }
+}
+
+impl Reactor {
+    /// Gives a new connection to the worker with the fewest clients.
+    pub(in crate::net) fn assign_to_worker(&mut self, stream: Stream, token: usize) {
+        let index = token_index(token);
+        let workers = self.server.stats.io_workers.iter_mut().enumerate();
+        let (worker, stats) = workers.min_by_key(|(_, stats)| stats.clients).expect("there are workers");
+        stats.clients += 1;
+        let Some(client) = self.server.clients.get_mut(index) else { return };
+        client.io_thread = worker as u8 + 1;
+        // The offsets of the worker start at 0.
+        debug_assert_eq!((client.bytes_in, client.bytes_out), (0, 0));
+        let link = Link {
+            token,
+            worker,
+            state: LinkState::Serving,
+            peer: PeerState::Open,
+            is_queued: false,
+            wants_coalescing: false,
+            stashed_input: Vec::new(),
+            window_end: InputWindow::INITIAL.end,
+            written: 0,
+            handed_over: 0,
+            output_window: INITIAL_OUTPUT_WINDOW_BYTES,
+            ack_requested: 0,
+        };
+        self.io_threads.links.insert(index, link);
+        let adoption = Adoption {
+            connection: Connection::new(stream, token),
+            keepalive_s: self.server.config.tcp_keepalive,
+            user_field: self.server.config.tls_auth_clients_user,
+        };
+        self.io_threads.workers[worker].outgoing.push(ToWorker::Adopt(Box::new(adoption)));
+    }
+
+    /// Makes the client's worker, if it has one, close the connection.
+    pub(in crate::net) fn close_on_worker(&mut self, index: ClientIndex) {
+        if let Some(link) = self.remove_link(index) {
+            self.io_threads.workers[link.worker].outgoing.push(ToWorker::Close { token: link.token });
+        }
+    }
+
+    fn remove_link(&mut self, index: ClientIndex) -> Option<Link> {
+        let link = self.io_threads.links.remove(index)?;
+        self.server.stats.io_workers[link.worker].clients -= 1;
+        Some(link)
+    }
+
+    // ---- messages from workers ----
+
+    /// Handles one message, and removes its payload from the front of `bytes`.
+    #[inline]
+    pub(super) fn handle_report(&mut self, worker: usize, message: FromWorker, bytes: &mut &[u8]) {
+        let index = token_index(message.token);
+        let link = self.io_threads.links.get_mut(index).filter(|link| link.token == message.token);
+        let stats = &mut self.server.stats;
+        match (message.report, link) {
+            (Report::Input(len), link) => {
+                let input = bytes.split_off(..len).expect("the batch holds the payload");
+                if link.is_some() {
+                    stats.io_workers[worker].reads += 1;
+                    stats.counters.reads += 1;
+                    stats.counters.net_input_bytes += len as u64;
+                    self.deliver_input(index, input);
+                    self.io_threads.enqueue(index);
+                }
+            }
+            (Report::Written(len), link) => {
+                stats.io_workers[worker].writes += 1;
+                stats.counters.writes += 1;
+                stats.counters.net_output_bytes += len as u64;
+                if let Some(link) = link {
+                    link.written += len as u64;
+                    link.output_window = (link.output_window + len).min(OUTPUT_WINDOW_BYTES_MAX);
+                    self.discard_written_output(index);
+                }
+            }
+            (Report::Released(connection), None) => connection.close(self.poll.registry()),
+            (_, None) => {}
+            (Report::Released(connection), Some(_)) => self.take_back(index, *connection),
+            (Report::Writable, Some(link)) => {
+                (link.handed_over, link.ack_requested) = (link.written, link.written);
+                link.output_window = OUTPUT_WINDOW_BYTES_MIN;
+                self.server.clients.schedule_write(index);
+            }
+            (Report::Peer(state), Some(link)) => {
+                link.peer = state;
+                self.io_threads.enqueue(index);
+            }
+            (Report::Handshake(result), Some(_)) => match *result {
+                Ok(names) => self.server.on_tls_established(index, &names),
+                Err(error) => self.fail_handshake(index, &error),
+            },
+        }
+    }
+
+    /// Appends any stashed input and then `input` to the client's query buffer.
+    fn deliver_input(&mut self, index: ClientIndex, input: &[u8]) {
+        let Some(link) = self.io_threads.links.get_mut(index) else { return };
+        let Some(client) = self.server.clients.get_mut(index) else {
+            return link.stashed_input.extend_from_slice(input);
+        };
+        if client.close.is_some() {
+            return;
+        }
+        let stashed = std::mem::take(&mut link.stashed_input);
+        for bytes in [&stashed[..], input].into_iter().filter(|bytes| !bytes.is_empty()) {
+            client.query_buf.feed(bytes);
+            client.bytes_in += bytes.len() as u64;
+        }
+        self.server.clients.check_query_buffer(index, self.server.config.client_query_buffer_limit);
+    }
+
+    /// Removes the output that the worker has written from the client's buffer.
+    fn discard_written_output(&mut self, index: ClientIndex) {
+        let Some(link) = self.io_threads.links.get(index) else { return };
+        // The buffer of a client that is closing at once may have been cleared.
+        let is_open = |client: &&mut Client| client.close != Some(CloseMode::Now);
+        let Some(client) = self.server.clients.get_mut(index).filter(is_open) else { return };
+        client.reply.advance((link.written - client.bytes_out) as usize);
+        client.bytes_out = link.written;
+        client.info.last_active_at = self.server.time.now.mono();
+        let has_more = client.output_end() > link.handed_over;
+        let should_close = client.close == Some(CloseMode::AfterReply) && client.reply.is_empty();
+        if client.buffer_stats.is_over_soft_limit() {
+            self.server.clients.on_output_written(index);
+        }
+        if has_more {
+            self.server.clients.schedule_write(index);
+        } else if should_close {
+            self.server.close_client(index, CloseMode::Now);
+        }
+    }
+
+    /// Moves a released connection to the main thread's poll. Output that the worker did not write is still
+    /// in the client's buffer.
+    #[cold]
+    fn take_back(&mut self, index: ClientIndex, mut connection: Connection) {
+        self.discard_written_output(index);
+        if self.remove_link(index).is_some_and(|link| link.wants_coalescing) {
+            connection.enable_coalescing();
+        }
+        if let Some(client) = self.server.clients.get_mut(index) {
+            client.io_thread = 0;
+            // Run the buffered requests before the next read, which may find the end of the input.
+            client.query_buf.set_read_paused(true);
+        }
+        if let Err(error) = connection.attach(self.poll.registry()) {
+            log::warn!("Failed to register client connection: {error}");
+            self.server.close_client(index, CloseMode::Now);
+        }
+        self.connections.insert(index, connection);
+        self.server.clients.schedule_write(index);
+        self.enqueue(index);
+    }
+
+    // ---- requests ----
+
+    /// Runs one batch of requests for each ready client of the workers.
+    pub(in crate::net) fn process_worker_clients(&mut self) {
+        let spare = std::mem::take(&mut self.io_threads.spare_ready);
+        let mut ready = std::mem::replace(&mut self.io_threads.ready, spare);
+        for indexes in ready.chunks(PREFETCH_CLIENTS) {
+            self.server.prefetch_for(indexes);
+            indexes.iter().for_each(|index| self.run_worker_client(*index, ready.len()));
+        }
+        ready.clear();
+        self.io_threads.spare_ready = ready;
+    }
+
+    /// Runs one batch of requests for one of `ready_count` clients.
+    fn run_worker_client(&mut self, index: ClientIndex, ready_count: usize) {
+        let Some(link) = self.io_threads.links.get_mut(index) else { return };
+        link.is_queued = false;
+        match link.state {
+            LinkState::Serving => {}
+            LinkState::Flushing => return self.server.close_client(index, CloseMode::Now),
+            LinkState::Releasing => return,
+        }
+        if !link.stashed_input.is_empty() {
+            self.deliver_input(index, &[]);
+        }
+        // Like a lone client of the main thread, this one is left without a query buffer. Under load, clients
+        // keep their small buffers, so that a request does not allocate.
+        if ready_count == 1
+            && let Some(client) = self.server.clients.get_mut(index)
+        {
+            client.query_buf.borrow_shared(&mut self.shared_query_buffer);
+        }
+        let has_more = self.run_client(index);
+        let Some(link) = self.io_threads.links.get_mut(index) else { return };
+        // A client that is checked out for a busy script is scheduled again when the script ends.
+        let Some(client) = self.server.clients.get_mut(index) else { return };
+        let outgoing = &mut self.io_threads.workers[link.worker].outgoing;
+        if client.close.is_none() {
+            client.query_buf.release_spare(KEPT_QUERY_BYTES);
+            // A replica is fed as fast as its socket drains, and the Lua debugger uses the socket directly.
+            if client.role == ClientRole::Replica || client.debug != DebugMode::Off {
+                link.state = LinkState::Releasing;
+                return outgoing.push(ToWorker::Release { token: link.token });
+            }
+            if let Some(window) = link.advance_window(client) {
+                outgoing.push(ToWorker::Credit { token: link.token, window });
+            }
+        }
+        if has_more {
+            self.io_threads.enqueue(index);
+        } else if link.peer != PeerState::Open {
+            self.handle_disconnect(index);
+        }
+    }
+
+    /// Handles a client that has closed its end of the connection and has no request that can run now.
+    fn handle_disconnect(&mut self, index: ClientIndex) {
+        let Some(link) = self.io_threads.links.get_mut(index) else { return };
+        let Some(client) = self.server.clients.get(index) else { return };
+        let is_finished = link.peer == PeerState::Finished && !client.query_buf.has_more();
+        match client.blocked.as_deref() {
+            _ if link.peer == PeerState::Broken => self.server.close_client(index, CloseMode::Now),
+            _ if client.close.is_some() => {}
+            None if is_finished => self.server.close_client(index, CloseMode::AfterReply),
+            // The remaining requests of a blocked client are dropped.
+            Some(reason) if is_finished || reason.is_indefinite() => {
+                if client.output_end() == link.handed_over {
+                    return self.server.close_client(index, CloseMode::Now);
+                }
+                link.state = LinkState::Flushing;
+                self.io_threads.enqueue(index);
+            }
+            _ => {}
+        }
+    }
+
+    // ---- output ----
+
+    /// Hands the next window of the client's output to its worker, if it has one.
+    pub(in crate::net) fn hand_over_output(&mut self, index: ClientIndex) {
+        let Some(link) = self.io_threads.links.get(index) else { return };
+        let is_large = self.io_threads.workers[link.worker].outgoing.bytes.len() >= LARGE_BATCH_BYTES;
+        let window = if is_large { OUTPUT_WINDOW_BYTES_MIN } else { link.output_window };
+        if self.server.clients.get(index).is_some_and(|client| client.bytes_out < link.written) {
+            self.discard_written_output(index);
+        }
+        self.hand_over(index, window);
+    }
+
+    /// Hands over the remaining output of all clients before the process exits.
+    pub(super) fn hand_over_final_output(&mut self) {
+        for index in self.server.clients.indexes() {
+            self.hand_over(index, FINAL_OUTPUT_WINDOW_BYTES);
+        }
+    }
+
+    /// Hands over the first `window` bytes of the client's pending output, except for held replies and for
+    /// bytes that the worker already has.
+    fn hand_over(&mut self, index: ClientIndex, window: usize) {
+        let Some(link) = self.io_threads.links.get_mut(index) else { return };
+        let Some(client) = self.server.clients.get_mut(index) else { return };
+        if client.close == Some(CloseMode::Now) || link.state == LinkState::Releasing {
+            return;
+        }
+        let outgoing = &mut self.io_threads.workers[link.worker].outgoing;
+        let durable = self.server.repl_stream.durable_offset();
+        let sendable = client.sendable_bytes(durable).min(client.reply.pending_bytes());
+        let end = client.bytes_out + sendable.min(window) as u64;
+        if end > link.handed_over {
+            link.copy_output(client, end, outgoing);
+        }
+        // Other acknowledgments arrive with the next input, which saves a wake-up per request.
+        let awaits_ack = sendable > window || client.close.is_some();
+        if awaits_ack && link.ack_requested < link.handed_over {
+            link.ack_requested = link.handed_over;
+            outgoing.push(ToWorker::RequestAck);
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Passes batches of messages from one thread to another. Three batches circulate in each direction: the
+//! sender fills one, one is in the mailbox, and the receiver reads one. They are swapped, so a steady load
+//! allocates nothing. The lock is held for a swap or an append, never while a command or a system call runs.
+
+use super::wake::{Urgency, WakeState};
+use aikv_sys::log;
+use mio::Waker;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// A buffer of up to this many bytes is always kept for the next batch.
+const KEPT_BYTES_MIN: usize = 64 * 1024;
+/// A buffer of more than this many bytes is never kept, because it might stay unused for a long time.
+const KEPT_BYTES_MAX: usize = 1024 * 1024;
+
+/// Messages and their payloads.
+pub(super) struct Batch<M> {
+    pub messages: Vec<M>,
+    /// The payloads, in the order of their messages. A message holds only the length of its payload.
+    pub bytes: Vec<u8>,
+    urgency: Urgency,
+}
+
+impl<M> Default for Batch<M> {
+    fn default() -> Self {
+        Batch { messages: Vec::new(), bytes: Vec::new(), urgency: Urgency::Later }
+    }
+}
+
+impl<M> Batch<M> {
+    /// Adds a message that wakes the receiver.
+    #[inline]
+    pub(super) fn push(&mut self, message: M) {
+        self.messages.push(message);
+        self.mark_urgent();
+    }
+
+    /// Adds a message that can wait until the receiver wakes up for another reason.
+    #[inline]
+    pub(super) fn push_lazily(&mut self, message: M) {
+        self.messages.push(message);
+    }
+
+    /// Makes the batch wake the receiver, even if it has no message.
+    #[inline]
+    pub(super) fn mark_urgent(&mut self) {
+        self.urgency = Urgency::Now;
+    }
+
+    /// Prepares a batch that has been read for reuse, and frees the memory of a burst.
+    pub(super) fn recycle(&mut self) {
+        let capacity = self.bytes.capacity();
+        let is_mostly_unused = (1..capacity / 8).contains(&self.bytes.len());
+        if capacity > KEPT_BYTES_MAX || (capacity > KEPT_BYTES_MIN && is_mostly_unused) {
+            self.bytes = Vec::new();
+        }
+        self.bytes.clear();
+        self.messages.clear();
+        self.messages.shrink_to(KEPT_BYTES_MAX / size_of::<M>());
+    }
+}
+
+struct Contents<M> {
+    batch: Batch<M>,
+    receiver: WakeState,
+}
+
+/// An ordered channel from one thread to another thread's event loop.
+pub(super) struct Mailbox<M> {
+    contents: Mutex<Contents<M>>,
+    /// Ends the receiver's poll.
+    waker: Arc<Waker>,
+}
+
+impl<M> Mailbox<M> {
+    pub(super) fn new(waker: Arc<Waker>) -> Arc<Mailbox<M>> {
+        let contents = Contents { batch: Batch::default(), receiver: WakeState::default() };
+        Arc::new(Mailbox { contents: Mutex::new(contents), waker })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Contents<M>> {
+        // A panic on any thread ends the process.
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends the contents of `batch` and leaves it empty.
+    pub(super) fn post(&self, batch: &mut Batch<M>) {
+        let urgency = std::mem::take(&mut batch.urgency);
+        if batch.messages.is_empty() && urgency == Urgency::Later {
+            return;
+        }
+        let mut contents = self.lock();
+        if contents.batch.messages.is_empty() {
+            std::mem::swap(&mut contents.batch, batch);
+        } else {
+            contents.batch.messages.append(&mut batch.messages);
+            contents.batch.bytes.extend_from_slice(&batch.bytes);
+        }
+        let must_signal = contents.receiver.on_post(urgency);
+        drop(contents);
+        if must_signal && let Err(error) = self.waker.wake() {
+            log::error!("Failed to wake a thread for client I/O: {error}");
+        }
+        batch.recycle();
+    }
+
+    /// Returns true if the receiver may sleep in its next poll. The receiver must call [`Mailbox::take`]
+    /// after that poll.
+    pub(super) fn try_sleep(&self) -> bool {
+        self.lock().receiver.try_sleep()
+    }
+
+    /// Moves all mail into `batch`, which must be empty.
+    pub(super) fn take(&self, batch: &mut Batch<M>) {
+        debug_assert!(batch.messages.is_empty() && batch.bytes.is_empty());
+        let mut contents = self.lock();
+        contents.receiver.on_take();
+        if !contents.batch.messages.is_empty() {
+            std::mem::swap(&mut contents.batch, batch);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The messages between the main thread and a worker. A message names its connection by token, so one that
+//! arrives after the connection was closed is ignored. Offsets count bytes from the start of the connection.
+
+use crate::config::TlsAuthClientsUser;
+use crate::net::connection::Connection;
+use bytes::Bytes;
+use std::io;
+
+/// The number of bytes that a worker may read ahead of the requests that have run.
+pub(super) const INPUT_WINDOW_BYTES: u64 = 32 * 1024;
+
+/// A message from the main thread.
+pub(super) enum ToWorker {
+    Adopt(Box<Adoption>),
+    Output(Output),
+    /// Moves the input window.
+    Credit {
+        token: usize,
+        window: InputWindow,
+    },
+    /// Asks for a wake-up once the earlier messages have been handled, because the main thread is waiting
+    /// for a [`Report::Written`].
+    RequestAck,
+    /// Asks for the connection. The worker answers with [`Report::Released`].
+    Release {
+        token: usize,
+    },
+    /// Closes the connection. A worker never closes one by itself, so the main thread can use a client's
+    /// descriptor for as long as the client exists.
+    Close {
+        token: usize,
+    },
+    /// Ends the thread.
+    Stop,
+}
+
+/// A new connection, and the options that apply to it.
+pub(super) struct Adoption {
+    pub connection: Connection,
+    pub keepalive_s: u32,
+    pub user_field: TlsAuthClientsUser,
+}
+
+/// A part of a client's output.
+pub(super) struct Output {
+    pub token: usize,
+    pub offset: u64,
+    pub payload: Payload,
+}
+
+pub(super) enum Payload {
+    /// This many bytes of the batch.
+    Copied(usize),
+    /// A large value that is shared with the client's output buffer.
+    Shared(Bytes),
+}
+
+/// The input that a worker may read.
+#[derive(Clone, Copy)]
+pub(super) struct InputWindow {
+    /// The offset at which the worker stops reading.
+    pub end: u64,
+    /// The offset at which the current big argument ends, or any earlier offset if there is none.
+    pub big_arg_end: u64,
+}
+
+impl InputWindow {
+    pub(super) const INITIAL: InputWindow = InputWindow { end: INPUT_WINDOW_BYTES, big_arg_end: 0 };
+}
+
+/// A message from a worker.
+pub(super) struct FromWorker {
+    pub token: usize,
+    pub report: Report,
+}
+
+pub(super) enum Report {
+    /// This many bytes of the batch were read from the connection.
+    Input(usize),
+    /// This many more bytes of output were written. The message precedes any input that was read later.
+    Written(usize),
+    /// The socket was full and has space again. The worker has dropped all output that it did not write.
+    Writable,
+    Peer(PeerState),
+    /// The TLS handshake has ended. Holds the user names in the client's certificate.
+    Handshake(Box<io::Result<Vec<Vec<u8>>>>),
+    /// The last message about a connection that the main thread has asked for.
+    Released(Box<Connection>),
+}
+
+/// The state of the client's end of a connection. It only advances.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PeerState {
+    Open,
+    /// The client has closed its write side, but the input window keeps the rest of its input unread.
+    Closing,
+    /// All input has been delivered. The client may still read.
+    Finished,
+    /// Nothing more can be read or written.
+    Broken,
+}
