@@ -11,6 +11,7 @@ _aikv() {
         --rdbcompression) words='yes no' ;;
         --rdbchecksum) words='yes no' ;;
         --stop-writes-on-bgsave-error) words='yes no' ;;
+        --snapshot-method) words='thread fork' ;;
         --rdb-save-incremental-fsync) words='yes no' ;;
         --rdb-del-sync-files) words='yes no' ;;
         --sanitize-dump-payload) words='no yes clients' ;;
@@ -138,6 +139,8 @@ _aikv() {
             --rdbchecksum
             --rdb-version
             --stop-writes-on-bgsave-error
+            --snapshot-method
+            --snapshot-stall-timeout
             --rdb-save-incremental-fsync
             --rdb-del-sync-files
             --sanitize-dump-payload

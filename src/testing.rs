@@ -58,6 +58,11 @@ pub mod keyspace {
         pub use crate::keyspace::evict::{EvictionOrder, EvictionScope};
     }
 
+    pub mod snapshot {
+        pub use crate::keyspace::dataset::Dataset;
+        pub use crate::keyspace::snapshot::{Barrier, SnapshotOptions, SnapshotReader, SnapshotWriter};
+    }
+
     pub mod lru_lfu {
         pub use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     }

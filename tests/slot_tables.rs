@@ -6,6 +6,7 @@ use aikv::testing::config::Config;
 use aikv::testing::keyspace::defrag::KeyspaceDefrag;
 use aikv::testing::keyspace::evict::{EvictionOrder, EvictionScope};
 use aikv::testing::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use aikv::testing::keyspace::snapshot::{Barrier, Dataset, SnapshotOptions, SnapshotWriter};
 use aikv::testing::keyspace::{DeleteReason, HashedKey, Keyspace, LazyFreeHandle, TtlUpdate};
 use aikv::testing::rdb::read::{ChecksumMode, RejectReason};
 use aikv::testing::rdb::{
@@ -280,5 +281,32 @@ fn rdb_round_trips_between_table_layouts() {
             assert_eq!(keys(&to, db), keys(&from, db));
         }
         to.check_invariants();
+    }
+}
+
+#[test]
+fn snapshot_keeps_dropped_slots_and_evicted_keys() {
+    for skipped_barrier in [None, Some(Barrier::Flush)] {
+        let (mut ks, mut rng) = (keyspace(true), Rng::from_seed(test_seed()));
+        (0..3000).for_each(|_| drop(random_op(&mut ks, &mut rng)));
+        let contents = |dataset: &dyn Dataset| {
+            let mut keys = BTreeSet::new();
+            let result = dataset.for_each_key(&mut |key| {
+                keys.insert(format!("{} {:?}", key.db, key.entry));
+                Ok(())
+            });
+            result.ok().map(|()| keys)
+        };
+        let expected = contents(&ks);
+        let writer = SnapshotWriter::AfterScan;
+        let snapshot = ks.start_snapshot(SnapshotOptions { writer, stall_timeout_ms: 1, skipped_barrier });
+        while ks.can_scan_for_snapshot() {
+            ks.drop_slot(rng.below(2) as usize, key_slot(random_key_name(&mut rng).as_bytes()));
+            ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 1);
+            random_op(&mut ks, &mut rng);
+            ks.scan_for_snapshot(1);
+        }
+        assert_eq!(contents(&snapshot), expected.filter(|_| skipped_barrier.is_none()));
+        ks.check_invariants();
     }
 }

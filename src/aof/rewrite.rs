@@ -3,7 +3,7 @@
 
 use super::reader::ReplAnnotation;
 use super::writer::Annotator;
-use crate::keyspace::Keyspace;
+use crate::keyspace::dataset::Dataset;
 use crate::rdb::{Compression, SaveObserver, dump};
 use crate::resp::{push_arg, push_header, push_request};
 use crate::value::stream::{ConsumerGroup, Stream, StreamId};
@@ -38,7 +38,7 @@ pub(crate) struct RewriteOptions {
 /// Returns write errors, and `Interrupted` if the observer cancels.
 pub(crate) fn write(
     sink: &mut impl Write,
-    keyspace: &Keyspace,
+    dataset: &dyn Dataset,
     libraries: &[&[u8]],
     options: RewriteOptions,
     observer: &mut dyn SaveObserver,
@@ -51,27 +51,23 @@ pub(crate) fn write(
     for library in libraries {
         out.command(&[b"FUNCTION", b"LOAD", library]);
     }
-    let mut keys = 0;
-    for db in 0..keyspace.databases() {
-        let database = keyspace.db(db);
-        if database.is_empty() {
-            continue;
+    let (mut keys, mut selected) = (0, None);
+    dataset.for_each_key(&mut |key| {
+        if selected.replace(key.db) != Some(key.db) {
+            out.command(&[b"SELECT", key.db.to_string().as_bytes()]);
         }
-        out.command(&[b"SELECT", db.to_string().as_bytes()]);
-        // Include expired keys: on a replica, only the primary decides when they are deleted.
-        for entry in database.iter() {
-            out.entry(&entry);
-            keys += 1;
-            if observer.key_saved(keys).is_break() {
-                return Err(io::ErrorKind::Interrupted.into());
-            }
-            out.flush_pending(&options);
-            if out.buffer.len() >= WRITE_CHUNK_BYTES {
-                sink.write_all(&out.buffer)?;
-                out.buffer.clear();
-            }
+        out.entry(key.entry);
+        keys += 1;
+        if observer.key_saved(keys).is_break() {
+            return Err(io::ErrorKind::Interrupted.into());
         }
-    }
+        out.flush_pending(&options);
+        if out.buffer.len() >= WRITE_CHUNK_BYTES {
+            sink.write_all(&out.buffer)?;
+            out.buffer.clear();
+        }
+        Ok(())
+    })?;
     out.flush_pending(&options);
     out.buffer.extend(out.annotator.custom_line(options.repl_position.encode()).unwrap_or_default());
     if options.checksums {

@@ -39,5 +39,7 @@ bitflags::bitflags! {
         const REDIRECT = 1 << 15;
         /// This node has yet to found or join a cluster through its seeds.
         const NO_CLUSTER = 1 << 16;
+        /// A snapshot thread is running, so writes may have to wait for it.
+        const SNAPSHOT = 1 << 20;
     }
 }

@@ -173,7 +173,7 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     let (db, key) = (ctx.db, ctx.key(1));
-    let Some(mut entry) = check_type(ctx.ks.read(db, key), ValueType::String)? else {
+    let Some(mut entry) = check_type(ctx.ks.read_mut(db, key), ValueType::String)? else {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
     };

@@ -19,6 +19,8 @@ pub struct DebugSettings {
     pub reply_peak_reset_ms: Option<u64>,
     /// Delay added to each AOF flush (AOF-FLUSH-SLEEP).
     pub aof_flush_sleep_us: u64,
+    /// Advances the scan of a snapshot only on request (SNAPSHOT PAUSE).
+    pub pause_snapshot_scan: bool,
 }
 
 /// Default interval at which the peak usage of a reply buffer is reset.
@@ -34,6 +36,7 @@ impl Default for DebugSettings {
             keep_reply_buffers: false,
             reply_peak_reset_ms: Some(REPLY_PEAK_RESET_MS),
             aof_flush_sleep_us: 0,
+            pause_snapshot_scan: false,
         }
     }
 }

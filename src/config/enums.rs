@@ -52,6 +52,14 @@ choices! {
         Noeviction = "noeviction",
     }
 
+    /// How a background save gets a consistent view of the dataset (`snapshot-method`).
+    SnapshotMethod {
+        /// A thread writes the keys while the server keeps modifying them. Needs little extra memory.
+        Thread = "thread",
+        /// A child process writes the keys. The kernel copies each page that the server modifies meanwhile.
+        Fork = "fork",
+    }
+
     /// The fsync policy of the AOF (`appendfsync`).
     Appendfsync {
         /// Once per second.

@@ -80,10 +80,10 @@ options_with_ignored! {
         /// CPUs to pin the server to.
         "server-cpulist" server_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["server_cpulist"];
-        /// CPUs to pin the AOF rewrite child process to.
+        /// CPUs to pin the AOF rewrite thread or process to.
         "aof-rewrite-cpulist" aof_rewrite_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["aof_rewrite_cpulist"];
-        /// CPUs to pin the BGSAVE child process to.
+        /// CPUs to pin the BGSAVE thread or process to.
         "bgsave-cpulist" bgsave_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["bgsave_cpulist"];
         /// Redis version reported to clients in INFO and HELLO. Empty reports 7.4.1.
@@ -164,6 +164,13 @@ options_with_ignored! {
         /// Reject writes while the most recent RDB snapshot has failed.
         "stop-writes-on-bgsave-error" stop_writes_on_bgsave_error: bool = true, YesNo, MODIFIABLE,
             apply: ApplyHook::Save;
+        /// How BGSAVE, AOF rewrites, full resyncs and Raft snapshots read the dataset.
+        /// `thread` needs at most 64 MiB of extra memory. `fork` can need as much as the dataset, but never
+        /// delays a write to a large collection. A change applies from the next snapshot.
+        "snapshot-method" snapshot_method: SnapshotMethod = SnapshotMethod::Fork, OneOf, MODIFIABLE;
+        /// Abort a snapshot if writes are waiting for its thread and it has written nothing for this many
+        /// milliseconds.
+        "snapshot-stall-timeout" snapshot_stall_timeout: u64 = 10_000, int(1, INT_MAX), MODIFIABLE;
         /// Call fsync periodically while writing an RDB file, instead of only at the end.
         "rdb-save-incremental-fsync" rdb_save_incremental_fsync: bool = true, YesNo, MODIFIABLE;
         /// Delete RDB files that were created only for replication, if persistence is disabled.

@@ -1,9 +1,12 @@
 //! One database: its entries, and the timing wheel that schedules the expiry of keys and hash fields. All
 //! access to the hash tables is through [`Db`], which keeps the counts and the wheel consistent with them.
+//!
+//! Every method that modifies or removes an entry must first pass it to the write barrier of `snapshot`.
 
 use super::expire_window::{ExpireWindow, REFILL_STEP_ENTRIES};
 use super::field_expire::{earliest_expiry, has_any_ttl};
 use super::slot_tables::{DbTables, KeyCounts, SlotCounters, SlotTable};
+use super::snapshot::{Barrier, DbScan};
 use super::{ExpirePolicy, HashedKey};
 use crate::value::Entry;
 use aikv_collections::dict::{Dict, DictLookup, DictMut, DictRef, DictStats, PREFETCH_BATCH_SIZE};
@@ -23,6 +26,7 @@ pub struct Db {
     /// Expire times within the expire window. Allocated when the first one is scheduled.
     pub(super) wheel: Option<Box<TimingWheel>>,
     expire_window: ExpireWindow,
+    pub(super) snapshot: DbScan,
 }
 
 /// Subtracts an entry that was removed from its table from all counts.
@@ -55,6 +59,7 @@ impl Default for Db {
             totals: KeyCounts::default(),
             wheel: None,
             expire_window: ExpireWindow::default(),
+            snapshot: DbScan::default(),
         }
     }
 }
@@ -119,7 +124,24 @@ impl Db {
     /// Mutable version of [`Db::get`]. The caller must schedule any new expire time.
     #[inline]
     pub(super) fn get_mut(&mut self, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        self.before_change(key, Barrier::Update);
         self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes)
+    }
+
+    /// Lets a running snapshot capture the key before it changes.
+    #[inline(always)]
+    pub(super) fn before_change(&mut self, key: HashedKey<'_>, barrier: Barrier) {
+        if self.snapshot.is_capturing() {
+            self.capture(key, barrier);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn capture(&mut self, key: HashedKey<'_>, barrier: Barrier) {
+        if let Some(mut entry) = self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes) {
+            self.snapshot.before_change(&mut entry, barrier);
+        }
     }
 
     /// Returns the entry that has this hash and satisfies `pred`.
@@ -131,10 +153,22 @@ impl Db {
         self.tables.table(hash).get_by_hash(hash, pred)
     }
 
-    /// Looks up a key, treating it as expired if its expire time is at or before `cutoff_ms`. Removes an
-    /// expired entry unless the policy is `Hide`.
+    /// Like [`Db::lookup_for_read`], but the caller may modify the entry.
     #[inline(always)]
     pub(super) fn lookup(
+        &mut self,
+        key: HashedKey<'_>,
+        cutoff_ms: i64,
+        policy: ExpirePolicy,
+    ) -> EntryLookup<'_> {
+        self.before_change(key, Barrier::Write);
+        self.lookup_for_read(key, cutoff_ms, policy)
+    }
+
+    /// Looks up a key, treating it as expired if its expire time is at or before `cutoff_ms`. Removes an
+    /// expired entry unless the policy is `Hide`. The caller may modify only the LRU or LFU field.
+    #[inline(always)]
+    pub(super) fn lookup_for_read(
         &mut self,
         key: HashedKey<'_>,
         cutoff_ms: i64,
@@ -151,7 +185,8 @@ impl Db {
         match table.get_live(key.hash, key.bytes, is_expired) {
             DictLookup::Missing => EntryLookup::Missing,
             DictLookup::Live(entry) => EntryLookup::Found(entry),
-            DictLookup::Dead(entry) => {
+            DictLookup::Dead(mut entry) => {
+                self.snapshot.before_change(&mut entry, Barrier::LazyExpire);
                 uncount(&mut self.totals, slot_counts, &entry);
                 EntryLookup::Expired(entry)
             }
@@ -160,7 +195,8 @@ impl Db {
 
     /// Inserts an entry whose key must not be in the table.
     #[inline]
-    pub(super) fn insert(&mut self, hash: u64, entry: Entry, now_ms: i64) -> DictMut<'_, Entry> {
+    pub(super) fn insert(&mut self, hash: u64, mut entry: Entry, now_ms: i64) -> DictMut<'_, Entry> {
+        entry.set_epoch(self.snapshot.epoch());
         self.update_counts(hash, KeyCounts::default(), KeyCounts::of(&entry));
         if let Some(at) = earliest_expiry(&entry) {
             self.schedule_if_in_window(hash, at, now_ms);
@@ -171,6 +207,7 @@ impl Db {
     /// Removes and returns an entry, even if it has expired.
     #[inline]
     pub(super) fn remove(&mut self, key: HashedKey<'_>) -> Option<Entry> {
+        self.before_change(key, Barrier::Remove);
         let entry = self.tables.table_mut(key.hash).0.remove(key.hash, key.bytes)?;
         self.update_counts(key.hash, KeyCounts::of(&entry), KeyCounts::default());
         Some(entry)
@@ -178,7 +215,10 @@ impl Db {
 
     /// Removes and returns the entry that has this hash and satisfies `pred`.
     pub(super) fn remove_by_hash(&mut self, hash: u64, pred: impl FnMut(&Entry) -> bool) -> Option<Entry> {
-        let entry = self.tables.table_mut(hash).0.remove_by_hash(hash, pred)?;
+        let mut entry = self.tables.table_mut(hash).0.remove_by_hash(hash, pred)?;
+        if self.snapshot.is_capturing() {
+            self.snapshot.before_change(&mut entry, Barrier::RemoveByHash);
+        }
         self.update_counts(hash, KeyCounts::of(&entry), KeyCounts::default());
         Some(entry)
     }
@@ -225,13 +265,18 @@ impl Db {
         self.tables.sample(rng, count, visit);
     }
 
+    /// Advances the snapshot's scan by about `count` entries.
+    pub(super) fn scan_for_snapshot(&mut self, count: usize) {
+        let cursor = self.tables.step_with(self.snapshot.cursor(), |table, at| {
+            table.scan_pinned(at, count, &mut |entry| self.snapshot.save(entry))
+        });
+        self.snapshot.advance(cursor);
+    }
+
     /// Runs the defrag function `step` on the table at `cursor` and returns the next cursor, as `scan` does.
-    pub(super) fn defrag_with(
-        &mut self,
-        cursor: u64,
-        step: impl FnOnce(&mut Dict<Entry>, u64) -> u64,
-    ) -> u64 {
-        self.tables.defrag_with(cursor, step)
+    /// `step` must not change any contents.
+    pub(super) fn step_with(&mut self, cursor: u64, step: impl FnOnce(&mut Dict<Entry>, u64) -> u64) -> u64 {
+        self.tables.step_with(cursor, step)
     }
 
     // ---- expire times ----
@@ -351,14 +396,30 @@ impl Db {
     }
 
     /// Removes and returns all entries of a hash slot. Their wheel items are discarded when they become due.
+    ///
+    /// # Panics
+    /// Panics during a snapshot. Use [`super::Keyspace::drop_slot`] instead.
     pub fn take_slot(&mut self, slot: u16) -> SlotTable {
+        assert!(!self.snapshot.is_capturing(), "the snapshot may still need the slot");
+        self.remove_slot(slot)
+    }
+
+    /// Moves the entries of a hash slot to a new database, which is good only for scanning and dropping.
+    pub(super) fn split_off_slot(&mut self, slot: u16) -> Db {
+        let SlotTable { entries, counts } = self.remove_slot(slot);
+        let snapshot = self.snapshot.split_off();
+        Db { tables: DbTables::Single(entries), totals: counts, snapshot, ..Db::default() }
+    }
+
+    fn remove_slot(&mut self, slot: u16) -> SlotTable {
         let table = self.tables.replace_slot(slot, SlotTable::default());
         self.totals.update(table.counts, KeyCounts::default());
         table
     }
 
-    /// Installs `table` in a hash slot, which must be empty. Traverses the entries if any of them has a TTL.
-    pub fn put_slot(&mut self, slot: u16, table: SlotTable, now_ms: i64) {
+    /// Installs `table` in a hash slot, which must be empty. Traverses the entries.
+    pub fn put_slot(&mut self, slot: u16, mut table: SlotTable, now_ms: i64) {
+        table.entries.scan_pinned(0, usize::MAX, &mut |mut entry| entry.set_epoch(self.snapshot.epoch()));
         if table.counts.volatile + table.counts.volatile_fields > 0 {
             for entry in &table.entries {
                 let hash = hash_key(entry.key());

@@ -71,7 +71,7 @@ impl Keyspace {
         };
         match pass.position {
             DefragPosition::Table(cursor) => {
-                let next = db.defrag_with(cursor, |table, at| {
+                let next = db.step_with(cursor, |table, at| {
                     table.defrag_step(at, defragger, &mut |entry, defragger| {
                         pass.defrag_entry(entry, max_fields, defragger)
                     })
@@ -98,7 +98,7 @@ impl Keyspace {
 
     /// Moves one segment of a database's tables and returns the next cursor; 0 is both the start and the end.
     pub(crate) fn defrag_segment(&mut self, db: usize, cursor: u64, defragger: &mut Defragger) -> u64 {
-        self.dbs[db].defrag_with(cursor, |table, at| table.defrag_segment(at, defragger))
+        self.dbs[db].step_with(cursor, |table, at| table.defrag_segment(at, defragger))
     }
 
     /// Runs one step on a deferred value if its key still exists. If the value has been replaced, the stale

@@ -12,6 +12,9 @@ use crate::value::{Entry, hash, next_field_expiry};
 /// Interval at which an expired key in an invisible slot is checked again.
 pub(super) const INVISIBLE_RECHECK_MS: i64 = 1_000;
 
+/// Interval at which a hash is checked again while a snapshot is writing it.
+const SNAPSHOT_RECHECK_MS: i64 = 10;
+
 /// Fields deleted per database in one event loop iteration, which keeps iterations short even for huge
 /// hashes.
 pub(super) const FIELD_EXPIRE_BUDGET: usize = 1000;
@@ -88,6 +91,10 @@ impl Keyspace {
         let (now_ms, cutoff_ms, changes) = (self.now_ms, self.expiry_cutoff_ms(), &mut self.changes);
         let Some(mut entry) = self.dbs[db].get_mut(key) else { return (0, false) };
         let old = next_field_expiry(&entry);
+        if old.is_none_or(|at| at > cutoff_ms) {
+            // Write access could make a mere read wait for a snapshot.
+            return (0, true);
+        }
         let mut fields = Vec::new();
         let removed = hash::remove_expired(&mut entry, cutoff_ms, max, &mut |field| {
             changes.record_field_removal(db, key.bytes, field);
@@ -138,6 +145,9 @@ impl Keyspace {
         }
         let name = entry.key().to_vec();
         let key = HashedKey { bytes: &name, hash };
+        if self.is_held_by_snapshot(db, key) {
+            return Some(now_ms + SNAPSHOT_RECHECK_MS);
+        }
         let (removed, exists) = self.expire_some_fields(db, key, *field_budget);
         *field_budget -= removed;
         if !exists {

@@ -137,11 +137,22 @@ impl Keyspace {
     }
 
     /// Empties one database, or all if `db` is `None`. Returns the old contents, which can be slow to drop.
+    /// A running snapshot keeps the databases that it still needs, and frees them later.
     pub fn flush(&mut self, db: Option<usize>) -> Vec<Db> {
         let range = db.map_or(0..self.dbs.len(), |db| db..db + 1);
-        let flushed = self.dbs[range].iter_mut().filter(|db| !db.is_empty()).map(Db::take_all).collect();
+        let flushed: Vec<Db> =
+            self.dbs[range].iter_mut().filter(|db| !db.is_empty()).map(Db::take_all).collect();
         self.changes.record_db_change(KeyspaceChange::Flush(db));
-        flushed
+        flushed.into_iter().filter_map(|db| self.release_db(db)).collect()
+    }
+
+    /// Deletes all keys of a hash slot and frees them in the background. The caller must record the change.
+    pub fn drop_slot(&mut self, db: usize, slot: u16) {
+        let removed = self.dbs[db].split_off_slot(slot);
+        if let Some(removed) = self.release_db(removed) {
+            let keys = removed.len();
+            self.drop_later(Box::new(removed), keys);
+        }
     }
 
     /// Replaces all databases with those of `other`, which was loaded separately. Returns the old databases.
@@ -149,7 +160,7 @@ impl Keyspace {
         std::mem::swap(&mut self.dbs, &mut other.dbs);
         self.clear_eviction_pool();
         self.changes.record_db_change(KeyspaceChange::Flush(None));
-        other.dbs
+        other.dbs.into_iter().filter_map(|db| self.release_db(db)).collect()
     }
 
     /// Returns the expire time of a key as Unix time in ms, even if it has passed.

@@ -2,6 +2,7 @@
 //! clock; each execution unit passes its time to [`Keyspace::begin`].
 
 pub(crate) mod change_log;
+pub(crate) mod dataset;
 mod db;
 pub(crate) mod defrag;
 pub(crate) mod evict;
@@ -13,6 +14,7 @@ mod lazy_free;
 mod load;
 pub(crate) mod lru_lfu;
 mod slot_tables;
+pub(crate) mod snapshot;
 
 use crate::config::Config;
 use crate::value::{Entry, Object, ValueType};
@@ -25,6 +27,7 @@ use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, event};
 pub(crate) use db::Db;
 pub use lazy_free::LazyFreeHandle;
 use lru_lfu::AccessClock;
+use snapshot::{Barrier, Snapshots};
 
 /// A key with its precomputed hash.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +132,9 @@ pub struct Keyspace {
     pub expire_policy: ExpirePolicy,
     /// Whether lookups update the LRU or LFU field of an entry.
     pub touch_on_access: bool,
+    /// True while a fork child shares the keyspace's memory. Reads then leave the LRU or LFU field unchanged,
+    /// because updating it would make the kernel copy the page.
+    pub(crate) has_fork_child: bool,
     /// Which values are freed on the background thread.
     pub lazy_free: LazyFreeOptions,
     /// List elements of at least this many bytes get a plain node (for tests). If the value is 0, only
@@ -139,6 +145,7 @@ pub struct Keyspace {
     invisible_slots: Option<Box<[bool]>>,
     free_thread: LazyFreeHandle,
     pool: evict::EvictionPool,
+    snapshots: Snapshots,
     now_ms: i64,
 }
 
@@ -160,11 +167,13 @@ impl Keyspace {
             rng: Rng::from_seed(seed),
             expire_policy: ExpirePolicy::Active,
             touch_on_access: true,
+            has_fork_child: false,
             lazy_free: LazyFreeOptions::default(),
             list_plain_threshold: 0,
             invisible_slots: None,
             free_thread,
             pool: evict::EvictionPool::default(),
+            snapshots: Snapshots::default(),
             now_ms: 0,
         }
     }
@@ -174,6 +183,7 @@ impl Keyspace {
     pub fn begin(&mut self, now_ms: i64) {
         if now_ms / 1000 != self.now_ms / 1000 {
             self.access.set_now(now_ms);
+            self.snapshots.set_now(now_ms);
         }
         self.now_ms = now_ms;
     }
@@ -236,25 +246,31 @@ impl Keyspace {
     /// Looks up a key for reading, like `lookupKeyRead` in Redis. Counts a hit or miss, updates the LRU or
     /// LFU field, and records a `keymiss` event on a miss.
     #[inline]
-    pub fn read(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+    pub fn read(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
+        self.read_as(db, key, LookupMode::Full).map(DictMut::into_ref)
+    }
+
+    /// Like [`Keyspace::read`], for a command that counts as a read but may modify the value (XACK, PFCOUNT).
+    pub(crate) fn read_mut(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        self.dbs[db].before_change(key, Barrier::ReadMut);
         self.read_as(db, key, LookupMode::Full)
     }
 
     /// Like [`Keyspace::read`], but leaves the LRU or LFU field unchanged (TTL, TYPE, EXISTS).
-    pub(crate) fn read_untouched(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
-        self.read_as(db, key, LookupMode::NoTouch)
+    pub(crate) fn read_untouched(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
+        self.read_as(db, key, LookupMode::NoTouch).map(DictMut::into_ref)
     }
 
     /// Like [`Keyspace::read_untouched`], but also records no `keymiss` event (OBJECT).
-    pub(crate) fn inspect(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
-        self.read_as(db, key, LookupMode::Quiet)
+    pub(crate) fn inspect(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
+        self.read_as(db, key, LookupMode::Quiet).map(DictMut::into_ref)
     }
 
     #[inline]
     fn read_as(&mut self, db: usize, key: HashedKey<'_>, mode: LookupMode) -> Option<DictMut<'_, Entry>> {
-        let touch_on_access = self.touch_on_access && mode == LookupMode::Full;
+        let touch_on_access = self.touch_on_access && !self.has_fork_child && mode == LookupMode::Full;
         let cutoff_ms = self.expiry_cutoff_ms();
-        match self.dbs[db].lookup(key, cutoff_ms, self.expire_policy) {
+        match self.dbs[db].lookup_for_read(key, cutoff_ms, self.expire_policy) {
             db::EntryLookup::Found(mut entry) => {
                 self.stats.hits += 1;
                 if touch_on_access {

@@ -236,11 +236,7 @@ impl DbTables {
     }
 
     /// Runs a step function such as [`Dict::defrag_step`], with cursors as in [`DbTables::scan`].
-    pub(crate) fn defrag_with(
-        &mut self,
-        cursor: u64,
-        step: impl FnOnce(&mut Dict<Entry>, u64) -> u64,
-    ) -> u64 {
+    pub(crate) fn step_with(&mut self, cursor: u64, step: impl FnOnce(&mut Dict<Entry>, u64) -> u64) -> u64 {
         let slots = match self {
             DbTables::Single(table) => return step(table, cursor),
             DbTables::BySlot(slots) => slots,

@@ -69,7 +69,7 @@ pub struct EvictionState {
 }
 
 impl EvictionState {
-    /// Returns the bytes above `maxmemory`, excluding memory that is queued for lazy free.
+    /// Returns the bytes above `maxmemory`, excluding memory that is queued for lazy free or a snapshot.
     fn excess_bytes(&self, keyspace: &Keyspace, config: &Config) -> usize {
         if config.maxmemory == 0 {
             return 0;
@@ -77,7 +77,7 @@ impl EvictionState {
         let max = (config.maxmemory as usize).saturating_add(self.uncounted_bytes);
         match alloc::used_memory().saturating_sub(max) {
             0 => 0,
-            over => over.saturating_sub(keyspace.free_thread().pending_bytes()),
+            over => over.saturating_sub(keyspace.free_thread().pending_bytes() + keyspace.snapshot_bytes()),
         }
     }
 

@@ -1,13 +1,16 @@
-//! The fork child that writes an RDB file or an AOF base from a copy-on-write view of the keyspace. At most
-//! one child runs at a time. The child reports its progress and copy-on-write size through a pipe, and the
-//! cron reaps it.
+//! The background job, called the *child* as in Redis, that writes an RDB file or an AOF base from a
+//! point-in-time view of the keyspace. `snapshot-method` selects whether it is a forked process or a thread.
+//! At most one child runs at a time. The child reports its progress through a pipe, and the cron reaps it.
 
 use super::rdb::ownership::Fingerprint;
+use super::snapshot_file::SnapshotFile;
+use super::snapshot_thread::{JobControl, SnapshotThread, WatchedWriter};
 use super::{AofState, PersistCtx, PersistEvent, Persistence};
-use crate::config::{Config, OomClass};
+use crate::config::{Config, OomClass, SnapshotMethod};
+use crate::keyspace::dataset::Dataset;
 use crate::rdb::SaveObserver;
 use aikv_sys::clock::{Clock, MonoMs};
-use aikv_sys::file;
+use aikv_sys::file::{self, SequentialFile};
 use aikv_sys::fork::{self, ChildExit, Pid};
 use aikv_sys::log;
 use aikv_sys::{logging as logger, process};
@@ -15,9 +18,11 @@ use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::num::NonZeroU64;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
 
-/// The purpose of a fork child.
+/// The purpose of a child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChildKind {
     /// Writes an RDB file (`BGSAVE`).
@@ -30,12 +35,31 @@ pub enum ChildKind {
     RaftSnapshot,
 }
 
-/// The parent's record of the running fork child.
+impl ChildKind {
+    /// Returns the CPUs on which the child may run. An empty list means all.
+    pub(super) fn cpu_list(self, config: &Config) -> &str {
+        if self == ChildKind::AofRewrite { &config.aof_rewrite_cpulist } else { &config.bgsave_cpulist }
+    }
+}
+
+/// The work of a child. It owns everything except the dataset, so that it can run on another thread.
+pub(super) type ChildWork = Box<dyn FnOnce(&dyn Dataset, &mut Reporter) -> io::Result<()> + Send>;
+
+/// Where a child runs.
+enum Runner {
+    Process,
+    Thread(SnapshotThread),
+    /// The work has already run on the main thread.
+    Finished(ChildExit),
+}
+
+/// The server's record of the running child.
 pub struct Child {
+    /// The server's own PID unless the child is a process.
     pub pid: Pid,
     pub kind: ChildKind,
     pub started_at: MonoMs,
-    /// Number of keys at the time of the fork.
+    /// Number of keys at the start.
     pub keys_total: u64,
     /// The latest progress report.
     pub info: ChildInfo,
@@ -47,12 +71,20 @@ pub struct Child {
     pub killed: bool,
     /// The child's temporary file, which is deleted if the child fails.
     pub temp_file: PathBuf,
-    /// The exit status, if the work ran inline instead of in a forked process.
-    inline_exit: Option<ChildExit>,
+    runner: Runner,
     pipe: PipeReader,
 }
 
 impl Child {
+    /// Returns the exit status, or `None` if the child is still running.
+    fn try_wait(&mut self) -> io::Result<Option<ChildExit>> {
+        match &mut self.runner {
+            Runner::Process => fork::try_wait(self.pid),
+            Runner::Thread(thread) => Ok(thread.try_wait()),
+            Runner::Finished(end) => Ok(Some(*end)),
+        }
+    }
+
     /// Drains the pipe. Returns true if there was a report.
     fn read_reports(&mut self) -> bool {
         let (mut bytes, mut has_report) = ([0; REPORT_BYTES], false);
@@ -65,7 +97,7 @@ impl Child {
     }
 }
 
-/// A progress report from the fork child (`child_info_data` in Redis).
+/// A progress report from the child (`child_info_data` in Redis).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChildInfo {
     /// Number of keys written so far.
@@ -84,6 +116,8 @@ const KEYS_PER_CLOCK_CHECK: u64 = 256;
 const REPORT_INTERVAL_NS: u64 = 200_000_000;
 /// Measuring the copy-on-write size may use at most 1/100 of the child's time.
 const COW_MEASURE_DUTY_CYCLE: u64 = 100;
+/// The longest uninterrupted sleep for `rdb-key-save-delay`.
+const DELAY_STEP: Duration = Duration::from_millis(100);
 
 impl ChildInfo {
     fn encode(self) -> [u8; REPORT_BYTES] {
@@ -102,32 +136,62 @@ impl ChildInfo {
     }
 }
 
-/// Runs in the child and sends progress reports to the parent.
+/// Runs in the child. Sends progress reports to the server, and stops the work of a canceled thread.
 pub(crate) struct Reporter {
     pipe: PipeWriter,
+    /// An absolute path, because `CONFIG SET dir` also changes the working directory of a thread.
+    temp_file: PathBuf,
+    control: Arc<JobControl>,
     clock: Clock,
     info: ChildInfo,
     next_report_ns: u64,
     next_measure_ns: u64,
     /// `rdb-key-save-delay`; see [`delay`].
     delay_us: i32,
-    /// False if the work runs inline, where there is no copy-on-write to measure.
+    /// False if the work runs in the server's process, where there is no copy-on-write to measure.
     forked: bool,
 }
 
 impl Reporter {
-    fn new(config: &Config, pipe: PipeWriter, forked: bool) -> Reporter {
+    pub(super) fn new(
+        config: &Config,
+        pipe: PipeWriter,
+        temp_file: PathBuf,
+        control: Arc<JobControl>,
+    ) -> Reporter {
         let clock = Clock::real();
         let start_ns = clock.mono_ns();
         Reporter {
             pipe,
+            temp_file,
+            control,
             clock,
             info: ChildInfo::default(),
             next_report_ns: start_ns,
             next_measure_ns: start_ns,
             delay_us: config.rdb_key_save_delay,
-            forked,
+            forked: fork::in_child(),
         }
+    }
+
+    pub(super) fn temp_file(&self) -> &Path {
+        &self.temp_file
+    }
+
+    pub(super) fn control(&self) -> &Arc<JobControl> {
+        &self.control
+    }
+
+    /// Writes the child's temporary file and fsyncs it.
+    pub(super) fn write_temp_file(
+        &mut self,
+        contents: &SnapshotFile,
+        dataset: &dyn Dataset,
+    ) -> io::Result<()> {
+        let create = || SequentialFile::create(&self.temp_file, contents.writeback);
+        let mut file = self.control.unless_canceled(create)?;
+        contents.write_to(WatchedWriter::new(&mut file, &self.control), dataset, self)?;
+        file.finish()
     }
 
     fn send_report(&mut self) {
@@ -138,7 +202,7 @@ impl Reporter {
             self.next_measure_ns = now_ns + REPORT_INTERVAL_NS.max(took_ns * COW_MEASURE_DUTY_CYCLE);
         }
         self.next_report_ns = now_ns + REPORT_INTERVAL_NS;
-        // Ignore errors: this process is killed if the parent exits, and a lost report is harmless.
+        // Writing fails only if the server has given up on this child.
         let _ = self.pipe.write_all(&self.info.encode());
     }
 
@@ -149,7 +213,7 @@ impl Reporter {
     }
 
     /// Sends a final report with a fresh copy-on-write measurement.
-    fn finish(&mut self) {
+    pub(super) fn finish(&mut self) {
         self.next_measure_ns = 0;
         self.send_report();
     }
@@ -158,7 +222,16 @@ impl Reporter {
 impl SaveObserver for Reporter {
     fn key_saved(&mut self, saved: u64) -> ControlFlow<()> {
         self.info.keys = saved;
-        delay(self.delay_us, saved);
+        // Sleep in short steps, so that a canceled thread exits soon.
+        let mut remaining = delay_for(self.delay_us, saved);
+        while !remaining.is_zero() {
+            if self.control.is_canceled() {
+                return ControlFlow::Break(());
+            }
+            let step = remaining.min(DELAY_STEP);
+            std::thread::sleep(step);
+            remaining -= step;
+        }
         let should_check_clock = self.delay_us > 0 || saved.is_multiple_of(KEYS_PER_CLOCK_CHECK);
         if should_check_clock && self.clock.mono_ns() >= self.next_report_ns {
             self.send_report();
@@ -170,19 +243,23 @@ impl SaveObserver for Reporter {
 /// Sleeps after the `nth` key, for `rdb-key-save-delay` and `key-load-delay`. A positive `us` sleeps that
 /// many microseconds per key. A negative value sleeps for one microsecond once per `-us` keys.
 pub(crate) fn delay(us: i32, nth: u64) {
-    let us = match us {
-        0 => return,
-        1.. => us.unsigned_abs(),
-        _ => u32::from(nth.is_multiple_of(u64::from(us.unsigned_abs()))),
-    };
-    if us > 0 {
-        std::thread::sleep(std::time::Duration::from_micros(u64::from(us)));
+    let duration = delay_for(us, nth);
+    if !duration.is_zero() {
+        std::thread::sleep(duration);
     }
 }
 
+#[inline]
+fn delay_for(us: i32, nth: u64) -> Duration {
+    Duration::from_micros(u64::from(match us {
+        0.. => us.unsigned_abs(),
+        _ => u32::from(nth.is_multiple_of(u64::from(us.unsigned_abs()))),
+    }))
+}
+
 impl Persistence {
-    /// Forks a child that runs `work` and exits with status 0 if it succeeds. `file` maps the child's PID to
-    /// its temporary file. `keep_fds` lists the extra descriptors that stay open in the child.
+    /// Starts a child that runs `work` on the current dataset. `file` maps the child's PID to its temporary
+    /// file. `keep_fds` lists the extra descriptors that stay open in a forked process.
     ///
     /// # Panics
     /// Panics if a child is already running.
@@ -192,19 +269,28 @@ impl Persistence {
         kind: ChildKind,
         file: impl Fn(Pid) -> PathBuf,
         keep_fds: &[RawFd],
-        work: impl FnOnce(&PersistCtx<'_>, &mut Reporter) -> io::Result<()>,
+        work: ChildWork,
     ) -> io::Result<()> {
-        assert!(self.child.is_none(), "only one fork child may run at a time");
+        assert!(self.child.is_none(), "only one child may run at a time");
         let (reader, writer) = fork::report_pipe()?;
-        let start_ns = ctx.clock.mono_ns();
-        let shared_ctx = &*ctx;
-        let (pid, inline_exit) = if !self.inline_child {
-            (fork::fork(|| run_child(shared_ctx, kind, writer, keep_fds, work))?, None)
-        } else {
-            let result = work(shared_ctx, &mut Reporter::new(shared_ctx.config, writer, false));
-            (0, Some(ChildExit::Exited(i32::from(result.is_err()))))
+        let (config, dir) = (ctx.config, std::env::current_dir().unwrap_or_default());
+        let new_reporter =
+            |control| Reporter::new(config, writer, dir.join(file(process::pid() as Pid)), control);
+        let (mut pid, start_ns) = (process::pid() as Pid, ctx.clock.mono_ns());
+        let runner = match config.snapshot_method {
+            SnapshotMethod::Thread => {
+                Runner::Thread(self.start_snapshot_thread(ctx, kind, new_reporter, work)?)
+            }
+            SnapshotMethod::Fork if self.inline_child => {
+                let result = work(&*ctx.keyspace, &mut new_reporter(Arc::default()));
+                Runner::Finished(ChildExit::Exited(i32::from(result.is_err())))
+            }
+            SnapshotMethod::Fork => {
+                pid = fork::fork(|| run_child(ctx, kind, new_reporter(Arc::default()), keep_fds, work))?;
+                self.record_fork(ctx, start_ns);
+                Runner::Process
+            }
         };
-        self.record_fork(ctx, start_ns);
         let keys = (0..ctx.keyspace.databases()).map(|db| ctx.keyspace.db(db).len() as u64).sum();
         let now = ctx.now.mono();
         self.child = Some(Child {
@@ -216,13 +302,26 @@ impl Persistence {
             reported_at: now,
             cow_peak: 0,
             killed: false,
-            temp_file: file(pid),
-            inline_exit,
+            temp_file: dir.join(file(pid)),
+            runner,
             pipe: reader,
         });
         // `no-appendfsync-on-rewrite` may suspend fsyncs while the child runs.
         self.update_durability(ctx);
         Ok(())
+    }
+
+    /// Returns true if the child is a process that shares the server's memory.
+    pub(crate) fn has_fork_child(&self) -> bool {
+        self.child.as_ref().is_some_and(|child| matches!(child.runner, Runner::Process))
+    }
+
+    /// Keeps a snapshot thread from creating or installing files while the guard exists.
+    pub(super) fn lock_child_files(&self) -> Option<MutexGuard<'_, ()>> {
+        match &self.child.as_ref()?.runner {
+            Runner::Thread(thread) => Some(thread.lock_files()),
+            Runner::Process | Runner::Finished(_) => None,
+        }
     }
 
     /// Updates the fork statistics for a fork that started at `start_ns` (monotonic).
@@ -245,8 +344,8 @@ impl Persistence {
     /// Reaps the child if it has exited, and handles the result (`checkChildrenDone` in Redis).
     pub(crate) fn check_child(&mut self, ctx: &mut PersistCtx<'_>) {
         self.read_reports(ctx);
-        let Some(child) = &self.child else { return };
-        let end = match child.inline_exit.map_or_else(|| fork::try_wait(child.pid), |end| Ok(Some(end))) {
+        let Some(child) = &mut self.child else { return };
+        let end = match child.try_wait() {
             Ok(None) => return,
             Ok(Some(end)) => end,
             Err(error) => {
@@ -271,15 +370,18 @@ impl Persistence {
         self.update_durability(ctx);
     }
 
-    /// Sends `SIGKILL` to the child if it is of the given kind. The cron reaps it later.
+    /// Kills or cancels the child if it is of the given kind. The cron reaps it later.
     pub(crate) fn kill_child(&mut self, kind: ChildKind) {
         let Some(child) = self.child.as_mut().filter(|child| child.kind == kind) else { return };
         child.killed = true;
-        if child.inline_exit.is_some() {
-            return;
-        }
-        if let Err(error) = fork::kill(child.pid, libc::SIGKILL) {
-            log::warn!("Failed to kill child {}: {error}", child.pid);
+        match &child.runner {
+            Runner::Process => {
+                if let Err(error) = fork::kill(child.pid, libc::SIGKILL) {
+                    log::warn!("Failed to kill child {}: {error}", child.pid);
+                }
+            }
+            Runner::Thread(thread) => thread.cancel(),
+            Runner::Finished(_) => {}
         }
     }
 
@@ -288,8 +390,10 @@ impl Persistence {
     pub(crate) fn kill_child_now(&mut self) {
         let Some(kind) = self.child.as_ref().map(|child| child.kind) else { return };
         self.kill_child(kind);
+        // A canceled thread changes no more files once it has released this lock.
+        drop(self.lock_child_files());
         let Some(mut child) = self.child.take() else { return };
-        if child.inline_exit.is_none()
+        if matches!(child.runner, Runner::Process)
             && let Err(error) = fork::wait(child.pid)
         {
             log::warn!("Failed to wait for child {}: {error}", child.pid);
@@ -310,24 +414,23 @@ impl Persistence {
 fn run_child(
     ctx: &PersistCtx<'_>,
     kind: ChildKind,
-    pipe: PipeWriter,
+    mut reporter: Reporter,
     keep_fds: &[RawFd],
-    work: impl FnOnce(&PersistCtx<'_>, &mut Reporter) -> io::Result<()>,
+    work: ChildWork,
 ) -> i32 {
-    fork::close_inherited(&[&[pipe.as_raw_fd(), logger::raw_fd()], keep_fds].concat());
-    let (name, cpus) = match kind {
-        ChildKind::RdbToReplicas => ("aikv-rdb-to-slaves", &ctx.config.bgsave_cpulist),
-        ChildKind::Rdb | ChildKind::RaftSnapshot => ("aikv-rdb-bgsave", &ctx.config.bgsave_cpulist),
-        ChildKind::AofRewrite => ("aikv-aof-rewrite", &ctx.config.aof_rewrite_cpulist),
-    };
-    process::set_title(name);
+    fork::close_inherited(&[&[reporter.pipe.as_raw_fd(), logger::raw_fd()], keep_fds].concat());
+    process::set_title(match kind {
+        ChildKind::RdbToReplicas => "aikv-rdb-to-slaves",
+        ChildKind::Rdb | ChildKind::RaftSnapshot => "aikv-rdb-bgsave",
+        ChildKind::AofRewrite => "aikv-aof-rewrite",
+    });
+    let cpus = kind.cpu_list(ctx.config);
     set_oom_score(ctx.config, ctx.oom_base);
     if !cpus.is_empty() {
         // Failing to set the CPU affinity is harmless.
         let _ = process::set_cpu_list(cpus);
     }
-    let mut reporter = Reporter::new(ctx.config, pipe, true);
-    let result = work(ctx, &mut reporter);
+    let result = work(&*ctx.keyspace, &mut reporter);
     reporter.finish();
     match result {
         Ok(()) => {

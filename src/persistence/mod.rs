@@ -1,11 +1,13 @@
-//! Persistence state and scheduling: the AOF, RDB files, backups and the fork child.
+//! Persistence state and scheduling: the AOF, RDB files, backups and the background snapshot job.
 //!
 //! Each operation borrows the server state that it needs through a [`PersistCtx`]. Results that affect
 //! clients or replicas are queued as [`PersistEvent`]s, which the server handles after the call.
 //!
 //! - `aof`: appending, fsync, loading, rewriting, error handling and `CONFIG SET appendonly`.
 //! - `rdb`: `SAVE`, `BGSAVE`, save points and loading.
-//! - `child`: the forked process that writes an RDB file or an AOF base.
+//! - `child`: the background job that writes an RDB file or an AOF base, in a forked process or a thread.
+//! - `snapshot_file`: the contents of such a file. `snapshot_thread`: the thread. `spool`: its output to
+//!   replicas.
 //! - `backup`: the `BACKUP` command.
 //! - `data_dir`: locks, and changes of the data directory.
 //! - `kept`: moving files aside instead of overwriting them.
@@ -18,11 +20,15 @@ pub(crate) mod data_dir;
 pub(crate) mod kept;
 pub(crate) mod rdb;
 mod resync_copy;
+mod snapshot_file;
+mod snapshot_thread;
+mod spool;
 
 use self::rdb::save::RdbState;
 use crate::client_id::ClientId;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
+use crate::keyspace::snapshot::Barrier;
 use crate::propagation::{ReplOffset, ReplStream};
 use crate::scripting::functions::Functions;
 use crate::stats::Stats;
@@ -93,17 +99,19 @@ pub(crate) enum PersistEvent {
     RaftSnapshotSaved { success: bool },
 }
 
-/// The state of the AOF, RDB saving, `BACKUP` and the fork child.
+/// The state of the AOF, RDB saving, `BACKUP` and the background snapshot job.
 #[derive(Default)]
 pub struct Persistence {
     pub aof: Aof,
     pub rdb: RdbState,
     pub backup: Backup,
-    /// The running fork child. There is at most one.
+    /// The running snapshot job. There is at most one.
     pub child: Option<Child>,
-    /// Runs the child's work synchronously instead of forking. Used by simulations, which run many servers in
-    /// one process.
+    /// Runs the child's work on the main thread: at once instead of forking, or after a stepped scan instead
+    /// of in a thread. Used by simulations, which run many servers in one process.
     pub inline_child: bool,
+    /// The write barrier that `DEBUG SNAPSHOT` has disabled for later snapshots.
+    pub(crate) skipped_barrier: Option<Barrier>,
     pub(crate) locks: DataLocks,
     /// True if the data directory was recreated and `locks` still refers to the old one.
     must_relock: bool,

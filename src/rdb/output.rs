@@ -54,9 +54,9 @@ impl<W: Write> RdbOutput<W> {
         RdbOutput { sink, buffer: Vec::new(), checksum, written: 0, error: None, compressor, compress_buf }
     }
 
-    /// Returns true if a write to the sink has failed, so that the caller can stop early.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.error.is_some()
+    /// Returns the error of a failed write to the sink. The output must not be used afterward.
+    pub(super) fn take_error(&mut self) -> Option<io::Error> {
+        self.error.take()
     }
 
     /// Returns the number of bytes written so far, including buffered bytes.

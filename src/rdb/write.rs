@@ -4,8 +4,7 @@
 use super::encode::{rdb_type_for, write_value};
 use super::format::{HEADER_BYTES, MAGIC, VERSION_DEFAULT, VERSION_MAX, kind, opcode};
 use super::output::{Compression, RdbOutput};
-use crate::keyspace::Keyspace;
-use crate::value::Entry;
+use crate::keyspace::dataset::{Dataset, DatasetKey, DbSize};
 use aikv_sys::util::checksum::{self, crc64};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
@@ -119,7 +118,7 @@ pub struct RdbWriteStats {
 /// aborts.
 pub fn write<W: Write + Seek>(
     mut sink: W,
-    keyspace: &Keyspace,
+    dataset: &dyn Dataset,
     libraries: &[&[u8]],
     options: &RdbWriteOptions,
     observer: &mut dyn SaveObserver,
@@ -140,8 +139,8 @@ pub fn write<W: Write + Seek>(
         writer.out.byte(opcode::FUNCTION);
         writer.out.string(library);
     }
-    for db in (0..keyspace.databases()).filter(|_| options.content.keys) {
-        writer.write_database(keyspace, db, observer)?;
+    if options.content.keys {
+        writer.write_keys(dataset, observer)?;
     }
     writer.out.byte(opcode::EOF);
     let Writer { out, version, keys, .. } = writer;
@@ -194,36 +193,34 @@ impl<W: Write> Writer<'_, W> {
         self.out.string(value);
     }
 
-    fn write_database(
-        &mut self,
-        keyspace: &Keyspace,
-        db: usize,
-        observer: &mut dyn SaveObserver,
-    ) -> io::Result<()> {
-        let database = keyspace.db(db);
-        if database.is_empty() {
-            return Ok(());
-        }
-        self.out.byte(opcode::SELECT);
-        self.out.length(db as u64);
-        self.out.byte(opcode::RESIZE_DB);
-        self.out.length(database.len() as u64);
-        self.out.length(database.volatile() as u64);
-        for entry in database.iter() {
-            self.write_key(keyspace, &entry)?;
+    fn write_keys(&mut self, dataset: &dyn Dataset, observer: &mut dyn SaveObserver) -> io::Result<()> {
+        // A database can be selected several times. Its size is written only the first time.
+        let mut sizes: Vec<Option<DbSize>> = dataset.sizes().into_iter().map(Some).collect();
+        let mut selected = None;
+        dataset.for_each_key(&mut |key| {
+            if selected.replace(key.db) != Some(key.db) {
+                self.write_select(key.db, sizes[key.db].take());
+            }
+            self.write_key(key)?;
             self.keys += 1;
             if observer.key_saved(self.keys).is_break() {
                 return Err(io::Error::from(io::ErrorKind::Interrupted));
             }
-            if self.out.has_failed() {
-                // `RdbOutput::finish` returns the error.
-                break;
-            }
-        }
-        Ok(())
+            self.out.take_error().map_or(Ok(()), Err)
+        })
     }
 
-    fn write_key(&mut self, keyspace: &Keyspace, entry: &Entry) -> io::Result<()> {
+    fn write_select(&mut self, db: usize, size: Option<DbSize>) {
+        self.out.byte(opcode::SELECT);
+        self.out.length(db as u64);
+        if let Some(size) = size {
+            self.out.byte(opcode::RESIZE_DB);
+            self.out.length(size.keys as u64);
+            self.out.length(size.volatile as u64);
+        }
+    }
+
+    fn write_key(&mut self, DatasetKey { entry, access, .. }: DatasetKey<'_>) -> io::Result<()> {
         let mut rdb_type = rdb_type_for(entry, self.version);
         while let Some(older) = super::stream::older_type(rdb_type).filter(|_| self.is_pinned_below(rdb_type))
         {
@@ -238,10 +235,10 @@ impl<W: Write> Writer<'_, W> {
             AccessInfoKind::None => {}
             AccessInfoKind::Idle => {
                 self.out.byte(opcode::IDLE);
-                self.out.length(u64::from(keyspace.access.idle_seconds(entry.clock())));
+                self.out.length(u64::from(access.idle_seconds(entry.clock())));
             }
             AccessInfoKind::Frequency => {
-                let frequency = keyspace.access.frequency(entry.clock()) as u8;
+                let frequency = access.frequency(entry.clock()) as u8;
                 self.out.bytes(&[opcode::FREQUENCY, frequency]);
             }
         }

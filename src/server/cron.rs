@@ -3,6 +3,7 @@
 
 use super::Server;
 use super::lifecycle::{Pause, PauseReason};
+use super::persistence::snapshot::ScanPacing;
 use crate::client::{BlockReason, Client, CloseMode};
 use crate::client_id::ClientIndex;
 use crate::persistence::Persistence;
@@ -47,6 +48,7 @@ pub(crate) struct CronState {
     last_run: Vec<MonoMs>,
     /// Number of cron runs, for INFO and tests.
     pub runs: u64,
+    pub(super) snapshot_pacing: ScanPacing,
 }
 
 impl Server {
@@ -98,6 +100,9 @@ impl Server {
         self.evict_clients();
         self.flush_propagated();
         self.feed_replicas();
+        if self.keyspace.has_snapshot_work() {
+            self.advance_snapshot();
+        }
         more
     }
 
@@ -124,7 +129,10 @@ impl Server {
         let cron_ms = 1000 / u64::from(self.config.hz.max(1));
         let defrag_ms =
             self.memory.defrag.next_slice_in_ms(self.time.now.mono_ns, self.config.hz).unwrap_or(cron_ms);
-        [until_deadline, until_expiry].into_iter().flatten().fold(cron_ms.min(defrag_ms), u64::min)
+        [until_deadline, until_expiry, self.snapshot_sleep_ms()]
+            .into_iter()
+            .flatten()
+            .fold(cron_ms.min(defrag_ms), u64::min)
     }
 
     /// Runs one active expire cycle. Returns true if expired keys remain.

@@ -44,6 +44,7 @@ impl Server {
             (AdmissionFlags::TRACKING, !self.tracking.is_empty()),
             (AdmissionFlags::BUSY, self.scripting.scripts.is_busy()),
             (AdmissionFlags::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
+            (AdmissionFlags::SNAPSHOT, self.keyspace.has_snapshot()),
             (AdmissionFlags::IMPORT, self.config.import_mode),
             (
                 AdmissionFlags::STALE,

@@ -59,7 +59,7 @@ impl Server {
         }
     }
 
-    /// Runs a step of hash-table compaction, unless a fork child is running.
+    /// Runs a step of hash-table compaction, unless a snapshot is being written.
     pub(super) fn compact_tables(&mut self) {
         if !self.persistence.has_child() {
             self.memory.table_compaction.maybe_compact(&mut self.keyspace);

@@ -377,7 +377,8 @@ pub(crate) fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
     copy
 }
 
-fn duplicate_object(object: &Object) -> Object {
+/// Returns a deep copy.
+pub(crate) fn duplicate_object(object: &Object) -> Object {
     match object {
         Object::List(list) => Object::List(list.clone()),
         Object::Set(table) => Object::Set(set::duplicate(table)),

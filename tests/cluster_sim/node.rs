@@ -97,6 +97,9 @@ impl SimServer {
         // A failover blocks the operator, who should get to do more than that during the faults.
         let options = [("cluster-zone", zone), ("cluster-manual-failover-timeout", "2000")];
         config.set(&options.map(|(name, value)| (name.as_bytes(), value.as_bytes()))).expect("known options");
+        // With `thread`, the scan of a Raft snapshot spans many iterations, so that faults and writes hit it.
+        let method = std::env::var("AIKV_SNAPSHOT_METHOD").unwrap_or_else(|_| "thread".to_owned());
+        config.set(&[(&b"snapshot-method"[..], method.as_bytes())]).expect("a snapshot method");
         config.port = PORT;
         config.cluster_mode = mode;
         // The debug assertions would scan all keys after every iteration.

@@ -6,7 +6,7 @@
 //! Transactions must be atomic.
 //!
 //! A second test runs under `always` while another client changes the policy, pauses clients, rewrites the
-//! AOF and runs slow scripts. The long variants kill the server 210 and 300 times. Run them with
+//! AOF and runs slow scripts. The long variants kill the server 200 to 300 times. Run them with
 //! `cargo test --test integration crash:: -- --ignored`.
 
 use crate::common;
@@ -142,6 +142,8 @@ const DISRUPTIONS: &[&str] = &[
     "BGREWRITEAOF",
     "BGREWRITEAOF",
     "BGSAVE SCHEDULE",
+    "CONFIG SET snapshot-method fork",
+    "CONFIG SET snapshot-method thread",
     "EVAL for_i=1,300000_do_end_redis.call('INCR','long') 0",
 ];
 
@@ -185,6 +187,26 @@ enum Workload {
     WritesOnly,
     /// Another client runs [`disrupt`] during the writes.
     WithDisruptions,
+    /// Snapshots of this `snapshot-method` run back to back, and each kill follows the start of one.
+    DuringSnapshots(&'static str),
+}
+
+/// Keys that make a snapshot last for tens of milliseconds.
+const FILLER_KEYS: usize = 1500;
+
+/// Starts a snapshot after a random number of others have completed.
+fn start_snapshots(admin: &mut Client, method: &str, rng: &mut Lcg) {
+    admin.line(&format!("CONFIG SET snapshot-method {method} rdb-key-save-delay -4"));
+    for _ in 0..=rng.next(2) {
+        common::wait_until("the previous snapshot", || {
+            admin.info("aof_rewrite_in_progress") == "0" && admin.info("rdb_bgsave_in_progress") == "0"
+        });
+        admin.line(["BGREWRITEAOF", "BGREWRITEAOF", "BGSAVE"][rng.next(3) as usize]);
+    }
+}
+
+fn fillers() -> impl Iterator<Item = String> {
+    (0..FILLER_KEYS).map(|i| format!("filler:{i}"))
 }
 
 fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
@@ -194,6 +216,10 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
     let mut rng = Lcg(seed);
     let mut all = vec![vec![History::default(); KEYS]; WORKERS];
     let mut server = start(dir.path(), policy);
+    let has_fillers = matches!(workload, Workload::DuringSnapshots(_));
+    if has_fillers {
+        server.connect().line(&format!("MSET {} 1", fillers().collect::<Vec<_>>().join(" 1 ")));
+    }
     for round in 0..count {
         let stop = Arc::new(AtomicBool::new(false));
         let workers: Vec<_> = (0..WORKERS)
@@ -209,12 +235,13 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
         });
         std::thread::sleep(Duration::from_millis(rng.next(250)));
         let mut admin = server.connect();
-        match rng.next(if with_disruptions { 1 } else { 4 }) {
-            0 => drop(admin.try_call(&[b"BGREWRITEAOF"])),
-            1 => drop(admin.try_call(&[b"BGSAVE"])),
+        match (workload, rng.next(if with_disruptions { 1 } else { 4 })) {
+            (Workload::DuringSnapshots(method), _) => start_snapshots(&mut admin, method, &mut rng),
+            (_, 0) => drop(admin.try_call(&[b"BGREWRITEAOF"])),
+            (_, 1) => drop(admin.try_call(&[b"BGSAVE"])),
             _ => {}
         }
-        std::thread::sleep(Duration::from_millis(rng.next(150)));
+        std::thread::sleep(Duration::from_millis(rng.next(if has_fillers { 60 } else { 150 })));
         server.kill();
         let killed = Instant::now();
         stop.store(true, Ordering::Relaxed);
@@ -222,6 +249,10 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
         disruptor.into_iter().for_each(|disruptor| disruptor.join().expect("the disruptor must not panic"));
         server = start(dir.path(), policy);
         check(&mut server.connect(), &mut all, policy, killed, round);
+        if has_fillers {
+            let found = server.connect().line(&format!("EXISTS {}", fillers().collect::<Vec<_>>().join(" ")));
+            assert_eq!(found, Reply::Int(FILLER_KEYS as i64), "kill {round}");
+        }
     }
     check_files(dir.path());
     let log = std::fs::read_to_string(dir.path().join("server.log")).expect("read the server log");
@@ -260,6 +291,18 @@ fn acknowledged_writes_survive_kills_during_config_changes() {
 #[ignore = "takes some minutes"]
 fn acknowledged_writes_survive_300_kills_during_config_changes() {
     run_kill_rounds("always", 300, 14, Workload::WithDisruptions);
+}
+
+#[test]
+fn acknowledged_writes_survive_kills_during_snapshots() {
+    run_kill_rounds("always", 5, 5, Workload::DuringSnapshots("thread"));
+    run_kill_rounds("always", 3, 6, Workload::DuringSnapshots("fork"));
+}
+
+#[test]
+#[ignore = "takes some minutes"]
+fn acknowledged_writes_survive_200_kills_during_threaded_snapshots() {
+    run_kill_rounds("always", 200, 15, Workload::DuringSnapshots("thread"));
 }
 
 #[test]

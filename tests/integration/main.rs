@@ -28,4 +28,5 @@ mod rdb;
 mod rdb_compat;
 mod replication;
 mod server;
+mod snapshot;
 mod tls;

@@ -71,8 +71,12 @@ fn saved_data_survives_restart() {
 
 #[test]
 fn failed_bgsave_rejects_writes_until_next_successful_save() {
+    ["thread", "fork"].into_iter().for_each(check_failed_bgsaves);
+}
+
+fn check_failed_bgsaves(method: &str) {
     let dir = TempDir::new().expect("create a temporary directory");
-    let (_server, mut client) = start(dir.path(), &["--save", "900 100000"]);
+    let (_server, mut client) = start(dir.path(), &["--save", "900 100000", "--snapshot-method", method]);
     client.inline("DEBUG POPULATE 1000");
     bgsave(&mut client);
     let mut old = fs::read(dir.path().join("dump.rdb")).expect("read the RDB");
@@ -114,7 +118,7 @@ fn failed_bgsave_rejects_writes_until_next_successful_save() {
 #[test]
 fn killed_child_preserves_old_rdb_and_leaves_no_temp_file() {
     let dir = TempDir::new().expect("create a temporary directory");
-    let (_server, mut client) = start(dir.path(), &["--save", "900 100000"]);
+    let (_server, mut client) = start(dir.path(), &["--save", "900 100000", "--snapshot-method", "fork"]);
     client.inline("SET k old");
     assert_eq!(client.inline("SAVE"), "+OK");
     let old = fs::read(dir.path().join("dump.rdb")).expect("read the RDB");

@@ -101,9 +101,10 @@ fn flush(ctx: &mut Ctx<'_>, db: Option<usize>) -> CmdResult {
         Some(arg) if ctx.args.len() == 2 && args::is_keyword(arg, "async") => FlushMode::Async,
         Some(_) => return Err(error::SYNTAX),
     };
+    let range = db.map_or(0..ctx.ks.databases(), |db| db..db + 1);
+    ctx.ks.changes.dirty += range.map(|db| ctx.ks.db(db).len() as u64).sum::<u64>();
     let flushed = ctx.ks.flush(db);
     let key_count = flushed.iter().map(Db::len).sum();
-    ctx.ks.changes.dirty += key_count as u64;
     ctx.propagate = Propagate::Always;
     if mode == FlushMode::Sync && key_count > 0 {
         return Ok(Outcome::FreeThenReply(Box::new(Garbage {

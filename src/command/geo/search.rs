@@ -536,7 +536,6 @@ fn search(ctx: &mut Ctx<'_>, variant: &SearchVariant) -> CmdResult {
     let query = Query::parse(ctx.args, variant, view)?;
     let hits = view.map_or(Vec::new(), |view| find(&query, view, ctx.budget));
     ctx.budget.status()?;
-    drop(entry);
     match query.to {
         None => reply_hits(ctx.reply, &query, &hits),
         Some(to) => {

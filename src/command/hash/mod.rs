@@ -368,7 +368,6 @@ fn with_field(
     let value = hash.get(field);
     let maybe_expired = value.is_none() && hash.has_expired_fields();
     write_reply(value, ctx.reply);
-    drop(entry);
     if maybe_expired {
         ctx.ks.expire_fields(ctx.db, key, [field]);
     }
@@ -387,7 +386,6 @@ fn hmget(ctx: &mut Ctx<'_>) -> CmdResult {
         }
     }
     let has_expired = hash.is_some_and(|hash| hash.has_expired_fields());
-    drop(entry);
     if has_expired {
         ctx.ks.expire_fields(ctx.db, key, args.iter().skip(2));
     }

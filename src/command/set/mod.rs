@@ -431,7 +431,6 @@ fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
             }
         }
     }
-    drop(entry);
     ctx.ks.rng = rng;
     Ok(Outcome::Done)
 }

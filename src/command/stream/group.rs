@@ -321,7 +321,7 @@ fn help(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn xack(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    let mut entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Stream)?;
+    let mut entry = check_type(ctx.ks.read_mut(ctx.db, key), ValueType::Stream)?;
     let group = entry.as_deref_mut().and_then(|entry| stream::view_mut(entry).group_mut(args.get(2)));
     let Some(group) = group else {
         ctx.reply.int(0);

@@ -298,7 +298,6 @@ fn getex(ctx: &mut Ctx<'_>) -> CmdResult {
     };
     let had_expiry = entry.expiry().is_some();
     string::reply(&entry, ctx.reply);
-    drop(entry);
     let at = options.expire_time_ms(ctx)?;
     match at {
         Some(at) if ctx.ks.should_expire_now(at) => delete_as_expired(ctx, key),

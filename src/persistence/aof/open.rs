@@ -6,16 +6,17 @@ use super::foreign::keep_aof;
 use super::load::{AofSource, LoadFailure, sources};
 use crate::aof::manifest::{AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
 use crate::aof::reader::ReplAnnotation;
-use crate::aof::rewrite::{self, RewriteOptions};
+use crate::aof::rewrite::RewriteOptions;
 use crate::config::Config;
 use crate::keyspace::Db;
 use crate::persistence::backup::remove_stale_temp_aof;
 use crate::persistence::rdb::ownership::OwnRdbFiles;
 use crate::persistence::rdb::save::{rdb_options, repl_aux_fields};
+use crate::persistence::snapshot_file::{SnapshotFile, SnapshotFormat};
 use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
 use crate::propagation::{SinkAck, SinkKind};
-use crate::rdb::{self, RdbPurpose, SaveObserver};
-use aikv_sys::file::{self, SequentialFile, WritebackMode};
+use crate::rdb::RdbPurpose;
+use aikv_sys::file;
 use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
 use std::path::{Path, PathBuf};
@@ -247,7 +248,8 @@ impl Persistence {
         // Write under a temporary name. If a crash left a partial base under its final name, the next startup
         // would rename it to `lost-*` and never delete it.
         let temporary = aof_dir.temporary_base();
-        let size = write_base(ctx, &temporary, format, &mut ())
+        let size = base_file(ctx, format)
+            .save(&temporary, &*ctx.keyspace, &mut ())
             .and_then(|size| file::rename(&temporary, &aof_dir.file(&name)).map(|()| size))
             .inspect_err(|_| file::remove_if_exists(&temporary))?;
         self.aof.files.on_first_base_written(size);
@@ -308,43 +310,25 @@ fn archive_file(path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Writes the dataset as an AOF base, fsyncs it and returns its size in bytes.
-pub(crate) fn write_base(
-    ctx: &PersistCtx<'_>,
-    path: &std::path::Path,
-    format: BaseFormat,
-    observer: &mut dyn SaveObserver,
-) -> std::io::Result<u64> {
-    let writeback = if ctx.config.aof_rewrite_incremental_fsync {
-        WritebackMode::Incremental
-    } else {
-        WritebackMode::AtEnd
-    };
-    let mut file = SequentialFile::create(path, writeback)?;
-    let libraries = ctx.functions.sources();
-    let size = match format {
+/// Returns the description of an AOF base for the current dataset.
+pub(super) fn base_file(ctx: &PersistCtx<'_>, format: BaseFormat) -> SnapshotFile {
+    let format = match format {
         BaseFormat::Rdb => {
             let mut options = rdb_options(ctx, RdbPurpose::AofBase);
             options.aux_fields = repl_aux_fields(ctx.repl_stream);
-            let (returned, written) = rdb::write(file, ctx.keyspace, &libraries, &options, observer)?;
-            file = returned;
-            written.bytes
+            SnapshotFormat::Rdb(options)
         }
-        BaseFormat::Commands => {
-            let options = RewriteOptions {
-                repl_position: ReplAnnotation {
-                    replid: ctx.repl_stream.repl_ids().replid.clone(),
-                    offset: ctx.repl_stream.end_offset().0,
-                    db: ctx.repl_stream.is_forwarding().then(|| ctx.repl_stream.selected_db()),
-                },
-                unix_seconds: ctx.config.aof_timestamp_enabled.then_some(ctx.now.wall_ms / 1000),
-                checksums: ctx.config.aof_checksum,
-            };
-            rewrite::write(&mut file, ctx.keyspace, &libraries, options, observer)?
-        }
+        BaseFormat::Commands => SnapshotFormat::Commands(RewriteOptions {
+            repl_position: ReplAnnotation {
+                replid: ctx.repl_stream.repl_ids().replid.clone(),
+                offset: ctx.repl_stream.end_offset().0,
+                db: ctx.repl_stream.is_forwarding().then(|| ctx.repl_stream.selected_db()),
+            },
+            unix_seconds: ctx.config.aof_timestamp_enabled.then_some(ctx.now.wall_ms / 1000),
+            checksums: ctx.config.aof_checksum,
+        }),
     };
-    file.finish()?;
-    Ok(size)
+    SnapshotFile::new(ctx, format)
 }
 
 impl Persistence {

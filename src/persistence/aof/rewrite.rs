@@ -1,4 +1,4 @@
-//! AOF rewrite: a fork child writes the dataset to a new base while new commands go to a new incr file. The
+//! AOF rewrite: a child writes the dataset to a new base while new commands go to a new incr file. The
 //! two then replace all older files. A rewrite has three phases:
 //!
 //! 1. `Preparing`: create the new incr file and add it to the manifest.
@@ -13,20 +13,20 @@
 //! enters the manifest together with the base.
 
 use super::files::remove_history;
-use super::open::write_base;
+use super::open::base_file;
 use crate::aof::manifest::{BaseFormat, Manifest};
 use crate::aof::writer::AofWriter;
 use crate::client_id::ClientId;
 use crate::config::Appendfsync;
 use crate::persistence::backup::remove_stale_temp_aof;
-use crate::persistence::child::{self, ChildKind};
+use crate::persistence::child::{self, ChildKind, ChildWork};
 use crate::persistence::{AofFailure, AofState, PersistCtx, PersistEvent, Persistence};
 use crate::propagation::{ReplOffset, SinkAck};
 use aikv_sys::clock::UnixMs;
+use aikv_sys::file;
 use aikv_sys::fork::{ChildExit, Pid};
 use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
-use aikv_sys::{file, process};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -457,15 +457,10 @@ impl Persistence {
         // Do not use the working directory: `dir` may have changed since the AOF was opened.
         let data_dir = self.aof.files.dir().data_dir.clone();
         let temp_path_for = |pid| data_dir.join(temp_base_path(pid));
-        let started = self.start_child(ctx, ChildKind::AofRewrite, temp_path_for, &[], |ctx, reporter| {
-            let path = temp_path_for(process::pid() as Pid);
-            let written = write_base(ctx, &path, format, reporter).map(drop);
-            if written.is_err() {
-                file::remove_if_exists(&path);
-            }
-            written
-        });
-        started.map_err(|e| format!("Can't rewrite append only file in background: fork: {e}"))?;
+        let contents = base_file(ctx, format);
+        let work: ChildWork = Box::new(move |dataset, reporter| reporter.write_temp_file(&contents, dataset));
+        let started = self.start_child(ctx, ChildKind::AofRewrite, temp_path_for, &[], work);
+        started.map_err(|e| format!("Can't rewrite append only file in background: {e}"))?;
         let child = self.child.as_ref().expect("the child was just started");
         log::info!("Background append only file rewriting started by pid {}", child.pid);
         let temp_path = child.temp_file.clone();

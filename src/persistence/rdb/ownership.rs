@@ -84,14 +84,22 @@ impl OwnRdbFiles {
 
     /// Returns true if the file `name` in the working directory exists and is the server's own.
     pub(crate) fn is_own(&self, name: &str) -> bool {
+        self.is_own_at(Path::new(name), name)
+    }
+
+    fn is_own_at(&self, path: &Path, name: &str) -> bool {
         let is_listed = |found| self.files.contains(&OwnFile::new(name, found));
-        Path::new(name).is_file() && Fingerprint::of(Path::new(name)).is_ok_and(is_listed)
+        path.is_file() && Fingerprint::of(path).is_ok_and(is_listed)
     }
 
     /// Returns true if the file `name` in the working directory has content that the server did not load or
     /// write.
     pub(crate) fn is_foreign(&self, name: &str) -> bool {
-        fs::metadata(name).is_ok_and(|file| file.is_file() && file.len() > 0) && !self.is_own(name)
+        self.is_foreign_at(Path::new(name), name)
+    }
+
+    fn is_foreign_at(&self, path: &Path, name: &str) -> bool {
+        fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) && !self.is_own_at(path, name)
     }
 
     /// Makes `fingerprint` the only own content of the file `name`. An earlier version of the file is a
@@ -110,8 +118,10 @@ impl OwnRdbFiles {
     }
 }
 
-/// Everything that a fork child or the main thread needs to put a new RDB file in place.
+/// Everything that a child or the main thread needs to put a new RDB file in place.
 pub(super) struct RdbInstaller {
+    /// The data directory at the start of the save. `CONFIG SET dir` may change it while a thread saves.
+    dir: PathBuf,
     name: String,
     own_files: OwnRdbFiles,
     /// Where the AOF stores the list of own files. `None` if no AOF supersedes the new file.
@@ -122,7 +132,8 @@ pub(super) struct RdbInstaller {
 impl RdbInstaller {
     /// Renames the complete file `temp` to `dbfilename`. A foreign file of that name is kept.
     pub(super) fn install(mut self, temp: &Path, fingerprint: Fingerprint) -> io::Result<()> {
-        if self.own_files.is_foreign(&self.name) {
+        let target = self.dir.join(&self.name);
+        if self.own_files.is_foreign_at(&target, &self.name) {
             self.kept.keep_file(Path::new(&self.name))?;
         }
         if let Some(kept) = self.kept.path() {
@@ -138,24 +149,28 @@ impl RdbInstaller {
             self.own_files.files.push(OwnFile::new(&self.name, fingerprint));
             self.own_files.store(path)?;
         }
-        file::rename_durably(temp, Path::new(&self.name))
+        file::rename_durably(temp, &target)
     }
 }
 
 impl Persistence {
     pub(super) fn rdb_installer(&self, ctx: &PersistCtx<'_>) -> RdbInstaller {
+        let dir = std::env::current_dir().unwrap_or_default();
         RdbInstaller {
             name: ctx.config.dbfilename.clone(),
             own_files: self.rdb.own_files.clone(),
-            list_path: self.rdb_list_path(ctx),
-            kept: KeptDir::new(&std::env::current_dir().unwrap_or_default(), ctx.now.wall_ms / 1000),
+            list_path: self.rdb_list_path(ctx).map(|path| dir.join(path)),
+            kept: KeptDir::new(&dir, ctx.now.wall_ms / 1000),
+            dir,
         }
     }
 
     /// Makes the complete file `temp` the server's RDB file.
     pub(crate) fn install_rdb(&mut self, ctx: &PersistCtx<'_>, temp: &Path) -> io::Result<()> {
         let fingerprint = Fingerprint::of(temp)?;
+        let child_files = self.lock_child_files();
         let installed = self.rdb_installer(ctx).install(temp, fingerprint);
+        drop(child_files);
         self.adopt_if_installed(&ctx.config.dbfilename, fingerprint);
         self.store_own_rdb_files(ctx);
         installed
@@ -176,10 +191,16 @@ impl Persistence {
         let is_saving = self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb);
         if let Some(path) = self.rdb_list_path(ctx)
             && !(is_saving && path.exists())
-            && let Err(error) = self.rdb.own_files.store(&path)
+            && let Err(error) = self.store_rdb_list(&path)
         {
             log::warn!("Failed to write {}: {}", path.display(), io_error_text(&error));
         }
+    }
+
+    fn store_rdb_list(&self, path: &Path) -> io::Result<()> {
+        // A snapshot thread would use the same temporary name for the list.
+        let _child_files = self.lock_child_files();
+        self.rdb.own_files.store(path)
     }
 
     /// Stores the list of own files at `path` from now on. A cluster node never loads its RDB file, and

@@ -2,18 +2,21 @@
 //! format is in `crate::rdb`.
 
 use super::ownership::{Fingerprint, OwnRdbFiles};
-use crate::config::{Config, MaxmemoryPolicy};
+use crate::config::{Config, MaxmemoryPolicy, SnapshotMethod};
 use crate::keyspace::Keyspace;
-use crate::persistence::child::{self, Child, ChildKind, error_text};
+use crate::persistence::child::{self, Child, ChildKind, ChildWork, error_text};
 use crate::persistence::resync_copy::PrimaryIds;
+use crate::persistence::snapshot_file::{SnapshotFile, SnapshotFormat};
+use crate::persistence::snapshot_thread::WatchedWriter;
+use crate::persistence::spool::Spool;
 use crate::persistence::{PersistCtx, PersistEvent, Persistence};
 use crate::propagation::ReplStream;
 use crate::rdb::format::{VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK};
 use crate::rdb::{
-    self, AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, SaveObserver, Unseekable,
+    AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, SaveObserver, Unseekable,
     VersionPolicy,
 };
-use aikv_sys::file::{self, SequentialFile, WritebackMode, remove_stale_temp_files, rename_durably};
+use aikv_sys::file::{self, remove_stale_temp_files, rename_durably};
 use aikv_sys::fork::{self, ChildExit, Pid};
 use aikv_sys::log;
 use aikv_sys::version::REDIS_VERSION;
@@ -22,6 +25,7 @@ use std::io::{self, PipeReader, Write};
 use std::ops::ControlFlow;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Delay after a failed `BGSAVE` before the next automatic attempt (`CONFIG_BGSAVE_RETRY_DELAY` in Redis).
 const BGSAVE_RETRY_INTERVAL_S: u64 = 5;
@@ -48,11 +52,11 @@ pub struct RdbState {
     pub(crate) own_files: OwnRdbFiles,
     /// Where a cluster node stores `own_files`.
     pub(super) node_list_path: Option<PathBuf>,
-    /// The value of `dbfilename` when the current child was forked.
+    /// The value of `dbfilename` when the current child started.
     child_file_name: String,
     /// The keyspace's dirty counter as of the last save.
     saved_dirty: u64,
-    /// The dirty counter when the current child was forked.
+    /// The dirty counter when the current child started.
     child_dirty: u64,
     /// Unix time of the last `BGSAVE` attempt.
     last_try_s: i64,
@@ -81,6 +85,11 @@ pub(crate) const MISCONF: &str = "MISCONF Redis is configured to save RDB snapsh
 /// Returns the name under which a process writes its RDB file until the file is complete.
 fn temp_rdb_path(pid: Pid) -> PathBuf {
     PathBuf::from(format!("temp-{pid}.rdb"))
+}
+
+/// Like [`temp_rdb_path`], for the snapshot thread. `DEBUG RELOAD` can save while that thread runs.
+fn temp_thread_rdb_path(pid: Pid) -> PathBuf {
+    PathBuf::from(format!("temp-bg-{pid}.rdb"))
 }
 
 /// An observer that applies `rdb-key-save-delay` to a foreground save.
@@ -150,29 +159,26 @@ fn streaming_rdb_version(ctx: &PersistCtx<'_>) -> u16 {
     }
 }
 
+/// Returns the options for an RDB that is not an AOF base.
+fn snapshot_options(ctx: &PersistCtx<'_>) -> RdbWriteOptions {
+    let aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
+    RdbWriteOptions { aux_fields, ..rdb_options(ctx, RdbPurpose::Snapshot) }
+}
+
+fn rdb_file(ctx: &PersistCtx<'_>, options: RdbWriteOptions) -> SnapshotFile {
+    SnapshotFile::new(ctx, SnapshotFormat::Rdb(options))
+}
+
 /// Writes an RDB to `temp` and fsyncs it. The caller renames the file, or deletes it after an error.
-/// `users` are the replicated ACL users of a Raft snapshot.
-fn write_rdb_file(
-    ctx: &PersistCtx<'_>,
-    temp: &Path,
-    users: &[String],
-    observer: &mut dyn SaveObserver,
-) -> io::Result<()> {
-    let writeback =
-        if ctx.config.rdb_save_incremental_fsync { WritebackMode::Incremental } else { WritebackMode::AtEnd };
-    let file = SequentialFile::create(temp, writeback)?;
-    let libraries = ctx.functions.sources();
-    let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
-    options.aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
-    options.aux_fields.extend(users.iter().map(|user| ("aikv-acl-user", user.clone())));
-    let (file, _) = rdb::write(file, ctx.keyspace, &libraries, &options, observer)?;
-    file.finish()
+fn write_rdb_file(ctx: &PersistCtx<'_>, temp: &Path, observer: &mut dyn SaveObserver) -> io::Result<()> {
+    rdb_file(ctx, snapshot_options(ctx)).save(temp, &*ctx.keyspace, observer).map(drop)
 }
 
 impl Persistence {
     /// Enables automatic saves and deletes the temporary files of crashed servers. Called at startup.
     pub(crate) fn enable_saving(&mut self, ctx: &mut PersistCtx<'_>) {
         remove_stale_temp_files(Path::new("."), |pid| temp_rdb_path(pid as Pid));
+        remove_stale_temp_files(Path::new("."), |pid| temp_thread_rdb_path(pid as Pid));
         crate::persistence::aof::rewrite::remove_stale_temp_bases();
         self.rdb.automatic = true;
         self.primary_ids = PrimaryIds::load(ctx.config);
@@ -196,8 +202,7 @@ impl Persistence {
         let temp = temp_rdb_path(process::pid() as Pid);
         let mut observer = KeySaveDelay(ctx.config.rdb_key_save_delay);
         self.rdb.saves += 1;
-        let written =
-            self.reenter_data_dir(ctx).and_then(|()| write_rdb_file(ctx, &temp, &[], &mut observer));
+        let written = self.reenter_data_dir(ctx).and_then(|()| write_rdb_file(ctx, &temp, &mut observer));
         match written.and_then(|()| self.install_rdb(ctx, &temp)) {
             Ok(()) => {
                 log::info!("DB saved on disk");
@@ -213,21 +218,25 @@ impl Persistence {
         }
     }
 
-    /// Forks a child that saves the RDB file (`BGSAVE`).
+    /// Starts a child that saves the RDB file (`BGSAVE`).
     pub(crate) fn save_in_background(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
         self.rdb.saves += 1;
         self.rdb.last_try_s = ctx.now.wall_ms / 1000;
         self.rdb.child_dirty = ctx.keyspace.changes.dirty;
         self.rdb.child_file_name.clone_from(&ctx.config.dbfilename);
         let started = self.reenter_data_dir(ctx).and_then(|()| {
-            let installer = self.rdb_installer(ctx);
-            self.start_child(ctx, ChildKind::Rdb, temp_rdb_path, &[], |ctx, reporter| {
-                let temp = temp_rdb_path(process::pid() as Pid);
-                write_rdb_file(ctx, &temp, &[], reporter)?;
-                let fingerprint = Fingerprint::of(&temp)?;
+            let (installer, contents) = (self.rdb_installer(ctx), rdb_file(ctx, snapshot_options(ctx)));
+            let work: ChildWork = Box::new(move |dataset, reporter| {
+                reporter.write_temp_file(&contents, dataset)?;
+                let fingerprint = Fingerprint::of(reporter.temp_file())?;
                 reporter.report_rdb(fingerprint);
-                installer.install(&temp, fingerprint)
-            })
+                reporter.control().unless_canceled(|| installer.install(reporter.temp_file(), fingerprint))
+            });
+            let temp_path = match ctx.config.snapshot_method {
+                SnapshotMethod::Thread => temp_thread_rdb_path,
+                SnapshotMethod::Fork => temp_rdb_path,
+            };
+            self.start_child(ctx, ChildKind::Rdb, temp_path, &[], work)
         });
         match &started {
             Ok(()) => {
@@ -246,10 +255,10 @@ impl Persistence {
     /// Writes the snapshot from which a new shard starts, on the main thread. The dataset has no keys.
     pub(crate) fn save_first_raft_snapshot(ctx: &PersistCtx<'_>, path: &Path) -> io::Result<()> {
         let temp = path.with_extension("part.rdb");
-        write_rdb_file(ctx, &temp, &[], &mut ()).and_then(|()| rename_durably(&temp, path))
+        write_rdb_file(ctx, &temp, &mut ()).and_then(|()| rename_durably(&temp, path))
     }
 
-    /// Forks a child that writes the shard's Raft snapshot to `path`.
+    /// Starts a child that writes the shard's Raft snapshot to `path`. `users` are the replicated ACL users.
     pub(crate) fn save_raft_snapshot(
         &mut self,
         ctx: &mut PersistCtx<'_>,
@@ -258,10 +267,14 @@ impl Persistence {
     ) -> io::Result<()> {
         // Keep the temporary file in the target directory, because a rename cannot cross file systems.
         let temp = path.with_extension("part.rdb");
-        let temp_of = |_| temp.clone();
-        self.start_child(ctx, ChildKind::RaftSnapshot, temp_of, &[], |ctx, reporter| {
-            write_rdb_file(ctx, &temp, users, reporter).and_then(|()| rename_durably(&temp, path))
-        })
+        let mut options = snapshot_options(ctx);
+        options.aux_fields.extend(users.iter().map(|user| ("aikv-acl-user", user.clone())));
+        let (contents, path) = (rdb_file(ctx, options), std::path::absolute(path)?);
+        let work: ChildWork = Box::new(move |dataset, reporter| {
+            reporter.write_temp_file(&contents, dataset)?;
+            reporter.control().unless_canceled(|| rename_durably(reporter.temp_file(), &path))
+        });
+        self.start_child(ctx, ChildKind::RaftSnapshot, |_| temp.clone(), &[], work)
     }
 
     /// Records the RDB file that a child installed before it exited or was killed, if any.
@@ -300,8 +313,8 @@ impl Persistence {
         }
     }
 
-    /// Forks a child that writes an RDB for a diskless full resync, and returns the pipe to read it from. The
-    /// length is not known in advance, so the child appends `eof_mark`.
+    /// Starts a child that writes an RDB for a diskless full resync, and returns the pipe to read it from.
+    /// The length is not known in advance, so the child appends `eof_mark`.
     pub(crate) fn start_diskless_transfer(
         &mut self,
         ctx: &mut PersistCtx<'_>,
@@ -309,22 +322,25 @@ impl Persistence {
         eof_mark: &str,
     ) -> io::Result<PipeReader> {
         let (reader, mut writer) = fork::report_pipe()?;
-        let unused_path = |pid| PathBuf::from(format!("temp-{pid}.none"));
-        self.start_child(
-            ctx,
-            ChildKind::RdbToReplicas,
-            unused_path,
-            &[writer.as_raw_fd()],
-            |ctx, reporter| {
-                let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
-                options.content = content;
-                options.aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
-                options.version = VersionPolicy::Pinned(streaming_rdb_version(ctx));
-                let (keyspace, libraries) = (&*ctx.keyspace, ctx.functions.sources());
-                rdb::write(Unseekable(&mut writer), keyspace, &libraries, &options, reporter)?;
-                writer.write_all(eof_mark.as_bytes())
-            },
-        )?;
+        let version = VersionPolicy::Pinned(streaming_rdb_version(ctx));
+        let contents = rdb_file(ctx, RdbWriteOptions { content, version, ..snapshot_options(ctx) });
+        let (fd, eof_mark) = (writer.as_raw_fd(), eof_mark.to_owned());
+        let should_spool = ctx.config.snapshot_method == SnapshotMethod::Thread && !self.inline_child;
+        let work: ChildWork = Box::new(move |dataset, reporter| {
+            let (control, path) = (Arc::clone(reporter.control()), reporter.temp_file().to_owned());
+            let mut send = |sink: &mut dyn Write| -> io::Result<()> {
+                let watched = WatchedWriter::new(&mut *sink, &control);
+                contents.write_to(Unseekable(watched), dataset, reporter)?;
+                sink.write_all(eof_mark.as_bytes())
+            };
+            if !should_spool {
+                return send(&mut writer);
+            }
+            let mut spool = Spool::start(writer, path, Arc::clone(&control))?;
+            send(&mut spool)?;
+            spool.finish()
+        });
+        self.start_child(ctx, ChildKind::RdbToReplicas, temp_thread_rdb_path, &[fd], work)?;
         let pid = self.child.as_ref().map_or(0, |child| child.pid);
         log::info!("Background RDB transfer started by pid {pid}");
         Ok(reader)
@@ -337,6 +353,7 @@ impl Persistence {
             ChildExit::Exited(0) => {
                 log::info!("Background RDB transfer terminated with success")
             }
+            ChildExit::Exited(_) if child.killed => log::warn!("Background transfer was stopped"),
             ChildExit::Exited(_) => log::error!("Background transfer error"),
             ChildExit::Killed(signal) => {
                 log::warn!("Background transfer terminated by signal {signal}");

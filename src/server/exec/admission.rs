@@ -11,6 +11,7 @@ use crate::keyspace::ExpirePolicy;
 use crate::resp::{Args, Proto};
 use crate::server::Server;
 use crate::server::cluster::{formation, routing};
+use crate::server::persistence::snapshot::check_snapshot;
 
 /// The result of a failed admission check.
 pub(crate) enum Rejection {
@@ -41,6 +42,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::BUSY, check_busy_script),
     (AdmissionFlags::MONITORS, check_monitor_or_replica),
     (AdmissionFlags::PAUSE, check_pause),
+    (AdmissionFlags::SNAPSHOT, check_snapshot),
 ];
 
 impl Server {
@@ -105,6 +107,7 @@ impl Server {
         // The server's state was checked once for the whole transaction when EXEC was admitted.
         let checked_by_exec = AdmissionFlags::CLUSTER
             | AdmissionFlags::PAUSE
+            | AdmissionFlags::SNAPSHOT
             | AdmissionFlags::MEMORY
             | AdmissionFlags::MONITORS
             | AdmissionFlags::TRACKING

@@ -4,6 +4,7 @@
 
 pub(super) mod load;
 pub(super) mod progress;
+pub(super) mod snapshot;
 mod startup;
 pub(super) mod state;
 
@@ -72,7 +73,10 @@ impl Server {
             self.change_repl_id();
         }
         let rejects_writes = self.persistence.should_reject_writes(&self.config);
-        if rejects_writes != self.active_checks.contains(AdmissionFlags::DISK) {
+        self.keyspace.has_fork_child = self.persistence.has_fork_child();
+        if rejects_writes != self.active_checks.contains(AdmissionFlags::DISK)
+            || self.keyspace.has_snapshot() != self.active_checks.contains(AdmissionFlags::SNAPSHOT)
+        {
             self.refresh_derived_state();
         } else if (after.holding, after.has_sinks) != (before.holding, before.has_sinks) {
             self.refresh_change_observers();

@@ -44,6 +44,9 @@ fn start(options: &[(&str, &str)], background: Background) -> Server {
 /// Creates a server at the given Unix time, without running the load of its files.
 pub(super) fn create_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> Server {
     let mut config = Config::default();
+    if let Ok(method) = std::env::var("AIKV_SNAPSHOT_METHOD") {
+        config.set(&[(&b"snapshot-method"[..], method.as_bytes())]).unwrap();
+    }
     let pairs: Vec<(&[u8], &[u8])> = options.iter().map(|(n, v)| (n.as_bytes(), v.as_bytes())).collect();
     config.set(&pairs).unwrap();
     let mut server = Server::new(config, Clock::fake(now_ms), 7, background).unwrap();

@@ -10,6 +10,7 @@
 
 mod foreign_input;
 mod generator;
+mod oracle;
 mod snapshot;
 
 use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
@@ -240,15 +241,17 @@ fn assert_no_replay_errors(server: &ServerProcess, client: &mut Client) {
     }
 }
 
+/// Returns the commands of a standalone server that have any of these flags.
+fn commands_with(flags: Flags) -> Vec<&'static Spec> {
+    let specs = command_table().commands().iter().map(|command| command.spec).collect::<Vec<_>>();
+    specs.into_iter().filter(|spec| spec.flags.any(flags) && !CLUSTER_ONLY.contains(&spec.name)).collect()
+}
+
 fn fuzz(default_rounds: u64) {
     let rounds =
         std::env::var("AIKV_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(default_rounds);
-    let with_flags = |flags: Flags| -> Vec<&'static Spec> {
-        let specs = command_table().commands().iter().map(|command| command.spec).collect::<Vec<_>>();
-        specs.into_iter().filter(|spec| spec.flags.any(flags) && !CLUSTER_ONLY.contains(&spec.name)).collect()
-    };
-    let writes = with_flags(Flags::WRITE | Flags::MAY_REPLICATE);
-    let all = with_flags(Flags::WRITE | Flags::MAY_REPLICATE | Flags::READONLY);
+    let writes = commands_with(Flags::WRITE | Flags::MAY_REPLICATE);
+    let all = commands_with(Flags::WRITE | Flags::MAY_REPLICATE | Flags::READONLY);
     let mut run = Run::new(test_seed(), &writes);
     for _ in 0..rounds {
         run.history.clear();

@@ -90,7 +90,13 @@ pub struct DictMut<'a, E: DictElement> {
     table: PhantomData<&'a mut E>,
 }
 
-impl<E: DictElement> DictMut<'_, E> {
+impl<'a, E: DictElement> DictMut<'a, E> {
+    /// Gives up write access.
+    #[inline(always)]
+    pub fn into_ref(self) -> DictRef<'a, E> {
+        DictRef { address: self.address, table: PhantomData }
+    }
+
     /// # Safety
     /// `word` must point to an occupied slot word of a table of `E` that is mutably borrowed for the guard's
     /// lifetime.

@@ -129,8 +129,7 @@ impl Server {
     pub(crate) fn delete_slot_keys(&mut self, slots: &[u16]) {
         for slot in slots {
             let key_count = self.keyspace.db(0).slot_len(*slot);
-            let table = self.keyspace.db_mut(0).take_slot(*slot);
-            self.keyspace.drop_later(Box::new(table), key_count);
+            self.keyspace.drop_slot(0, *slot);
             self.keyspace.changes.dirty += key_count as u64;
         }
         self.slot_migrations.is_trimming = true;

@@ -148,6 +148,13 @@ const SUBCOMMANDS: &[Subcommand] = &[
     ),
     sub("SLEEP", 1..=1, sleep, "<seconds>", "Block the server for this time."),
     sub(
+        "SNAPSHOT",
+        1..=2,
+        persistence::snapshot,
+        "PAUSE | STEP | RESUME | SKIP-BARRIER <name>",
+        "Control the scan and the write barriers of threaded snapshots.",
+    ),
+    sub(
         "STRINGMATCH-LEN",
         2..=2,
         inspect::string_match,

@@ -1,10 +1,11 @@
-//! The persistence subcommands of `DEBUG`: `RELOAD` and `DISK-FAULT`.
+//! The persistence subcommands of `DEBUG`: `RELOAD`, `DISK-FAULT` and `SNAPSHOT`.
 
 use super::NO_RELOAD_IN_CLUSTER;
 use crate::command::args::{self, ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::{Outcome, Propagate};
 use crate::keyspace::Db;
+use crate::keyspace::snapshot::Barrier;
 use crate::persistence::Persistence;
 use crate::persistence::rdb::load::DuplicateKeyPolicy;
 use crate::server::ServerCtx;
@@ -88,6 +89,36 @@ pub(crate) fn disk_fault(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(error::SYNTAX);
     }
     DiskFault::inject(fault);
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+/// The names that `SKIP-BARRIER` accepts.
+const BARRIERS: &[(&str, Option<Barrier>)] = &[
+    ("none", None),
+    ("write", Some(Barrier::Write)),
+    ("read-mut", Some(Barrier::ReadMut)),
+    ("update", Some(Barrier::Update)),
+    ("lazy-expire", Some(Barrier::LazyExpire)),
+    ("remove", Some(Barrier::Remove)),
+    ("remove-by-hash", Some(Barrier::RemoveByHash)),
+    ("flush", Some(Barrier::Flush)),
+];
+
+/// `DEBUG SNAPSHOT <PAUSE | STEP | RESUME | SKIP-BARRIER name>`: lets tests advance the scan of a snapshot
+/// one bucket at a time. `SKIP-BARRIER` makes later snapshots incorrect.
+pub(crate) fn snapshot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (action, server) = (ctx.args.get(2), &mut *ctx.server);
+    match ctx.args.try_get(3) {
+        None if is_keyword(action, "pause") => server.config.debug.pause_snapshot_scan = true,
+        None if is_keyword(action, "resume") => server.config.debug.pause_snapshot_scan = false,
+        None if is_keyword(action, "step") => server.keyspace.scan_for_snapshot(1),
+        Some(wanted) if is_keyword(action, "skip-barrier") => {
+            let found = BARRIERS.iter().find(|(name, _)| is_keyword(wanted, name));
+            server.persistence.skipped_barrier = found.ok_or(error::SYNTAX)?.1;
+        }
+        _ => return Err(error::SYNTAX),
+    }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

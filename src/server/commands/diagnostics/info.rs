@@ -322,10 +322,24 @@ fn persistence(s: &Server, f: &mut Fields) {
     f.add("rdb_last_load_keys_expired", saved.loaded.expired);
     f.add("rdb_last_load_keys_loaded", saved.loaded.keys);
     aof(s, f);
+    snapshot(s, f);
     loading(s, f);
 }
 
-/// Adds the progress of the fork child.
+/// Adds the fields of `snapshot-method thread`.
+fn snapshot(s: &Server, f: &mut Fields) {
+    use std::sync::atomic::Ordering::Relaxed;
+    let stats = s.keyspace.snapshot_stats();
+    f.add("snapshot_buffer_bytes", s.keyspace.snapshot_bytes());
+    f.add("snapshot_buffer_peak_bytes", stats.peak_bytes.load(Relaxed));
+    f.add("snapshot_postponed_commands", stats.postponed.load(Relaxed));
+    f.add("snapshot_blocking_waits", stats.waits.load(Relaxed));
+    f.add("snapshot_blocking_wait_usec", stats.wait_us.load(Relaxed));
+    f.add("snapshot_copied_values", stats.copies.load(Relaxed));
+    f.add("snapshot_stalls", stats.stalls.load(Relaxed));
+}
+
+/// Adds the progress of the background save or rewrite.
 fn child(s: &Server, f: &mut Fields) {
     let Some(child) = &s.persistence.child else {
         for name in ["current_cow_peak", "current_cow_size", "current_cow_size_age"] {

@@ -7,8 +7,12 @@
 //!
 //! `header | expire time? | payload word? | key length? | key bytes | inline value bytes`
 //!
-//! Header bits, from the lowest: kind 4, class 2, has-expiry 1, long-key 1, flags 4, clock 24, inline length
-//! 12, key length 16. A key of 65,536 bytes or more stores its length in a separate word.
+//! Header bits, from the lowest: kind 4, class 2, has-expiry 1, long-key 1, flag 1, epoch 2, is-lent 1, clock
+//! 24, inline length 12, key length 16. A key of 65,536 bytes or more stores its length in a separate word.
+
+mod loan;
+
+pub use loan::{Borrower, Epoch, Loan, PinnedEntry};
 
 use crate::blob::Blob;
 use crate::dict::{DictElement, DictMut, DictRef};
@@ -20,6 +24,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
 use std::ptr::NonNull;
+use std::sync::Arc;
 
 /// Maximum length of an inline value, in bytes.
 pub const MAX_INLINE: usize = 4095;
@@ -32,7 +37,10 @@ const KIND: BitField = BitField { shift: 0, bits: 4 };
 const CLASS: BitField = BitField { shift: 4, bits: 2 };
 const HAS_EXPIRY: BitField = BitField { shift: 6, bits: 1 };
 const HAS_LONG_KEY: BitField = BitField { shift: 7, bits: 1 };
-const FLAGS: BitField = BitField { shift: 8, bits: 4 };
+const FLAGS: BitField = BitField { shift: 8, bits: 1 };
+const EPOCH: BitField = BitField { shift: 9, bits: 2 };
+/// Set if the payload word of an object points to a [`Loan`] instead of a box.
+const IS_LENT: BitField = BitField { shift: 11, bits: 1 };
 const CLOCK: BitField = BitField { shift: 12, bits: 24 };
 const INLINE_LEN: BitField = BitField { shift: 36, bits: 12 };
 const KEY_LEN: BitField = BitField { shift: 48, bits: 16 };
@@ -43,13 +51,10 @@ const INT: u64 = 1;
 const BLOB: u64 = 2;
 const OBJECT: u64 = 3;
 
-/// One of four caller-defined flag bits of an entry. Flags survive changes of payload, expire time and key.
+/// A caller-defined flag bit of an entry. Flags survive changes of payload, expire time and key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryFlag {
     A,
-    B,
-    C,
-    D,
 }
 
 /// A shared view of the value of an [`Entry`].
@@ -92,6 +97,8 @@ pub enum OwnedPayload<V> {
     Int(i64),
     Blob(Blob),
     Object(Box<V>),
+    /// An object that another entry may still share. [`Entry::take_payload`] never returns this.
+    Lent(Arc<Loan<V>>),
 }
 
 impl<V> OwnedPayload<V> {
@@ -106,6 +113,7 @@ impl<V> OwnedPayload<V> {
             OwnedPayload::Int(n) => NewPayload::Int(n),
             OwnedPayload::Blob(blob) => NewPayload::Blob(blob),
             OwnedPayload::Object(object) => NewPayload::Object(object),
+            OwnedPayload::Lent(loan) => NewPayload::Object(loan.into_object()),
         }
     }
 }
@@ -130,7 +138,8 @@ pub struct Entry<V> {
     value: PhantomData<Box<V>>,
 }
 
-// SAFETY: an entry owns its block and the value behind it, like a box.
+// SAFETY: an entry owns its block and the value behind it, like a box. Only values that are `Sync` can
+// be lent, and the reference count of a loan is atomic.
 unsafe impl<V: Send> Send for Entry<V> {}
 // SAFETY: `&Entry` only exposes shared references to the value.
 unsafe impl<V: Sync> Sync for Entry<V> {}
@@ -302,6 +311,7 @@ impl<V> Entry<V> {
 
     /// Removes and returns the value, leaving an empty inline value of the same kind.
     pub fn take_payload(&mut self) -> OwnedPayload<V> {
+        self.end_loan();
         self.replace_payload(self.kind(), NewPayload::Inline(b""))
     }
 
@@ -397,7 +407,8 @@ impl<V> Entry<V> {
             return blob.defrag(defragger);
         }
         if self.header().get(CLASS) == OBJECT && size_of::<V>() > 0 {
-            // SAFETY: the word is the address of a box of `V` that the entry owns.
+            // SAFETY: `payload_mut` has ended any loan, so the word is the address of a box of `V` that the
+            // entry owns.
             unsafe {
                 let word = self.block.add(self.header().word_offset()).cast::<Word>();
                 if let Some(object) = defragger.maybe_move(word.read().object, Layout::new::<V>()) {
@@ -535,6 +546,9 @@ impl<V> Entry<V> {
         if !self.header().has_word() {
             return None;
         }
+        if self.is_lent() {
+            return Some(OwnedPayload::Lent(self.take_loan()));
+        }
         let word = self.word();
         let class = self.header().get(CLASS);
         self.disown_word();
@@ -552,7 +566,7 @@ impl<V> Entry<V> {
     /// Reclassifies the payload word, if any, as an integer so that it is not dropped.
     fn disown_word(&mut self) {
         if self.header().has_word() {
-            self.set_header(self.header().with(CLASS, INT));
+            self.set_header(self.header().with(CLASS, INT).with(IS_LENT, 0));
         }
     }
 
@@ -588,9 +602,12 @@ impl<V> Entry<V> {
     /// The block must stay alive and be accessed only through the result for `'a`.
     #[inline(always)]
     unsafe fn payload_mut_unbounded<'a>(&mut self) -> PayloadMut<'a, V> {
+        if self.is_lent() {
+            self.end_loan();
+        }
         let header = self.header();
         // SAFETY: the header describes the layout and the payload class; the caller guarantees the lifetime
-        // and exclusive access.
+        // and exclusive access. An object is not shared, because its loan has ended.
         unsafe {
             let word = self.block.add(header.word_offset());
             match header.get(CLASS) {
@@ -713,7 +730,8 @@ mod tests {
         value: Value,
         expiry: Option<i64>,
         clock: u32,
-        flags: [bool; 4],
+        flag: bool,
+        epoch: Epoch,
     }
 
     /// An object whose `Rc` counts the live instances.
@@ -755,6 +773,7 @@ mod tests {
             OwnedPayload::Int(int) => Value::Int(int),
             OwnedPayload::Blob(blob) => Value::Blob(blob.as_slice().to_vec()),
             OwnedPayload::Object(object) => Value::Object(object.0),
+            OwnedPayload::Lent(_) => panic!("this test lends nothing"),
         }
     }
 
@@ -768,8 +787,7 @@ mod tests {
         assert_eq!(value, model.value);
         assert_eq!(entry.key(), model.key);
         assert_eq!((entry.kind(), entry.expiry(), entry.clock()), (model.kind, model.expiry, model.clock));
-        let flags = [EntryFlag::A, EntryFlag::B, EntryFlag::C, EntryFlag::D].map(|flag| entry.flag(flag));
-        assert_eq!(flags, model.flags);
+        assert_eq!((entry.flag(EntryFlag::A), entry.epoch()), (model.flag, model.epoch));
     }
 
     /// Applies the same in-place modification to the entry and the model.
@@ -813,7 +831,8 @@ mod tests {
         let key = random_key(&mut random);
         let value = random_value(&mut random);
         let mut entry = Entry::new(&key, 5, payload(&value, &alive), None);
-        let mut model = Model { key, kind: 5, value, expiry: None, clock: 0, flags: [false; 4] };
+        let mut model =
+            Model { key, kind: 5, value, expiry: None, clock: 0, flag: false, epoch: Epoch::default() };
         let mut defragger = Defragger::new(DefragSelection::All);
         for _ in 0..if cfg!(miri) { 300 } else { 30_000 } {
             check(&entry, &model);
@@ -839,12 +858,10 @@ mod tests {
                     entry.set_clock(model.clock);
                 }
                 5 => {
-                    let index = random.below(4) as usize;
-                    model.flags[index] = !model.flags[index];
-                    entry.set_flag(
-                        [EntryFlag::A, EntryFlag::B, EntryFlag::C, EntryFlag::D][index],
-                        model.flags[index],
-                    );
+                    model.flag = random.below(2) == 0;
+                    model.epoch = model.epoch.next();
+                    entry.set_flag(EntryFlag::A, model.flag);
+                    entry.set_epoch(model.epoch);
                 }
                 6 => {
                     model.key = random_key(&mut random);

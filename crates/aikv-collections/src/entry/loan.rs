@@ -1,0 +1,228 @@
+//! Support for snapshots: an epoch, a scan that can update it, and loans of boxed objects.
+//!
+//! A loan shares an object with another thread, which only reads it. The object moves into a [`Loan`],
+//! and the payload word points at it, so reading a lent object costs nothing extra. The owner takes the
+//! object back before its next modification.
+
+use super::{CLASS, EPOCH, Entry, IS_LENT, OBJECT, RawPayload, Word};
+use crate::dict::Dict;
+use std::fmt;
+use std::marker::PhantomData;
+use std::mem::ManuallyDrop;
+use std::ops::Deref;
+use std::ptr::NonNull;
+use std::sync::Arc;
+
+/// A counter modulo 4 that is stored in each entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Epoch(u8);
+
+impl Epoch {
+    /// Number of distinct epochs.
+    pub const COUNT: u8 = 1 << EPOCH.bits;
+
+    pub fn next(self) -> Epoch {
+        Epoch((self.0 + 1) % Epoch::COUNT)
+    }
+}
+
+/// Decides what happens when the owner modifies an object that is still borrowed.
+pub trait Borrower<V>: Send + Sync {
+    /// May block until `is_returned` is true. If the object is still borrowed afterward, it is copied.
+    fn wait(&self, is_returned: &dyn Fn() -> bool);
+
+    /// Returns a deep copy, with which the owner continues.
+    fn copy(&self, object: &V) -> V;
+}
+
+/// An object that several entries may share.
+#[repr(C)]
+pub struct Loan<V> {
+    /// Must be the first field, so that a pointer to the loan is also a pointer to the object.
+    object: V,
+    borrower: Arc<dyn Borrower<V>>,
+}
+
+impl<V> Loan<V> {
+    /// Returns the object once it has no other owner, or else a copy of it.
+    pub(super) fn into_object(self: Arc<Self>) -> Box<V> {
+        let is_returned = || Arc::strong_count(&self) == 1;
+        if !is_returned() {
+            self.borrower.wait(&is_returned);
+        }
+        Box::new(match Arc::try_unwrap(self) {
+            Ok(loan) => loan.object,
+            Err(loan) => loan.borrower.copy(&loan.object),
+        })
+    }
+}
+
+impl<V: fmt::Debug> fmt::Debug for Loan<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.object.fmt(f)
+    }
+}
+
+impl<V> Entry<V> {
+    #[inline(always)]
+    pub fn epoch(&self) -> Epoch {
+        Epoch(self.header().get(EPOCH) as u8)
+    }
+
+    #[inline(always)]
+    pub fn set_epoch(&mut self, epoch: Epoch) {
+        self.set_header(self.header().with(EPOCH, u64::from(epoch.0)));
+    }
+
+    #[inline(always)]
+    pub(super) fn is_lent(&self) -> bool {
+        self.header().get(IS_LENT) != 0
+    }
+
+    /// Makes the entry the only owner of its object again. Does nothing unless the object is lent.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn end_loan(&mut self) {
+        if self.is_lent() {
+            let object = self.take_loan().into_object();
+            self.put(self.kind(), RawPayload::new(super::NewPayload::Object(object)));
+        }
+    }
+
+    /// Takes the entry's reference to its loan, and leaves an integer payload.
+    pub(super) fn take_loan(&mut self) -> Arc<Loan<V>> {
+        assert!(self.is_lent(), "the object must be lent");
+        let word = self.word();
+        self.disown_word();
+        // SAFETY: `put_loan` is the only function that sets `IS_LENT`, and it stores the result of
+        // `Arc::into_raw`. The entry has just given up that reference.
+        unsafe { Arc::from_raw(word.object.cast().as_ptr()) }
+    }
+
+    /// Stores a loan. The entry must have an integer payload.
+    fn put_loan(&mut self, loan: Arc<Loan<V>>) {
+        let object = NonNull::new(Arc::into_raw(loan).cast_mut().cast()).expect("an Arc is never null");
+        self.put(self.kind(), RawPayload::Word(OBJECT, Word { object }));
+        self.set_header(self.header().with(IS_LENT, 1));
+    }
+}
+
+/// Exclusive access to an entry, limited to the changes that keep its address.
+pub struct PinnedEntry<'a, V>(&'a mut Entry<V>);
+
+impl<'a, V> PinnedEntry<'a, V> {
+    pub fn new(entry: &'a mut Entry<V>) -> Self {
+        PinnedEntry(entry)
+    }
+
+    pub fn set_epoch(&mut self, epoch: Epoch) {
+        self.0.set_epoch(epoch);
+    }
+
+    /// Returns an entry with the same key, kind and expire time that shares the object. `V` must be `Sync`,
+    /// because the two entries may be on different threads.
+    ///
+    /// # Panics
+    /// Panics if the value is not an object.
+    pub fn lend(&mut self, borrower: Arc<dyn Borrower<V>>) -> Entry<V>
+    where
+        V: Send + Sync,
+    {
+        let entry = &mut *self.0;
+        assert!(entry.header().get(CLASS) == OBJECT, "only an object can be lent");
+        let loan = match entry.take_word() {
+            Some(super::OwnedPayload::Object(object)) => Arc::new(Loan { object: *object, borrower }),
+            Some(super::OwnedPayload::Lent(mut loan)) => {
+                if let Some(returned) = Arc::get_mut(&mut loan) {
+                    returned.borrower = borrower;
+                }
+                loan
+            }
+            _ => unreachable!("the class is OBJECT"),
+        };
+        let mut shared = Entry::new(entry.key(), entry.kind(), super::NewPayload::Int(0), entry.expiry());
+        shared.put_loan(Arc::clone(&loan));
+        // Both payloads use the payload word, so the block is not reallocated.
+        entry.put_loan(loan);
+        shared
+    }
+}
+
+impl<V> Deref for PinnedEntry<'_, V> {
+    type Target = Entry<V>;
+
+    fn deref(&self) -> &Entry<V> {
+        self.0
+    }
+}
+
+impl<V> Dict<Entry<V>> {
+    /// Like [`Dict::scan`], but `visit` may change the entries in place.
+    pub fn scan_pinned(
+        &mut self,
+        cursor: u64,
+        count: usize,
+        visit: &mut dyn FnMut(PinnedEntry<'_, V>),
+    ) -> u64 {
+        self.scan(cursor, count, &mut |entry| {
+            // This second handle is the only one in use, because the table is mutably borrowed. It is never
+            // dropped, and `PinnedEntry` cannot move the block or change the key.
+            let mut handle = ManuallyDrop::new(Entry { block: entry.block, value: PhantomData });
+            visit(PinnedEntry(&mut handle));
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{NewPayload, Payload, PayloadMut};
+    use super::*;
+
+    struct Copying;
+
+    impl Borrower<Vec<u8>> for Copying {
+        fn wait(&self, _: &dyn Fn() -> bool) {}
+
+        fn copy(&self, object: &Vec<u8>) -> Vec<u8> {
+            object.clone()
+        }
+    }
+
+    fn bytes(entry: &Entry<Vec<u8>>) -> &[u8] {
+        let Payload::Object(object) = entry.payload() else { panic!("the value is an object") };
+        object
+    }
+
+    fn push(entry: &mut Entry<Vec<u8>>, byte: u8) {
+        let PayloadMut::Object(object) = entry.payload_mut() else { panic!("the value is an object") };
+        object.push(byte);
+    }
+
+    #[test]
+    fn borrowed_object_is_unaffected_by_its_owner() {
+        let mut owner = Entry::new(b"key", 1, NewPayload::Object(Box::new(vec![1])), None);
+        let first = PinnedEntry::new(&mut owner).lend(Arc::new(Copying));
+        owner.set_expiry(Some(5));
+        let mut owner = owner.renamed(b"other");
+        assert_eq!(bytes(&owner).as_ptr(), bytes(&first).as_ptr());
+        push(&mut owner, 2);
+        let second = PinnedEntry::new(&mut owner).lend(Arc::new(Copying));
+        owner.set_payload(0, NewPayload::Inline(b"text"));
+        assert_eq!((bytes(&first), bytes(&second)), (&[1][..], &[1, 2][..]));
+        assert_eq!((second.key(), second.expiry()), (&b"other"[..], Some(5)));
+    }
+
+    #[test]
+    fn returned_object_is_not_copied() {
+        let object = Vec::with_capacity(8);
+        let address = object.as_ptr();
+        let mut owner = Entry::new(b"key", 1, NewPayload::Object(Box::new(object)), None);
+        for _ in 0..2 {
+            let borrowed = PinnedEntry::new(&mut owner).lend(Arc::new(Copying));
+            let reader = std::thread::spawn(move || bytes(&borrowed).len());
+            assert_eq!(reader.join().unwrap(), 0);
+        }
+        push(&mut owner, 1);
+        assert_eq!(bytes(&owner).as_ptr(), address);
+    }
+}

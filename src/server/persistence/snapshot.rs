@@ -1,0 +1,134 @@
+//! The event loop's share of a threaded snapshot: it runs the scan in short slices, and postpones the
+//! commands that would otherwise block all clients.
+
+use crate::client::{Client, ClientRole};
+use crate::command::key_specs::{KeyRef, find_keys};
+use crate::command::spec::{Flags, access};
+use crate::command::table::Command;
+use crate::keyspace::HashedKey;
+use crate::keyspace::snapshot::KeyChange;
+use crate::resp::Args;
+use crate::server::Server;
+use crate::server::exec::admission::{Rejection, queued_commands};
+
+/// The bounds for the duration of one slice of the scan.
+const MIN_SLICE_NS: u64 = 250_000;
+const MAX_SLICE_NS: u64 = 1_000_000;
+/// A busy event loop spends this many times as long on clients as on the scan.
+const CLIENT_TIME_FACTOR: u64 = 3;
+/// Number of entries between clock reads.
+const ENTRIES_PER_STEP: usize = 16;
+/// Number of entries per iteration in a simulation, where many events should fall within one scan.
+const SIMULATED_ENTRIES: usize = 2;
+/// The interval at which the event loop checks the writer while the scan is paused or clients are waiting.
+const POLL_INTERVAL_MS: u64 = 1;
+
+/// Divides the time of the event loop between the scan and the clients.
+#[derive(Default)]
+pub(crate) struct ScanPacing {
+    /// Monotonic time at which the last slice ended.
+    last_end_ns: u64,
+    last_duration_ns: u64,
+    /// The command counter in the previous iteration.
+    commands: u64,
+}
+
+impl ScanPacing {
+    /// Returns the duration of the next slice, or `None` if the clients have not had their share yet. An idle
+    /// server scans continuously.
+    fn next_slice_ns(&mut self, now_ns: u64, commands: u64) -> Option<u64> {
+        if std::mem::replace(&mut self.commands, commands) == commands {
+            return Some(MIN_SLICE_NS);
+        }
+        let earned_ns = now_ns.saturating_sub(self.last_end_ns) / CLIENT_TIME_FACTOR;
+        let is_due = earned_ns >= self.last_duration_ns.min(MIN_SLICE_NS);
+        is_due.then(|| earned_ns.clamp(MIN_SLICE_NS, MAX_SLICE_NS))
+    }
+}
+
+impl Server {
+    /// Runs a slice of the scan and retries postponed commands. Called once per event-loop iteration.
+    #[cold]
+    pub(crate) fn advance_snapshot(&mut self) {
+        let (had_snapshot, now_ns) = (self.keyspace.has_snapshot(), self.time.clock.mono_ns());
+        if self.keyspace.poll_snapshot(now_ns) {
+            self.unblock_postponed_clients();
+        } else if had_snapshot != self.keyspace.has_snapshot() {
+            self.refresh_derived_state();
+        }
+        if !self.can_scan() {
+            return;
+        }
+        if self.persistence.inline_child {
+            return self.keyspace.scan_for_snapshot(SIMULATED_ENTRIES);
+        }
+        let pacing = &mut self.cron.snapshot_pacing;
+        let Some(slice_ns) = pacing.next_slice_ns(now_ns, self.stats.counters.commands) else { return };
+        let mut elapsed_ns = 0;
+        while elapsed_ns < slice_ns && self.keyspace.can_scan_for_snapshot() {
+            self.keyspace.scan_for_snapshot(ENTRIES_PER_STEP);
+            elapsed_ns = self.time.clock.mono_ns().saturating_sub(now_ns);
+        }
+        pacing.last_end_ns = now_ns + elapsed_ns;
+        pacing.last_duration_ns = elapsed_ns;
+        self.record_latency("snapshot-scan", elapsed_ns / 1_000_000);
+    }
+
+    fn can_scan(&self) -> bool {
+        self.keyspace.can_scan_for_snapshot() && !self.config.debug.pause_snapshot_scan
+    }
+
+    /// Returns how long the event loop may sleep during a snapshot, or `None` if there is none.
+    pub(crate) fn snapshot_sleep_ms(&self) -> Option<u64> {
+        if self.can_scan() {
+            return Some(0);
+        }
+        (self.keyspace.is_scanning() || self.keyspace.has_snapshot_waiters()).then_some(POLL_INTERVAL_MS)
+    }
+
+    /// Returns true if the command would change a key that should wait for the snapshot's writer.
+    fn must_wait_for_snapshot(&mut self, db: usize, command: &Command, args: &Args<'_>) -> bool {
+        let mut keys: Vec<KeyRef> = Vec::new();
+        if !command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
+            || !find_keys(command.spec, args, &mut keys)
+        {
+            return false;
+        }
+        let mut must_wait = false;
+        // Check all keys, so that the writer gets all large values of the command at once.
+        for (index, flags) in keys.into_iter().filter(|(_, flags)| flags & access::RO == 0) {
+            let change = key_change(command, flags);
+            must_wait |= self.keyspace.postpone_for_snapshot(db, HashedKey::new(args.get(index)), change);
+        }
+        must_wait
+    }
+}
+
+/// Classifies a key by its access flags. Generic commands such as EXPIRE, and string commands that return the
+/// old value such as GETSET, declare RW keys although they do not modify the value itself.
+fn key_change(command: &Command, flags: u32) -> KeyChange {
+    match command.spec.group {
+        _ if flags & access::RW == 0 => KeyChange::Other,
+        "generic" => KeyChange::Other,
+        "string" if flags & access::ACCESS != 0 => KeyChange::Other,
+        _ => KeyChange::InPlace,
+    }
+}
+
+/// Postpones a write to a large value that the snapshot has not written yet, and any write that would add to
+/// a full queue. A transaction is checked at its EXEC.
+pub(crate) fn check_snapshot(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    let must_wait = match queued_commands(client, command) {
+        _ if matches!(client.role, ClientRole::Internal | ClientRole::Primary) => false,
+        Some(queue) => {
+            queue.iter().any(|(queued, args)| server.must_wait_for_snapshot(client.db, queued, &args))
+        }
+        None => client.multi.is_none() && server.must_wait_for_snapshot(client.db, command, args),
+    };
+    if must_wait { Err(Rejection::Postpone) } else { Ok(()) }
+}
