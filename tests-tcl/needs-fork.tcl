@@ -16,7 +16,7 @@ proc set_snapshot_method {method} {
 
 rename test test_with_any_method
 proc test {name code args} {
-    set method fork
+    set method thread
     if {[info exists ::env(AIKV_SNAPSHOT_METHOD)]} { set method $::env(AIKV_SNAPSHOT_METHOD) }
     if {$method eq "fork" || ![regexp {get_child_pid|total_forks|current_cow_size} $code]} {
         tailcall test_with_any_method $name $code {*}$args

@@ -167,7 +167,7 @@ options_with_ignored! {
         /// How BGSAVE, AOF rewrites, full resyncs and Raft snapshots read the dataset.
         /// `thread` needs at most 64 MiB of extra memory. `fork` can need as much as the dataset, but never
         /// delays a write to a large collection. A change applies from the next snapshot.
-        "snapshot-method" snapshot_method: SnapshotMethod = SnapshotMethod::Fork, OneOf, MODIFIABLE;
+        "snapshot-method" snapshot_method: SnapshotMethod = SnapshotMethod::Thread, OneOf, MODIFIABLE;
         /// Abort a snapshot if writes are waiting for its thread and it has written nothing for this many
         /// milliseconds.
         "snapshot-stall-timeout" snapshot_stall_timeout: u64 = 10_000, int(1, INT_MAX), MODIFIABLE;
