@@ -116,6 +116,7 @@ fuzz:
 
 SEEDS ?= 10000
 
+# The first command runs the simulators of one Raft group and of declarative bootstrap.
 sim:
 	AIKV_SEEDS=$(SEEDS) $(CARGO) test --profile quick -p aikv-cluster --lib sim:: -- --nocapture
 	AIKV_SEED=1 AIKV_SEEDS=$(SEEDS) $(CARGO) test --profile quick --test cluster_sim -- --include-ignored --nocapture

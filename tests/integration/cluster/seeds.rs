@@ -291,12 +291,12 @@ fn rdb_file_of_one_founder_becomes_the_initial_data() {
         (0..3).all(|index| fleet.connect(index).info("db0").starts_with("keys=1"))
     });
     assert_eq!(fs::read(&kept).unwrap(), original);
+    assert_eq!(fleet.call("GET first"), Reply::Text("saved".into()));
 
     fleet.wipe(1);
     fs::copy(&moved, fleet.dir(1).join("dump.rdb")).unwrap();
     fleet.start(1, &[]);
     fleet.wait_for_reason(1, "the RDB file to be moved out of the data directory");
-    assert_eq!(fleet.call("GET first"), Reply::Text("saved".into()));
 }
 
 #[test]
