@@ -212,8 +212,8 @@ impl Loader {
             (
                 !seeds.is_empty() && config.cluster_secret_file.is_empty(),
                 "cluster-seeds",
-                "requires cluster-secret-file. Create one with 'openssl rand -hex 32 > secret', and give every \
-                 node a copy",
+                "requires cluster-secret-file. Create one with 'openssl rand -hex 32 > secret', and give \
+                 every node a copy",
             ),
             (
                 !seeds.is_empty() && config.seed_port() == 0,

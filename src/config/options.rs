@@ -566,7 +566,8 @@ options_with_ignored! {
         /// Client addresses through which this node founds or finds its cluster. Implies `cluster-enabled`.
         /// A name may have many addresses. A seed without a port uses this node's port. With `tls-cluster`,
         /// seeds name TLS ports. Requires `cluster-secret-file`.
-        "cluster-seeds" cluster_seeds: Vec<Seed> = Vec::new(), Seeds, IMMUTABLE | ALLOW_SAME_VALUE | MULTI_ARG;
+        "cluster-seeds" cluster_seeds: Vec<Seed> = Vec::new(), Seeds,
+            IMMUTABLE | ALLOW_SAME_VALUE | MULTI_ARG;
         /// Exact number of empty nodes that found a new cluster through `cluster-seeds`.
         /// With 0, the node only joins an existing cluster. Has no effect once the cluster exists.
         "cluster-initial-nodes" cluster_initial_nodes: usize = 0, int(0, 1000), IMMUTABLE | ALLOW_SAME_VALUE;

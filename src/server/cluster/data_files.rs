@@ -101,8 +101,8 @@ impl Server {
     pub(super) fn unloadable_files_error(&self, files: &[PathBuf]) -> String {
         let (dir, files) = (self.config.dir.display(), list_files(files));
         format!(
-            "data_dir {dir} contains {files} with data, which a cluster node does not load. Start the node in \
-             an empty directory, and copy the data into the cluster with aikv --import (see \
+            "data_dir {dir} contains {files} with data, which a cluster node does not load. Start the node \
+             in an empty directory, and copy the data into the cluster with aikv --import (see \
              docs/migrating-from-redis.md). To serve these files, start without cluster-enabled"
         )
     }

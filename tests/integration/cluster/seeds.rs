@@ -125,10 +125,13 @@ impl Fleet {
         reply.expect("a reply")
     }
 
-    /// Gives a stopped node an RDB file with one key.
+    /// Gives a stopped node an RDB file with `key` in database 0, and another key in database 5.
     fn write_rdb_file(&self, index: usize, key: &str) {
         let mut server = ServerProcess::aikv(&self.dir(index), &[]);
-        server.connect().line(&format!("SET {key} saved"));
+        let mut client = server.connect();
+        for line in [&format!("SET {key} saved"), "SELECT 5", "SET other saved"] {
+            client.line(line);
+        }
         server.shut_down(b"SAVE");
     }
 
@@ -172,6 +175,29 @@ fn single_mode_cluster_survives_a_wiped_disk_and_new_addresses() {
     fleet.connect(0).line("CLUSTER FAILOVER TAKEOVER");
     fleet.wait_until_formed(3);
     assert_eq!(fleet.call("GET key"), Reply::Text("value".into()));
+}
+
+/// Runs the command line of the documentation with the shipped configuration, in one directory.
+#[test]
+fn three_identical_command_lines_serve_a_standalone_client() {
+    let fleet = Fleet::new(3, &[]);
+    let root = fleet.root.path();
+    fs::write(root.join("config.toml"), include_str!("../../../config.toml")).unwrap();
+    let seeds = fleet.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(" ");
+    let service_ports = [free_port(), free_port(), free_port()];
+    let start = |(port, service_port): (&u16, &u16)| {
+        let (port, service_port) = (port.to_string(), service_port.to_string());
+        let ports = ["--port", &port, "--service-port", &service_port, "--metrics-port", "0"];
+        let seeds = ["--cluster-seeds", &seeds, "--cluster-secret-file", "secret"];
+        ServerProcess::start(AIKV, root, &[&ports[..], SINGLE, &seeds].concat(), Readiness::Serving)
+    };
+    let _nodes: Vec<ServerProcess> = fleet.ports.iter().zip(&service_ports).map(start).collect();
+    for port in service_ports {
+        wait_until("a write through the service port", || {
+            let mut client = ServerProcess::try_connect(port).expect("the service port is open");
+            client.try_call(&[b"MSET", b"a", b"1", b"b", b"2"]) == Some(Reply::Text("OK".into()))
+        });
+    }
 }
 
 #[test]
@@ -288,7 +314,7 @@ fn rdb_file_of_one_founder_becomes_the_initial_data() {
     fleet.start(2, &[]);
     fleet.form_again(1);
     wait_until("every node to have the data", || {
-        (0..3).all(|index| fleet.connect(index).info("db0").starts_with("keys=1"))
+        (0..3).all(|index| fleet.connect(index).info("db5").starts_with("keys=1"))
     });
     assert_eq!(fs::read(&kept).unwrap(), original);
     assert_eq!(fleet.call("GET first"), Reply::Text("saved".into()));
@@ -333,7 +359,12 @@ fn invalid_options_and_unusable_data_files_are_startup_errors() {
     fs::write(fleet.dir(0).join("appendonly.aof"), "*1\r\n$4\r\nPING\r\n").unwrap();
     assert!(fleet.startup_error(&single).contains("can start only from an RDB file"));
     fs::remove_file(fleet.dir(0).join("appendonly.aof")).unwrap();
+    let few_databases = [&single[..], &["--databases", "2"]].concat();
+    assert!(fleet.startup_error(&few_databases).contains("has database 5"));
+    let with_user = [&rdb[..9], b"\xfa\x0daikv-acl-user\x01x", &rdb[9..rdb.len() - 8], &[0; 8]].concat();
+    fs::write(&path, with_user).unwrap();
+    assert!(fleet.startup_error(&single).contains("defines ACL users"));
     *rdb.last_mut().unwrap() ^= 1;
     fs::write(path, rdb).unwrap();
-    assert!(fleet.startup_error(&single).contains("the file is corrupt"));
+    assert!(fleet.startup_error(&single).contains("Cannot found a cluster from dump.rdb"));
 }

@@ -15,7 +15,10 @@ pub enum WaitReason {
         in_parentheses(.failures)
     )]
     NoCluster { failures: Vec<String> },
-    #[error("{needed} empty nodes to found a cluster, but the seeds show {found}{}", in_parentheses(.failures))]
+    #[error(
+        "{needed} empty nodes to found a cluster, but the seeds show {found}{}",
+        in_parentheses(.failures)
+    )]
     MissingNodes { needed: usize, found: usize, failures: Vec<String> },
     #[error(
         "exactly {needed} empty nodes to found a cluster, but the seeds show {found}. Stop the extra nodes \

@@ -5,8 +5,10 @@
 //!
 //! - This file schedules the rounds of probes and acts on their results.
 //! - `startup`: opens the node directory, and starts the first Raft members.
+//! - `initial_data`: prepares an RDB file as the first snapshot of a new cluster.
 //! - `responder`: answers probes, and rejects commands while the node waits.
 
+mod initial_data;
 mod responder;
 mod startup;
 

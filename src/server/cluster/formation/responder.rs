@@ -22,11 +22,13 @@ pub(crate) fn check_membership(
     command: &Command,
     _: &Args<'_>,
 ) -> Result<(), Rejection> {
-    let needs_no_cluster = command.spec.flags.any(Flags::LOADING | Flags::HEALTH_CHECK | Flags::NO_AUTH);
-    // A reset is the way out of a provisional topology whose cluster is gone.
-    let is_reset = command.spec.name == "cluster|reset" && server.formation.empty.is_none();
+    let mut allowed = Flags::LOADING | Flags::HEALTH_CHECK | Flags::NO_AUTH;
+    if server.formation.empty.is_none() {
+        // CLUSTER RESET is the way out of a provisional topology whose cluster is gone.
+        allowed = allowed.with(Flags::ADMIN);
+    }
     match server.wait_reason() {
-        Some(reason) if !needs_no_cluster && !is_reset => {
+        Some(reason) if !command.spec.flags.any(allowed) => {
             Err(Rejection::Error(CmdError::text(format!("CLUSTERDOWN This node is waiting for {reason}"))))
         }
         _ => Ok(()),

@@ -2,22 +2,19 @@
 //! empty node, which starts its first members later.
 
 use super::EmptyState;
-use crate::rdb::check::{RdbCheckResult, check};
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
 use crate::server::cluster::bootstrap::random_hex;
 use crate::server::cluster::state::ClusterState;
-use crate::value::EncodingLimits;
 use aikv_cluster::formation::{EmptyNode, Plan, WaitReason, plan_file};
 use aikv_cluster::ids::MemberId;
 use aikv_cluster::multi_raft::RecoveredMember;
 use aikv_cluster::node_file::{self, DiskIntegrity};
 use aikv_cluster::wal;
+use aikv_sys::log;
 use aikv_sys::util::rng::Rng;
-use aikv_sys::{file, log};
-use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 impl Server {
     /// Starts this server as a node with `cluster-seeds`.
@@ -56,41 +53,6 @@ impl Server {
         self.set_wait_reason(Some(WaitReason::FirstRound));
         self.refresh_derived_state();
         Ok(())
-    }
-
-    /// Copies the RDB file into the node directory and verifies the copy, so that no cluster is founded on a
-    /// file that cannot be loaded. The original stays. Returns false if there is no data.
-    fn copy_initial_data(&self, bootstrap: &NodeBootstrap) -> Result<bool, String> {
-        let (files, source) = (self.standalone_data_files(), Path::new(&self.config.dbfilename));
-        if files.is_empty() {
-            return Ok(false);
-        }
-        if !self.config.is_single_mode() {
-            return Err(self.unloadable_files_error(&files));
-        }
-        let dir = self.config.dir.display();
-        if let Some(aof) = files.iter().find(|path| *path != source) {
-            return Err(format!(
-                "data_dir {dir} contains the AOF {}, but a cluster can start only from an RDB file. Start the \
-                 server standalone, run SAVE, stop it and move the AOF away",
-                aof.display()
-            ));
-        }
-        let (target, name) = (bootstrap.initial_snapshot_path(), &self.config.dbfilename);
-        let (limits, now_ms) = (EncodingLimits::from_config(&self.config), self.time.clock.wall_ms());
-        let copy_and_check = || {
-            file::replace_atomically(&target, |mut copy| {
-                io::copy(&mut File::open(source)?, &mut copy).map(drop)
-            })?;
-            if check(File::open(&target)?, name, limits, now_ms, &mut io::sink())? == RdbCheckResult::Corrupt
-            {
-                return Err(io::Error::other("the file is corrupt; aikv --check-rdb shows the details"));
-            }
-            wal::read_rdb_file(&target, |_| Ok(()))
-        };
-        copy_and_check().map_err(|error| format!("Cannot found a cluster from {name} in {dir}: {error}"))?;
-        log::info!("{name} in {dir} will be the initial data of the new cluster");
-        Ok(true)
     }
 
     /// Ends the empty stage. The members are durable before they run, so that a restart never repeats this

@@ -49,13 +49,14 @@ impl Server {
             self.meets.next_warning = Some(now.plus_ms(WARNING_INTERVAL_MS));
             if has_secret {
                 log::warn!(
-                    "Rejected a cluster node at {address}: its secret differs. If that node should join, give \
-                     both the same cluster-secret-file; otherwise block its address"
+                    "Rejected a cluster node at {address}: its secret differs. If that node should join, \
+                     give both the same cluster-secret-file; otherwise block its address"
                 );
             } else {
                 log::warn!(
-                    "Rejected CLUSTER MEET from {address}: no administrator password in common. If that server \
-                     should join, set the same requirepass or masterauth on both; otherwise block its address"
+                    "Rejected CLUSTER MEET from {address}: no administrator password in common. If that \
+                     server should join, set the same requirepass or masterauth on both; otherwise block its \
+                     address"
                 );
             }
         }

@@ -1,0 +1,100 @@
+//! Prepares the RDB file of an empty node as the first snapshot of a new single-mode cluster.
+//!
+//! The file is copied and verified before the node takes part in founding. A cluster whose first snapshot
+//! cannot be loaded would never elect a primary.
+
+use crate::rdb::read::{ChecksumMode, RejectReason};
+use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+use crate::server::Server;
+use crate::server::cluster::NodeBootstrap;
+use crate::value::{EncodingLimits, Entry};
+use aikv_cluster::wal;
+use aikv_sys::{file, log};
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+/// A visitor that rejects what a node cannot or must not load.
+struct InitialDataCheck {
+    databases: u32,
+    /// Only a Raft snapshot may define users, and an RDB file from elsewhere is untrusted.
+    has_users: bool,
+}
+
+impl RdbVisitor for InitialDataCheck {
+    fn on_aux_field(&mut self, name: &[u8], _: &[u8]) {
+        self.has_users |= name == b"aikv-acl-user";
+    }
+
+    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
+        if db < u64::from(self.databases) {
+            return Ok(());
+        }
+        Err(format!("the file has database {db}; raise the option databases on all nodes"))
+    }
+
+    fn on_entry(&mut self, _: Entry, _: AccessInfo) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_empty_key(&mut self, _: &[u8]) {}
+
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_unknown_module_value(&mut self, module: &str, _: &[u8]) -> Result<(), RejectReason> {
+        Err(format!("the file has a key of the unsupported module type {module}"))
+    }
+}
+
+impl Server {
+    /// Copies the RDB file into the node directory, and leaves the original. Returns false if the data
+    /// directory has no data.
+    ///
+    /// # Errors
+    /// Fails if the directory has data that this node cannot use.
+    pub(super) fn copy_initial_data(&self, bootstrap: &NodeBootstrap) -> Result<bool, String> {
+        let (files, name) = (self.standalone_data_files(), &self.config.dbfilename);
+        if files.is_empty() {
+            return Ok(false);
+        }
+        if !self.config.is_single_mode() {
+            return Err(self.unloadable_files_error(&files));
+        }
+        let dir = self.config.dir.display();
+        if let Some(aof) = files.iter().find(|path| *path != Path::new(name)) {
+            return Err(format!(
+                "data_dir {dir} contains the AOF {}, but a cluster can start only from an RDB file. Start \
+                 the server standalone, run SAVE, stop it and move the AOF away",
+                aof.display()
+            ));
+        }
+        let target = bootstrap.initial_snapshot_path();
+        file::replace_atomically(&target, |mut copy| io::copy(&mut File::open(name)?, &mut copy).map(drop))
+            .and_then(|()| self.verify_initial_data(&target))
+            .map_err(|error| format!("Cannot found a cluster from {name} in {dir}: {error}"))?;
+        log::info!("{name} in {dir} will be the initial data if this node founds a cluster");
+        Ok(true)
+    }
+
+    fn verify_initial_data(&self, path: &Path) -> io::Result<()> {
+        let mut check = InitialDataCheck { databases: self.config.databases, has_users: false };
+        let limits = EncodingLimits::from_config(&self.config);
+        let mut loader = RdbLoader::new(File::open(path)?, limits, ChecksumMode::Verify);
+        let mut step =
+            || loader.step(&mut check, u64::MAX).map_err(|error| io::Error::other(error.to_string()));
+        while step()? == RdbLoadStatus::More {}
+        if check.has_users {
+            return Err(io::Error::other(
+                "the file defines ACL users. Load it into a standalone server and run SAVE to remove them",
+            ));
+        }
+        // The transfer to the other nodes verifies the file in this way.
+        wal::read_rdb_file(path, |_| Ok(()))
+    }
+}
