@@ -263,6 +263,10 @@ _aikv() {
             --service-port
             --service-tls-port
             --cluster-ignore-replicated-acl
+            --cluster-seeds
+            --cluster-initial-nodes
+            --cluster-shards
+            --cluster-secret-file
             --cluster-node-timeout
             --cluster-port
             --cluster-announce-ip

@@ -125,7 +125,7 @@ impl Fleet {
         reply.expect("a reply")
     }
 
-    /// Gives a stopped node an RDB file with `key` in database 0, and another key in database 5.
+    /// Writes an RDB file for a stopped node, with `key` in database 0, and another key in database 5.
     fn write_rdb_file(&self, index: usize, key: &str) {
         let mut server = ServerProcess::aikv(&self.dir(index), &[]);
         let mut client = server.connect();

@@ -12,9 +12,9 @@ use crate::topology::{Admission, ClusterNode, JoiningNode, NodeDetails, Origin, 
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::rng::Rng;
 
-/// A node that still counts as running this long after a new process has started is a different process. The
-/// reports of a dead one time out sooner.
-const PREDECESSOR_SILENCE_MS: u64 = 5_000;
+/// A node at another address that still counts as running after a new node has waited this long only shares
+/// its host name. The reports of a dead node time out much sooner, even on an overloaded member.
+const NAMESAKE_WAIT_MS: u64 = 30_000;
 
 /// What a member knows about its cluster.
 #[derive(Clone, Copy)]
@@ -89,13 +89,15 @@ impl Membership<'_> {
     /// node.
     fn find_predecessor(&self, join: &JoinRequest) -> Result<Option<&NodeId>, WaitReason> {
         let is_running = |node_id: &NodeId| node_id == self.node_id || self.running_nodes.contains(node_id);
-        let is_other_process = |node_id: &NodeId| {
-            join.responders.contains(node_id)
-                || (is_running(node_id) && join.uptime_ms >= PREDECESSOR_SILENCE_MS)
-        };
-        let nodes = self.topology.nodes.iter().filter(|(node_id, _)| !is_other_process(node_id));
+        let nodes = self.topology.nodes.iter().filter(|(node_id, _)| !join.responders.contains(*node_id));
         let candidates = nodes.filter_map(|(node_id, node)| {
             let resemblance = resemblance(node, &join.profile)?;
+            if resemblance == Resemblance::Machine
+                && is_running(node_id)
+                && join.waited_ms >= NAMESAKE_WAIT_MS
+            {
+                return None;
+            }
             // An address may have passed to another machine while its previous holder restarts.
             let needs_fail_flag = resemblance == Resemblance::Address && !node.machine.is_empty();
             let is_gone = !is_running(node_id) && (node.failed || !needs_fail_flag);

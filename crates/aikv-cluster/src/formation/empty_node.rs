@@ -73,9 +73,9 @@ impl EmptyNode {
         NodeState::Empty { plan: self.accepted.last().cloned() }
     }
 
-    /// Returns the request for the next round. `uptime_ms` is the time since this process started.
-    pub fn request(&self, uptime_ms: u64) -> ProbeRequest {
-        ProbeRequest { join: self.join.clone().map(|join| JoinRequest { uptime_ms, ..join }) }
+    /// Returns the request for the next round. `waited_ms` is the time since the first round.
+    pub fn request(&self, waited_ms: u64) -> ProbeRequest {
+        ProbeRequest { join: self.join.clone().map(|join| JoinRequest { waited_ms, ..join }) }
     }
 
     /// Decides the next step. The round must have started after the previous call returned.
@@ -140,7 +140,7 @@ impl EmptyNode {
             profile: view.round.locate_prober(view.profile),
             protocol_version: view.settings.protocol_version,
             responders: view.round.peers.keys().cloned().collect(),
-            uptime_ms: 0,
+            waited_ms: 0,
         });
         Err(reason.unwrap_or(WaitReason::Admission(cluster_id)))
     }

@@ -80,8 +80,8 @@ pub struct JoinRequest {
     pub protocol_version: ProtocolVersion,
     /// The nodes that responded in the previous round. The sender cannot be the successor of any of them.
     pub responders: BTreeSet<NodeId>,
-    /// Time since the sender started, in milliseconds.
-    pub uptime_ms: u64,
+    /// Time since the sender's first round as an empty node, in milliseconds.
+    pub waited_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

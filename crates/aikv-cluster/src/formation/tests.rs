@@ -93,7 +93,8 @@ fn admit(topology: &mut Topology, id: &str, machine: &str, host: &str, silent: &
     let (sponsor, responders) = (NodeId::from("n0"), Default::default());
     let member =
         Membership { node_id: &sponsor.clone(), topology, has_leader: true, running_nodes: &running };
-    let join = JoinRequest { sponsor, profile, protocol_version: PROTOCOL_VERSION, responders, uptime_ms: 0 };
+    let join =
+        JoinRequest { sponsor, profile, protocol_version: PROTOCOL_VERSION, responders, waited_ms: 20_000 };
     let JoinAnswer { state, proposal } = member.answer(&ProbeRequest { join: Some(join) });
     if let Some(change) = proposal {
         assert_eq!(TopologyChange::decode(&change.encode()).as_ref(), Some(&change));
@@ -113,6 +114,13 @@ fn wiped_node_replaces_its_silent_predecessor_in_the_same_shard() {
     assert_eq!(admit(&mut topology, "new", "m4", "10.9.9.9", &[]), WaitReason::Predecessor("n4".into()));
     admit(&mut topology, "new", "m4", "10.9.9.9", &["n4", "n5"]);
     assert_eq!((topology.nodes["new"].shard_id, &topology.forgotten[..]), (shard_id, &["n4".into()][..]));
+}
+
+#[test]
+fn node_is_not_added_beside_a_predecessor_that_is_slow_to_time_out() {
+    let mut topology = founded("abc", 1);
+    assert_eq!(admit(&mut topology, "new", "m2", "10.0.0.2", &[]), WaitReason::Predecessor("n2".into()));
+    assert_eq!(topology.nodes.len(), 3);
 }
 
 #[test]

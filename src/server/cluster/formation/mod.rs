@@ -59,6 +59,8 @@ struct EmptyState {
     bootstrap: NodeBootstrap,
     /// The node directory has a copy of the RDB file, for the cluster's first snapshot.
     has_data: bool,
+    /// When the first round started. After `CLUSTER RESET`, an earlier round may still be running.
+    first_round: Option<MonoMs>,
 }
 
 struct Waiting {
@@ -143,14 +145,17 @@ impl Server {
     }
 
     fn start_round(&mut self) {
-        let uptime_ms = self.time.now.mono().ms_since(self.env.process.started_mono);
-        let empty = self.formation.empty.as_ref();
+        let now = self.time.now.mono();
+        let request = self.formation.empty.as_mut().map_or_else(ProbeRequest::default, |empty| {
+            let waited_ms = now.ms_since(*empty.first_round.get_or_insert(now));
+            empty.node.request(waited_ms)
+        });
         let round = SeedRound {
             seeds: self.config.cluster_seeds.clone(),
             default_port: self.config.seed_port(),
             tls: self.config.tls_cluster,
             credentials: self.meet_credentials(),
-            request: empty.map_or_else(ProbeRequest::default, |empty| empty.node.request(uptime_ms)),
+            request,
         };
         self.formation.is_probing = true;
         self.env.request(NetOp::ProbeSeeds(Box::new(round)));
@@ -182,7 +187,9 @@ impl Server {
         let (Some(profile), settings) = (self.node_profile(), self.formation_settings()) else {
             return Ok(());
         };
-        let Some(empty) = &mut self.formation.empty else { return Ok(()) };
+        let Some(empty) = self.formation.empty.as_mut().filter(|empty| empty.first_round.is_some()) else {
+            return Ok(());
+        };
         match empty.node.on_round(&profile, &settings, round) {
             Decision::Wait(reason) => self.set_wait_reason(Some(reason)),
             Decision::Accept => {

@@ -49,7 +49,7 @@ impl Server {
         self.cluster = Some(Box::new(cluster));
         self.lifecycle.set_replica(true);
         let node = EmptyNode::new(accepted, bootstrap.seed);
-        self.formation.empty = Some(Box::new(EmptyState { node, bootstrap, has_data }));
+        self.formation.empty = Some(Box::new(EmptyState { node, bootstrap, has_data, first_round: None }));
         self.set_wait_reason(Some(WaitReason::FirstRound));
         self.refresh_derived_state();
         Ok(())
