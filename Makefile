@@ -1,8 +1,12 @@
 # make            Build a release binary and link it as ./aikv.
+# make ha         Run three local nodes that clients use like one server, until Ctrl-C. Needs redis-cli.
 # make cluster    Run a local cluster of three primaries and three replicas until Ctrl-C. Needs redis-cli.
 # make check      Check formatting, run Clippy, and run the tests that need no server process.
 # make test       Check formatting, run Clippy and rustdoc, and run all tests. The Tcl suites need tclsh
 #                 and redis-cli.
+# make check-packaging
+#                 Check the compose files, the Helm chart, the Grafana dashboard and the alert rules. Needs
+#                 python3, and uses docker-compose, helm and promtool if they are installed.
 # make docs       Regenerate docs/config.md, docs/commands.md and the shell completions in packaging/.
 # make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
 #                 half a million commands whose results must survive replication and restarts.
@@ -19,13 +23,13 @@ PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all cluster profile check test lint rustdoc docs bench install deb dist fuzz sim clean
+.PHONY: all ha cluster profile check check-packaging test lint rustdoc docs bench install deb dist fuzz sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
 IGNORE_STALE := -Cllvm-args=-no-pgo-warn-mismatch
 ifneq ($(wildcard $(PROFILE)/counts.profdata),)
-all cluster install deb: export RUSTFLAGS := $(RUSTFLAGS) -Cprofile-use=$(PROFILE)/counts.profdata $(IGNORE_STALE)
+all ha cluster check-packaging install deb: export RUSTFLAGS := $(RUSTFLAGS) -Cprofile-use=$(PROFILE)/counts.profdata $(IGNORE_STALE)
 bench: export AIKV_PROFILED := yes
 endif
 
@@ -33,6 +37,11 @@ endif
 all:
 	$(CARGO) build --release
 	ln -sf $(TARGET)/release/aikv aikv
+
+HA_PORT ?= 7001
+HA_SERVICE_PORT ?= 6381
+ha: all
+	scripts/local-cluster ./aikv data/local-ha $(HA_PORT) $(HA_SERVICE_PORT)
 
 CLUSTER_PORT ?= 7000
 cluster: all
@@ -59,6 +68,9 @@ profile:
 # Selecting packages with `-p` would change the enabled features, and `make test` would have to rebuild.
 check: lint
 	$(CARGO) test --lib --test in_process -- --skip sim:: --skip aof::writer::tests::random_corruption
+
+check-packaging: all
+	scripts/check-packaging ./aikv
 
 # These tests run a second time, with I/O threads.
 IO_THREAD_TESTS := batched_io:: debugger:: tls::certificate_ tls::invalid_client tls::replication_ \

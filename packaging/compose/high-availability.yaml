@@ -1,0 +1,59 @@
+# Three AiKv nodes that clients use like one standalone server. Run these commands in this directory:
+#
+#   ./create-secrets
+#   docker compose -f high-availability.yaml up -d
+#   REDISCLI_AUTH=$(cat secrets/password) redis-cli -p 6381 PING
+#
+# Other containers connect to aikv:6379, a name that resolves to all running nodes. The host connects to any of
+# the ports 6381 to 6383, and finds the dashboards on 9121 to 9123. See docs/high-availability.md.
+
+x-node: &node
+  build: ../..
+  restart: unless-stopped
+  # A leader hands over its role before it exits.
+  stop_grace_period: 1m
+  environment:
+    AIKV_PORT: "7000"
+    AIKV_SERVICE_PORT: "6379"
+    AIKV_CLUSTER_PORT: "17000"
+    AIKV_CLUSTER_MODE: single
+    AIKV_CLUSTER_INITIAL_NODES: "3"
+    AIKV_CLUSTER_SEEDS: aikv-1:7000 aikv-2:7000 aikv-3:7000
+    AIKV_CLUSTER_SECRET_FILE: /run/secrets/cluster-secret
+    AIKV_REQUIREPASS_FILE: /run/secrets/password
+    AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
+  secrets: [cluster-secret, password, metrics-password]
+  networks:
+    default:
+      aliases: [aikv]
+
+# A node that has lost its volume replaces the member that had the same host name.
+services:
+  aikv-1:
+    <<: *node
+    hostname: aikv-1
+    ports: ["127.0.0.1:6381:6379", "127.0.0.1:9121:9121"]
+    volumes: ["data-1:/data"]
+  aikv-2:
+    <<: *node
+    hostname: aikv-2
+    ports: ["127.0.0.1:6382:6379", "127.0.0.1:9122:9121"]
+    volumes: ["data-2:/data"]
+  aikv-3:
+    <<: *node
+    hostname: aikv-3
+    ports: ["127.0.0.1:6383:6379", "127.0.0.1:9123:9121"]
+    volumes: ["data-3:/data"]
+
+secrets:
+  cluster-secret:
+    file: secrets/cluster-secret
+  password:
+    file: secrets/password
+  metrics-password:
+    file: secrets/metrics-password
+
+volumes:
+  data-1:
+  data-2:
+  data-3:

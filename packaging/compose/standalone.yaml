@@ -1,0 +1,29 @@
+# One AiKv server with an append-only file. Run these commands in this directory:
+#
+#   ./create-secrets
+#   docker compose -f standalone.yaml up -d
+#   REDISCLI_AUTH=$(cat secrets/password) redis-cli PING
+#
+# The dashboard is at http://127.0.0.1:9121/. Its password is in secrets/metrics-password.
+
+services:
+  aikv:
+    build: ../..
+    restart: unless-stopped
+    # The server may save a snapshot before it exits.
+    stop_grace_period: 1m
+    environment:
+      AIKV_REQUIREPASS_FILE: /run/secrets/password
+      AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
+    secrets: [password, metrics-password]
+    ports: ["127.0.0.1:6379:6379", "127.0.0.1:9121:9121"]
+    volumes: ["data:/data"]
+
+secrets:
+  password:
+    file: secrets/password
+  metrics-password:
+    file: secrets/metrics-password
+
+volumes:
+  data:

@@ -1,0 +1,32 @@
+{{- if .Values.serviceMonitor.enabled -}}
+{{- $name := include "aikv.name" . -}}
+# The server accepts any user name, but the Prometheus Operator reads one from a Secret.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}-metrics-user
+  labels: {{- include "aikv.labels" . | nindent 4 }}
+stringData:
+  username: prometheus
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "aikv.labels" . | nindent 4 }}
+    {{- with .Values.serviceMonitor.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "aikv.selector" . | nindent 6 }}
+      app.kubernetes.io/component: nodes
+  endpoints:
+    - port: metrics
+      interval: {{ .Values.serviceMonitor.interval }}
+      basicAuth:
+        username: {name: {{ $name }}-metrics-user, key: username}
+        password: {name: {{ include "aikv.secretName" . }}, key: metrics-password}
+{{- end }}

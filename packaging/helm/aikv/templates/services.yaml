@@ -1,0 +1,31 @@
+# The address for clients. Only ready pods receive connections.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "aikv.name" . }}
+  labels: {{- include "aikv.labels" . | nindent 4 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .Values.service.type }}
+  selector: {{- include "aikv.selector" . | nindent 4 }}
+  ports:
+    - {name: redis, port: 6379, targetPort: redis}
+---
+# The name through which nodes find each other. They must do so before any of them can be ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "aikv.name" . }}-nodes
+  labels:
+    {{- include "aikv.labels" . | nindent 4 }}
+    app.kubernetes.io/component: nodes
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "aikv.selector" . | nindent 4 }}
+  ports:
+    - {name: node, port: {{ include "aikv.nodePort" . }}}
+    - {name: cluster, port: 17000}
+    - {name: metrics, port: 9121}

@@ -1,0 +1,262 @@
+# Unit tests for alerts.yaml. Run them with `promtool test rules alerts-test.yaml`.
+# Each test lists the complete set of alerts, so series that must stay silent are checked too.
+rule_files: [alerts.yaml]
+
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="aikv",instance="bad"}', values: 0x30}
+      - {series: 'up{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'up{job="other",instance="other"}', values: 0x30}
+    alert_rule_test:
+      - alertname: AiKvDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "Prometheus cannot reach bad. Check the process and its log."
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="aikv",instance="bad"}', values: 0x30}
+      - {series: 'up{job="aikv-2",instance="a"}', values: 0x30}
+      - {series: 'up{job="aikv-2",instance="b"}', values: 1x30}
+    alert_rule_test:
+      - alertname: AiKvAllDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv}
+            exp_annotations:
+              summary: "Prometheus cannot reach any server of aikv."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 0x30}
+      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x18 0 0 1x10}
+    alert_rule_test:
+      - alertname: AiKvNotReady
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad fails its health check. Its /health page gives the reason."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'redis_memory_used_bytes{job="aikv",instance="bad"}', values: 95x30}
+      - {series: 'redis_memory_max_bytes{job="aikv",instance="bad"}', values: 100x30}
+      - {series: 'redis_memory_used_bytes{job="aikv",instance="good"}', values: 95x30}
+      - {series: 'redis_memory_max_bytes{job="aikv",instance="good"}', values: 0x30}
+      - {series: 'aikv_ready{job="aikv",instance="cache"}', values: 1x30}
+      - {series: 'redis_memory_used_bytes{job="aikv",instance="cache"}', values: 95x30}
+      - {series: 'redis_memory_max_bytes{job="aikv",instance="cache"}', values: 100x30}
+      - {series: 'redis_evicted_keys_total{job="aikv",instance="cache"}', values: 0+5x30}
+    alert_rule_test:
+      - alertname: AiKvMemoryNearLimit
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad uses over 90% of maxmemory and evicts no keys."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'redis_rejected_connections_total{job="aikv",instance="bad"}', values: 0+1x30}
+      - {series: 'redis_rejected_connections_total{job="aikv",instance="good"}', values: 7x30}
+    alert_rule_test:
+      - alertname: AiKvConnectionsRejected
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad rejects connections. Check maxclients."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'redis_rdb_last_bgsave_status{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'redis_aof_last_write_status{job="aikv",instance="bad"}', values: 0x30}
+      - {series: 'redis_aof_last_bgrewrite_status{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'redis_rdb_last_bgsave_status{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'redis_aof_last_write_status{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'redis_aof_last_bgrewrite_status{job="aikv",instance="good"}', values: 1x30}
+    alert_rule_test:
+      - alertname: AiKvPersistenceFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad cannot write its RDB file or AOF. Check its disk and its log."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_longest_turn_seconds{job="aikv",instance="bad"}', values: 2x30}
+      - {series: 'aikv_longest_turn_seconds{job="aikv",instance="good"}', values: 0.1x30}
+    alert_rule_test:
+      - alertname: AiKvEventLoopBlocked
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "Clients of bad repeatedly wait for over a second. Check SLOWLOG GET."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_tls_certificate_expiry_timestamp_seconds{job="aikv",instance="bad"}', values: 86400x30}
+      - {series: 'aikv_tls_certificate_expiry_timestamp_seconds{job="aikv",instance="good"}', values: 8640000x30}
+    alert_rule_test:
+      - alertname: AiKvCertificateExpiring
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "A TLS certificate of bad expires within 14 days."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_group_up{job="aikv",instance="bad",group="a"}', values: 0x30}
+      - {series: 'aikv_raft_group_slots{job="aikv",instance="bad",group="a"}', values: 100x30}
+      - {series: 'aikv_raft_group_up{job="aikv",instance="bad",group="b"}', values: 0x30}
+      - {series: 'aikv_raft_group_up{job="aikv",instance="good",group="b"}', values: 1x30}
+      - {series: 'aikv_raft_group_slots{job="aikv",instance="bad",group="b"}', values: 100x30}
+      - {series: 'aikv_raft_group_up{job="aikv",instance="bad",group="empty"}', values: 0x30}
+      - {series: 'aikv_raft_group_slots{job="aikv",instance="bad",group="empty"}', values: 0x30}
+    alert_rule_test:
+      - alertname: AiKvShardDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, group: a}
+            exp_annotations:
+              summary: "Shard a has no leader. CLUSTER RAFT shows what it is waiting for."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_group_up{job="aikv",instance="bad",group="metadata"}', values: 0x30}
+      - {series: 'aikv_raft_group_up{job="aikv",instance="bad",group="a"}', values: 0x30}
+    alert_rule_test:
+      - alertname: AiKvMetadataGroupDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, group: metadata}
+            exp_annotations:
+              summary: "The metadata group of aikv has no leader, so no failover can complete."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_group_failures_tolerated{job="aikv",instance="bad",group="a"}', values: 0x30}
+      - {series: 'aikv_raft_group_slots{job="aikv",instance="bad",group="a"}', values: 100x30}
+      - {series: 'aikv_raft_group_failures_tolerated{job="aikv",instance="bad",group="restarting"}', values: 1x15 0x15}
+      - {series: 'aikv_raft_group_slots{job="aikv",instance="bad",group="restarting"}', values: 100x30}
+    alert_rule_test:
+      - alertname: AiKvNoFailureTolerated
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, group: a}
+            exp_annotations:
+              summary: "One more failure would stop shard a. Do not restart its nodes."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_cluster_failed_nodes{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_cluster_failed_nodes{job="aikv",instance="good"}', values: 1x30}
+    alert_rule_test:
+      - alertname: AiKvNodeFailed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv}
+            exp_annotations:
+              summary: "A node of aikv has failed. Restart it, or remove it with CLUSTER FORGET."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_cluster_critical_domains{job="aikv",instance="bad"}', values: 1x30}
+    alert_rule_test:
+      - alertname: AiKvCriticalFailureDomain
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv}
+            exp_annotations:
+              summary: "The loss of one zone or host would stop part of aikv. CLUSTER RAFT names it."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_leader_changes_seen_total{job="aikv",instance="bad"}', values: 0+1x30}
+      - {series: 'aikv_raft_leader_changes_seen_total{job="aikv",instance="good"}', values: 1x10 2 3 4x17}
+    alert_rule_test:
+      - alertname: AiKvFrequentElections
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad has seen more than four leaders in 15 minutes. Check the network and CPU."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_commit_duration_seconds_bucket{job="aikv",instance="bad",le="0.05"}', values: 0+1x30}
+      - {series: 'aikv_raft_commit_duration_seconds_bucket{job="aikv",instance="bad",le="2"}', values: 0+100x30}
+      - {series: 'aikv_raft_commit_duration_seconds_bucket{job="aikv",instance="bad",le="+Inf"}', values: 0+100x30}
+      - {series: 'aikv_raft_commit_duration_seconds_bucket{job="aikv",instance="good",le="0.05"}', values: 0+100x30}
+      - {series: 'aikv_raft_commit_duration_seconds_bucket{job="aikv",instance="good",le="+Inf"}', values: 0+100x30}
+    alert_rule_test:
+      - alertname: AiKvSlowCommits
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "Writes on bad wait over 100 ms for a majority."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="0.25"}', values: 0+1x30}
+      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="2"}', values: 0+100x30}
+      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="+Inf"}', values: 0+100x30}
+      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="good",le="0.25"}', values: 0+100x30}
+      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="good",le="+Inf"}', values: 0+100x30}
+    alert_rule_test:
+      - alertname: AiKvSlowDisk
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "Fsyncs of the Raft log on bad take over 500 ms."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_apply_lag_entries{job="aikv",instance="bad"}', values: 5000x30}
+      - {series: 'aikv_raft_commit_lag_entries{job="aikv",instance="good"}', values: 10x30}
+    alert_rule_test:
+      - alertname: AiKvNodeLagging
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad is over 1,000 log entries behind."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_disk_stalled{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_raft_disk_stalled{job="aikv",instance="good"}', values: 0x30}
+    alert_rule_test:
+      - alertname: AiKvDiskStalled
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad cannot write its Raft log. Its disk is full or hangs."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_raft_snapshots_failed_total{job="aikv",instance="bad"}', values: 0+1x30}
+      - {series: 'aikv_raft_snapshots_failed_total{job="aikv",instance="good"}', values: 3x30}
+    alert_rule_test:
+      - alertname: AiKvSnapshotsFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad cannot save Raft snapshots, so its log grows. Check its disk."
