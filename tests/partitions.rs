@@ -522,15 +522,17 @@ fn standalone_clients_behind_a_balancer_lose_no_write_in_single_mode() {
     assert!(other_program().is_none(), "only AiKv has this mode");
     let dir = tempfile::tempdir().expect("create directory");
     let network = Network::new();
-    let args = ["--cluster-mode", "single", "--service-port", &SERVICE_PORT.to_string()];
+    let secret = dir.path().join("secret");
+    std::fs::write(&secret, "a secret of sufficient length").expect("write the secret");
+    let (seeds, secret) = ((0..SERVICE_NODES).map(host).collect::<Vec<_>>().join(","), secret.display());
+    let line = format!(
+        "--cluster-mode single --service-port {SERVICE_PORT} --cluster-seeds {seeds} --cluster-initial-nodes \
+         {SERVICE_NODES} --cluster-secret-file {secret}"
+    );
+    let args: Vec<&str> = line.split(' ').collect();
     let start_server = |idx: usize| start_node_with(AIKV, dir.path(), idx, &host(idx), &args);
     let mut servers: Vec<ServerProcess> = (0..SERVICE_NODES).map(start_server).collect();
-    wait_until("the first node", || operate(0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).is_some());
-    let leader = text_reply(&host(0), &["CLUSTER", "MYID"]);
-    for idx in 1..SERVICE_NODES {
-        wait_until("a MEET", || operate(idx, &["CLUSTER", "MEET", &host(0), &PORT.to_string()]).is_some());
-        wait_until("a replica", || operate(idx, &["CLUSTER", "REPLICATE", &leader]).is_some());
-    }
+    wait_until("a leader", || primaries().len() == 1);
     let mut inject = |kind, idx| inject_fault(kind, idx, &network, &mut servers, &start_server);
     run_under_faults(AIKV, Some(start_balancer()), &mut inject);
 }

@@ -51,15 +51,13 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
     }
     let (users, digest) = (client.line("ACL LIST"), client.line("DEBUG DIGEST"));
     service.cluster.nodes.iter_mut().for_each(|node| node.kill());
-    (1..3).for_each(|index| service.restart(index, &[]));
-    let leader = service.leader(&[1, 2]);
-    service.add_node(service.args[0][service.args[0].len() - 4..].to_vec());
-    service.join(3, leader);
-    for index in 1..4 {
+    std::fs::remove_dir_all(service.cluster.dirs[0].path().join("cluster")).expect("wipe a node");
+    (0..3).for_each(|index| service.restart(index, &[]));
+    for index in 0..3 {
         wait_for_reply(&service, index, "DEBUG DIGEST", &digest);
         wait_for_reply(&service, index, "ACL LIST", &users);
     }
-    let mut client = service.connect(3);
+    let mut client = service.connect(0);
     assert_error(client.line("AUTH revoked any"), "WRONGPASS");
     assert_eq!(client.line(&format!("AUTH app {PASSWORD}")), ok());
 }

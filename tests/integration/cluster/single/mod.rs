@@ -27,7 +27,7 @@ fn assert_error(reply: Reply, part: &str) {
 }
 
 impl ServiceCluster {
-    /// Starts three nodes, of which node 0 is the leader.
+    /// Starts three nodes that found a cluster through `cluster-seeds`.
     pub fn start(args: &[&str]) -> ServiceCluster {
         ServiceCluster::start_with(|_| args.iter().map(|arg| (*arg).to_owned()).collect())
     }
@@ -35,9 +35,22 @@ impl ServiceCluster {
     /// Like [`ServiceCluster::start`], with different arguments for each node.
     pub fn start_with(args_of: impl Fn(usize) -> Vec<String>) -> ServiceCluster {
         let mut service = ServiceCluster::empty();
-        (0..3).for_each(|index| service.add_node(args_of(index)));
-        service.cluster.run_ok(0, "CLUSTER ADDSLOTSRANGE 0 16383");
-        (1..3).for_each(|index| service.join(index, 0));
+        (0..3).for_each(|index| service.prepare_node(args_of(index)));
+        let seed = |args: &Vec<String>| {
+            let value = |option: &str| args.iter().skip_while(|arg| *arg != option).nth(1);
+            // The tests that set `tls-port` also set `tls-cluster`.
+            format!("127.0.0.1:{}", value("--tls-port").or(value("--port")).expect("a port"))
+        };
+        let seeds = service.args.iter().map(seed).collect::<Vec<_>>().join(",");
+        let secret = service.cluster.dirs[0].path().join("secret");
+        std::fs::write(&secret, "a secret of sufficient length").expect("write the secret");
+        let secret = secret.display().to_string();
+        for index in 0..3 {
+            let args =
+                ["--cluster-seeds", &seeds, "--cluster-initial-nodes", "3", "--cluster-secret-file", &secret];
+            service.args[index].extend(args.map(str::to_owned));
+            service.cluster.nodes.push(service.spawn(index, &[]));
+        }
         service.wait_until_redundant();
         service
     }
@@ -48,6 +61,12 @@ impl ServiceCluster {
 
     /// Starts an empty node that belongs to no cluster.
     fn add_node(&mut self, extra_args: Vec<String>) {
+        self.prepare_node(extra_args);
+        self.cluster.nodes.push(self.spawn(self.args.len() - 1, &[]));
+    }
+
+    /// Chooses the ports and the directory of another node.
+    fn prepare_node(&mut self, extra_args: Vec<String>) {
         let [port, cluster_port, service_port] = [(); 3].map(|()| free_port());
         let line = format!(
             "--port {port} --cluster-port {cluster_port} --service-port {service_port} --cluster-mode single \
@@ -57,24 +76,12 @@ impl ServiceCluster {
         self.service_ports.push(service_port);
         self.cluster.cluster_ports.push(cluster_port.to_string());
         self.cluster.dirs.push(tempfile::tempdir().expect("create a temporary directory"));
-        let node = self.spawn(self.args.len() - 1, &[]);
-        self.cluster.nodes.push(node);
     }
 
     fn spawn(&self, index: usize, extra_args: &[&str]) -> ServerProcess {
         let args = self.args[index].iter().map(String::as_str).chain(extra_args.iter().copied());
         let dir = self.cluster.dirs[index].path();
         ServerProcess::start(AIKV, dir, &args.collect::<Vec<_>>(), Readiness::Logged)
-    }
-
-    /// Makes an empty node a replica of `leader`.
-    fn join(&self, index: usize, leader: usize) {
-        let cluster = &self.cluster;
-        // The tests that set `tls-port` also set `tls-cluster`.
-        let tls_port = self.args[leader].iter().skip_while(|arg| *arg != "--tls-port").nth(1);
-        let port = tls_port.cloned().unwrap_or_else(|| cluster.nodes[leader].port.to_string());
-        cluster.run_ok(index, &format!("CLUSTER MEET 127.0.0.1 {port}"));
-        cluster.run_ok(index, &format!("CLUSTER REPLICATE {}", text(cluster.run(leader, "CLUSTER MYID"))));
     }
 
     /// Waits until the shard and the metadata group survive the loss of any node.
