@@ -65,6 +65,11 @@ fn single_mode_history_is_linearizable_in_several_databases() {
 }
 
 #[test]
+fn single_mode_handover_replies_to_every_executed_write() {
+    run_seeds(1, 4, failures::run_single_mode_handovers);
+}
+
+#[test]
 fn one_broken_link_marks_no_node_as_failed() {
     run_seeds(8, 1000, failures::run_with_broken_link);
 }

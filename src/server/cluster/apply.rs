@@ -52,7 +52,7 @@ impl Server {
                     let until = self.time.now.mono().plus_ms(LEADER_TRANSFER_PAUSE_MS);
                     self.begin_pause(PauseReason::Failover, Pause { all: true, until });
                     self.submit_executed_writes();
-                    self.send_apply_result(ApplyResult::Paused(term));
+                    self.maybe_report_pause();
                 }
                 ApplyTask::StepDown(term) => self.step_down(Some(term)),
                 ApplyTask::LoadSnapshot(snapshot) => self.load_raft_snapshot(&snapshot),
@@ -92,6 +92,19 @@ impl Server {
         self.end_pause(PauseReason::Failover);
         self.resume_postponed_clients();
         self.send_apply_result(ApplyResult::BecamePrimary(term));
+    }
+
+    /// Lets a leadership transfer proceed. In single mode, the primary first waits until all its writes are
+    /// committed, so that every executed request has its reply before the clients are disconnected.
+    fn maybe_report_pause(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let is_uncommitted = |sink| self.repl_stream.fsynced_offset(sink) < self.repl_stream.end_offset();
+        if self.config.is_single_mode() && cluster.shard.sink().is_some_and(is_uncommitted) {
+            return;
+        }
+        if let Some(term) = cluster.shard.take_unreported_pause() {
+            self.send_apply_result(ApplyResult::Paused(term));
+        }
     }
 
     /// Makes replies to writes wait for a quorum if this node is primary and `cluster-write-acks` is
@@ -200,6 +213,7 @@ impl Server {
             self.clients.release_held_replies(self.repl_stream.durable_offset());
             self.process_aof_waits();
             self.maybe_propose_cutover();
+            self.maybe_report_pause();
         }
     }
 

@@ -7,10 +7,11 @@ use super::operator::{
     Operator, call, make_cluster, make_clusters, node_id_of, send_command, shard_primary_of, wait_for_reply,
 };
 use super::{RECOVERY_TIMEOUT, ScenarioConfig, run_in_world};
-use crate::client::{KEYS, WORKERS};
+use crate::client::{KEYS, RespReply, WORKERS};
 use crate::node::{PORT, host};
 use crate::world::faults::Direction;
 use crate::world::{SimEvent, SimStats, World, step_until, world};
+use aikv_cluster::linearizability::{Op, Reply};
 use aikv_cluster::multi_raft::MultiRaft;
 use std::time::Duration;
 
@@ -35,6 +36,36 @@ pub fn run_single_mode(seed: u64) -> Result<SimStats, String> {
         }
         world(World::heal);
         final_check(size)
+    })
+}
+
+/// Transfers leadership repeatedly in single mode, without faults. Every write that takes effect must get its
+/// reply.
+pub fn run_single_mode_handovers(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig { merges: false, shards: 1, members: 3, ..ScenarioConfig::from_seed(seed) };
+    run_in_world(seed, &config, &|config, size| {
+        world(|world| world.is_single_mode = true);
+        make_cluster(config, size)?;
+        step_until(Duration::from_secs(2), || false);
+        world(|world| (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker))));
+        for successor in (1..=6).map(|round| round % size) {
+            step_until(Duration::from_millis(300), || false);
+            // Only the successor's disk has no delay, so it has the last entries before they are committed.
+            for idx in (0..size).filter(|idx| *idx != successor) {
+                world(|world| world.delay_disk(idx, 60_000));
+            }
+            step_until(Duration::from_millis(10), || false);
+            call(successor, &["CLUSTER", "FAILOVER"])?;
+        }
+        world(World::heal);
+        final_check(size)?;
+        let lists: Result<Vec<_>, _> = (0..KEYS.len() as u8).map(|key| call_key(key, None)).collect();
+        let written: Vec<u32> = lists?.iter().filter_map(RespReply::numbers).flatten().collect();
+        let has_no_reply = |op: &&Op| {
+            op.reply == Some(Reply::Unknown) && op.append.is_some_and(|value| written.contains(&value))
+        };
+        let unanswered = world(|world| world.ops.iter().find(has_no_reply).cloned());
+        unanswered.map_or(Ok(()), |op| Err(format!("a handover dropped the reply to {op:?}")))
     })
 }
 

@@ -22,6 +22,12 @@ impl World {
         self.nodes[idx].disk.members = members;
     }
 
+    /// Keeps the disk of a node busy for `delay_us`.
+    pub fn delay_disk(&mut self, idx: usize, delay_us: u64) {
+        let disk = &mut self.nodes[idx].disk;
+        disk.free_at = disk.free_at.max(self.now) + delay_us;
+    }
+
     pub(super) fn queue_for_disk(&mut self, idx: usize, job: DiskJob) {
         let quick = self.everysec && !matches!(&job, DiskJob::Write(write) if write.batch.must_sync);
         let mut latency = if quick { 10 } else { 60 + self.rng.below(300) };

@@ -13,7 +13,7 @@ enum ShardRole {
     /// Serves clients as the primary.
     Primary { term: Term },
     /// Primary with clients paused while leadership is transferred.
-    Transferring { term: Term },
+    Transferring { term: Term, is_pause_reported: bool },
 }
 
 /// This node becomes primary in `term` once the proposal is applied.
@@ -85,7 +85,7 @@ impl ShardState {
     #[inline]
     pub fn term(&self) -> Option<Term> {
         match self.role {
-            ShardRole::Primary { term } | ShardRole::Transferring { term } => Some(term),
+            ShardRole::Primary { term } | ShardRole::Transferring { term, .. } => Some(term),
             ShardRole::Replica => None,
         }
     }
@@ -126,7 +126,13 @@ impl ShardState {
 
     /// Stops serving while leadership is transferred.
     pub(crate) fn begin_transfer(&mut self, term: Term) {
-        self.role = ShardRole::Transferring { term };
+        self.role = ShardRole::Transferring { term, is_pause_reported: false };
+    }
+
+    /// Returns the term of the leadership transfer, once per transfer.
+    pub(crate) fn take_unreported_pause(&mut self) -> Option<Term> {
+        let ShardRole::Transferring { term, is_pause_reported } = &mut self.role else { return None };
+        (!std::mem::replace(is_pause_reported, true)).then_some(*term)
     }
 
     /// Becomes a replica. On a former primary, returns the sink, which the caller must close.
