@@ -13,7 +13,7 @@ mod user;
 
 pub(crate) use catalog::CommandCatalog;
 pub(crate) use log::{AclLog, DenialContext, DenialEvent, DenialReason};
-pub(crate) use replicated::ReplicatedUsers;
+pub(crate) use replicated::{ReplicatedUsers, StoredUsers};
 pub(crate) use selector::Selector;
 pub(crate) use user::{RuleContext, User};
 
@@ -99,6 +99,7 @@ pub struct Acl {
     configured: Users,
     /// The changes made on the service port, which are included in `users`.
     pub(crate) replicated: ReplicatedUsers,
+    pub(crate) stored: StoredUsers,
     catalog: CommandCatalog,
     /// Recent denials, for ACL LOG.
     pub log: AclLog,
@@ -111,6 +112,7 @@ impl Acl {
             users: Users::new(),
             configured: Users::new(),
             replicated: ReplicatedUsers::default(),
+            stored: StoredUsers::Current,
             catalog,
             log: AclLog::default(),
         };

@@ -13,6 +13,15 @@ use std::sync::Arc;
 #[derive(Clone, Default)]
 pub(crate) struct ReplicatedUsers(BTreeMap<Vec<u8>, Vec<u8>>);
 
+/// How the copy of the replicated users in the node directory relates to those that the node has applied.
+pub(crate) enum StoredUsers {
+    /// The node has started and not yet caught up with its cluster. The users in the copy take precedence,
+    /// because the snapshot and the log pass through older states.
+    Recovering(ReplicatedUsers),
+    Outdated,
+    Current,
+}
+
 impl ReplicatedUsers {
     /// Decodes the lines of [`ReplicatedUsers::encode`].
     pub(crate) fn decode(lines: &[String]) -> ReplicatedUsers {
@@ -41,6 +50,18 @@ impl ReplicatedUsers {
 }
 
 impl Acl {
+    pub(crate) fn mark_stored_users_outdated(&mut self) {
+        if matches!(self.stored, StoredUsers::Current) {
+            self.stored = StoredUsers::Outdated;
+        }
+    }
+
+    /// Returns true if the default user was changed on the service port. `requirepass` then describes it only
+    /// on the node that was the leader at that time.
+    pub(crate) fn is_default_user_replicated(&self) -> bool {
+        self.replicated.0.contains_key(DEFAULT_USER)
+    }
+
     /// Returns the rules that replicate the current state of the user `name`.
     pub(crate) fn rules_to_replicate(&self, name: &[u8]) -> Vec<u8> {
         self.users.get(name).map_or_else(Vec::new, |user| user.describe())
@@ -55,7 +76,11 @@ impl Acl {
     /// Returns the user `name` as the replicated changes and the configuration define it, or `None` if it
     /// must not exist.
     pub(crate) fn resolve_user(&self, name: &[u8]) -> Option<Arc<User>> {
-        match self.replicated.0.get(name) {
+        let stored = match &self.stored {
+            StoredUsers::Recovering(users) => users.0.get(name),
+            StoredUsers::Outdated | StoredUsers::Current => None,
+        };
+        match stored.or_else(|| self.replicated.0.get(name)) {
             None => self.configured.get(name).cloned(),
             Some(rules) if rules.is_empty() && name != DEFAULT_USER => None,
             Some(rules) => Some(Arc::new(self.parse_replicated(name, rules))),

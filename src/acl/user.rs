@@ -83,6 +83,12 @@ impl User {
         self.passwords.iter().filter(|known| same(known)).count() > 0
     }
 
+    /// Returns true if some password authenticates this user but not `new`.
+    pub(crate) fn loses_password(&self, new: &User) -> bool {
+        let keeps_all = !self.nopass && self.passwords.iter().all(|digest| new.passwords.contains(digest));
+        self.enabled && !(new.enabled && (new.nopass || keeps_all))
+    }
+
     // ---- Permission checks ----
 
     /// Checks whether any selector allows the command. If none does, returns the denial of the selector that

@@ -26,6 +26,8 @@ pub(crate) const PLAN_FILE: &str = "plans";
 /// Lists the RDB files that this server has saved. It describes files outside the node directory, so it
 /// survives a reset.
 pub const RDB_LIST_FILE: &str = "rdb-files";
+/// The replicated ACL users that a single-mode node last knew, one per line.
+pub const USERS_FILE: &str = "users";
 /// The disk space that a new node needs, with a wide margin.
 const NEW_NODE_BYTES: usize = 1 << 20;
 
@@ -49,7 +51,8 @@ pub struct FoundNodeDir {
     pub needs_cluster_enabled: bool,
 }
 
-/// Returns the directories in the data directory that have a node file.
+/// Returns the directories in the data directory that have a node file and Raft members. A start that failed,
+/// or that never found its cluster, leaves a directory without members, and thus without data.
 pub fn find_node_dirs() -> Vec<FoundNodeDir> {
     let inspect = |entry: fs::DirEntry| {
         let path = PathBuf::from(entry.file_name());
@@ -58,17 +61,22 @@ pub fn find_node_dirs() -> Vec<FoundNodeDir> {
             suffix => Some(suffix.strip_prefix('-')?.parse().ok()?),
         };
         let needs_cluster_enabled = path == Path::new(DEFAULT_DIR);
-        path.join("node").exists().then_some(FoundNodeDir { path, port, needs_cluster_enabled })
+        let is_node = path.join("node").exists() && may_have_members(&path);
+        is_node.then_some(FoundNodeDir { path, port, needs_cluster_enabled })
     };
     fs::read_dir(".").into_iter().flatten().flatten().filter_map(inspect).collect()
+}
+
+/// Returns true if a node directory has the subdirectory of a Raft member, or cannot be read.
+fn may_have_members(dir: &Path) -> bool {
+    fs::read_dir(dir).map_or(true, |entries| entries.flatten().any(|entry| entry.path().is_dir()))
 }
 
 /// Undoes a failed attempt to become a cluster node, so that the next start is standalone. The directory
 /// stays if it holds Raft members, which only an earlier node can have written.
 pub fn abandon_node_dir(dir: &Path) {
     file::remove_if_exists(&dir.join("node"));
-    let has_no_members = fs::read_dir(dir).is_ok_and(|entries| !entries.flatten().any(|e| e.path().is_dir()));
-    if has_no_members {
+    if !may_have_members(dir) {
         let _harmless = fs::remove_dir_all(dir);
     }
 }

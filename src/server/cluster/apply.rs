@@ -61,6 +61,7 @@ impl Server {
                 }
             }
         }
+        self.update_stored_users();
     }
 
     fn send_apply_result(&mut self, result: ApplyResult) {
@@ -87,6 +88,7 @@ impl Server {
         self.with_cluster(|cluster| cluster.shard.become_primary(term));
         if is_new {
             self.find_slots_to_trim();
+            self.update_stored_users();
         }
         self.refresh_derived_state();
         self.end_pause(PauseReason::Failover);

@@ -260,6 +260,7 @@ impl Server {
         let fsync_always = Arc::clone(&cluster.fsync_always);
         log::info!("Starting in cluster mode with node ID {my_id}");
         self.cluster = Some(Box::new(cluster));
+        self.recover_stored_users(&dir);
         // End any write stall left from before a CLUSTER RESET.
         self.end_pause(PauseReason::Backpressure);
         self.lifecycle.set_replica(true);

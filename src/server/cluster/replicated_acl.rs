@@ -3,12 +3,20 @@
 //!
 //! The primary propagates the result of a change as `REPLCONF ACL-USER <name> <rules>`, so its reply waits
 //! for the commit like that of any write. Raft snapshots contain all such changes as aux fields.
+//!
+//! A node accepts clients on its own port before it has loaded its snapshot and applied its log. It therefore
+//! keeps a copy of the replicated users in its directory, and uses that copy until it has caught up.
 
-use crate::acl::{ReplicatedUsers, User, Users};
-use crate::client::Client;
+use crate::acl::{DEFAULT_USER, ReplicatedUsers, StoredUsers, User, Users};
+use crate::client::{Client, CloseMode};
+use crate::client_id::ClientIndex;
 use crate::resp::OwnedArgs;
 use crate::server::Server;
+use aikv_cluster::node_file::USERS_FILE;
+use aikv_sys::{file, log};
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::Path;
 
 /// The `REPLCONF` option that carries a user.
 pub(crate) const REPLCONF_ACL_USER: &str = "acl-user";
@@ -21,6 +29,7 @@ impl Server {
         }
         let rules = self.acl.rules_to_replicate(name);
         self.acl.replicated.insert(name, &rules);
+        self.acl.mark_stored_users_outdated();
         let args = OwnedArgs::from_slices(&[b"REPLCONF", REPLCONF_ACL_USER.as_bytes(), name, &rules]);
         self.repl_stream.also_propagate(client.db, args);
     }
@@ -30,6 +39,7 @@ impl Server {
     pub(crate) fn apply_replicated_user(&mut self, name: &[u8], rules: &[u8]) {
         if self.config.is_single_mode() {
             self.acl.replicated.insert(name, rules);
+            self.acl.mark_stored_users_outdated();
             self.refresh_replicated_user(name);
         }
     }
@@ -39,6 +49,65 @@ impl Server {
         let old = std::mem::replace(&mut self.acl.replicated, users);
         let names: BTreeSet<Vec<u8>> = old.names().chain(self.acl.replicated.names()).cloned().collect();
         names.iter().for_each(|name| self.refresh_replicated_user(name));
+        if !names.is_empty() {
+            self.acl.mark_stored_users_outdated();
+        }
+    }
+
+    /// Enforces the users that this node knew when it last ran in `dir`, until it has caught up.
+    pub(super) fn recover_stored_users(&mut self, dir: &Path) {
+        if !self.config.is_single_mode() {
+            return;
+        }
+        let path = dir.join(USERS_FILE);
+        let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                log::warn!("Ignoring the copy of the replicated users in {}: {error}", path.display());
+            }
+            String::new()
+        });
+        let lines: Vec<String> = text.lines().map(str::to_owned).collect();
+        self.recover_with(ReplicatedUsers::decode(&lines));
+    }
+
+    /// Lets `users` take precedence over the applied changes.
+    fn recover_with(&mut self, users: ReplicatedUsers) {
+        let mut names: BTreeSet<Vec<u8>> = users.names().cloned().collect();
+        let old = std::mem::replace(&mut self.acl.stored, StoredUsers::Recovering(users));
+        if let StoredUsers::Recovering(old) = old {
+            names.extend(old.names().cloned());
+        }
+        names.iter().for_each(|name| self.refresh_replicated_user(name));
+    }
+
+    /// Ends the recovery if this node has caught up, and then keeps the copy in the node directory current.
+    pub(super) fn update_stored_users(&mut self) {
+        match self.acl.stored {
+            StoredUsers::Current => return,
+            StoredUsers::Recovering(_) if !self.has_applied_acl_changes() => return,
+            StoredUsers::Recovering(_) => self.recover_with(ReplicatedUsers::default()),
+            StoredUsers::Outdated => {}
+        }
+        self.acl.stored = StoredUsers::Current;
+        let Some(cluster) = &self.cluster else { return };
+        let (path, lines) = (cluster.dir().join(USERS_FILE), self.acl.replicated.encode());
+        if lines.is_empty() && !path.exists() {
+            return;
+        }
+        if let Err(error) = file::write_atomically(&path, lines.join("\n").as_bytes()) {
+            log::warn!("Failed to write the copy of the replicated users to {}: {error}", path.display());
+            file::remove_if_exists(&path);
+        }
+    }
+
+    /// Returns true if this node has applied the changes that its cluster committed before the node started.
+    fn has_applied_acl_changes(&self) -> bool {
+        let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_in_data_shard()) else {
+            return false;
+        };
+        // A leader counts as caught up from its election on, but has applied its log only as a primary.
+        let is_follower = || cluster.raft_status.leader_id() != Some(cluster.shard.member_id());
+        cluster.is_primary() || (cluster.has_caught_up() && is_follower() && !self.is_loading())
     }
 
     fn refresh_replicated_user(&mut self, name: &[u8]) {
@@ -47,16 +116,40 @@ impl Server {
         }
         match self.acl.resolve_user(name) {
             Some(user) if self.acl.user(name) == Some(&user) => {}
-            Some(user) => self.change_user(User::clone(&user), None),
+            Some(user) => {
+                // As in Redis, a session outlives its password. During recovery, however, the session may
+                // have begun after the cluster revoked that password.
+                let is_recovering = matches!(self.acl.stored, StoredUsers::Recovering(_));
+                if is_recovering && self.acl.user(name).is_some_and(|old| old.loses_password(&user)) {
+                    self.close_sessions_of(name);
+                }
+                self.change_user(User::clone(&user), None);
+            }
             None => _ = self.remove_user(name, None),
         }
+    }
+
+    fn close_sessions_of(&mut self, name: &[u8]) {
+        let is_session = |client: &&Client| {
+            client.is_authenticated() && client.user().is_some_and(|user| user.name == name)
+        };
+        let indexes: Vec<ClientIndex> =
+            self.clients.iter().filter(is_session).map(|client| client.index).collect();
+        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
     }
 
     /// Implements ACL LOAD. On the service port, the file replaces the users of the whole cluster. On the
     /// node's own port, it replaces only those that were never changed on the service port.
     pub(crate) fn load_users_from_file(&mut self, users: Users, client: &mut Client) {
+        // A default user built from this node's `requirepass` could bring back an old password, or none.
+        let keeps_default = client.conn.is_service
+            && self.acl.is_default_user_replicated()
+            && !users.contains_key(DEFAULT_USER);
         let mut users = self.acl.with_default_user(users, self.config.requirepass.as_bytes());
         self.acl.set_configured_users(users.clone());
+        if keeps_default {
+            users.extend(self.acl.resolve_user(DEFAULT_USER).map(|user| (DEFAULT_USER.to_vec(), user)));
+        }
         let all_names = users.keys().chain(self.acl.users().keys()).chain(self.acl.replicated.names());
         let all_names: BTreeSet<Vec<u8>> = all_names.cloned().collect();
         if !client.conn.is_service && !self.config.cluster_ignore_replicated_acl {

@@ -62,7 +62,7 @@ impl ServiceState {
 impl ClusterState {
     /// Returns true if this node belongs to the shard that holds the data of a single-mode cluster. That
     /// shard owns either all slots or none.
-    fn is_in_data_shard(&self) -> bool {
+    pub(super) fn is_in_data_shard(&self) -> bool {
         self.routing.is_slot_stable(0)
     }
 }
@@ -117,6 +117,7 @@ impl Server {
 
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
     pub(crate) fn service_cron(&mut self) {
+        self.update_stored_users();
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.config.is_single_mode()) else { return };
         let running_nodes = cluster.raft_status.health().running_nodes();
         if cluster.shard.term().is_none() || !cluster.is_in_data_shard() {

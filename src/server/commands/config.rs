@@ -145,7 +145,11 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
     }
     pending.iter().for_each(|hook| ctx.server.apply_infallible(hook.apply));
-    if pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
+    // An unchanged option can still change the password, if another leader has replicated a different one.
+    let overrides_replicated = ctx.client.conn.is_service
+        && ctx.server.acl.is_default_user_replicated()
+        && pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"requirepass"));
+    if overrides_replicated || pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
         ctx.server.apply_password(Some(ctx.client));
         ctx.server.replicate_user(ctx.client, crate::acl::DEFAULT_USER);
     }

@@ -142,6 +142,22 @@ impl Server {
         }
     }
 
+    /// Warns an empty single-mode node about the data of a standalone server on another port. A server that
+    /// switches to this mode usually changes its `port`, and with it a data directory that contains `{port}`.
+    pub(crate) fn log_standalone_data_of_other_ports(&self) {
+        let config = &self.config;
+        let dirs = other_ports_with_data(config).into_iter().filter_map(|port| config.dir_for_port(port));
+        for dir in dirs.filter(|dir| !dir.join("cluster").is_dir()).take(MAX_REPORTED_DIRS) {
+            log::warn!(
+                "This node starts empty, without the data of the standalone server in {}. To found the \
+                 cluster with that data, run SAVE on that server and copy its RDB file to {} before the \
+                 other nodes start. Later, use aikv --import",
+                dir.display(),
+                config.dir.display()
+            );
+        }
+    }
+
     /// Logs, in one line, which writes a crash can lose.
     pub(super) fn log_durability(&self) {
         let config = &self.config;

@@ -368,3 +368,43 @@ fn invalid_options_and_unusable_data_files_are_startup_errors() {
     fs::write(path, rdb).unwrap();
     assert!(fleet.startup_error(&single).contains("Cannot found a cluster from dump.rdb"));
 }
+
+#[test]
+fn minority_of_the_seeds_founds_no_cluster() {
+    let mut fleet = Fleet::new(2, &["--cluster-initial-nodes", "1"]);
+    fleet.start(0, &[]);
+    fleet.wait_for_reason(0, "the other seeds, which may have a cluster of their own");
+}
+
+#[test]
+fn standalone_server_keeps_its_data_after_a_failed_or_abandoned_switch() {
+    let mut fleet = Fleet::new(3, SINGLE);
+    let (dir, port) = (fleet.dir(0), fleet.ports[0].to_string());
+    let standalone = |appendonly: &str| {
+        let args = ["--bind", "127.0.0.1", "--port", &port, "--appendonly", appendonly];
+        ServerProcess::start(AIKV, &dir, &args, Readiness::Logged)
+    };
+    let mut server = standalone("yes");
+    server.connect().line("SET key value");
+    server.shut_down(b"NOSAVE");
+    let single = [&["--cluster-seeds", "127.0.0.1", "--cluster-secret-file", "../secret"], SINGLE].concat();
+    assert!(fleet.startup_error(&single).contains("the server standalone, run SAVE"));
+    standalone("yes").shut_down(b"SAVE");
+    fs::remove_dir_all(dir.join("appendonlydir")).unwrap();
+    fleet.start(0, &[]);
+    fleet.wait_for_reason(0, "3 empty nodes");
+    fleet.nodes[0] = None;
+    assert_eq!(standalone("no").connect().line("GET key"), Reply::Text("value".into()));
+}
+
+#[test]
+fn empty_node_names_the_data_of_a_standalone_server_on_another_port() {
+    let mut fleet = Fleet::new(1, SINGLE);
+    fleet.write_rdb_file(0, "key");
+    let old_dir = fleet.dir(0).join("data/6379");
+    fs::create_dir_all(&old_dir).unwrap();
+    fs::rename(fleet.dir(0).join("dump.rdb"), old_dir.join("dump.rdb")).unwrap();
+    fleet.start(0, &["--dir", "data/{port}"]);
+    let is_warning = |line: &str| line.contains("This node starts empty") && line.contains("data/6379");
+    wait_until("the warning", || fleet.node(0).log().lines().any(is_warning));
+}

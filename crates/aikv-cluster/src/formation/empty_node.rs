@@ -172,7 +172,13 @@ impl EmptyNode {
         if found > needed {
             return Err(WaitReason::TooManyNodes { needed, found });
         }
-        if round.peers.contains_key(&profile.node_id) { Ok(()) } else { Err(WaitReason::NotInSeeds) }
+        if !round.peers.contains_key(&profile.node_id) {
+            return Err(WaitReason::NotInSeeds);
+        }
+        if round.may_hide_founders(needed) {
+            return Err(WaitReason::MinorityOfSeeds { needed, failures: round.describe_failures() });
+        }
+        Ok(())
     }
 
     fn minimum_founders(&self, initial_nodes: usize) -> usize {

@@ -158,6 +158,8 @@ pub struct Round {
     failures: Vec<String>,
     /// Number of addresses that were probed.
     size: usize,
+    /// Number of entries in `cluster-seeds`, each of which may have several addresses.
+    seed_count: usize,
 }
 
 impl Round {
@@ -166,7 +168,13 @@ impl Round {
         replies
             .sort_by_cached_key(|reply| (reply.host.parse::<IpAddr>().ok(), reply.host.clone(), reply.port));
         let size = replies.len();
-        let mut round = Round { peers: BTreeMap::new(), strangers: Vec::new(), failures: Vec::new(), size };
+        let mut round = Round {
+            peers: BTreeMap::new(),
+            strangers: Vec::new(),
+            failures: Vec::new(),
+            size,
+            seed_count: 0,
+        };
         for SeedReply { host, port, result } in replies {
             let name = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
             match result {
@@ -179,6 +187,18 @@ impl Round {
             }
         }
         round
+    }
+
+    /// Records the number of entries in `cluster-seeds`.
+    #[must_use]
+    pub fn with_seed_count(self, seed_count: usize) -> Round {
+        Round { seed_count, ..self }
+    }
+
+    /// Returns true if the seeds that did not respond could be another `founders` nodes. Both the entries and
+    /// the addresses must allow that, because one name often has an IPv6 address on which no node listens.
+    pub(super) fn may_hide_founders(&self, founders: usize) -> bool {
+        self.seed_count >= 2 * founders && self.strangers.len() + self.failures.len() >= founders
     }
 
     /// Returns the number of addresses that were probed.

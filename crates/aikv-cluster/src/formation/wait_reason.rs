@@ -27,6 +27,13 @@ pub enum WaitReason {
     TooManyNodes { needed: usize, found: usize },
     #[error("the other nodes to found a cluster, because cluster-seeds does not include this node")]
     NotInSeeds,
+    #[error(
+        "the other seeds, which may have a cluster of their own{}. To found a cluster, list only its \
+         founders in cluster-seeds, or raise cluster-initial-nodes from {needed} to more than half of the \
+         seeds",
+        in_parentheses(.failures)
+    )]
+    MinorityOfSeeds { needed: usize, failures: Vec<String> },
     #[error("equal settings on all nodes: {option} is {mine} here and {theirs} on {peer}")]
     Mismatch { option: String, mine: String, theirs: String, peer: String },
     #[error(

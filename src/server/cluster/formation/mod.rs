@@ -169,7 +169,7 @@ impl Server {
                 response.prober_host = alias.to_string();
             }
         }
-        let round = Round::new(replies);
+        let round = Round::new(replies).with_seed_count(self.config.cluster_seeds.len());
         self.formation.is_probing = false;
         self.formation.last_round =
             Some(FinishedRound { time: self.time.now.mono(), addresses: round.size() });

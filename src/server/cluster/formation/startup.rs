@@ -40,6 +40,9 @@ impl Server {
             return Ok(());
         }
         let has_data = self.copy_initial_data(&bootstrap)?;
+        if !has_data && self.config.is_single_mode() {
+            self.log_standalone_data_of_other_ports();
+        }
         let accepted = resume_or_renew_identity(&mut bootstrap, integrity).map_err(describe)?;
         let (identity, settings) = (&bootstrap.identity, self.formation_settings());
         log::info!("Starting as an empty cluster node with node ID {}", identity.node_id);

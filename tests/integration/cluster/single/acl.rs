@@ -97,6 +97,45 @@ fn replicated_users_override_the_acl_file_until_it_is_loaded_on_the_service_port
 }
 
 #[test]
+fn requirepass_of_a_new_leader_does_not_describe_the_replicated_password() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let mut service = start_with_acl_files(dir.path());
+    let leader = service.leader(&[0, 1, 2]);
+    assert_eq!(service.connect(leader).line(&format!("CONFIG SET requirepass {PASSWORD}")), ok());
+    service.cluster.nodes[leader].kill();
+    let follower = (leader + 1) % 3;
+    let mut client = service.connect(follower);
+    assert_eq!((client.line(&format!("AUTH {PASSWORD}")), client.line("ACL LOAD")), (ok(), ok()));
+    assert_error(service.connect(follower).line("GET key"), "NOAUTH");
+    assert_eq!(client.call(&[b"CONFIG", b"SET", b"requirepass", b""]), ok());
+    assert_eq!(service.connect(follower).line("SET key value"), ok());
+}
+
+#[test]
+fn restart_does_not_bring_back_a_revoked_password() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let mut service = start_with_acl_files(dir.path());
+    let leader = service.leader(&[0, 1, 2]);
+    let (node, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let mut client = service.connect(leader);
+    assert_eq!(client.line("ACL SETUSER revoked off"), ok());
+    let copy = service.cluster.dirs[node].path().join("cluster/users");
+    wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains("revoked")));
+    service.cluster.nodes[node].kill();
+    assert_eq!(client.line(&format!("ACL SETUSER kept >{PASSWORD}")), ok());
+    [leader, other].iter().for_each(|index| service.cluster.nodes[*index].kill());
+
+    // The node has missed the second change, and cannot catch up on its own.
+    service.restart(node, &[]);
+    let mut session = service.cluster.nodes[node].connect();
+    assert_error(session.line("AUTH revoked any"), "WRONGPASS");
+    assert_eq!(session.line("AUTH kept any"), ok());
+    [leader, other].iter().for_each(|index| service.restart(*index, &[]));
+    wait_until("the end of the session", || session.try_call(&[b"PING"]).is_none());
+    assert_error(service.cluster.run(node, "AUTH kept any"), "WRONGPASS");
+}
+
+#[test]
 fn uncommitted_acl_change_is_undone() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let mut service = start_with_acl_files(dir.path());
