@@ -151,6 +151,9 @@ pub enum BlockReason {
     Keys(BlockedOnKeys),
     /// The next request was postponed, for example by CLIENT PAUSE.
     Postponed,
+    /// The next request is waiting for the writer of a snapshot. The request runs even if the client
+    /// disconnects, because it would already have run without the snapshot.
+    Snapshot,
     /// The command's garbage is being freed in the background. The reply will be OK.
     LazyFree,
     /// The client's own script is busy and suspended.

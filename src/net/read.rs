@@ -184,7 +184,9 @@ impl Reactor {
                     return false;
                 }
             }
-        } else if connection.is_read_closed() && client.blocked.is_some() {
+        } else if connection.is_read_closed()
+            && client.blocked.as_deref().is_some_and(|reason| !matches!(reason, BlockReason::Snapshot))
+        {
             // The client disconnected while blocked. Its remaining requests are dropped.
             self.server.close_client(index, CloseMode::Now);
             return false;

@@ -5,6 +5,7 @@
 use super::child::error_text;
 use super::snapshot_thread::JobControl;
 use aikv_sys::{background, file, log};
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, PipeWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -21,16 +22,12 @@ pub(super) struct Spool {
     chunks: SyncSender<Vec<u8>>,
     /// Receives the result of the thread that writes to the pipe.
     result: Receiver<io::Result<()>>,
-    control: Arc<JobControl>,
-    path: PathBuf,
-    /// Created when it is first needed.
-    file: Option<File>,
-    /// False after the file could not be created or written.
-    can_use_disk: bool,
-    /// A chunk that did not fit in the channel. It precedes the unread part of the file.
+    /// A chunk that did not fit in the channel. It precedes the chunks on disk, and is `None` between writes
+    /// only if there are none.
     next: Option<Vec<u8>>,
-    /// The range of the file that has not been read yet.
-    unread: std::ops::Range<u64>,
+    disk: DiskQueue,
+    /// The newest output, which does not fill a chunk yet.
+    partial: Vec<u8>,
 }
 
 impl Spool {
@@ -45,7 +42,7 @@ impl Spool {
             // The receiver is gone if the snapshot has failed.
             drop(report.send(sent));
         })?;
-        Ok(Spool { chunks, result, control, path, file: None, can_use_disk: true, next: None, unread: 0..0 })
+        Ok(Spool { chunks, result, next: None, disk: DiskQueue::new(path, control), partial: Vec::new() })
     }
 
     /// Blocks until all output is in the pipe.
@@ -55,22 +52,11 @@ impl Spool {
         self.result.recv().map_err(io::Error::other)?
     }
 
-    /// Removes and returns the oldest chunk that is not in the channel yet.
-    fn take_oldest(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = self.file.as_ref().filter(|_| self.next.is_none() && !self.unread.is_empty()) else {
-            return Ok(self.next.take());
-        };
-        let mut chunk = vec![0; CHUNK_BYTES.min((self.unread.end - self.unread.start) as usize)];
-        file.read_exact_at(&mut chunk, self.unread.start)?;
-        self.unread.start += chunk.len() as u64;
-        Ok(Some(chunk))
-    }
-
     /// Fills the channel without blocking.
     fn send_available(&mut self) -> io::Result<()> {
-        while let Some(chunk) = self.take_oldest()? {
+        while let Some(chunk) = self.next.take() {
             match self.chunks.try_send(chunk) {
-                Ok(()) => {}
+                Ok(()) => self.next = self.disk.pop()?,
                 Err(TrySendError::Full(chunk)) => {
                     self.next = Some(chunk);
                     break;
@@ -81,48 +67,116 @@ impl Spool {
         Ok(())
     }
 
-    fn append_to_file(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let file = match &mut self.file {
-            Some(file) => file,
-            none => none.insert(self.control.unless_canceled(|| {
-                let file = file::open_append(&self.path)?;
-                file::remove(&self.path)?;
-                file::truncate(&file, 0).map(|()| file)
-            })?),
-        };
-        file::append(file, self.unread.end, bytes).1?;
-        self.unread.end += bytes.len() as u64;
+    /// Blocks until the channel has taken the chunk.
+    fn send(&self, chunk: Vec<u8>) -> io::Result<()> {
+        self.disk.control.check_canceled()?;
+        self.chunks.send(chunk).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        aikv_sys::alloc::publish();
         Ok(())
+    }
+
+    /// Queues a full chunk. If the disk has no space, waits only until the replicas have taken one chunk,
+    /// because a longer wait would count as a stalled writer.
+    fn push(&mut self, chunk: Vec<u8>) -> io::Result<()> {
+        self.send_available()?;
+        while let Some(oldest) = self.next.take() {
+            if self.disk.try_push(&chunk)? {
+                self.next = Some(oldest);
+                return Ok(());
+            }
+            self.send(oldest)?;
+            self.next = self.disk.pop()?;
+        }
+        self.next = Some(chunk);
+        self.send_available()
     }
 }
 
 impl Write for Spool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = &bytes[..bytes.len().min(CHUNK_BYTES)];
-        self.send_available()?;
-        if self.next.is_some() && self.can_use_disk {
-            let Err(error) = self.append_to_file(bytes) else { return Ok(bytes.len()) };
-            self.control.check_canceled()?;
+        let space = CHUNK_BYTES - self.partial.len();
+        let bytes = &bytes[..bytes.len().min(space)];
+        self.partial.reserve_exact(space);
+        self.partial.extend_from_slice(bytes);
+        if self.partial.len() == CHUNK_BYTES {
+            let chunk = std::mem::take(&mut self.partial);
+            self.push(chunk)?;
+        }
+        Ok(bytes.len())
+    }
+
+    /// Blocks until all output is in the channel.
+    fn flush(&mut self) -> io::Result<()> {
+        while let Some(oldest) = self.next.take() {
+            self.send(oldest)?;
+            self.next = self.disk.pop()?;
+        }
+        let partial = std::mem::take(&mut self.partial);
+        self.send(partial)
+    }
+}
+
+/// A queue of full chunks in an unlinked file. The space of a removed chunk is reused.
+struct DiskQueue {
+    path: PathBuf,
+    control: Arc<JobControl>,
+    /// Created when it is first needed.
+    file: Option<File>,
+    file_bytes: u64,
+    /// False after the file has reached its limit, or could not be created or written.
+    can_grow: bool,
+    /// The offsets of the chunks, oldest first.
+    used: VecDeque<u64>,
+    free: Vec<u64>,
+}
+
+impl DiskQueue {
+    fn new(path: PathBuf, control: Arc<JobControl>) -> DiskQueue {
+        let (used, free) = (VecDeque::new(), Vec::new());
+        DiskQueue { path, control, file: None, file_bytes: 0, can_grow: true, used, free }
+    }
+
+    fn pop(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let (Some(file), Some(offset)) = (&self.file, self.used.pop_front()) else { return Ok(None) };
+        let mut chunk = vec![0; CHUNK_BYTES];
+        file.read_exact_at(&mut chunk, offset)?;
+        self.free.push(offset);
+        Ok(Some(chunk))
+    }
+
+    /// Returns false if there is no space for the chunk. Fails only if the snapshot was canceled.
+    fn try_push(&mut self, chunk: &[u8]) -> io::Result<bool> {
+        if self.free.is_empty() && !self.can_grow {
+            return Ok(false);
+        }
+        let Err(error) = self.write(chunk) else { return Ok(true) };
+        self.control.check_canceled()?;
+        if std::mem::take(&mut self.can_grow) {
             log::warn!(
                 "Failed to buffer the RDB for a slow replica in {}: {}. The snapshot continues at the pace \
                  of the replica, which can delay writes",
                 self.path.display(),
                 error_text(&error)
             );
-            self.can_use_disk = false;
         }
-        self.flush()?;
-        self.next = Some(bytes.to_vec());
-        self.send_available().map(|()| bytes.len())
+        Ok(false)
     }
 
-    /// Blocks until all output is in the channel.
-    fn flush(&mut self) -> io::Result<()> {
-        while let Some(chunk) = self.take_oldest()? {
-            self.control.check_canceled()?;
-            self.chunks.send(chunk).map_err(|_| io::ErrorKind::BrokenPipe)?;
-            aikv_sys::alloc::publish();
+    fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(self.control.unless_canceled(|| file::create_unlinked(&self.path))?),
+        };
+        let offset = self.free.pop().unwrap_or(self.file_bytes);
+        if offset == self.file_bytes {
+            self.file_bytes += CHUNK_BYTES as u64;
+            // Filling the disk would make AOF writes fail, and the server would then reject all writes.
+            if self.file_bytes > file::available_bytes(file)? {
+                return Err(io::Error::other("the buffer has reached half of the free disk space"));
+            }
         }
+        file::write_at(file, offset, chunk)?;
+        self.used.push_back(offset);
         Ok(())
     }
 }

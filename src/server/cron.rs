@@ -174,7 +174,9 @@ impl Server {
     /// Unblocks all postponed clients. Commands that another pause still covers are postponed again.
     pub(super) fn unblock_postponed_clients(&mut self) {
         self.refresh_derived_state();
-        let postponed = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Postponed));
+        let postponed = |client: &&Client| {
+            matches!(client.blocked.as_deref(), Some(BlockReason::Postponed | BlockReason::Snapshot))
+        };
         let indexes: Vec<ClientIndex> =
             self.clients.iter().filter(postponed).map(|client| client.index).collect();
         for index in indexes {

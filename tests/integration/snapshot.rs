@@ -3,6 +3,8 @@
 
 use crate::common::{Client, Reply, ServerProcess, has, wait_until};
 use std::fs;
+use std::io::Read;
+use std::net::Shutdown;
 use std::path::Path;
 use tempfile::TempDir;
 
@@ -196,12 +198,71 @@ fn replica_that_does_not_read_delays_no_write() {
     // These values exceed all buffers, so the writer must get past them.
     (0..100).for_each(|i| run(&mut client, &[&format!("DEL key:{i}")]));
     assert_eq!(number(&mut client, "snapshot_stalls"), 0);
-    let mut received = Vec::new();
-    std::io::Read::read_to_end(&mut replica.into_stream(), &mut received).unwrap();
-    let start_of_rdb = received.windows(5).position(|bytes| bytes == b"REDIS").expect("an RDB");
-    fs::write(dir.path().join("dump.rdb"), &received[start_of_rdb..received.len() - 40]).unwrap();
-    run(&mut client, &["DEBUG RELOAD NOSAVE"]);
+    load_transfer(&mut client, dir.path(), replica.into_stream());
     assert_eq!(client.line("DBSIZE"), Reply::Int(100));
+}
+
+/// Reads a diskless transfer to its end, and makes the server load it.
+fn load_transfer(client: &mut Client, dir: &Path, mut transfer: impl Read) {
+    let mut received = Vec::new();
+    transfer.read_to_end(&mut received).unwrap();
+    let start_of_rdb = received.windows(5).position(|bytes| bytes == b"REDIS").expect("an RDB");
+    fs::write(dir.join("dump.rdb"), &received[start_of_rdb..received.len() - 40]).unwrap();
+    run(client, &["DEBUG RELOAD NOSAVE"]);
+}
+
+#[test]
+fn writer_follows_a_slow_replica_after_its_disk_buffer_is_full() {
+    let dir = TempDir::new().unwrap();
+    let (server, mut client) = start(dir.path(), "thread");
+    run(&mut client, &["DEBUG POPULATE 110 key 500000", "DEBUG DISK-FAULT WRITE ENOSPC 32000000"]);
+    let mut replica = server.connect();
+    run(&mut replica, &["REPLCONF capa eof", "REPLCONF rdb-only 1"]);
+    replica.send_raw(b"SYNC\r\n");
+    wait_until("a full buffer", || server.log().contains("Failed to buffer the RDB for a slow replica"));
+    // The rest of the RDB fits in the buffer once the replica has read this much.
+    let (mut stream, mut first_part) = (replica.into_stream(), vec![0; 24_000_000]);
+    stream.read_exact(&mut first_part).unwrap();
+    wait_until("the writer to take all keys", || number(&mut client, "snapshot_buffer_bytes") == 0);
+    load_transfer(&mut client, dir.path(), first_part.as_slice().chain(stream));
+    assert_eq!(client.line("DBSIZE"), Reply::Int(110));
+}
+
+#[test]
+fn postponed_write_runs_after_its_client_has_closed_the_connection() {
+    for io_threads in ["1", "2"] {
+        let dir = TempDir::new().unwrap();
+        let args = ["--save", "", "--enable-debug-command", "yes", "--snapshot-method", "thread"];
+        let server = ServerProcess::aikv(dir.path(), &[&args[..], &["--io-threads", io_threads]].concat());
+        let (mut client, mut writer, mut resetter) = (server.connect(), server.connect(), server.connect());
+        add_large_hash(&mut client, "hash");
+        run(&mut client, &[STALL_WRITER, "CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"]);
+        writer.send_raw(b"HSET hash new 1\r\nSET later 1\r\n");
+        resetter.send_raw(b"PING\r\nHSET hash other 1\r\n");
+        wait_until("the writes to be postponed", || number(&mut client, "snapshot_postponed_commands") == 2);
+        // Closing a socket that has unread input resets the connection.
+        resetter.stream().peek(&mut [0]).unwrap();
+        drop(resetter);
+        writer.stream().shutdown(Shutdown::Write).unwrap();
+        // The round trips let the server see the end of the input before FLUSHALL cancels the save.
+        run(&mut client, &["PING", "PING", "PING", "FLUSHALL"]);
+        assert_eq!(writer.read_until_closed(), ":1\r\n+OK\r\n", "io-threads {io_threads}");
+        wait_until("the other write", || client.line("HLEN hash") == Reply::Int(2));
+        wait_until("both clients to be closed", || number(&mut client, "connected_clients") == 1);
+    }
+}
+
+#[test]
+fn older_background_save_does_not_replace_a_newer_file() {
+    for method in ["thread", "fork"] {
+        let dir = TempDir::new().unwrap();
+        let (_server, mut client) = start(dir.path(), method);
+        run(&mut client, &["SET old 1", STALL_WRITER, "BGSAVE", "CONFIG SET rdb-key-save-delay 0"]);
+        run(&mut client, &["SET new 1", "DEBUG RELOAD"]);
+        assert_eq!(client.info("rdb_bgsave_in_progress"), "0", "{method}");
+        run(&mut client, &["DEBUG RELOAD NOSAVE"]);
+        assert_eq!(client.line("DBSIZE"), Reply::Int(2), "{method}");
+    }
 }
 
 /// Commands whose effect is wrong if the snapshot already contains it.

@@ -5,7 +5,7 @@ use crate::log;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, IoSlice, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
@@ -140,6 +140,34 @@ pub fn append_vectored(
         }
     }
     (written, Ok(()))
+}
+
+/// Creates a file for reading and writing at any offset, and removes its name.
+pub fn create_unlinked(path: &Path) -> io::Result<File> {
+    DiskFault::maybe_fail(FileOperation::Create)?;
+    let file = File::options().create(true).truncate(true).read(true).write(true).open(path)?;
+    remove(path).map(|()| file)
+}
+
+/// Writes all of `bytes` at `offset`.
+pub fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    let mut written = 0;
+    while written < bytes.len() {
+        let at = offset + written as u64;
+        let allowed = DiskFault::allowed_write_len(at, bytes.len() - written)?;
+        file.write_all_at(&bytes[written..][..allowed], at)?;
+        written += allowed;
+    }
+    Ok(())
+}
+
+/// Returns the space that an unprivileged user can still use on the file system of `file`.
+pub fn available_bytes(file: &File) -> io::Result<u64> {
+    // SAFETY: all-zero is a valid `statvfs`.
+    let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the descriptor is open, and `stats` outlives the call.
+    check(unsafe { libc::fstatvfs(file.as_raw_fd(), &raw mut stats) })?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 pub fn truncate(file: &File, length: u64) -> io::Result<()> {

@@ -9,7 +9,7 @@ use super::mailbox::Batch;
 use super::message::{
     Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, PeerState, Report, ToWorker,
 };
-use crate::client::{Client, ClientRole, CloseMode, DebugMode};
+use crate::client::{BlockReason, Client, ClientRole, CloseMode, DebugMode};
 use crate::client_id::ClientIndex;
 use crate::net::connection::{Connection, Stream};
 use crate::net::{Reactor, token_index};
@@ -347,6 +347,8 @@ impl Reactor {
         let Some(client) = self.server.clients.get(index) else { return };
         let is_finished = link.peer == PeerState::Finished && !client.query_buf.has_more();
         match client.blocked.as_deref() {
+            // This function runs again after the postponed request.
+            Some(BlockReason::Snapshot) => {}
             _ if link.peer == PeerState::Broken => self.server.close_client(index, CloseMode::Now),
             _ if client.close.is_some() => {}
             None if is_finished => self.server.close_client(index, CloseMode::AfterReply),

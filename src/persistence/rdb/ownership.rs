@@ -165,15 +165,21 @@ impl Persistence {
         }
     }
 
-    /// Makes the complete file `temp` the server's RDB file.
+    /// Makes the complete file `temp` the server's RDB file. Stops a running `BGSAVE`, which would later
+    /// replace that file with older data.
     pub(crate) fn install_rdb(&mut self, ctx: &PersistCtx<'_>, temp: &Path) -> io::Result<()> {
         let fingerprint = Fingerprint::of(temp)?;
-        let child_files = self.lock_child_files();
+        if self.is_saving_rdb() {
+            self.kill_child_now();
+        }
         let installed = self.rdb_installer(ctx).install(temp, fingerprint);
-        drop(child_files);
         self.adopt_if_installed(&ctx.config.dbfilename, fingerprint);
         self.store_own_rdb_files(ctx);
         installed
+    }
+
+    pub(super) fn is_saving_rdb(&self) -> bool {
+        self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb)
     }
 
     /// Records a file that this server wrote. A save that failed or was killed may have renamed it anyway.
@@ -188,9 +194,8 @@ impl Persistence {
     pub(crate) fn store_own_rdb_files(&self, ctx: &PersistCtx<'_>) {
         // A BGSAVE child adds its file to the stored list, and this process learns of that file only when the
         // child exits. Storing the list earlier would remove the entry.
-        let is_saving = self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb);
         if let Some(path) = self.rdb_list_path(ctx)
-            && !(is_saving && path.exists())
+            && !(self.is_saving_rdb() && path.exists())
             && let Err(error) = self.store_rdb_list(&path)
         {
             log::warn!("Failed to write {}: {}", path.display(), io_error_text(&error));

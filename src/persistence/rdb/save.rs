@@ -401,7 +401,7 @@ impl Persistence {
         if std::mem::take(&mut self.rdb.reloading) || ctx.loading {
             return;
         }
-        let saving = self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb);
+        let saving = self.is_saving_rdb();
         if saving && !self.has_save_points(ctx.config) {
             self.kill_child(ChildKind::Rdb);
         }

@@ -19,6 +19,8 @@ pub(crate) enum Rejection {
     Error(CmdError),
     /// Leave the request in the query buffer and block the client until it can be retried.
     Postpone,
+    /// Like `Postpone`, until the writer of a snapshot has made progress.
+    WaitForSnapshot,
 }
 
 type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejection>;

@@ -136,7 +136,8 @@ impl Server {
                 self.hold_redirect(client, start);
                 return processed;
             }
-            Err(Rejection::Postpone) => return self.postpone(client),
+            Err(Rejection::Postpone) => return self.postpone(client, BlockReason::Postponed),
+            Err(Rejection::WaitForSnapshot) => return self.postpone(client, BlockReason::Snapshot),
         }
         client.commands += 1;
         if client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {
@@ -180,8 +181,8 @@ impl Server {
             && (command.subcommands.is_empty() || args.len() == 1 || command.has_flag(Flags::OPEN_CONTAINER))
     }
 
-    fn postpone(&mut self, client: &mut Client) -> RequestResult {
-        self.blocked.block(client, BlockReason::Postponed);
+    fn postpone(&mut self, client: &mut Client, reason: BlockReason) -> RequestResult {
+        self.blocked.block(client, reason);
         RequestResult::Postponed
     }
 

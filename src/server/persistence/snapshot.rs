@@ -130,5 +130,5 @@ pub(crate) fn check_snapshot(
         }
         None => client.multi.is_none() && server.must_wait_for_snapshot(client.db, command, args),
     };
-    if must_wait { Err(Rejection::Postpone) } else { Ok(()) }
+    if must_wait { Err(Rejection::WaitForSnapshot) } else { Ok(()) }
 }
