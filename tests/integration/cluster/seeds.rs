@@ -288,7 +288,8 @@ fn extra_node_prevents_founding_and_two_clusters_are_refused() {
 
     [0, 1].into_iter().for_each(|index| fleet.start(index, &["--cluster-seeds", &seeds[index]]));
     wait_until("two clusters", || (0..2).all(|index| fleet.cluster_info(index, "cluster_id").is_some()));
-    fleet.start(2, &[]);
+    // The other mode keeps node 2 from joining in a round in which only one cluster responds.
+    fleet.start(2, &["--cluster-mode", "single"]);
     fleet.wait_for_reason(2, "the seeds to show only one cluster");
     fleet.start(0, &[]);
     wait_until("the warning", || fleet.node(0).log().contains("never merged automatically"));
