@@ -38,6 +38,9 @@ pub(super) enum CutoverStep {
 pub(super) struct ExportState {
     phase: Phase,
     attempt: u64,
+    /// Number of attempts that this stream has aborted. Those of earlier streams may have had another target
+    /// primary, so they do not count toward the backoff.
+    aborts: u64,
     needs_restart: bool,
     has_failed: bool,
     /// When cancellation was last proposed.
@@ -49,6 +52,7 @@ impl ExportState {
         ExportState {
             phase: Phase::Streaming { earliest_cutover: now },
             attempt,
+            aborts: 0,
             needs_restart: false,
             has_failed: false,
             cancel_proposed: None,
@@ -120,7 +124,8 @@ impl ExportState {
     /// finish for a long time.
     pub(super) fn finish_abort(&mut self, now: MonoMs) {
         self.attempt += 1;
-        let delay_ms = CUTOVER_TIMEOUT_MS << self.attempt.min(BACKOFF_DOUBLINGS_MAX);
+        self.aborts += 1;
+        let delay_ms = CUTOVER_TIMEOUT_MS << self.aborts.min(BACKOFF_DOUBLINGS_MAX);
         self.phase = Phase::Streaming { earliest_cutover: now.plus_ms(delay_ms) };
     }
 
@@ -149,5 +154,21 @@ impl ExportState {
             self.cancel_proposed = Some(now);
         }
         is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_doubles_with_the_aborts_of_this_stream_only() {
+        let now = MonoMs::default();
+        let mut state = ExportState::new(5, now);
+        for delay_ms in [2_000, 4_000] {
+            state.finish_abort(now);
+            assert_eq!(state.earliest_cutover(), Some(now.plus_ms(delay_ms)));
+        }
+        assert_eq!(state.attempt(), 7);
     }
 }
