@@ -29,7 +29,7 @@ pub(crate) struct SeedProber {
     main_waker: Arc<Waker>,
 }
 
-/// What each thread of a round needs. The round ends when the last clone is dropped.
+/// The state that the threads of a round share. The round ends when the last clone is dropped.
 #[derive(Clone)]
 struct Probe {
     round: Arc<SeedRound>,

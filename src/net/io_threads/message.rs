@@ -21,7 +21,7 @@ pub(super) enum ToWorker {
     /// Asks for a wake-up once the earlier messages have been handled, because the main thread is waiting
     /// for a [`Report::Written`].
     RequestAck,
-    /// Asks for the connection. The worker answers with [`Report::Released`].
+    /// Requests the connection. The worker responds with [`Report::Released`].
     Release {
         token: usize,
     },

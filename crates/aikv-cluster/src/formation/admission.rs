@@ -16,7 +16,7 @@ use aikv_sys::util::rng::Rng;
 /// its host name. The reports of a dead node time out much sooner, even on an overloaded member.
 const NAMESAKE_WAIT_MS: u64 = 30_000;
 
-/// What a member knows about its cluster.
+/// A member's view of its cluster.
 #[derive(Clone, Copy)]
 pub struct Membership<'a> {
     pub node_id: &'a NodeId,
@@ -28,7 +28,7 @@ pub struct Membership<'a> {
 }
 
 /// A member's reaction to a probe.
-pub struct JoinAnswer {
+pub struct JoinDecision {
     pub state: NodeState,
     /// A change that the member must propose.
     pub proposal: Option<TopologyChange>,
@@ -43,7 +43,7 @@ enum Resemblance {
 }
 
 impl Membership<'_> {
-    pub fn answer(&self, request: &ProbeRequest) -> JoinAnswer {
+    pub fn respond(&self, request: &ProbeRequest) -> JoinDecision {
         let cluster_id = self.topology.cluster_id();
         let has_quorum = self.has_leader && !self.topology.is_provisional();
         let mut proposal = None;
@@ -59,7 +59,7 @@ impl Membership<'_> {
                 Err(reason) => JoinStatus::Waiting(reason),
             }
         });
-        JoinAnswer { state: NodeState::Member { cluster_id, has_quorum, join }, proposal }
+        JoinDecision { state: NodeState::Member { cluster_id, has_quorum, join }, proposal }
     }
 
     fn admission(&self, join: &JoinRequest) -> Result<TopologyChange, WaitReason> {

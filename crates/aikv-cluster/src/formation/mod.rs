@@ -23,7 +23,7 @@ mod tests;
 mod wait_reason;
 
 pub(crate) use admission::provisional_member_id;
-pub use admission::{JoinAnswer, Membership, provisional_members};
+pub use admission::{JoinDecision, Membership, provisional_members};
 pub use empty_node::{Decision, EmptyNode};
 pub use plan::Plan;
 pub use probe::{

@@ -51,7 +51,7 @@ fn differ<T: PartialEq + ToString>(option: &'static str, mine: T, theirs: T) -> 
     (mine != theirs).then(|| Difference { option, mine: mine.to_string(), theirs: theirs.to_string() })
 }
 
-/// What a cluster must know about a node in order to include it.
+/// The properties of a node that a cluster needs in order to include it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeProfile {
     pub node_id: NodeId,
@@ -102,7 +102,7 @@ pub enum NodeState {
         cluster_id: ClusterId,
         /// The node is in contact with a leader of the cluster's metadata group.
         has_quorum: bool,
-        /// The answer to [`ProbeRequest::join`].
+        /// The response to [`ProbeRequest::join`].
         join: Option<JoinStatus>,
     },
 }

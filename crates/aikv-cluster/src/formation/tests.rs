@@ -95,7 +95,7 @@ fn admit(topology: &mut Topology, id: &str, machine: &str, host: &str, silent: &
         Membership { node_id: &sponsor.clone(), topology, has_leader: true, running_nodes: &running };
     let join =
         JoinRequest { sponsor, profile, protocol_version: PROTOCOL_VERSION, responders, waited_ms: 20_000 };
-    let JoinAnswer { state, proposal } = member.answer(&ProbeRequest { join: Some(join) });
+    let JoinDecision { state, proposal } = member.respond(&ProbeRequest { join: Some(join) });
     if let Some(change) = proposal {
         assert_eq!(TopologyChange::decode(&change.encode()).as_ref(), Some(&change));
         assert_eq!(topology.apply(topology.version + 1, &change), Ok(()));

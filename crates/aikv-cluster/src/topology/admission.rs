@@ -42,7 +42,7 @@ pub struct Admission {
 }
 
 impl Topology {
-    /// Returns the ID that tells this cluster from others. A manual cluster derives it from its lowest node
+    /// Returns the unique ID of this cluster. A manual cluster derives it from its lowest node
     /// ID until a node joins through its seeds.
     pub fn cluster_id(&self) -> ClusterId {
         match self.origin {

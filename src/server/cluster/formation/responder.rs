@@ -7,7 +7,7 @@ use crate::command::table::Command;
 use crate::resp::Args;
 use crate::server::Server;
 use crate::server::exec::admission::Rejection;
-use aikv_cluster::formation::{JoinAnswer, Membership, NodeProfile, ProbeRequest, ProbeResponse, Settings};
+use aikv_cluster::formation::{JoinDecision, Membership, NodeProfile, ProbeRequest, ProbeResponse, Settings};
 use aikv_cluster::meet::MeetError;
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::merge::NodeSecret;
@@ -88,15 +88,15 @@ impl Server {
         let profile = profile.filter(|_| !is_forgotten).ok_or_else(|| {
             MeetError::Rejected("that node was removed from its cluster; run CLUSTER RESET on it".to_owned())
         })?;
-        let JoinAnswer { state, proposal } = match &self.formation.empty {
-            Some(empty) => JoinAnswer { state: empty.node.state(), proposal: None },
+        let JoinDecision { state, proposal } = match &self.formation.empty {
+            Some(empty) => JoinDecision { state: empty.node.state(), proposal: None },
             None => Membership {
                 node_id: cluster.my_id(),
                 topology: cluster.topology(),
                 has_leader: cluster.has_current_topology(),
                 running_nodes: &cluster.raft_status.health().running_nodes(),
             }
-            .answer(request),
+            .respond(request),
         };
         proposal.into_iter().for_each(|change| cluster.propose(change));
         Ok(ProbeResponse { profile, settings, state, prober_host: prober_host.to_owned() })

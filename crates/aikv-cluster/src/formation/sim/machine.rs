@@ -2,7 +2,7 @@
 
 use super::member::{Member, MemberFiles};
 use crate::formation::{
-    EmptyNode, JoinAnswer, Membership, NodeProfile, Plan, ProbeRequest, ProbeResponse, SeedReply, Settings,
+    EmptyNode, JoinDecision, Membership, NodeProfile, Plan, ProbeRequest, ProbeResponse, SeedReply, Settings,
 };
 use crate::ids::{ClusterId, NodeId};
 use crate::multi_raft::{ClusterRequest, RecoveredMember};
@@ -112,13 +112,13 @@ impl Machine {
         let state = match &mut self.running(now_us)?.role {
             Role::Empty(node) => node.state(),
             Role::Member(member) => {
-                let JoinAnswer { state, proposal } = Membership {
+                let JoinDecision { state, proposal } = Membership {
                     node_id: &profile.node_id,
                     topology: &member.topology,
                     has_leader: !member.status.is_topology_stale.load(Ordering::Relaxed),
                     running_nodes: &member.status.health().running_nodes(),
                 }
-                .answer(request);
+                .respond(request);
                 if let Some(change) = proposal {
                     member.request(ClusterRequest::Propose { proposal_id: None, change });
                 }
