@@ -53,7 +53,8 @@ fn shard_without_quorum_is_reported_by_nodes_outside_it() {
         assert!(info.contains("cluster_state:fail") && info.contains("cluster_slots_fail:16384"), "{info}");
         assert!(cluster.nodes[node].log().contains("Cluster state changed: fail"));
         assert!(raft(&cluster, node).contains(&format!(":{} voter unreachable", cluster.nodes[1].port)));
-        assert_eq!(sample(port, &tolerated), Some(0.0));
+        // `/metrics` may still serve a snapshot from before the outage.
+        wait_until("the metric", || sample(port, &tolerated) == Some(0.0));
         assert!(http_get(port, "/livez").starts_with("HTTP/1.1 200 "));
     }
     assert!(http_get(ports[0], "/readyz").starts_with("HTTP/1.1 503 "));
