@@ -52,7 +52,12 @@ pub fn call_key_at(first: usize, key: u8, append: Option<u32>) -> Result<RespRep
 pub fn append_to_all(first: usize) -> Result<(), String> {
     for key in 0..KEYS.len() as u8 {
         let mut reply = Reply::Unknown;
+        let deadline = world(|world| world.now) + RECOVERY_TIMEOUT.as_micros() as u64;
         while reply == Reply::Unknown {
+            if world(|world| world.now) > deadline {
+                let groups = world(|world| world.describe());
+                return Err(format!("no write to {} gets a reply\n{groups}", KEYS[key as usize]));
+            }
             let (value, began) = world(|world| (world.next_value(), world.now));
             reply = match call_key_at(first, key, Some(value)) {
                 Ok(_) => Reply::Done,

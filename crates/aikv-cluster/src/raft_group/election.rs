@@ -61,8 +61,11 @@ impl RaftGroup {
     pub(super) fn waive_log_check(&self, request: &mut Message, candidate: SenderStatus) {
         let is_recovering_witness = self.kind == MemberKind::Witness && self.log().lost_tail;
         let is_cut_off = candidate.witness_base.is_none() && !reaches(candidate.last_id, self.log().base);
-        if is_recovering_witness && is_cut_off {
-            let LogId { term, index } = self.last_log_id();
+        let LogId { term, index } = self.last_log_id();
+        // A restored candidate may have forgotten that it already led this term. If it won the term again,
+        // two different entries could have the same term and index.
+        let is_new_term = Term(request.term) > term;
+        if is_recovering_witness && is_cut_off && is_new_term {
             (request.log_term, request.index) = (term.0, index.0);
         }
     }

@@ -394,6 +394,33 @@ fn entries_that_replace_an_uncommitted_tail_are_no_conflict_before_the_next_read
     assert_eq!((group.commit_index(), group.has_log_conflict()), (LogIndex(3), false));
 }
 
+#[test]
+fn restored_witness_does_not_help_a_former_leader_win_the_same_term_again() {
+    let mut log = MemberLog::bootstrap(&[MemberId(1), MemberId(2), MemberId(3)]);
+    let last_included = LogId { term: Term(4), index: LogIndex(100) };
+    log.install_snapshot(std::sync::Arc::new(crate::raft_group::GroupSnapshot {
+        last_included,
+        ..(*log.snapshot).clone()
+    }));
+    (log.hard_state.term, log.hard_state.vote, log.hard_state.commit, log.lost_tail) = (4, 1, 100, true);
+    let (id, kind, config, rules) =
+        (MemberId(3), MemberKind::Witness, RaftConfig::default(), SafetyRules::default());
+    let mut group = RaftGroup::new(GroupParams { id, kind, log, incarnation: 2, config, rules, seed: 1 });
+    (0..=config.election_ticks + 1).for_each(|_| group.tick(0, &mut GroupReady::default()));
+    let mut grants_vote_in = |term: u64| {
+        let mut request = Message { from: 1, to: 3, term, log_term: 3, index: 50, ..Message::default() };
+        request.set_msg_type(MessageType::MsgRequestVote);
+        let out = deliver(&mut group, request);
+        let mut messages =
+            out.messages.iter().chain(out.wal_batches.iter().flat_map(|batch| &batch.messages));
+        messages.any(|envelope| {
+            matches!(&envelope.body, MessageBody::Raft(message)
+                if message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject)
+        })
+    };
+    assert_eq!([grants_vote_in(4), grants_vote_in(5)], [false, true]);
+}
+
 /// The witness retains only a bounded log, so the primary must not run too far ahead of the replica.
 #[test]
 fn slow_replica_can_take_over_when_primary_dies() {
