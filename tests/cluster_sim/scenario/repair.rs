@@ -219,9 +219,26 @@ impl Tool {
             (_, open) => self.cluster(*open.unwrap_or(&owner), "SETSLOT", &["STABLE"]).map(drop),
         }
     }
+
+    /// Assigns the slot to the primary with the most keys if it has no owner. An interrupted repair can leave
+    /// it so, because DELSLOTS takes a slot from a primary that is marked as failed.
+    fn cover(&mut self) -> Result<(), String> {
+        if topology()?.owner_of(self.slot).is_some() {
+            return Ok(());
+        }
+        let mut counts = Vec::new();
+        for node in self.primaries.clone() {
+            if let RespReply::Int(keys) = self.cluster(node, "COUNTKEYSINSLOT", &[])? {
+                counts.push((keys, node));
+            }
+        }
+        let (_, node) = counts.into_iter().max().ok_or("no primary responds")?;
+        self.cluster(node, "ADDSLOTS", &[]).map(drop)
+    }
 }
 
 fn repair_and_check(slots: &[Slot], search_owners: bool) -> Result<(), String> {
+    slots.iter().try_for_each(|slot| retry(|| Tool::start(slot, usize::MAX).cover()))?;
     for slot in slots {
         retry(|| Tool::start(slot, usize::MAX).fix(search_owners))?;
         slot.check_reachable()?;
