@@ -68,7 +68,9 @@ fn node_at_maxmemory_evicts_and_accepts_writes() {
         let set = client.try_call(&[b"SET", format!("key:{number}").as_bytes(), &value]);
         assert_eq!(set, Some(Reply::Text("OK".into())), "{number}");
     }
-    assert!(matches!(client.line("DBSIZE"), Reply::Int(10..=30)), "{:?}", client.line("DBSIZE"));
+    // The values that a running Raft snapshot holds do not count toward `maxmemory`.
+    wait_until("eviction down to maxmemory", || matches!(client.line("DBSIZE"), Reply::Int(..=30)));
+    assert!(matches!(client.line("DBSIZE"), Reply::Int(10..)), "{:?}", client.line("DBSIZE"));
 }
 
 #[test]
