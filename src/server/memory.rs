@@ -9,7 +9,8 @@ impl Server {
     /// Evicts keys while used memory exceeds `maxmemory`, like `performEvictions` in Redis. Returns false if
     /// memory is still over the limit and nothing more can be evicted.
     pub(super) fn perform_evictions(&mut self) -> bool {
-        self.memory.eviction.uncounted_bytes = self.uncounted_bytes();
+        self.memory.eviction.uncounted_bytes =
+            self.uncounted_bytes() + self.slot_migrations.import_headroom_bytes();
         if !self.memory.eviction.start_round(&self.keyspace, &self.config, &self.time.clock) {
             return true;
         }

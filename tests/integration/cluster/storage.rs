@@ -127,7 +127,11 @@ fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
         format!("CLUSTER MIGRATESLOTS SLOTSRANGE 865 865 NODE {}", text(cluster.run(1, "CLUSTER MYID")));
     let has_state = |state| format!("{:?}", cluster.run(0, "CLUSTER GETSLOTMIGRATIONS")).contains(state);
     cluster.run_ok(0, &migrate);
-    wait_until("the cancellation", || has_state("cancelled"));
+    wait_until("the cancellation", || {
+        // Each request starts an eviction if the target is above its limit.
+        (0..100).for_each(|_| assert_eq!(cluster.run(1, "GET foo"), Reply::Text("own".into())));
+        has_state("cancelled")
+    });
     assert!(cluster.nodes[1].log().contains("Raise maxmemory") && has_keys(&cluster, 0, 8));
     assert_eq!(cluster.run(1, "GET foo"), Reply::Text("own".into()));
     cluster.run_ok(1, "CONFIG SET maxmemory 100mb");

@@ -59,6 +59,7 @@ impl Server {
             // The source will retransmit the chunk.
             return;
         }
+        self.slot_migrations.reserve_import_headroom(0);
         let is_same_stream =
             |import: &SlotImport| (import.id, import.stream_id) == (chunk.migration_id, chunk.stream_id);
         if !self.slot_migrations.import.as_deref().is_some_and(is_same_stream) {
@@ -81,10 +82,11 @@ impl Server {
         }
         let Some(mut import) = self.slot_migrations.import.take() else { return };
         if chunk.offset == import.received_offset {
-            if !chunk.bytes.is_empty() && !self.check_import_memory(&chunk) {
+            if !chunk.bytes.is_empty() && !self.check_import_memory(chunk.migration_id, chunk.bytes.len()) {
                 return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
             }
             let errors = self.stats.counters.unexpected_error_replies;
+            let used_before = alloc::used_memory();
             import.received_offset += chunk.bytes.len() as u64;
             import.input.feed(&chunk.bytes);
             while !chunk.bytes.is_empty() {
@@ -92,6 +94,11 @@ impl Server {
                 if import.client.close.is_some() || !import.input.has_more() {
                     break;
                 }
+            }
+            self.slot_migrations.reserve_import_headroom(alloc::used_memory().saturating_sub(used_before));
+            // Values arrive compressed, so their size in memory is known only now.
+            if !chunk.bytes.is_empty() && !self.check_import_memory(chunk.migration_id, 0) {
+                return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
             }
             if import.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
                 // Reject the migration. After a cutover, the source would delete keys that are missing here.
@@ -106,20 +113,28 @@ impl Server {
         self.maybe_propose_cutover();
     }
 
-    /// Returns true if a chunk of an import fits within `maxmemory`, and logs the reason if not.
+    /// Returns true if `more_bytes` of an import fit within `maxmemory`, and logs the reason if not.
     /// An import never evicts keys, and leaves some memory for the writes to this node's own slots.
-    fn check_import_memory(&self, chunk: &MigrationChunk) -> bool {
+    fn check_import_memory(&self, id: MigrationId, more_bytes: usize) -> bool {
         let maxmemory = self.config.maxmemory as usize;
-        let needed = (alloc::used_memory() + chunk.bytes.len()).saturating_sub(self.uncounted_bytes());
+        let needed = (alloc::used_memory() + more_bytes).saturating_sub(self.uncounted_bytes());
         let fits = maxmemory == 0 || needed <= maxmemory / 100 * IMPORT_MEMORY_PERCENT;
         if !fits {
             log::error!(
-                "Rejecting slot migration {:040x}: the keys would fill more than {IMPORT_MEMORY_PERCENT}% of \
-                 maxmemory ({maxmemory} bytes). Raise maxmemory on this node or migrate fewer slots",
-                chunk.migration_id
+                "Rejecting slot migration {id:040x}: the keys would fill more than {IMPORT_MEMORY_PERCENT}% \
+                 of maxmemory ({maxmemory} bytes). Raise maxmemory on this node or migrate fewer slots"
             );
         }
         fits
+    }
+
+    /// Gives up the import's headroom once no import is active and the keys of a failed one are deleted.
+    pub(super) fn release_import_headroom(&mut self) {
+        let Some(cluster) = &self.cluster else { return };
+        let mut targets = cluster.topology().active_migrations().map(|migration| migration.target.shard_id);
+        if !targets.any(|target| Some(target) == cluster.shard_id()) && !cluster.has_slots_to_trim() {
+            self.slot_migrations.import_headroom_bytes = 0;
+        }
     }
 
     /// Proposes `BeginImport` and buffers chunks until it is applied. Imported keys are deleted if the

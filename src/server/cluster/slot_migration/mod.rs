@@ -59,6 +59,7 @@ impl Server {
             cluster.propose(change);
         }
         self.keyspace.set_invisible_slots(&cluster.invisible_slots());
+        self.release_import_headroom();
         for (from, chunk) in std::mem::take(&mut self.slot_migrations.early_chunks) {
             self.handle_import_chunk(&from, chunk);
         }

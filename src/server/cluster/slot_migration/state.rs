@@ -4,7 +4,7 @@
 use super::export_state::ExportState;
 use super::import::SlotImport;
 use super::key_cursor::KeyCursor;
-use super::send_window::SendWindow;
+use super::send_window::{SendWindow, WINDOW_BYTES};
 use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigration, ranges_contain};
@@ -21,6 +21,7 @@ pub struct SlotMigrationState {
     /// True if the pending flush notification comes from trimming slots, not from FLUSHALL, so it must not
     /// restart the migrations.
     pub(super) is_trimming: bool,
+    pub(super) import_headroom_bytes: usize,
 }
 
 /// The source side of an atomic slot migration.
@@ -73,6 +74,17 @@ impl SlotExport {
 }
 
 impl SlotMigrationState {
+    /// Returns how far an import may have exceeded `maxmemory` before it could be rejected. Eviction
+    /// tolerates this much, so that the node's own keys do not make room for copies that will be deleted.
+    pub(crate) fn import_headroom_bytes(&self) -> usize {
+        self.import_headroom_bytes
+    }
+
+    /// Makes the headroom cover the chunks in transit, and one chunk that has allocated `chunk_bytes`.
+    pub(super) fn reserve_import_headroom(&mut self, chunk_bytes: usize) {
+        self.import_headroom_bytes = self.import_headroom_bytes.max(WINDOW_BYTES + chunk_bytes);
+    }
+
     /// Returns true if the export has keys to send and its window has space, so the event loop must not
     /// sleep.
     pub(crate) fn has_work(&self) -> bool {

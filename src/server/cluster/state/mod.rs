@@ -260,6 +260,10 @@ impl ClusterState {
         self.propose_trim_barrier();
     }
 
+    pub(super) fn has_slots_to_trim(&self) -> bool {
+        !self.trim.slots().is_empty()
+    }
+
     /// Proposes a no-op as a read barrier if there are slots to trim. The local topology may be stale, so no
     /// key is deleted before the no-op is applied. See [`ClusterState::take_slots_to_trim`].
     pub(super) fn propose_trim_barrier(&mut self) {
