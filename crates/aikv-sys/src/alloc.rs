@@ -170,6 +170,15 @@ pub fn publish() {
     COUNTERS.set(local);
 }
 
+/// Removes `bytes` that the calling thread has just allocated from [`used_memory`]. The thread that frees the
+/// block must undo this with a negative number. Other threads never see the block, provided that this call
+/// precedes the next [`publish`].
+pub fn exclude_from_used_memory(bytes: i64) {
+    let mut local = counters();
+    local.published += bytes;
+    COUNTERS.set(local);
+}
+
 /// Returns the block size that jemalloc uses for `size` bytes with an alignment of at most 8. Does not
 /// allocate.
 #[inline]

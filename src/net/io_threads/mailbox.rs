@@ -1,9 +1,12 @@
 //! Passes batches of messages from one thread to another. Three batches circulate in each direction: the
 //! sender fills one, one is in the mailbox, and the receiver reads one. They are swapped, so a steady load
 //! allocates nothing. The lock is held for a swap or an append, never while a command or a system call runs.
+//!
+//! Like the kernel's socket buffers, batches do not count as used memory. Otherwise, the invalidations that
+//! an eviction causes would fill batches, which would cause further evictions.
 
 use super::wake::{Urgency, WakeState};
-use aikv_sys::log;
+use aikv_sys::{alloc, log};
 use mio::Waker;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -18,11 +21,13 @@ pub(super) struct Batch<M> {
     /// The payloads, in the order of their messages. A message holds only the length of its payload.
     pub bytes: Vec<u8>,
     urgency: Urgency,
+    /// The capacity in bytes that is excluded from used memory.
+    excluded_bytes: usize,
 }
 
 impl<M> Default for Batch<M> {
     fn default() -> Self {
-        Batch { messages: Vec::new(), bytes: Vec::new(), urgency: Urgency::Later }
+        Batch { messages: Vec::new(), bytes: Vec::new(), urgency: Urgency::Later, excluded_bytes: 0 }
     }
 }
 
@@ -56,6 +61,16 @@ impl<M> Batch<M> {
         self.bytes.clear();
         self.messages.clear();
         self.messages.shrink_to(KEPT_BYTES_MAX / size_of::<M>());
+        self.exclude_from_used_memory();
+    }
+
+    /// Must be called by the thread that has changed the capacity, before it passes the batch on.
+    fn exclude_from_used_memory(&mut self) {
+        let block_bytes = |bytes: usize| if bytes == 0 { 0 } else { alloc::size_class(bytes) };
+        let bytes =
+            block_bytes(self.bytes.capacity()) + block_bytes(self.messages.capacity() * size_of::<M>());
+        alloc::exclude_from_used_memory(bytes as i64 - self.excluded_bytes as i64);
+        self.excluded_bytes = bytes;
     }
 }
 
@@ -95,6 +110,7 @@ impl<M> Mailbox<M> {
             contents.batch.messages.append(&mut batch.messages);
             contents.batch.bytes.extend_from_slice(&batch.bytes);
         }
+        contents.batch.exclude_from_used_memory();
         let must_signal = contents.receiver.on_post(urgency);
         drop(contents);
         if must_signal && let Err(error) = self.waker.wake() {
@@ -117,5 +133,29 @@ impl<M> Mailbox<M> {
         if !contents.batch.messages.is_empty() {
             std::mem::swap(&mut contents.batch, batch);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mio::{Poll, Token};
+
+    #[test]
+    fn posted_batch_does_not_count_as_used_memory() {
+        let poll = Poll::new().expect("a poll");
+        let mailbox = Mailbox::new(Arc::new(Waker::new(poll.registry(), Token(0)).expect("a waker")));
+        let (mut outgoing, mut incoming) = (Batch::default(), Batch::default());
+        // This is far more than tests on other threads publish meanwhile. The pages are never touched.
+        let size = 2 << 30;
+        let before = alloc::used_memory();
+        outgoing.bytes.reserve_exact(size);
+        outgoing.push(());
+        assert!(alloc::used_memory() > before + size / 2);
+        mailbox.post(&mut outgoing);
+        assert!(alloc::used_memory() < before + size / 2);
+        mailbox.take(&mut incoming);
+        incoming.recycle();
+        assert_eq!(incoming.excluded_bytes, 0);
     }
 }

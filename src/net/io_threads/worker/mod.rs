@@ -144,8 +144,8 @@ impl Worker {
             self.handle_messages(&mut incoming);
             self.process_handshakes();
             self.reset_low_water_marks();
-            alloc::publish();
             self.to_main.post(&mut self.outgoing);
+            alloc::publish();
         }
     }
 
