@@ -141,7 +141,15 @@ impl Server {
         };
         match self.check_can_reset(mode) {
             Ok(()) => self.env.request(NetOp::LeaveCluster { mode, proposal_id }),
-            Err(error) => self.complete_proposal(proposal_id, &Err(error.to_owned())),
+            Err(error) => self.fail_reset(proposal_id, error),
+        }
+    }
+
+    fn fail_reset(&mut self, proposal_id: ProposalId, error: &str) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let exec_reply = cluster.transactions.take_deferred(proposal_id);
+        if let Some(client_id) = cluster.proposals.take(proposal_id) {
+            self.reply_to_reset(client_id, exec_reply, &Err(error.to_owned()));
         }
     }
 
@@ -204,7 +212,8 @@ impl Server {
         let was_primary = self.has_primary_copy() && !self.has_stranded_keys();
         self.step_down(None);
         self.resume_postponed_clients();
-        let Some(cluster) = self.cluster.take() else { return };
+        let Some(mut cluster) = self.cluster.take() else { return };
+        let mut exec_reply = cluster.transactions.take_deferred(proposal_id);
         if !was_primary || !self.config.cluster_seeds.is_empty() {
             self.empty_for_full_resync();
         }
@@ -215,9 +224,11 @@ impl Server {
         self.end_moved_subscriptions();
         self.cancel_meets();
         for (pending_id, client_id) in cluster.proposals.blocked_clients() {
-            let left = "ERR The node has left its cluster";
-            let result = if pending_id == proposal_id { Ok(()) } else { Err(left.to_owned()) };
-            self.reply_to_proposer(client_id, &result);
+            if pending_id == proposal_id {
+                self.reply_to_reset(client_id, exec_reply.take(), &Ok(()));
+            } else {
+                self.reply_to_proposer(client_id, &Err("ERR The node has left its cluster".to_owned()));
+            }
         }
     }
 }

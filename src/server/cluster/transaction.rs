@@ -3,6 +3,7 @@
 
 use crate::client::multi::MultiQueue;
 use crate::client::{BlockReason, Client, CloseMode};
+use crate::client_id::ClientId;
 use crate::command::Outcome;
 use crate::command::error::CmdError;
 use crate::command::spec::Flags;
@@ -27,7 +28,7 @@ impl Server {
     pub(crate) fn exec_topology_transaction(&mut self, client: &mut Client, queue: MultiQueue) -> Outcome {
         let accesses_data = queue.iter().any(|(command, _)| reveals_data(command));
         let start = client.reply.mark();
-        self.with_cluster(|cluster| cluster.transactions.begin(start));
+        self.with_cluster(|cluster| cluster.transactions.begin(start, accesses_data));
         client.reply.array(queue.len());
         let outcome = self.exec_queue(client, queue);
         let Some(cluster) = &mut self.cluster else { return outcome };
@@ -36,7 +37,9 @@ impl Server {
         if client.close.is_some() {
             // The output buffer limit may have discarded a part of the reply.
             client.reply.clear();
-            cluster.propose(change);
+            if transaction.reset.is_none() {
+                cluster.propose(change);
+            }
             return outcome;
         }
         let access = DataAccess { term: cluster.shard.term(), end_offset: self.repl_stream.end_offset() };
@@ -49,7 +52,10 @@ impl Server {
         client.reply.rewind(start);
         let proposal_id = cluster.proposals.add(client.id);
         cluster.transactions.defer(proposal_id, reply);
-        cluster.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+        match transaction.reset {
+            Some(mode) => self.begin_reset(mode, proposal_id),
+            None => cluster.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change }),
+        }
         self.blocked.block(client, BlockReason::Cluster);
         outcome
     }
@@ -72,7 +78,13 @@ impl Server {
         }
         let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
             let start = client.output_end();
-            server.write_exec_reply(client, &reply, result);
+            server.write_exec_reply(client, &reply, |index| {
+                let own_result = match result {
+                    Err(TopologyError::InBatch(results)) => &results[index],
+                    same_for_all => same_for_all,
+                };
+                own_result.as_ref().map_err(ToString::to_string).copied()
+            });
             if let Some(access) = reply.data_access {
                 // The reply of an unblocked client is held until its write offset is durable.
                 client.write_offset = client.write_offset.max(access.end_offset);
@@ -84,23 +96,34 @@ impl Server {
         true
     }
 
+    /// Sends the result of a `CLUSTER RESET`, as part of the EXEC reply if it ran in a transaction.
+    pub(super) fn reply_to_reset(
+        &mut self,
+        client_id: ClientId,
+        exec_reply: Option<DeferredReply>,
+        result: &Result<(), String>,
+    ) {
+        let Some(reply) = exec_reply else { return self.reply_to_proposer(client_id, result) };
+        let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
+            server.write_exec_reply(client, &reply, |_| result.clone());
+        };
+        self.unblock_with_reply(client_id, |reason| matches!(reason, BlockReason::Cluster), write);
+    }
+
+    /// `result_of` returns the result of the change with the given index.
     fn write_exec_reply(
         &mut self,
         client: &mut Client,
         reply: &DeferredReply,
-        result: &Result<(), TopologyError>,
+        result_of: impl Fn(usize) -> Result<(), String>,
     ) {
         let mut written = 0;
         for (index, offset) in reply.result_offsets.iter().enumerate() {
             client.reply.raw(&reply.bytes[written..*offset]);
             written = *offset;
-            let own_result = match result {
-                Err(TopologyError::InBatch(results)) => &results[index],
-                same_for_all => same_for_all,
-            };
-            match own_result {
+            match result_of(index) {
                 Ok(()) => client.reply.ok(),
-                Err(error) => self.reply_error(client, &CmdError::text(error.to_string())),
+                Err(error) => self.reply_error(client, &CmdError::text(error)),
             }
         }
         client.reply.raw(&reply.bytes[written..]);

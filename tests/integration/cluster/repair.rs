@@ -292,3 +292,24 @@ fn transaction_returns_the_result_of_each_cluster_command() {
     let reply = test.cluster.run(0, "EVAL return(redis.call('cluster','addslots',1)) 0");
     assert!(matches!(&reply, Reply::Error(error) if error.contains("script")), "{reply:?}");
 }
+
+#[test]
+fn reset_inside_a_transaction_is_complete_when_exec_replies() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    let old_id = cluster.run(0, "CLUSTER MYID");
+    let mut client = cluster.nodes[0].connect();
+    let mut exec = |lines: &[&str]| {
+        client.line("MULTI");
+        lines.iter().for_each(|line| assert_eq!(client.line(line), Reply::Text("QUEUED".into())));
+        client.line("EXEC")
+    };
+    let rejected = exec(&["CLUSTER RESET HARD", "DBSIZE"]);
+    assert!(format!("{rejected:?}").contains("cannot share a transaction"), "{rejected:?}");
+    assert_eq!(cluster.run(0, "CLUSTER MYID"), old_id);
+
+    let replies = ["PONG", "OK", "PONG"].map(|text| Reply::Text(text.into()));
+    assert_eq!(exec(&["PING", "CLUSTER RESET HARD", "PING"]), Reply::Array(replies.to_vec()));
+    assert_ne!(cluster.run(0, "CLUSTER MYID"), old_id);
+    assert_eq!(text(cluster.run(0, "CLUSTER NODES")).lines().count(), 1);
+}

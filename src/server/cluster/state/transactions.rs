@@ -6,17 +6,24 @@ use crate::propagation::ReplOffset;
 use crate::resp::{Reply, ReplyMark};
 use aikv_cluster::ids::{ProposalId, Term};
 use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::wal::ResetMode;
 use std::collections::BTreeMap;
 
 const CANNOT_WAIT: CmdError = CmdError::new(
     "ERR The cluster topology cannot be changed by a script, or by a transaction that runs a script",
+);
+const RESET_NOT_ALONE: CmdError = CmdError::new(
+    "ERR CLUSTER RESET cannot share a transaction with commands that access data or change the topology",
 );
 
 /// The changes that the running transaction has made so far.
 pub(crate) struct OpenTransaction {
     /// The start of the EXEC reply.
     start: ReplyMark,
+    accesses_data: bool,
     pub changes: Vec<TopologyChange>,
+    /// A `CLUSTER RESET`, which excludes other changes.
+    pub reset: Option<ResetMode>,
     /// For each change, the offset in the EXEC reply at which its result belongs.
     pub result_offsets: Vec<usize>,
 }
@@ -46,24 +53,43 @@ pub(crate) struct Transactions {
 
 impl Transactions {
     /// Starts to collect the changes of a transaction whose reply starts at `start`.
-    pub(crate) fn begin(&mut self, start: ReplyMark) {
-        self.open = Some(OpenTransaction { start, changes: Vec::new(), result_offsets: Vec::new() });
+    pub(crate) fn begin(&mut self, start: ReplyMark, accesses_data: bool) {
+        let (changes, result_offsets) = (Vec::new(), Vec::new());
+        self.open = Some(OpenTransaction { start, accesses_data, changes, reset: None, result_offsets });
     }
 
     /// Adds a change whose result belongs at the current end of `reply`.
     ///
     /// # Errors
-    /// Fails unless [`Transactions::begin`] was called.
+    /// Fails unless [`Transactions::begin`] was called, and after a reset.
     pub(crate) fn record(&mut self, change: TopologyChange, reply: &Reply) -> Result<(), CmdError> {
         let open = self.open.as_mut().ok_or(CANNOT_WAIT)?;
+        if open.reset.is_some() {
+            return Err(RESET_NOT_ALONE);
+        }
         open.changes.push(change);
+        open.result_offsets.push(reply.bytes_since(open.start));
+        Ok(())
+    }
+
+    /// Adds a `CLUSTER RESET` whose result belongs at the current end of `reply`.
+    ///
+    /// # Errors
+    /// Fails if the transaction accesses data or changes the topology, because the node would leave before
+    /// that has committed.
+    pub(crate) fn record_reset(&mut self, mode: ResetMode, reply: &Reply) -> Result<(), CmdError> {
+        let open = self.open.as_mut().ok_or(CANNOT_WAIT)?;
+        if open.accesses_data || !open.result_offsets.is_empty() {
+            return Err(RESET_NOT_ALONE);
+        }
+        open.reset = Some(mode);
         open.result_offsets.push(reply.bytes_since(open.start));
         Ok(())
     }
 
     /// Ends the transaction. Returns `None` if it made no change.
     pub(crate) fn end(&mut self) -> Option<OpenTransaction> {
-        self.open.take().filter(|open| !open.changes.is_empty())
+        self.open.take().filter(|open| !open.result_offsets.is_empty())
     }
 
     pub(crate) fn defer(&mut self, proposal_id: ProposalId, reply: DeferredReply) {

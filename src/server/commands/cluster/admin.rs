@@ -280,7 +280,8 @@ pub(super) fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     ctx.server.check_can_reset(mode).map_err(CmdError::new)?;
     if ctx.server.unit.deny_blocking {
-        return Err(CmdError::new("ERR CLUSTER RESET is not allowed inside a transaction"));
+        ctx.server.cluster.as_mut().ok_or(DISABLED)?.transactions.record_reset(mode, &ctx.client.reply)?;
+        return Ok(Outcome::Done);
     }
     let proposal_id = ctx.server.cluster.as_mut().ok_or(DISABLED)?.proposals.add(ctx.client.id);
     ctx.server.begin_reset(mode, proposal_id);
