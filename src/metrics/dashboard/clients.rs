@@ -5,13 +5,14 @@ use crate::metrics::HttpAccess;
 use aikv_sys::clock::MonoMs;
 use serde::Serialize;
 
-/// Clients choose their names, which can have any length.
+/// Client, user and library names are truncated to this length, because they can be arbitrarily long.
 const TEXT_MAX_BYTES: usize = 64;
 
 #[derive(Serialize)]
 pub(crate) struct ClientRow {
     id: u64,
-    /// `None` while key names are hidden.
+    /// `None` unless `HttpAccess::show_keys` is set. That flag protects client identities as well as key
+    /// names.
     identity: Option<ClientIdentity>,
     /// `None` for an ordinary client that is not waiting for anything.
     state: Option<&'static str>,

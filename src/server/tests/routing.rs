@@ -1,5 +1,6 @@
 //! Routing tests for a cluster node without Raft groups; the tests set the cluster state directly. They call
-//! the admission check itself, because key hashes do not include the slot in this test process.
+//! `route` directly. The normal request path takes the slot from the hash of the key, which works only after
+//! `enable_slot_hashes`, and this test process does not call that.
 
 use super::aof::{START_MS, query};
 use crate::client::multi::MultiQueue;

@@ -41,8 +41,9 @@ impl Stream {
         removed.pending.extend(acknowledged);
     }
 
-    /// Like [`Stream::trim`], but applies a reference policy. Each entry must be checked anyway, so an
-    /// approximate trim removes as much as an exact one, but stops before a node that could exceed its limit.
+    /// Like [`Stream::trim`], but applies a reference policy. A policy requires checking each entry, so an
+    /// approximate trim can also remove part of a node. The trim stops before a node if deleting all entries
+    /// of that node would exceed `LIMIT`.
     pub(crate) fn trim_with_policy(
         &mut self,
         strategy: TrimStrategy,

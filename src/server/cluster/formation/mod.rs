@@ -24,7 +24,8 @@ use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::net::SocketAddr;
 
-/// Interval between the rounds of a waiting node for [`PROGRESS_WINDOW_MS`] after its situation has changed.
+/// Interval between probe rounds during the first [`PROGRESS_WINDOW_MS`] after the node's wait reason
+/// changes.
 const FAST_INTERVAL_MS: u64 = 50;
 const PROGRESS_WINDOW_MS: u64 = 3_000;
 /// Interval between the rounds of a waiting node otherwise.
@@ -35,8 +36,9 @@ const SEARCH_INTERVAL_MS: u64 = 500;
 const SEARCH_INTERVAL_PER_ADDRESS_MS: u64 = 100;
 /// Interval between the rounds of a member otherwise. They only detect mistakes in the seeds.
 const IDLE_INTERVAL_MS: u64 = 60_000;
-/// Minimum interval between two log lines that differ, and between two that are equal.
+/// Minimum time before logging a line that differs from the previous one.
 const LOG_CHANGE_INTERVAL_MS: u64 = 1_000;
+/// Minimum time before repeating the same line.
 const LOG_REPEAT_INTERVAL_MS: u64 = 60_000;
 
 /// The state of declarative bootstrap. It stays at its default without `cluster-seeds`.
@@ -59,7 +61,8 @@ struct EmptyState {
     bootstrap: NodeBootstrap,
     /// The node directory has a copy of the RDB file, for the cluster's first snapshot.
     has_data: bool,
-    /// When the first round started. After `CLUSTER RESET`, an earlier round may still be running.
+    /// When the first round started. While this is `None`, replies are ignored, because they belong to a
+    /// round that started before `CLUSTER RESET`.
     first_round: Option<MonoMs>,
 }
 
@@ -94,12 +97,13 @@ impl Formation {
 }
 
 impl Server {
-    /// Returns true if this node is to found or join a cluster, and has not done so yet.
+    /// Returns true while this node is waiting to create or join a cluster.
     pub(crate) fn is_waiting_for_cluster(&self) -> bool {
         self.formation.waiting.is_some()
     }
 
-    /// Returns what this node is waiting for, or `None` if it belongs to a cluster or is not a node.
+    /// Returns what this server is waiting for, or `None` if it already belongs to a cluster or is
+    /// standalone.
     pub(crate) fn wait_reason(&self) -> Option<&WaitReason> {
         self.formation.waiting.as_ref().map(|waiting| &waiting.reason)
     }
@@ -193,7 +197,8 @@ impl Server {
         match empty.node.on_round(&profile, &settings, round) {
             Decision::Wait(reason) => self.set_wait_reason(Some(reason)),
             Decision::Accept => {
-                // The process exits after a failure, and reports no plan until then.
+                // If the plan cannot be stored, the process will exit. Forget the accepted plans, so that
+                // probe replies sent in the meantime do not include one that is not on disk.
                 let stored = plan_file::store(&empty.bootstrap.dir, empty.node.accepted_plans());
                 stored.inspect_err(|_| empty.node = EmptyNode::new(Vec::new(), 0))?;
                 self.set_wait_reason(Some(WaitReason::Acceptance));
@@ -212,7 +217,8 @@ impl Server {
         Ok(())
     }
 
-    /// Connects to the silent nodes that a round has found, because they may have moved.
+    /// Connects to members that answered a probe but have not recently reported to the metadata group. Their
+    /// address may have changed.
     fn find_members(&mut self, round: &Round) {
         let Some(cluster) = &self.cluster else { return };
         let cluster_id = cluster.topology().cluster_id();

@@ -47,8 +47,8 @@ impl Server {
             self.export_key(&mut export, &key);
         }
         if export.cursor.has_sent_all_keys() && export.window.has_space() {
-            // Resend these keys in one step. Otherwise multi-key commands could keep marking them again
-            // forever.
+            // Resend these keys in one step. A write that involves a queued key queues its other keys too, so
+            // the queue might otherwise never become empty.
             for key in export.cursor.take_keys_to_resend() {
                 if !export.state.has_failed() {
                     self.export_key(&mut export, &key);
