@@ -126,6 +126,8 @@ fn migrate_works_on_open_slot_regardless_of_owner() {
     cluster.run_ok(0, "CLUSTER DELSLOTS 865");
     cluster.run_ok(0, &format!("CLUSTER SETSLOT 865 NODE {to}"));
     cluster.run_ok(0, &format!("CLUSTER SETSLOT 865 IMPORTING {to}"));
+    // Node 1 may be a learner in the metadata group, and apply these changes after their replies.
+    wait_until("node 1 to own the slot", || cluster.run(1, "EXISTS {alpha}1") == Reply::Int(1));
     assert_eq!(cluster.migrate("{alpha}2"), Reply::Text("OK".into()));
     assert_eq!(
         cluster.run(1, "MGET {alpha}1 {alpha}2"),
@@ -154,6 +156,8 @@ fn atomic_migration_is_canceled_if_target_has_keys_in_slot() {
     cluster.run_ok(1, &format!("MIGRATE 127.0.0.1 {} {{alpha}}1 0 5000", cluster.nodes[0].port));
     cluster.run_ok(1, "CLUSTER SETSLOT 865 STABLE");
     move_it("success");
+    // The source may apply the cutover before the target does.
+    wait_until("node 1 to own the slot", || matches!(cluster.run(1, "EXISTS {alpha}1"), Reply::Int(_)));
     assert_eq!(
         cluster.run(1, "MGET {alpha}1 {alpha}2"),
         Reply::Array(["10", "20"].map(|n| Reply::Text(n.into())).into())
