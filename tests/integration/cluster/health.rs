@@ -26,20 +26,21 @@ fn shard_without_quorum_is_reported_by_nodes_outside_it() {
     let is_witness =
         |node: &usize| groups.contains(&format!(":{} witness online", cluster.nodes[*node].port));
     let (witness, observer) = ((2..5).find(is_witness).unwrap(), (2..5).find(|n| !is_witness(n)).unwrap());
+    // After a restart, this field is missing until the Raft thread has published its first assessment.
+    let shard = cluster.nodes[0].connect().info("raft_shard");
     let ports = [0, observer].map(|node| {
         let port = free_port();
         cluster.nodes[node].kill();
         cluster.restart_with(node, &["--metrics-port", &port.to_string(), "--cluster-node-timeout", "1500"]);
         port
     });
-    let shard = cluster.nodes[0].connect().info("raft_shard");
     let tolerated = format!("aikv_raft_group_failures_tolerated{{group=\"{shard}\"}}");
     wait_until("a healthy cluster", || {
         ports
             .iter()
             .all(|port| sample(*port, &tolerated) == Some(1.0) && sample(*port, "aikv_ready") == Some(1.0))
     });
-    assert!(sample(ports[1], "redis_cluster_connections").unwrap() >= 4.0);
+    wait_until("connections to all nodes", || sample(ports[1], "redis_cluster_connections") >= Some(4.0));
 
     cluster.nodes[witness].kill();
     cluster.nodes[1].kill();
@@ -51,7 +52,8 @@ fn shard_without_quorum_is_reported_by_nodes_outside_it() {
         });
         let info = text(cluster.run(node, "CLUSTER INFO"));
         assert!(info.contains("cluster_state:fail") && info.contains("cluster_slots_fail:16384"), "{info}");
-        assert!(cluster.nodes[node].log().contains("Cluster state changed: fail"));
+        // Cron logs the change, and may run after the metrics snapshot was taken.
+        wait_until("the logged state", || cluster.nodes[node].log().contains("Cluster state changed: fail"));
         assert!(raft(&cluster, node).contains(&format!(":{} voter unreachable", cluster.nodes[1].port)));
         // `/metrics` may still serve a snapshot from before the outage.
         wait_until("the metric", || sample(port, &tolerated) == Some(0.0));
