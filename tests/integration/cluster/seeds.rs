@@ -286,6 +286,8 @@ fn extra_node_prevents_founding_and_two_clusters_are_refused() {
     fleet.start(1, &["--cluster-seeds", &seeds[0]]);
     fleet.wait_for_reason(1, "cluster-seeds does not include this node");
 
+    // Node 1 still probes node 0, and would join the cluster that node 0 founds.
+    fleet.nodes[1] = None;
     [0, 1].into_iter().for_each(|index| fleet.start(index, &["--cluster-seeds", &seeds[index]]));
     wait_until("two clusters", || (0..2).all(|index| fleet.cluster_info(index, "cluster_id").is_some()));
     // The other mode keeps node 2 from joining in a round in which only one cluster responds.
