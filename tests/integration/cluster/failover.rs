@@ -217,10 +217,12 @@ fn takeover_recovers_shard_without_quorum() {
     assert!(matches!(cluster.run(0, "CLUSTER FAILOVER TAKEOVER"), Reply::Error(_)), "already the primary");
     // Keep the primary from being marked as failed, so that only staleness can cause the rejection.
     assert_eq!(cluster.run(1, "CONFIG SET cluster-node-timeout 600000"), Reply::Text("OK".into()));
-    cluster.nodes[0].kill();
-    // Without contact to a leader, the replica's data may be stale.
     let mut reader = cluster.nodes[1].connect();
     assert_eq!(reader.line("READONLY"), Reply::Text("OK".into()));
+    // A new replica redirects reads until messages from the leader have shown that it has caught up.
+    wait_until("the replica read", || reader.line("GET key") == Reply::Text("value".into()));
+    cluster.nodes[0].kill();
+    // Without contact to a leader, the replica's data may be stale.
     assert_eq!(reader.line("GET key"), Reply::Text("value".into()));
     let down = |reply: Reply| matches!(reply, Reply::Error(error) if error.starts_with("CLUSTERDOWN"));
     wait_until("reads to be rejected", || down(reader.line("GET key")));
