@@ -90,11 +90,13 @@ pub(crate) struct Reactor {
     prefetch_batch: Vec<ClientIndex>,
     /// The shared query buffer, used by each client in turn while it is being served.
     shared_query_buffer: Vec<u8>,
-    /// Listeners on which `accept` failed, and the time of the next retry.
+    /// Listeners on which `accept` failed.
     accept_retries: Vec<usize>,
+    /// When those listeners are next retried.
     accept_retry_at: MonoMs,
-    /// Connections with a raised receive low-water mark, and the time at which the marks are next reset.
+    /// Connections with a raised receive low-water mark.
     low_water_clients: Vec<ClientIndex>,
+    /// When those marks are next reset.
     low_water_reset_at: MonoMs,
     /// Resolves the hostnames of outgoing connections.
     resolver: Resolver,
@@ -466,8 +468,8 @@ impl Reactor {
         if config.metrics_port == 0 || self.metrics.is_some() {
             return;
         }
-        // Nodes on one host often share a configuration file. Their dashboards link to each other, so any
-        // port can be found.
+        // Nodes on one host often share a configuration file, so a node takes another port if its metrics
+        // port is in use. An operator can still find that port, because the dashboards link to each other.
         let is_node = config.cluster_enabled || self.server.cluster.is_some();
         let choice = if is_node { PortChoice::AnyIfInUse } else { PortChoice::Fixed };
         let (clock, registry) = (self.server.time.clock.clone(), self.poll.registry());

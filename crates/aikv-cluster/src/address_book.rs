@@ -3,8 +3,9 @@
 //!
 //! When a node is observed at another address, a probe checks that the node responds there and not at its
 //! recorded address. This node then dials the new address and reports it to the moved node, which proposes
-//! the topology change. Until that is applied, it also reports the address to all other nodes, which verify
-//! it in the same way. Any connected graph of nodes thus becomes fully connected.
+//! the topology change. Until that change is applied, this node also reports the address to all other nodes.
+//! They verify the address with a probe of their own. Any connected graph of nodes thus becomes fully
+//! connected.
 
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;

@@ -185,16 +185,17 @@ impl MemberId {
         MemberId(rng.next_u64() | 1)
     }
 
-    /// Returns the ID that replaces this metadata member when its cluster merges into another, or its log
-    /// must be discarded. A node thus recognizes the group that has absorbed its own, even if it has missed
-    /// the whole merge.
+    /// Returns the next ID of this metadata member. The ID changes when the member's cluster merges into
+    /// another, or when its log must be discarded. The new ID is predictable, so a node recognizes the group
+    /// that has absorbed its own, even if the node has missed the whole merge.
     pub fn successor(self) -> MemberId {
         MemberId(self.0.wrapping_add(2))
     }
 
     /// Returns true if this ID results from `earlier` by one or more merges.
     pub fn succeeds(self, earlier: MemberId) -> bool {
-        /// A cluster merges only into one that is at least as large, so a node rarely sees more than a few.
+        /// A generous limit. A cluster merges only into one that is at least as large, so a node rarely takes
+        /// part in more than a few merges.
         const MAX_MERGES: u64 = 1 << 16;
         (1..=2 * MAX_MERGES).contains(&self.0.wrapping_sub(earlier.0))
     }

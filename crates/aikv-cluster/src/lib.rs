@@ -9,7 +9,7 @@
 //! - `raft_group`: this node's member of one Raft group.
 //! - `multi_raft`: all Raft groups of this node, reconciled with the topology.
 //! - `meet`: the `CLUSTER MEET` protocol.
-//! - `formation`: founding and joining a cluster through `cluster-seeds`.
+//! - `formation`: creating and joining a cluster through `cluster-seeds`.
 //! - `address_book`: finds nodes whose address has changed.
 //! - `message`: the node-to-node wire format.
 //! - `wal`, `node_file`: the persistent state.

@@ -35,9 +35,9 @@ pub enum ClusterMessage {
     /// A liveness signal from `node_id`, which other nodes relay to the metadata leader. `proposal` is the
     /// node's oldest pending proposal as in [`ClusterMessage::Propose`], or empty.
     LeaderProbe { node_id: NodeId, proposal: String },
-    /// The meaning depends on the receiver. For the shard's leader, this is a request to transfer leadership
-    /// to `member_id`. For `member_id` itself, this is an invitation to take over. A member that is ready
-    /// accepts the invitation by sending the same message back.
+    /// The meaning depends on the receiver. For the shard's leader, the message is a request to transfer
+    /// leadership to `member_id`. For `member_id` itself, this is an invitation to take over. A member that
+    /// is ready accepts the invitation by sending the same message back.
     TransferLeadership { shard_id: ShardId, member_id: MemberId },
     /// The sender is about to force a takeover. A receiver with the same plan and a higher node ID postpones
     /// its own takeover. The position is that of the newest topology that the sender has.
@@ -65,8 +65,8 @@ pub enum ClusterMessage {
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
 }
 
-/// The end of a metadata log. A greater position has the newer topology: a later group replaces an earlier
-/// one, and logs of one group are compared as in an election (Raft paper, section 5.4.1).
+/// The end of a metadata log. A greater position has the newer topology. A later group ranks above an earlier
+/// one. Logs of the same group are compared as in an election (Raft paper, section 5.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MetaPosition {
     pub group_id: GroupId,

@@ -125,8 +125,8 @@ pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
 }
 
 /// Returns true if the server on `port` may use the default directory. That is allowed if the directory has
-/// no recorded owner or belongs to this port. It is also allowed if no port-specific directory exists, on the
-/// assumption that there is only one server and its port has changed.
+/// no recorded owner or belongs to this port. It is also allowed if no port-specific directory exists. In
+/// that case, there is presumably only one server, whose port has changed.
 fn can_use_default_dir(default_dir: &Path, port: u16) -> io::Result<bool> {
     let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
     if last_port.is_empty() || last_port == port.to_string() {

@@ -1,7 +1,7 @@
 //! The versions of the node protocol and of the node directory.
 //!
 //! The topology records the protocol version of each node. Each metadata entry names the version that its
-//! change requires, and every node rejects the entry while any node is recorded with an older one. The
+//! change requires, and every node rejects the entry if the topology lists a node with an older version. The
 //! decision depends only on replicated state, so old and new releases reach the same topology. See "Versions
 //! and rolling upgrades" in `docs/design/cluster.md`.
 

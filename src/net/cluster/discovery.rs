@@ -93,8 +93,8 @@ impl RaftThread {
         let new_target = self.dial_params(&change.node_id, change.observed);
         let thread_sender = self.thread_sender.clone();
         let work = move || {
-            // The recorded address is probed last. The node may have just started, and clients may be able to
-            // reach it only there.
+            // The recorded address is probed last. In the opposite order, a node that starts between the two
+            // probes would count as moved. Clients may be able to reach it only at the recorded address.
             let is_at_observed = blocking::probe(&new_target);
             if blocking::probe(&old_target) {
                 thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtRecorded));

@@ -1,8 +1,9 @@
 //! Keeps a second process with the same node ID out of the cluster. Such a process runs on a copy of the
 //! node's directory and shares its member IDs, so the two could vote twice in one term.
 //!
-//! A node accepts one process for each node ID. Another process replaces it only when its connections are
-//! closed or silent. See "Duplicate nodes" in `docs/design/cluster.md`.
+//! A node accepts one process for each node ID. Another process can replace the accepted one only after the
+//! connections of the accepted process have closed or stopped delivering messages. See "Duplicate nodes" in
+//! `docs/design/cluster.md`.
 
 use super::connection::{ConnState, NodeConn, ProcessId};
 use super::{FRAME_DUPLICATE, RaftThread};
@@ -73,7 +74,8 @@ impl RaftThread {
              copy of that node's data directory",
             conn.node_id
         ));
-        // A dialed connection has queued messages, which the duplicate must not receive.
+        // Notify the duplicate only on an incoming connection. A connection that this node dialed has queued
+        // messages, which the duplicate must not receive.
         if let Some(conn) = self.connections.get_mut(&id).filter(|conn| !conn.dialed) {
             conn.push_frame(FRAME_DUPLICATE, EncodedMessage { bytes: host.into(), ..Default::default() });
             let _repeated_on_redial = conn.flush();
@@ -82,10 +84,11 @@ impl RaftThread {
     }
 
     /// Handles a report that the node `from` is in contact with another process with this node's ID, which
-    /// runs on `host`. This process exits unless more nodes accept it than refuse it, so that one node that
-    /// met the copy first cannot stop the original.
+    /// runs on `host`. This process exits unless more nodes accept it than refuse it. A single node that met
+    /// the copy first therefore cannot stop the original.
     pub(super) fn on_duplicate_report(&mut self, from: NodeId, host: &str, output: &mut MultiRaftReady) {
-        // A copy that was reset is a cluster of its own, and CLUSTER MEET explains why it cannot join.
+        // Ignore reports from outside this node's cluster. A copy that was reset is a cluster of its own, and
+        // CLUSTER MEET explains why it cannot join.
         if self.duplicates.is_exiting || !self.multi_raft.topology().nodes.contains_key(&from) {
             return;
         }
@@ -97,7 +100,8 @@ impl RaftThread {
             return;
         }
         self.duplicates.is_exiting = true;
-        // The other process acknowledges entries that this directory lacks.
+        // The other process acknowledges entries that are missing from this directory, so the next start must
+        // treat this directory as an outdated copy.
         self.identity.mark_copied();
         self.write_identity();
         output.events.push(ClusterEvent::Fatal(format!(

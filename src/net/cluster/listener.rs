@@ -96,7 +96,7 @@ pub(crate) fn reserve_port(client_addresses: &[SocketAddr], port: u16) -> io::Re
     Ok(Box::new(bind_all(&distinct_ips(client_addresses), port)?))
 }
 
-/// Returns the loopback address for a server that has only a Unix socket.
+/// Returns the IP addresses without duplicates, or the loopback address if the server has only a Unix socket.
 fn distinct_ips(addresses: &[SocketAddr]) -> Vec<IpAddr> {
     let mut seen = HashSet::new();
     let ips: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).filter(|ip| seen.insert(*ip)).collect();

@@ -73,10 +73,11 @@ const HANDSHAKE_BUDGET_US: u64 = 2_000;
 /// Minimum interval between warnings about failed connections or snapshot transfers.
 const WARNING_LOG_INTERVAL_US: u64 = 5_000_000;
 
-/// Frame types, sent in the byte after the length prefix: a cluster message, a chunk of a snapshot file, and
-/// the Raft message that ends a snapshot transfer.
+/// The frame type of a cluster message. A frame's type is the byte after its length prefix.
 const FRAME_MESSAGE: u8 = b'P';
+/// A chunk of a snapshot file.
 const FRAME_SNAPSHOT_CHUNK: u8 = b'F';
+/// The Raft message that ends a snapshot transfer.
 const FRAME_SNAPSHOT_END: u8 = b'E';
 /// The last frame for a process whose node ID is in use. The payload is the host of the other process.
 const FRAME_DUPLICATE: u8 = b'D';
@@ -287,8 +288,8 @@ impl RaftThread {
         if is_tick {
             self.writer.iter_mut().for_each(WalWriter::expedite_deferred_jobs);
         }
-        // This thread frees buffers that the main thread allocated. Without publishing its counter,
-        // `used_memory` would only grow.
+        // This thread frees buffers that the main thread allocated. If this thread did not publish its
+        // allocation counter, `used_memory` would only grow.
         alloc::publish();
     }
 
@@ -355,7 +356,7 @@ impl RaftThread {
                 self.multi_raft.report_snapshot(from, to, is_delivered, output)
             }
             RaftThreadMsg::SnapshotCorrupt(data) => self.multi_raft.reject_snapshot(&data),
-            // Dropping the connection closes it, which the sender waits for.
+            // Dropping the connection closes it. The sender of the snapshot waits for that close.
             RaftThreadMsg::SnapshotReceived(conn, message) => {
                 self.multi_raft.handle_message(&conn.node_id, message, output)
             }

@@ -105,8 +105,9 @@ fn send_snapshot(
     wait_for_receipt(&mut conn).map_err(io::Error::other)
 }
 
-/// Waits until the receiver confirms that the snapshot is on its disk, and then closes the connection, which
-/// shows that its Raft thread has the snapshot. The receiver could not use further entries before that.
+/// Waits for two signals from the receiver. First, the receiver confirms that the snapshot is on its disk.
+/// Then it closes the connection, which shows that its Raft thread has the snapshot. The receiver cannot use
+/// later entries before that.
 fn wait_for_receipt(conn: &mut impl Read) -> io::Result<()> {
     let mut receipt = [0; RECEIPT.len()];
     conn.read_exact(&mut receipt)?;

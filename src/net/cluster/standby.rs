@@ -3,7 +3,7 @@
 //! A replica cannot acknowledge an entry before it is written. Passing the entry to the WAL thread and back
 //! costs two context switches, which take longer than a small write to the page cache. The Raft thread
 //! therefore makes such a write itself (a *direct write*). Any write can block, so the thread unlocks its
-//! state first. If the write does not return in time, the standby thread runs the loop until it does.
+//! state first. If the write takes too long, the standby thread runs the loop until the write returns.
 
 use super::{RaftThread, TICK_INTERVAL_US};
 use aikv_sys::log;
@@ -82,7 +82,7 @@ impl SharedLoop {
             let write = self.current_write.load(Ordering::SeqCst);
             std::thread::sleep(CHECK_INTERVAL);
             let is_blocked = || write != NO_WRITE && self.current_write.load(Ordering::SeqCst) == write;
-            // The lock is taken only if the write has just returned.
+            // `try_lock` fails only if the write has just returned and the Raft thread holds the lock again.
             if is_blocked()
                 && let Ok(mut state) = self.state.try_lock()
             {

@@ -61,8 +61,8 @@ pub(super) enum WalJob {
 enum Scheduling {
     /// The WAL thread has been woken for all queued jobs.
     Done,
-    /// No entry or message waits, so the jobs can wait for another job or the next tick. Most such batches
-    /// only advance the commit index.
+    /// No entry or message depends on the jobs, so they can wait for another job or the next tick. Most such
+    /// batches only advance the commit index.
     Deferred,
     /// A follower's acknowledgment waits for a small append that needs no fsync.
     Direct,

@@ -1,8 +1,8 @@
 //! The main thread's side of a connection that a worker owns.
 //!
 //! Output stays in the client's buffer until the worker reports that it was written. The worker gets a copy
-//! of the next window. Output limits, memory accounting and closing after a reply therefore work as they do
-//! without workers.
+//! of the next part, up to a size limit called the output window. Output limits, memory accounting and
+//! closing after a reply therefore work as they do without workers.
 
 use super::IoThreads;
 use super::mailbox::Batch;
@@ -17,7 +17,7 @@ use crate::resp::reply::OutputPart;
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use aikv_sys::log;
 
-/// Bounds on how many bytes of a client's output may be with its worker.
+/// Minimum size of the output window, which limits how many bytes of a client's output its worker may hold.
 const OUTPUT_WINDOW_BYTES_MIN: usize = 32 * 1024;
 const OUTPUT_WINDOW_BYTES_MAX: usize = 2 * 1024 * 1024;
 const INITIAL_OUTPUT_WINDOW_BYTES: usize = 256 * 1024;
@@ -36,7 +36,7 @@ enum LinkState {
     /// The client has disconnected while blocked. It is closed in the next iteration, after its earlier
     /// replies have been handed over.
     Flushing,
-    /// The worker has been asked for the connection. No request runs until it arrives.
+    /// The main thread has sent `Release`. No request runs until the worker has returned the connection.
     Releasing,
 }
 
@@ -311,8 +311,9 @@ impl Reactor {
         if !link.stashed_input.is_empty() {
             self.deliver_input(index, &[]);
         }
-        // Like a lone client of the main thread, this one is left without a query buffer. Under load, clients
-        // keep their small buffers, so that a request does not allocate.
+        // If this is the only ready client, it borrows the shared query buffer and keeps none of its own, as
+        // it would on the main thread. Under load, clients keep their small buffers, so that a request does
+        // not allocate.
         if ready_count == 1
             && let Some(client) = self.server.clients.get_mut(index)
         {
@@ -399,7 +400,8 @@ impl Reactor {
         if end > link.handed_over {
             link.copy_output(client, end, outgoing);
         }
-        // Other acknowledgments arrive with the next input, which saves a wake-up per request.
+        // Request an acknowledgment only if more output or a close depends on it. Otherwise the
+        // acknowledgment arrives with the next input, which saves a wake-up per request.
         let awaits_ack = sendable > window || client.close.is_some();
         if awaits_ack && link.ack_requested < link.handed_over {
             link.ack_requested = link.handed_over;

@@ -146,7 +146,8 @@ mod tests {
         let poll = Poll::new().expect("a poll");
         let mailbox = Mailbox::new(Arc::new(Waker::new(poll.registry(), Token(0)).expect("a waker")));
         let (mut outgoing, mut incoming) = (Batch::default(), Batch::default());
-        // This is far more than tests on other threads publish meanwhile. The pages are never touched.
+        // This size far exceeds what tests on other threads add to the used memory in the meantime. The pages
+        // are never touched.
         let size = 2 << 30;
         let before = alloc::used_memory();
         outgoing.bytes.reserve_exact(size);

@@ -43,8 +43,9 @@ pub(super) struct IoThreads {
     links: ClientTable<Link>,
     /// Clients whose requests can run.
     ready: Vec<ClientIndex>,
-    /// Reusable allocations for `ready` and for the mail of one worker.
+    /// Reusable allocation for `ready`.
     spare_ready: Vec<ClientIndex>,
+    /// Reusable allocation for the messages of one worker.
     incoming: Batch<FromWorker>,
 }
 

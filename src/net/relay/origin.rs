@@ -64,8 +64,9 @@ impl ClientOrigin {
             fd: stream.tcp().map_or(-1, AsRawFd::as_raw_fd),
             is_unix: false,
             is_tls: stream.is_tls(),
-            // This unlocks protected mode and DEBUG. A follower on the leader's host connects from the
-            // loopback address on behalf of any client, so the socket must not decide.
+            // A local client is exempt from protected mode and may be allowed to run DEBUG. Use the client's
+            // address, not the socket's: a follower on the leader's host connects from the loopback address
+            // on behalf of any client.
             is_local: self.addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_loopback()),
             is_service: true,
         }

@@ -35,7 +35,8 @@ const REDIAL_INTERVAL_MS: u64 = 10;
 /// Maximum number of node handshakes in progress. The leader's Raft thread performs them, and it drops
 /// connections if too many are unauthenticated.
 const DIALS_MAX: usize = 32;
-/// How long a former leader's last replies are still forwarded. After a handover, it closes sooner.
+/// How long a former leader's last replies are still forwarded. After a handover, the former leader closes
+/// the connections before this time is up.
 const LEADER_CHANGE_DRAIN_MS: u64 = 250;
 /// How long the exit of this process waits for the replies to relayed requests.
 const SHUTDOWN_DRAIN_MS: u64 = 1_000;
@@ -185,7 +186,8 @@ impl RelayThread {
     }
 
     /// Switches to another leader, or to none. A request is never sent again, because the former leader may
-    /// have executed it. Its clients are disconnected without waiting for TCP to notice a partition.
+    /// have executed it. The clients that were relayed to the former leader are disconnected, without waiting
+    /// for TCP to notice a partition.
     fn set_target(&mut self, target: Option<RelayTarget>) {
         let is_same = target.as_ref().zip(self.target.as_ref()).is_some_and(|(new, old)| new.continues(old));
         self.status.has_leader.store(target.is_some(), Relaxed);
@@ -322,7 +324,7 @@ impl RelayThread {
                 session.deadline = now().plus_ms(LEADER_WAIT_MS);
                 self.settle_soon();
             }
-            // A peer that sends nothing only checks that the port is open.
+            // A peer that closes without sending anything was only checking that the port is open.
             Err(error) if error.kind() == ErrorKind::ConnectionAborted => self.close(key),
             Err(error) => {
                 let (addr, reason) = (session.origin.addr(), describe_error(&error));

@@ -12,8 +12,9 @@ use crate::topology::{Admission, ClusterNode, JoiningNode, NodeDetails, Origin, 
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::rng::Rng;
 
-/// A node at another address that still counts as running after a new node has waited this long only shares
-/// its host name. The reports of a dead node time out much sooner, even on an overloaded member.
+/// How long a new node waits for a listed node with the same host name and another address to stop. If the
+/// listed node still counts as running after this time, it is not the new node's predecessor. The reports of
+/// a dead node time out much sooner, even on an overloaded member.
 const NAMESAKE_WAIT_MS: u64 = 30_000;
 
 /// A member's view of its cluster.
@@ -85,8 +86,8 @@ impl Membership<'_> {
         })))
     }
 
-    /// Returns the listed node that the new node was before it lost its disk, or `None` for an additional
-    /// node.
+    /// Returns the new node's predecessor: the topology entry that it had before it lost its disk. Returns
+    /// `None` for an additional node.
     fn find_predecessor(&self, join: &JoinRequest) -> Result<Option<&NodeId>, WaitReason> {
         let is_running = |node_id: &NodeId| node_id == self.node_id || self.running_nodes.contains(node_id);
         let nodes = self.topology.nodes.iter().filter(|(node_id, _)| !join.responders.contains(*node_id));
@@ -98,7 +99,8 @@ impl Membership<'_> {
             {
                 return None;
             }
-            // An address may have passed to another machine while its previous holder restarts.
+            // An address may have passed to another machine while its previous holder restarts. If only the
+            // address matches, wait until the listed node is marked as failed.
             let needs_fail_flag = resemblance == Resemblance::Address && !node.machine.is_empty();
             let is_gone = !is_running(node_id) && (node.failed || !needs_fail_flag);
             Some((resemblance, is_gone, node_id))
@@ -122,7 +124,8 @@ fn resemblance(old: &ClusterNode, new: &NodeProfile) -> Option<Resemblance> {
 }
 
 /// The IDs with which a node joins. They derive from the node ID, which an empty node has never used in a
-/// cluster, so the node and its sponsors agree on them without storing anything.
+/// cluster, so they are new too. The node and the members that admit it can each compute them without storing
+/// anything.
 struct FirstIds {
     /// The node's entry in its provisional topology.
     provisional: JoiningNode,

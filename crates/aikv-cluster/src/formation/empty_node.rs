@@ -1,16 +1,18 @@
 //! The decisions of a node that belongs to no cluster.
 //!
-//! If any seed belongs to a cluster, the node joins that one. Otherwise, founding takes three steps, and each
-//! needs a round that shows exactly `cluster-initial-nodes` empty nodes with equal settings:
+//! If any seed belongs to a cluster, the node joins that one. Otherwise, the empty nodes create a cluster and
+//! become its *founders*. That takes three steps. Each step needs a round that shows exactly
+//! `cluster-initial-nodes` empty nodes with equal settings:
 //!
 //! 1. The node with the lowest ID proposes a [`Plan`].
 //! 2. Each node durably accepts that plan.
-//! 3. A node that sees the plan accepted by all starts its Raft members. From then on it reports the cluster,
-//!    and the other founders start theirs on that evidence alone.
+//! 3. A node that sees the plan accepted by all starts its Raft members. From then on it responds to probes
+//!    as a member of the cluster. One such response is enough for another founder to start its own Raft
+//!    members.
 //!
-//! A node changes its accepted plan only between rounds, and every round of step 3 includes every node. Of
-//! two nodes that start different plans, each would therefore have probed the other before the other's last
-//! round began, which is impossible.
+//! A node changes its accepted plan only between rounds, and every round of step 3 includes every node.
+//! Suppose that two nodes started different plans. Each must have seen the other with a plan that the other
+//! replaced later. Each node's last round would then have started before the other's, which is impossible.
 
 use super::probe::{Difference, Peer};
 use super::{
@@ -33,13 +35,13 @@ pub enum Decision {
 
 /// The state of a node without Raft members.
 pub struct EmptyNode {
-    /// All plans that this node has accepted, with the current one last. An earlier plan remains, because
-    /// another node may have started it just before this node replaced it.
+    /// All plans that this node has accepted, with the current one last. Earlier plans are kept, because
+    /// another node may have started one of them just before this node accepted the next.
     accepted: Vec<Plan>,
     /// The request for the next round.
     join: Option<JoinRequest>,
     rng: Rng,
-    /// Makes a majority enough for founding, so that the simulator can show why it is not.
+    /// Lets a majority of the nodes create a cluster, so that the simulator can show why that is unsafe.
     #[cfg(test)]
     pub(super) founds_with_majority: bool,
 }
@@ -147,7 +149,7 @@ impl EmptyNode {
 
     // ---- founding ----
 
-    /// Checks that the responders, which are all empty, may found a cluster.
+    /// Checks that the responders, which are all empty, may create a cluster.
     fn check_founders(&self, view: View<'_>) -> Result<(), WaitReason> {
         let View { profile, settings, round } = view;
         let (needed, found) = (settings.initial_nodes, round.peers.len());
@@ -191,8 +193,8 @@ impl EmptyNode {
 
     fn advance_founding(&mut self, view: View<'_>) -> Result<Decision, WaitReason> {
         let View { profile, settings, round } = view;
-        // A cluster accepts writes only while a majority of its founders run. If that many are still empty
-        // or only just starting, no write can be lost by giving up the plan.
+        // A cluster accepts writes only while a majority of its founders run. If a majority is still empty or
+        // only just starting, the cluster has no writes, and its plan can be abandoned safely.
         if let Some(plan) = self.accepted.iter().find(|plan| !plan.has_majority_in(round)) {
             return Err(WaitReason::LostFounders(plan.cluster_id()));
         }

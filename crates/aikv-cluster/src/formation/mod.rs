@@ -1,4 +1,4 @@
-//! Declarative bootstrap (`cluster-seeds`): how empty nodes found a cluster or join one, without a command.
+//! Declarative bootstrap (`cluster-seeds`): how empty nodes create a cluster or join one, without a command.
 //! See `docs/design/bootstrap.md`.
 //!
 //! A node probes all of its seeds, waits for every reply and then decides. That is one [`Round`]. A probe

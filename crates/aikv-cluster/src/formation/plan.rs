@@ -64,8 +64,9 @@ impl Plan {
         2 * present.count() > self.founders.len()
     }
 
-    /// Distributes the founders over the shards, each with its intended primary first. Neighbors in the order
-    /// of zones and hosts go to different shards, and the shards take their primaries from different zones.
+    /// Distributes the founders over the shards, each with its intended primary first. The founders are
+    /// sorted by zone and host, and then assigned to the shards in turn. The shards take their primaries from
+    /// different zones.
     fn shard_members(&self) -> Vec<Vec<&NodeProfile>> {
         let mut founders: Vec<&NodeProfile> = self.founders.iter().collect();
         founders.sort_by_key(|founder| (&founder.zone, &founder.address.host, founder.address.port));

@@ -13,11 +13,11 @@ use std::net::IpAddr;
 /// Maximum number of failed probes that a message names.
 const MAX_LISTED_FAILURES: usize = 3;
 
-/// The options that must be equal on all nodes that found a cluster.
+/// The options that must be equal on all nodes that create a cluster together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub mode: TopologyMode,
-    /// 0 if the node never founds a cluster.
+    /// 0 if the node never creates a cluster.
     pub initial_nodes: usize,
     pub shards: usize,
     /// Every founder derives the first topology from the plan, so all must do that in the same way.
@@ -38,7 +38,7 @@ impl Settings {
             .or_else(|| differ("databases", self.mode.databases(), other.mode.databases()))
     }
 
-    /// Returns the first option that keeps two nodes from founding a cluster together.
+    /// Returns the first option that keeps two nodes from creating a cluster together.
     pub(super) fn difference_for_founding(&self, other: &Settings) -> Option<Difference> {
         self.difference_for_joining(other)
             .or_else(|| differ("cluster-initial-nodes", self.initial_nodes, other.initial_nodes))
@@ -152,7 +152,7 @@ impl Peer {
 pub struct Round {
     /// By node ID, because a node may have several addresses.
     pub(super) peers: BTreeMap<NodeId, Peer>,
-    /// The addresses that have another secret.
+    /// The addresses at which the server has a different secret.
     strangers: Vec<String>,
     /// The other addresses without a response, each with the cause.
     failures: Vec<String>,
@@ -195,8 +195,10 @@ impl Round {
         Round { seed_count, ..self }
     }
 
-    /// Returns true if the seeds that did not respond could be another `founders` nodes. Both the entries and
-    /// the addresses must allow that, because one name often has an IPv6 address on which no node listens.
+    /// Returns true if the seeds that did not respond could be a second set of `founders` nodes. That
+    /// requires enough entries in `cluster-seeds` for two such sets, and enough addresses without a response.
+    /// Counting only addresses would mislead, because a name often has an IPv6 address on which no node
+    /// listens.
     pub(super) fn may_hide_founders(&self, founders: usize) -> bool {
         self.seed_count >= 2 * founders && self.strangers.len() + self.failures.len() >= founders
     }
@@ -225,7 +227,8 @@ impl Round {
         self.peers.values().find_map(|peer| Some((peer, peer.cluster_id().filter(|id| *id != cluster_id)?)))
     }
 
-    /// Returns the mistake that this round shows to a member of the cluster `cluster_id`, if there is one.
+    /// Returns a warning if this round reveals a misconfiguration. The prober is a member of the cluster
+    /// `cluster_id`.
     pub fn warning_for_member(&self, cluster_id: ClusterId) -> Option<String> {
         let Some((peer, other_id)) = self.member_of_other_cluster(cluster_id) else {
             return self.describe_strangers();

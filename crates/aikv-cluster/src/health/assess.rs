@@ -6,7 +6,7 @@ use crate::topology::Topology;
 use std::collections::BTreeMap;
 
 /// A report that is older than this no longer shows that its sender is alive. A group is down if no report
-/// has shown it serving for this long, which is several times the duration of a failover.
+/// has shown it serving for this long. The timeout is several times the duration of a failover.
 pub(super) const REPORT_TIMEOUT_US: u64 = 2_000_000;
 
 pub(super) struct ReceivedReport {
@@ -70,7 +70,8 @@ impl<'a> GroupView<'a> {
             Some(shard) => shard.members.iter().chain(&shard.witnesses).map(member).collect(),
             None => topology.nodes.iter().map(|(id, node)| member((&node.meta_member_id, id))).collect(),
         };
-        // The topology drops a member before the group does, which needs a quorum to follow.
+        // Include members that the topology no longer lists. The group removes such a member later, and needs
+        // a quorum to do so.
         for (node_id, received) in reports {
             for report in received.report.members.iter().filter(|report| report.group_id == group_id) {
                 if members.iter().all(|listed| listed.id != report.member_id) {
@@ -84,7 +85,8 @@ impl<'a> GroupView<'a> {
     /// Returns the time of the latest report that shows the group serving.
     pub(super) fn last_served_us(&self) -> Option<u64> {
         let shard = self.group_id.shard_id().and_then(|id| self.topology.shards.get(&id));
-        // Only the link between this node and the leader may be broken. The followers then stand in for it.
+        // A primary without a recent report may be cut off from this node alone. In that case, a follower
+        // that is in contact with the primary shows that the group serves.
         let follows_silent_primary = |report: &MemberReport| {
             let is_silent =
                 |id| self.members.iter().any(|member| member.id == id && member.received_us.is_none());
@@ -178,8 +180,8 @@ impl<'a> GroupView<'a> {
     }
 }
 
-/// Returns a member's state. The leader decides whether a member is reachable, because only its links matter
-/// for the quorum.
+/// Returns a member's state. The leader decides whether a member is reachable, because only the leader's
+/// links matter for the quorum.
 fn member_state(member: &Member<'_>, leader: Option<&MemberReport>) -> MemberState {
     let report = member.recent_report();
     let is_reachable = leader.map_or(report.is_some(), |leader| {

@@ -123,8 +123,8 @@ pub struct GroupHealth {
     pub term: Term,
     pub leader: Option<NodeId>,
     pub members: Vec<MemberHealth>,
-    /// Completes the sentence "The group is waiting for". `None` if the group serves, or did so until less
-    /// than a failover ago.
+    /// Completes the sentence "The group is waiting for". `None` if the group serves, or stopped so recently
+    /// that a failover may be in progress.
     pub waiting_for: Option<String>,
 }
 

@@ -9,7 +9,8 @@
 //!
 //! A proof is an HMAC of the challenge and the nonce. The initiator proves first, so that a stranger gets
 //! nothing that depends on a password by connecting to a server. The request and the response contain node
-//! secrets. They are encrypted, so that a listener learns nothing by relaying the exchange to a real node.
+//! secrets. Both messages are encrypted, so that an attacker learns nothing by relaying the exchange to a
+//! real node.
 
 use super::{MeetError, MeetRequest, MeetResponse};
 use crate::version::{check_greeting, greeting};

@@ -169,7 +169,8 @@ impl Introduction {
     }
 
     /// Checks that the merge would not replace a node of this cluster that is still running. A node that was
-    /// reset stops reporting within seconds. One whose directory was copied and then reset does not.
+    /// reset stops reporting within seconds. If only a copy of its directory was reset, the original node
+    /// keeps reporting.
     fn check_no_running_twin(&self, other: &Introduction) -> Result<(), MeetError> {
         let is_replaced = |node_id: &&NodeId| {
             let entries = self.topology.nodes.get(*node_id).zip(other.topology.nodes.get(*node_id));

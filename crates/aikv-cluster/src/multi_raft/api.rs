@@ -150,8 +150,9 @@ pub struct SharedRaftStatus {
     pub followers: Mutex<Vec<Follower>>,
     /// Set by the main thread to receive [`ClusterEvent::FollowersAdvanced`].
     pub watch_followers: AtomicBool,
-    /// The replication offset and the loading state, for the node's report. Written by the main thread.
+    /// The replication offset, for the node's report. Written by the main thread.
     pub repl_offset: AtomicU64,
+    /// The node is loading its data, for the node's report. Written by the main thread.
     pub is_loading: AtomicBool,
     /// The address of the metrics port, for the node's report. Set by the main thread if the port is open.
     pub metrics_address: OnceLock<SocketAddr>,

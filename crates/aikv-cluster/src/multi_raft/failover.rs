@@ -10,7 +10,8 @@ use crate::topology::TopologyError;
 
 /// Interval between attempts while the shard's leader stays the same.
 const RETRY_INTERVAL_US: u64 = 500_000;
-/// How long a takeover tries to win a regular election. The forced takeover must not overlap with that.
+/// How long a takeover tries to win a regular election. This attempt must end before the forced takeover
+/// starts.
 const TAKEOVER_ATTEMPT_US: u64 = 2_000_000;
 
 /// A failover that has not succeeded yet.
@@ -19,7 +20,8 @@ pub(super) struct PendingFailover {
     /// The requests that wait for the result.
     proposal_ids: Vec<ProposalId>,
     deadline_us: u64,
-    /// A takeover restores the metadata group itself, so the failover need not wait for that group.
+    /// The failover is part of a takeover. A takeover can restore the metadata group, so the failover need
+    /// not wait for that group.
     is_takeover: bool,
     /// The shard's leader at the last attempt.
     last_leader: Option<MemberId>,

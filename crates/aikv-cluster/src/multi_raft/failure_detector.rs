@@ -126,8 +126,9 @@ impl MultiRaft {
     /// Sends a probe to all nodes if no metadata leader is reachable. The probe carries the oldest pending
     /// proposal.
     ///
-    /// A shard leader also probes a reachable metadata leader. If its disk stalls, it stops responding in the
-    /// metadata group, and only the probes keep it from being marked as failed while it still serves clients.
+    /// A shard leader also probes a reachable metadata leader. If the shard leader's disk stalls, its node
+    /// stops responding in the metadata group but still serves clients. Only the probes then keep the node
+    /// from being marked as failed.
     pub(super) fn send_leader_probe(&mut self, ready: &mut MultiRaftReady) {
         let is_early = self.now_us < self.detector.last_probe_us + PROBE_INTERVAL_US;
         let has_leader = self.groups.meta().group.has_leader();

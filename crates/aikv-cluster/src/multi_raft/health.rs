@@ -7,7 +7,8 @@ use crate::message::ClusterMessage;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
-/// In a cluster with more nodes, the health is computed only once per report, because that costs more.
+/// Maximum size of a small cluster. Computing the health of a larger cluster is expensive, so it is done only
+/// once per report.
 const SMALL_CLUSTER_NODES: usize = 32;
 /// Interval at which the health of a small cluster is computed, unless its topology changes.
 const ASSESS_INTERVAL_US: u64 = 100_000;
@@ -20,7 +21,7 @@ pub(super) struct HealthState {
     assessed_us: u64,
     /// The topology version at the last assessment. `None` if a node has appeared since.
     assessed_version: Option<u64>,
-    /// The report that was last sent, and when.
+    /// The report that was last sent.
     sent: NodeReport,
     sent_us: u64,
 }

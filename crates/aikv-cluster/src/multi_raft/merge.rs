@@ -1,6 +1,6 @@
-//! Carries a merge from the cluster that has committed to it to the cluster that decides it. The steps are
-//! described in [`crate::topology::merge`]. Both sides work from their topologies alone, so a merge continues
-//! after any restart.
+//! Sends merge requests from the cluster that wants to merge to the cluster that accepts or rejects the
+//! merge. The steps are described in [`crate::topology::merge`]. Both sides work from their topologies alone,
+//! so a merge continues after any restart.
 
 use super::{MultiRaft, MultiRaftReady};
 use crate::ids::{MergeId, NodeId};
@@ -11,9 +11,9 @@ use crate::topology::{Topology, TopologyChange};
 const MERGE_RETRY_US: u64 = 250_000;
 
 impl MultiRaft {
-    /// Sends the frozen topology to the contact node of a pending merge. Every node does so, because only
-    /// some may be able to reach the contact. A node without a leader does not, because its cluster may have
-    /// aborted the merge long ago.
+    /// Sends the frozen topology to the contact node of a pending merge, which is a node of the other
+    /// cluster. Every node sends the topology, because some may be unable to reach the contact node. A node
+    /// without a metadata leader sends nothing, because its cluster may have aborted the merge long ago.
     pub(super) fn send_merge_request(&mut self, ready: &mut MultiRaftReady) {
         let meta = self.groups.meta();
         if let Some(merge) = &meta.topology().merging_into

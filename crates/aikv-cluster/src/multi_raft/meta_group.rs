@@ -169,9 +169,9 @@ pub fn recover_topology(members: &[RecoveredMember]) -> Option<Topology> {
     replay_topology(current_meta_member(members)?)
 }
 
-/// Returns the current metadata member. A crash during a merge or takeover can leave several. A member
-/// without a topology has not replaced any other yet. Of the others, a merge successor is current, or else
-/// the member with the highest group ID.
+/// Returns the current metadata member. A crash during a merge or takeover can leave several. A member that
+/// has a topology takes precedence over one that has none yet. Among those with a topology, a member is
+/// skipped if its successor from a merge is there too. Of the rest, the highest group ID wins.
 pub(super) fn current_meta_member(members: &[RecoveredMember]) -> Option<&RecoveredMember> {
     let metas = || members.iter().filter(|recovered| recovered.group_id.is_meta());
     let has_topology = |recovered: &RecoveredMember| !recovered.log.snapshot.data.is_empty();

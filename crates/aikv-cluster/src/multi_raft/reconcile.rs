@@ -162,16 +162,17 @@ impl MultiRaft {
         self.create_persisted_member(shard_id.group_id(), member_id, kind, log, ready)
     }
 
-    /// Makes the shard's leader pass the term that the topology records. The topology would otherwise ignore
-    /// the primary of a shard that was restored from older copies than the topology.
+    /// Makes the shard's leader catch up with the term that the topology records for the shard. A shard that
+    /// was restored from old copies can be in an earlier term, and the topology would then ignore its
+    /// primary.
     pub(super) fn observe_recorded_term(&mut self, ready: &mut MultiRaftReady) {
         if let Some(term) = self.topology().shards.get(&self.groups.shard_id()).map(|shard| shard.term) {
             self.with_data_group(ready, |group, out| group.observe_term(term, out));
         }
     }
 
-    /// Proposes replacing the metadata member if its committed log conflicts with the leader's, because this
-    /// node's copy of the topology is newer than the one from which the cluster was restored.
+    /// Proposes replacing the metadata member if its committed log conflicts with the leader's. That happens
+    /// when the cluster was restored from an older topology than this node has.
     pub(super) fn replace_conflicting_meta_member(&mut self, ready: &mut MultiRaftReady) {
         let group = &self.groups.meta().group;
         if group.has_log_conflict() && !self.is_replacing_meta_member() {
@@ -191,8 +192,8 @@ impl MultiRaft {
         self.meta_replacement_us.is_some_and(|since_us| self.now_us < since_us + PROPOSAL_TIMEOUT_US)
     }
 
-    /// Empties each recovering witness whose committed log conflicts with its leader's. Replacing it would
-    /// take a quorum, and a shard with three such witnesses has none.
+    /// Empties each recovering witness whose committed log conflicts with its leader's. Replacing the witness
+    /// with a new member would take a quorum, and a shard with three such witnesses has no quorum.
     pub(super) fn reset_conflicting_witnesses(&mut self, ready: &mut MultiRaftReady) {
         let topology = Arc::clone(self.topology());
         for ShardGroup { shard_id, group } in self.groups.shards_mut() {

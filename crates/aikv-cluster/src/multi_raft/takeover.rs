@@ -31,7 +31,7 @@ const LEADER_REPORT_US: u64 = 500_000;
 
 /// A forced takeover that is waiting for its grace period to end.
 pub(super) struct PendingTakeover {
-    /// `None` means that no client waits for the result, and only the metadata group may still need to be
+    /// `None` if no client waits for the result. In that case, at most the metadata group remains to be
     /// replaced.
     proposal_id: Option<ProposalId>,
     due_us: u64,

@@ -23,12 +23,13 @@ use std::sync::Arc;
 /// An [`ApplyTask::Apply`] batch ends once it reaches this many payload bytes.
 const MAX_APPLY_BATCH_BYTES: usize = 1 << 20;
 
-/// Under load, a replica collects this many committed entries or payload bytes before it wakes its state
-/// machine. No entry waits beyond the next tick.
+/// Under load, a replica collects this many committed entries before it wakes its state machine. No entry
+/// waits beyond the next tick.
 const DEFERRED_APPLY_ENTRIES: u64 = 16;
+/// The replica wakes its state machine sooner if this many bytes of entries are waiting.
 const DEFERRED_APPLY_BYTES: u64 = 64 << 10;
 
-/// Delay before retrying a failed snapshot. Each attempt forks a child process.
+/// Delay before retrying a failed snapshot. Each attempt starts a thread or forks a child process.
 const SNAPSHOT_RETRY_TICKS: u64 = 100;
 /// Number of recent entries whose replication offset the primary remembers. A replica that lags further is
 /// reported at offset 0.
@@ -310,8 +311,8 @@ impl ApplyState {
         true
     }
 
-    /// Sends the committed entries after `applied_index` to the state machine, until it has `max_queue_bytes`
-    /// to apply. The other entries wait in the log, where their payloads need no memory.
+    /// Sends the committed entries after `applied_index` to the state machine, and stops once its queue holds
+    /// `max_queue_bytes`. The other entries wait in the log, where their payloads need no memory.
     fn send_committed(
         &mut self,
         log: &MemberLog,
@@ -482,8 +483,10 @@ impl RaftGroup {
                 } else if self.apply_state.applied_index < commit_index {
                     self.apply_committed(out);
                 } else if had_tail && self.apply_state.tail_term.is_none() {
-                    // The state machine needs its position to take a snapshot, without which a member that
-                    // lost its log might never let this one commit again.
+                    // The former primary's tail is now verified. Send an empty task, which gives the state
+                    // machine its position in the log. Without a position, it cannot take a snapshot. A
+                    // member that lost its log needs that snapshot, and the shard may be unable to commit
+                    // without that member.
                     let last_index = self.apply_state.applied_index;
                     out.apply_tasks.push(ApplyTask::Apply { payloads: Vec::new(), last_index });
                 }
@@ -494,7 +497,7 @@ impl RaftGroup {
         self.apply_state.maybe_send_load_task(&self.raft.store().log.snapshot, out);
     }
 
-    /// Sends the committed entries to the state machine, unless they can wait for the following ones.
+    /// Sends the committed entries to the state machine, unless they can wait and be sent with later entries.
     fn apply_committed(&mut self, out: &mut GroupReady) {
         if !self.can_defer_apply() {
             let (commit_index, max_bytes) = (self.commit_index(), self.config.max_apply_queue_bytes);
@@ -545,8 +548,8 @@ impl RaftGroup {
         let needed = self.raft.store().snapshot_needed.get()
             || self.apply_state.bytes_since_snapshot >= interval.bytes
             || entries >= interval.entries;
-        // Do not start another snapshot while one awaits commit. Without a quorum, the new one would wait
-        // too.
+        // Do not start another snapshot while one awaits commit. Without a quorum, the new snapshot could not
+        // be committed either.
         let can_start = matches!(self.apply_state.phase, ApplyPhase::Following | ApplyPhase::Leading { .. })
             && self.apply_state.pending_snapshot.is_none();
         let can_start = can_start && self.ticks >= self.apply_state.snapshot_retry_tick;

@@ -166,8 +166,8 @@ impl RaftGroup {
     }
 
     /// Returns true if this follower must drop further appends until its state machine has applied more. A
-    /// snapshot covers only applied entries, so the log would otherwise grow without limit. The limit exceeds
-    /// the snapshot interval, which is the backlog after a restart.
+    /// snapshot covers only applied entries, so the log would otherwise grow without limit. A normal restart
+    /// can leave a backlog of one snapshot interval, so the limit is higher than that.
     pub(super) fn is_apply_backlog_full(&self) -> bool {
         let (backlog, interval) = (self.apply_backlog(), self.snapshot_interval());
         self.is_replaying() && (backlog.bytes / 2 > interval.bytes || backlog.entries / 2 > interval.entries)

@@ -27,7 +27,8 @@ pub struct SentNotices {
 }
 
 impl SentNotices {
-    /// Starts a new tick. Returns true if `committed` was not announced yet, so that a heartbeat must do it.
+    /// Starts a new tick. Returns true if `committed` was not announced yet, in which case a heartbeat must
+    /// announce it.
     pub fn start_tick(&mut self, committed: LogIndex) -> bool {
         self.commits_last_tick = std::mem::take(&mut self.commits_this_tick);
         committed > std::mem::replace(&mut self.announced_commit, committed)

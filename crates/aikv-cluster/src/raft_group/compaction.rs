@@ -7,8 +7,9 @@ use raft::eraftpb::Entry;
 use raft::{Progress, ProgressState};
 use std::sync::Arc;
 
-/// The log grows to this multiple of the last snapshot's size before the next snapshot. Snapshots then add
-/// half a byte to each logged byte if the dataset keeps its size, and 1.5 bytes if every write enlarges it.
+/// The log grows to this multiple of the last snapshot's size before the next snapshot. For each byte of log,
+/// snapshots then write 0.5 bytes if the dataset keeps its size, and 1.5 bytes if every write enlarges the
+/// dataset.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
 /// The size of a run of log entries.
@@ -19,7 +20,8 @@ pub(super) struct LogSize {
 }
 
 impl RaftGroup {
-    /// Returns the amount of log that triggers a snapshot, by either measure.
+    /// Returns the amount of log that triggers a snapshot. Reaching either the bytes or the entries is
+    /// enough.
     ///
     /// Payloads are offloaded to the WAL, but every entry keeps a descriptor in memory. The limit on entries
     /// bounds that memory to half of the snapshot's size, or to `max_pending_bytes` if that is more.

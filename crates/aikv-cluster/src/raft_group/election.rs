@@ -55,9 +55,10 @@ fn reaches(last_id: LogId, base: LogId) -> bool {
 }
 
 impl RaftGroup {
-    /// Lets a recovering witness vote for a data member whose log ends before the witness's log starts, by
-    /// making the request look up to date. Several such witnesses would otherwise block every election. The
-    /// vote proves nothing, like any vote of a recovering member, and the candidate still compares the logs.
+    /// Lets a recovering witness vote for a data member whose log ends before the witness's log starts. To do
+    /// that, changes the request so that the candidate's log looks up to date. Several such witnesses would
+    /// otherwise block every election. This is safe, because the vote of a recovering member proves nothing,
+    /// and the candidate still compares the logs.
     pub(super) fn waive_log_check(&self, request: &mut Message, candidate: SenderStatus) {
         let is_recovering_witness = self.kind == MemberKind::Witness && self.log().lost_tail;
         let is_cut_off = candidate.witness_base.is_none() && !reaches(candidate.last_id, self.log().base);
@@ -153,8 +154,9 @@ impl RaftGroup {
 
     /// Returns true if this candidate's log is usable and no voter has a usable log that is more up to date.
     ///
-    /// A witness cannot send a snapshot, so its log is usable only if the log of a data member reaches its
-    /// start. Copies of data directories that were taken at different times can leave a gap between the two.
+    /// A witness cannot send a snapshot, so its log is usable only if the log of some data member reaches the
+    /// point where the witness's log starts. Copies of data directories that were taken at different times
+    /// can leave a gap between the two.
     fn has_best_usable_log(&self) -> bool {
         let own = self.sender_status();
         let voters = || self.tally.responses.values().chain([&own]);

@@ -181,7 +181,7 @@ impl RaftGroup {
     }
 
     /// Makes a leader step down and adopt `term` if that is later than its own. A shard that was restored
-    /// from old copies needs this to pass the term that the topology records for it.
+    /// from old copies uses this to catch up with the term in the topology.
     pub fn observe_term(&mut self, term: Term, out: &mut GroupReady) {
         if self.is_leader() && term > self.term() {
             self.raft.raft.become_follower(term.0, raft::INVALID_ID);

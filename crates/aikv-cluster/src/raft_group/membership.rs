@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Maximum number of entries by which a learner may lag when it is promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 5;
 
-/// For this many ticks after a member has reported an applied index, a lower one is outdated. An append
-/// response waits for the WAL, so a later report can overtake it. After that time, the member has restarted.
+/// How long the leader ignores an applied index that is lower than the member's previous one. Reports can
+/// arrive out of order, because an append response waits for the WAL. After this time, a lower index means
+/// that the member has restarted.
 const REORDER_TICKS: u64 = 5;
 
 /// Returns true if `matched` is within [`MAX_PROMOTION_LAG`] of `last`. A member with an empty log never
@@ -253,8 +254,8 @@ impl RaftGroup {
         self.membership.is_voter(self.id)
     }
 
-    /// Returns true if this member votes, if only in the outgoing half of a joint configuration, and is not
-    /// the group's only member.
+    /// Returns true if this member is a voter and the group has other members. A vote in the outgoing half of
+    /// a joint configuration counts too.
     pub fn votes_for_others(&self) -> bool {
         let current = self.membership.current();
         let voters = || current.voters.iter().chain(&current.voters_outgoing);
@@ -377,7 +378,7 @@ impl RaftGroup {
     }
 
     /// Notifies a removed member that it may shut down, once all remaining voters have durably committed the
-    /// removal. Before that, a power loss could revive a configuration that needs its vote.
+    /// removal. Before that, a power loss could revive a configuration that needs the removed member's vote.
     pub(super) fn maybe_notify_removed(&mut self, to: MemberId, out: &mut GroupReady) {
         if self.membership.is_durable_on_all_voters(self.id)
             || !self.rules.is_enabled(SafetyRule::DelayRemoval)

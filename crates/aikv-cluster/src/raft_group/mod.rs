@@ -461,9 +461,10 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if this member is the sole voter, which wins any election at once, but must not lead.
-    /// `raft` asserts that a new leader's log is fully persisted. A member that has lost part of its log
-    /// may be the sole voter only in an old configuration.
+    /// Returns true if this member is the sole voter but must not campaign. A sole voter wins any election at
+    /// once, which is a problem in two cases. If its log is not fully persisted, an assertion in `raft`
+    /// fails. If it has lost part of its log, its configuration may be outdated, and the group may have other
+    /// voters.
     fn is_incomplete_sole_voter(&self) -> bool {
         let (members, log) = (self.membership.current(), &self.raft.raft.raft_log);
         let is_sole_voter = members.voters == [self.id.0] && members.voters_outgoing.is_empty();
@@ -559,8 +560,9 @@ impl RaftGroup {
             }
             _ => return false,
         };
-        // The `MemberLog` lacks the messages that were stepped since the last `Ready`, and may still have the
-        // entries that those replaced. The commit index already refers to the new ones.
+        // Use the log of `raft`, not the `MemberLog`. The `MemberLog` is missing the entries that have
+        // arrived since the last `Ready`, and may still have the entries that they overwrote. The commit
+        // index already refers to the new entries.
         let log = &self.raft.raft.raft_log;
         let term_of = |index: LogIndex| Term(log.term(index.0).unwrap_or_default());
         let base_index = LogIndex(log.first_index() - 1);
@@ -610,7 +612,7 @@ impl RaftGroup {
     }
 
     /// Reports whether a snapshot transfer succeeded. Must be called for every transfer, because the leader
-    /// sends that member no entries until then.
+    /// sends no entries to the member `to` while it waits for the result.
     pub fn report_snapshot(&mut self, to: MemberId, succeeded: bool) {
         use raft::SnapshotStatus::{Failure, Finish};
         self.raft.report_snapshot(to.0, if succeeded { Finish } else { Failure });
@@ -718,8 +720,8 @@ impl RaftGroup {
             last_id: self.last_log_id(),
             lost_tail: self.log().lost_tail,
             conf_index: self.membership.durable_conf_index,
-            // A witness has no data. It reports its snapshot index to show which entries it can supply: those
-            // up to that index may be missing from its log.
+            // A witness has no data. It reports its snapshot index to show which entries it can supply. The
+            // entries up to that index may be missing from its log.
             snapshot_index: if self.kind == MemberKind::Witness {
                 self.log().snapshot.last_included.index
             } else {

@@ -81,8 +81,8 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if the group may have gained voters that this member does not know. A restored member
-    /// can rule that out once every other member in the topology has replied that it does not vote.
+    /// Returns true if the group may have gained voters that this member does not know. A restored member can
+    /// rule that out once every other member in the topology has replied with `NotVoter`.
     pub(super) fn may_have_old_configuration(&self) -> bool {
         let Some(non_voters) = self.known_non_voters.as_ref().filter(|_| self.recovery.is_some()) else {
             return self.log().was_discarded;
@@ -189,8 +189,9 @@ impl RaftGroup {
         }
     }
 
-    /// Resumes the recovery of a leader that stepped down before it committed an entry. Nothing else would
-    /// clear its lost-tail flag, and its votes would never count as intact again.
+    /// Resumes the recovery of a leader that stepped down before it committed an entry. Otherwise its
+    /// lost-tail flag would never be cleared, and its votes would always count as those of a recovering
+    /// member.
     pub(super) fn resume_recovery_after_leading(&mut self) {
         if self.log().lost_tail && self.rules.is_enabled(SafetyRule::RecoverLostTail) {
             self.restart_recovery();
@@ -203,7 +204,8 @@ impl RaftGroup {
     }
 
     /// Restarts a recovering witness with an empty log, under the same ID, and returns the batch that
-    /// persists this. It keeps its term and vote, and its vote already proves nothing about the log.
+    /// persists this. The witness keeps its term and vote. Discarding the log is safe, because the vote of a
+    /// recovering member proves nothing about the log.
     pub fn discard_log(&mut self, incarnation: u64) -> WalBatch {
         let mut log = MemberLog::default();
         (log.hard_state.term, log.hard_state.vote) = (self.raft.raft.term, self.raft.raft.vote);

@@ -1,5 +1,5 @@
-//! The identity of a cluster, and the change that admits a node which found the cluster through its seeds.
-//! The protocol around that change is in [`crate::formation`].
+//! The identity of a cluster, and the change that admits a node that has discovered the cluster through its
+//! seeds. The protocol around that change is in [`crate::formation`].
 
 use super::merge::NodeSecret;
 use super::{ClusterNode, JoiningNode, Shard, Topology, TopologyError};
@@ -35,7 +35,7 @@ pub struct Admission {
     pub details: NodeDetails,
     /// The node's member ID in any other shard.
     pub replica_member_id: MemberId,
-    /// The node that this one was before it lost its disk.
+    /// The ID that this node had before it lost its disk.
     pub predecessor: Option<NodeId>,
     /// [`Topology::last_joined_version`] when the predecessor was determined.
     pub last_joined_version: u64,
@@ -94,9 +94,10 @@ impl Topology {
         predecessor.as_ref().map_or(Ok(()), |old| self.forget_node(old))
     }
 
-    /// Returns a member of the shard that needs another replica most: the one with the fewest healthy
-    /// members, and then the fewest in the new node's zone and on its host. Returns `None` if a slot is
-    /// unassigned, because the operator then needs a primary to assign it to.
+    /// Returns a member of the shard that most needs another replica, which is the shard with the fewest
+    /// healthy members. Ties go to the shard with the fewest members in the new node's zone, and then on the
+    /// new node's host. Returns `None` if a slot is unassigned, because the operator then needs a primary for
+    /// that slot.
     fn member_of_weakest_shard(&self, node: &JoiningNode, details: &NodeDetails) -> Option<NodeId> {
         if self.slot_owners.contains(&None) {
             return None;

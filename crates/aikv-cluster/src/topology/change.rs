@@ -32,7 +32,8 @@ pub enum TopologyChange {
     Batch(Vec<TopologyChange>),
     /// Adds a node with a shard of its own. Creates the topology of a new single-node cluster.
     AddNode(JoiningNode),
-    /// Adds an empty node that found this cluster through its seeds, and removes the node that it replaces.
+    /// Adds an empty node that has discovered this cluster through its seeds, and removes the node that it
+    /// replaces.
     AdmitNode(Box<Admission>),
     /// First step of a merge: freezes this topology, provided that its rank is still below `target_rank`.
     JoinCluster { merge: PendingMerge, target_rank: MergeRank },
@@ -78,8 +79,8 @@ pub enum TopologyChange {
     SetZone { node_id: NodeId, zone: String },
     /// Starts atomic slot migrations, either all of them or none.
     StartMigrations(Vec<SlotMigration>),
-    /// Records that the target starts importing. Its keys in these slots are from now on copies that may be
-    /// deleted if the migration fails.
+    /// Records that the target starts importing. From now on, the target's keys in these slots are copies,
+    /// which may be deleted if the migration fails.
     BeginImport(MigrationId),
     /// Switches ownership of the migration's slots to the target.
     Cutover {
@@ -90,8 +91,8 @@ pub enum TopologyChange {
     },
     /// Invalidates all earlier cutover attempts.
     NewCutoverAttempt { migration_id: MigrationId, attempt: u64 },
-    /// Cancels migrations. Their slots stay with the source. For one that has already failed, only records
-    /// the end time.
+    /// Cancels migrations. Their slots stay with the source. If a migration has already failed, only its end
+    /// time is recorded.
     CancelMigrations {
         migration_ids: Vec<MigrationId>,
         #[serde(with = "codec::unix_ms")]
@@ -100,8 +101,9 @@ pub enum TopologyChange {
 }
 
 impl TopologyChange {
-    /// Returns the protocol version that every node must run before this change may take effect. A release
-    /// that adds a change, or a field with a value other than its default, returns its own version for it.
+    /// Returns the protocol version that every node must run before this change may take effect. A new kind
+    /// of change requires the version of the release that added it. So does a change in which a new field has
+    /// a value other than its default.
     pub fn required_version(&self) -> ProtocolVersion {
         let first = ProtocolVersion(1);
         match self {

@@ -1,8 +1,8 @@
 //! Merging two clusters, which is also how a single node joins one. Shard groups are not affected.
 //!
-//! 1. The cluster with the lower [`MergeRank`] commits `JoinCluster`. This freezes its topology, so it takes
-//!    part in only one merge at a time, and ranks only grow, so clusters never wait for each other in a
-//!    cycle.
+//! 1. The cluster with the lower [`MergeRank`] commits `JoinCluster`. This freezes its topology, so the
+//!    cluster takes part in only one merge at a time. Ranks only grow, so clusters never wait for each other
+//!    in a cycle.
 //! 2. Its nodes send the frozen topology to a contact node of the other cluster, which commits `MergeIn`.
 //!    That entry decides the merge once and for all.
 //! 3. If the merge is accepted, the nodes follow the other metadata group as soon as its leader reaches them,
@@ -110,8 +110,8 @@ impl Topology {
         self.merging_into.take_if(|merge| merge.id == id).map(drop).ok_or(TopologyError::ChangedDuringMerge)
     }
 
-    /// Decides the merge of the frozen topology `incoming`. A rejection is recorded too: the other cluster
-    /// unfreezes when it learns of it, so a delayed copy of the request must not succeed later.
+    /// Decides the merge of the frozen topology `incoming`. A rejection is recorded too, so that a delayed
+    /// copy of the request cannot succeed after the other cluster has unfrozen its topology.
     pub(super) fn merge_in(&mut self, version: u64, incoming: &Topology) -> Result<(), TopologyError> {
         let undecided =
             incoming.merging_into.as_ref().filter(|merge| !self.decided_merges.contains(&merge.id));
@@ -155,7 +155,8 @@ impl Topology {
         }
         merged.migrating.extend(incoming.migrating);
         merged.migrations.extend(incoming.migrations);
-        // A cluster that waits for one of the incoming nodes asks that node for the decision.
+        // Keep the decisions of the incoming cluster. A third cluster may still be waiting for one of them,
+        // and will ask one of the incoming nodes.
         merged.decided_merges.extend(incoming.decided_merges);
         merged.forgotten.retain(|node_id| !merged.nodes.contains_key(node_id));
         Ok(merged)

@@ -80,8 +80,8 @@ pub struct ClusterNode {
     pub protocol_version: ProtocolVersion,
     #[serde(default)]
     pub secret: NodeSecret,
-    /// The host name with which the node entered through its seeds, or empty. It identifies the node that
-    /// returns with an empty disk and another IP address.
+    /// The host name with which the node entered through its seeds, or empty. If the node returns with an
+    /// empty disk and another IP address, it is recognized by this name.
     #[serde(default)]
     pub machine: String,
 }
@@ -320,8 +320,9 @@ impl Topology {
         result
     }
 
-    /// Rejects a change, because the other cluster would miss it. Forgetting the contact node is the
-    /// operator's way to give up a merge whose decision will never arrive.
+    /// Rejects a change during a merge, because the frozen topology that the other cluster receives would not
+    /// include it. The exception is forgetting the contact node, which aborts the merge. An operator does
+    /// that if the other cluster's decision will never arrive.
     fn apply_while_merging(
         &mut self,
         merge: PendingMerge,

@@ -1,7 +1,7 @@
 //! Slot assignment and key-by-key migration: `CLUSTER ADDSLOTS`, `DELSLOTS` and `SETSLOT`.
 //!
 //! In Redis, these commands edit the view of one node, and gossip reconciles the views. Tools such as
-//! `redis-cli --cluster fix` rely on that. Each command therefore has the effect here that remains in Redis
+//! `redis-cli --cluster fix` rely on that. Here, each command therefore produces the state that Redis reaches
 //! once the views have converged. See "Slot commands" in `docs/design/cluster.md`.
 
 use super::slot_migration::{MigrationState, ranges_contain};
@@ -66,8 +66,8 @@ impl Topology {
         }
         for slot in slots_in(ranges) {
             if let Some(owner) = self.owner_of(slot).filter(|_| self.migrating.contains_key(&slot)) {
-                // The previous owner still has keys. The slot stays open, so that the next repair finds them
-                // if this one is interrupted.
+                // The previous owner still has keys. Mark it as importing the slot. If this run of `redis-cli
+                // --cluster fix` is interrupted, the next run then finds those keys.
                 self.set_importing(slot, owner, Some(&primary));
             }
             self.assign_slot(slot, shard);
@@ -176,7 +176,8 @@ impl Topology {
     }
 
     /// Withdraws every permission to delete keys, because this topology may be older than the data of some
-    /// shard. An atomic migration may have completed, and restarting it would empty its target.
+    /// shard. Also fails the atomic migrations in progress. Such a migration may in fact have completed, and
+    /// restarting it would empty its target.
     pub(crate) fn protect_all_keys(&mut self) {
         self.shards.values_mut().for_each(|shard| shard.migrated_slots.clear());
         for migration in &mut self.migrations {

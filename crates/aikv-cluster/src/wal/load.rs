@@ -1,7 +1,7 @@
 //! Loads the members of a node at startup, and decides what happens to one whose files are corrupt.
 //!
-//! A shard member that is not the only holder of the data starts with an empty log and recovers from the
-//! shard. Its files are moved aside, not deleted. In every other case the node stops and changes nothing.
+//! If another node holds the shard's data, a corrupt shard member starts with an empty log and recovers from
+//! the shard. Its files are moved aside, not deleted. In every other case the node stops and changes nothing.
 
 use super::member_files::MemberState;
 use super::replay::{ReplayedLog, TornTail, replay_member};
@@ -106,7 +106,8 @@ impl CorruptMember {
 
     fn has_other_data_member(&self, intact: &[RecoveredMember]) -> bool {
         let mut metas: Vec<_> = intact.iter().filter(|member| member.group_id.is_meta()).cloned().collect();
-        // The commit index on disk lags, and the last entry may be the one that added a replica.
+        // Treat the whole log as committed. The commit index on disk lags, and the last entry may be the one
+        // that added a replica.
         metas.iter_mut().for_each(|meta| meta.log.hard_state.commit = meta.log.last_id().index.0);
         let Some(topology) = recover_topology(&metas) else { return false };
         let shard = self.member.group_id.shard_id().and_then(|shard_id| topology.shards.get(&shard_id));

@@ -259,7 +259,8 @@ impl Wal {
         let last = log.last_id();
         let state = MemberState::of(kind, log);
         if has_state_file {
-            // The node file stops showing a power loss after this, so the member must record it.
+            // Persist the lost-tail flag now. Once all WALs are open, the node file no longer records a power
+            // loss.
             state.store(&member_dir)?;
         }
         let (file, segment) = create_segment(&member_dir, &segments, last)?;
@@ -328,8 +329,8 @@ impl Wal {
     /// Makes the written batches as durable as `policy` demands. Call this before acknowledging them.
     ///
     /// The state file records the policy, so that the next start knows whether a power loss can have removed
-    /// acknowledged entries. It changes to [`FsyncPolicy::Always`] only after an fsync, and back before the
-    /// first acknowledgment that had none.
+    /// acknowledged entries. The recorded policy changes to [`FsyncPolicy::Always`] only after an fsync. It
+    /// changes back before the first entry is acknowledged without an fsync.
     pub fn prepare_acks(&mut self, policy: FsyncPolicy) -> io::Result<()> {
         if policy == FsyncPolicy::Always {
             self.sync();

@@ -70,7 +70,8 @@ pub(super) fn replay_member(
             // The snapshot covers all entries of the damaged segment.
             Some(next) if next.prev.index <= log.snapshot.last_included.index => {}
             None if data.is_torn_at(offset, integrity) => {
-                // An interrupted write was never acknowledged, but other damage may have hit one that was.
+                // An interrupted write was never acknowledged, but other damage may have destroyed an
+                // acknowledged entry.
                 let is_interrupted_write = data.is_cut_off_at(offset)
                     && (state.kind == MemberKind::Meta || integrity == DiskIntegrity::PowerLoss);
                 log.lost_tail |= !is_interrupted_write;

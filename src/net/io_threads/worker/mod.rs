@@ -81,16 +81,18 @@ pub(super) struct Worker {
     to_main: Arc<Mailbox<FromWorker>>,
     outgoing: Batch<FromWorker>,
     sockets: Sockets,
-    /// Connections to read from, and a reusable allocation for that list.
+    /// Connections to read from.
     ready: Vec<usize>,
+    /// Reusable allocation for `ready`.
     spare_ready: Vec<usize>,
     read_buffer: Vec<u8>,
     /// Consecutive output messages, which are written together.
     outputs: Vec<QueuedOutput>,
     uring: Option<UringBatch>,
     handshakes: TlsHandshakes,
-    /// Connections with a raised receive low-water mark, and the time at which the marks are next reset.
+    /// Connections with a raised receive low-water mark.
     low_water_sockets: Vec<usize>,
+    /// When those marks are next reset.
     low_water_reset_at: MonoMs,
     is_stopping: bool,
 }

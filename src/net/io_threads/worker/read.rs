@@ -93,8 +93,9 @@ impl Worker {
         has_data
     }
 
-    /// Queues a connection that may have more input. If it must not be read, reports a disconnect without
-    /// reading, because a blocked client would never open its window again.
+    /// Queues a connection that may have more input. If its input window is used up and the client has
+    /// disconnected, reports the disconnect without reading to EOF. The window of a blocked client might
+    /// never advance again.
     fn schedule_next_read(&mut self, token: usize) {
         let Some(socket) = self.sockets.get_mut(token) else { return };
         let is_readable = socket.connection.is_readable();

@@ -8,13 +8,13 @@ use aikv_sys::util::rng::Rng;
 /// The faults of one run. Each probability is in percent.
 pub(super) struct Faults {
     pub end_us: u64,
-    /// For a crash or a pause in each tick.
+    /// Probability of a crash or a pause in each tick.
     tick_percent: u64,
-    /// For a crash before and after each durable step.
+    /// Probability of a crash before and after each durable step.
     decision_percent: u64,
-    /// For a crash to wipe the disk.
+    /// Probability that a crash wipes the disk.
     wipe_percent: u64,
-    /// For DNS to omit an address.
+    /// Probability that DNS omits an address.
     dns_percent: u64,
     loss_percent: u64,
     /// Number of wiped disks that the layout is sure to survive.
@@ -94,7 +94,8 @@ impl Sim<'_> {
             member.run_disk_jobs(self.rng.below(4) as usize, &mut machine.disk.members);
         }
         machine.boot_us = self.now_us + self.rng.below(2) * self.rng.below(700_000);
-        // The initial data exists only once until the first snapshot has been sent.
+        // Never wipe the disk with the initial data. It is the only copy until the first snapshot has been
+        // sent.
         let may_wipe = !machine.disk.has_rdb_file && self.faults.wipes < self.faults.max_wipes;
         if may_wipe && self.strikes(self.faults.wipe_percent) {
             self.machines[index].disk = Disk::default();

@@ -2,7 +2,7 @@
 //! under a random start order, crashes, pauses, wiped disks, changed addresses, and partial or stale DNS.
 //!
 //! - **Safety:** no two disks hold members of different clusters, and no cluster accepts a write while any
-//!   disk has state of another cluster that did.
+//!   disk has state of another cluster that has accepted one.
 //! - **Liveness:** when the faults end, all machines form one cluster in which every shard accepts writes. If
 //!   more disks were wiped than the layout tolerates, the operator first wipes the rest.
 

@@ -22,7 +22,7 @@ fn one_cluster_forms_under_all_faults() {
     );
 }
 
-/// One wiped disk is enough for that.
+/// If a majority could create a cluster, one wiped disk would be enough to produce two clusters.
 #[test]
 fn founding_with_a_majority_creates_two_clusters() {
     let splits = |seed: &u64| {

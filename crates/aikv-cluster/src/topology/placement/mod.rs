@@ -1,6 +1,6 @@
 //! Placement of voters and witnesses: which nodes vote in the metadata group and in each shard, so that a
-//! quorum survives the loss of one zone or host where possible. A node without `cluster-zone` counts as being
-//! in a zone of its own host.
+//! quorum survives the loss of one zone or host where possible. For nodes without `cluster-zone`, each host
+//! counts as a zone.
 
 use super::{ClusterNode, Shard, Topology, TopologyChange};
 use crate::ids::{MemberId, NodeId};
@@ -31,7 +31,8 @@ struct WitnessPlanner<'a> {
     topology: &'a Topology,
     /// All nodes, ordered by node ID.
     sites: Vec<Site<'a>>,
-    /// Nothing shows which nodes fail together, and the usual layout would put them in zones of two.
+    /// The cluster is small, no node has a zone, and no two nodes share a host. Any two nodes might then fail
+    /// together, because the usual layout of three zones would put up to two nodes in each.
     assumes_pairs: bool,
 }
 
@@ -87,7 +88,7 @@ impl Topology {
             if let Some(node_id) = first_missing(&planned, shard).cloned() {
                 return Some(TopologyChange::AddWitness { shard_id, node_id, member_id: new_member_id });
             }
-            // Each planned node justifies only one witness.
+            // If a planned node has two witnesses in this shard, the second one is surplus.
             let mut is_surplus = |node_id: &NodeId| planned.extract_if(.., |id| *id == node_id).count() == 0;
             let (&member_id, _) = shard.witnesses.iter().find(|(_, node_id)| is_surplus(node_id))?;
             Some(TopologyChange::RemoveWitness { shard_id, member_id })
@@ -152,9 +153,10 @@ impl<'a> WitnessPlanner<'a> {
     /// Returns the nodes that should be the shard's witnesses.
     ///
     /// A shard with an even number of data voters gets one witness, so that it keeps a quorum when half of
-    /// them fail. It gets two more if only that keeps one zone from holding a majority. If the zones are
-    /// unknown, any single witness may share one with a data member, so a small cluster gives a pair of data
-    /// members three witnesses. Five voters survive the loss of any two nodes.
+    /// them fail. The shard gets two more witnesses if one zone would otherwise hold a majority, and the
+    /// extra witnesses prevent that. If the zones are unknown, any single witness may share a zone with a
+    /// data member. In a small cluster, a shard with two data members therefore gets three witnesses, because
+    /// five voters survive the loss of any two nodes.
     fn plan(&self, shard: &Shard) -> Vec<&'a NodeId> {
         let mut voters = self.positions(self.topology.data_voter_nodes(shard));
         let data_count = voters.len();
