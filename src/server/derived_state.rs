@@ -156,7 +156,8 @@ impl Server {
             let always = self.config.appendfsync == Appendfsync::Always;
             assert_eq!(cluster.fsync_always.load(Ordering::Relaxed), always, "stale fsync_always");
         }
-        // MONITORS stays set after a monitor that has turned into a replica disconnects.
+        // Tolerate a leftover MONITORS flag. It stays set if a monitor turns into a replica and then
+        // disconnects.
         let checks = self.compute_active_checks() | (self.active_checks & AdmissionFlags::MONITORS);
         assert_eq!(self.active_checks, checks, "stale admission checks");
         assert_eq!(self.memory.eviction.eviction_paused, self.is_eviction_paused(), "stale eviction pause");

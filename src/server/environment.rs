@@ -38,7 +38,7 @@ pub enum NetOp {
     StartRaftThread(Box<RaftStartParams>),
     /// Apply changed certificates or TLS options to the cluster connections.
     ReloadClusterTls,
-    /// Connect to a node that a `CLUSTER MEET` or a probe has found.
+    /// Connect to a node that was discovered by `CLUSTER MEET` or by a probe.
     ConnectToNode(NodeContact),
     /// Stop the Raft thread and complete `CLUSTER RESET`.
     LeaveCluster {
@@ -67,15 +67,16 @@ pub struct MeetExchange {
 #[derive(Debug, PartialEq, Eq)]
 pub struct SeedRound {
     pub(crate) seeds: Vec<Seed>,
-    /// The port of a seed that names none.
+    /// The port to use for a seed that is listed without one.
     pub default_port: u16,
     pub tls: bool,
     pub credentials: Vec<Credential>,
     pub request: ProbeRequest,
 }
 
-/// Returns the address under which a peer at the loopback address `peer` should know a server that listens on
-/// `bound`. The kernel gives all such connections the source 127.0.0.1, even if the server uses 127.0.0.2.
+/// Returns the address in `bound` that identifies this server to a peer at the loopback address `peer`. By
+/// default, the kernel gives every loopback connection the source address 127.0.0.1, even if the server
+/// listens on 127.0.0.2.
 pub(crate) fn loopback_alias(mut bound: impl Iterator<Item = IpAddr>, peer: IpAddr) -> Option<IpAddr> {
     bound.find(|ip| ip.is_loopback() && peer.is_loopback() && ip.is_ipv4() == peer.is_ipv4())
 }

@@ -122,7 +122,7 @@ pub struct Server {
     pub(crate) service: cluster::service::ServiceState,
     /// The `CLUSTER MEET` handshakes in progress.
     meets: cluster::meet::Meets,
-    /// Founding or joining a cluster through `cluster-seeds`.
+    /// The state of creating or joining a cluster through `cluster-seeds`.
     formation: cluster::formation::Formation,
     /// Atomic slot migrations to and from this shard.
     pub slot_migrations: SlotMigrationState,

@@ -96,8 +96,9 @@ impl Server {
         self.send_apply_result(ApplyResult::BecamePrimary(term));
     }
 
-    /// Lets a leadership transfer proceed. In single mode, the primary first waits until all its writes are
-    /// committed, so that every executed request has its reply before the clients are disconnected.
+    /// Reports to the Raft thread that clients are paused, which lets a leadership transfer proceed. In
+    /// single mode, the primary first waits until all its writes are committed, so that every executed
+    /// request has its reply before the clients are disconnected.
     fn maybe_report_pause(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
         let is_uncommitted = |sink| self.repl_stream.fsynced_offset(sink) < self.repl_stream.end_offset();
@@ -257,7 +258,7 @@ impl Server {
     fn apply_entry(&mut self, entry: &Bytes) {
         let mut client = Clients::internal(self.time.now.mono());
         client.role = ClientRole::Primary;
-        // An entry has a SELECT only if the database differs from that at the end of the previous entry.
+        // An entry starts without a SELECT if it uses the database that the previous entry left selected.
         client.db = self.repl_stream.selected_db();
         let mut input = QueryBuffer::new();
         input.feed(entry);
@@ -302,7 +303,8 @@ impl Server {
         let position = snapshot.repl_position();
         let repl_id = if position.replid.is_empty() { new_repl_id() } else { position.replid };
         self.reset_repl_stream(repl_id, ReplOffset(position.offset));
-        // The RDB file from which a cluster was founded may name a missing database. No entry depends on it.
+        // If the cluster was created from an RDB file, that file may select a database that does not exist
+        // here. No Raft entry depends on that selection, so fall back to database 0.
         let db = snapshot.stream_db();
         self.repl_stream.forward(&[], if db < self.keyspace.databases() { db } else { 0 });
         self.restore_replicated_users(ReplicatedUsers::decode(snapshot.replicated_users()));

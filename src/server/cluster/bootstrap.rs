@@ -33,7 +33,8 @@ const CLUSTER_PORT_OFFSET: u32 = 43_672;
 /// The offset of the cluster bus port in Redis.
 const REDIS_BUS_PORT_OFFSET: u32 = 10_000;
 
-/// The first Raft snapshot of a new node that has functions or initial data, in the node directory.
+/// Name of the file in the node directory that holds a new node's first Raft snapshot. Only a node that
+/// starts with functions or initial data has one.
 const INITIAL_SNAPSHOT: &str = "initial.rdb";
 
 /// Returns `length` random bytes from the OS, in hex.
@@ -173,7 +174,8 @@ impl Server {
         Ok(bootstrap)
     }
 
-    /// Reads the identity and the Raft members in `dir`. The members are either complete or absent.
+    /// Reads the identity and the Raft members in `dir`. Returns either both the metadata member and the data
+    /// member, or no members.
     pub(super) fn load_node_dir(&self, dir: PathBuf) -> io::Result<(NodeBootstrap, DiskIntegrity)> {
         let new_credentials = || (random_hex(20).into(), random_hex(32));
         let (identity, integrity) = NodeIdentity::open(&dir, self.time.clock.wall_ms(), new_credentials)?;
@@ -287,8 +289,9 @@ impl Server {
         self.config.cluster_port != 0 || self.config.cluster_announce_bus_port != 0
     }
 
-    /// Returns the cluster port for a client port. A deployment that announces a bus port was written for
-    /// Redis, and forwards that port to the one on which Redis would listen.
+    /// Returns the cluster port for a client port. If `cluster-announce-bus-port` is set, the result is the
+    /// bus port that Redis would use. Such a deployment was written for Redis, so it forwards the announced
+    /// port to that bus port.
     fn derive_cluster_port(&self, port: u16) -> u16 {
         let redis_port = u16::try_from(u32::from(port) + REDIS_BUS_PORT_OFFSET).ok();
         redis_port
@@ -308,8 +311,8 @@ impl Server {
     }
 
     /// Reuses the previous cluster port if it is the default for the current plaintext or TLS client port.
-    /// Otherwise, changing `tls-cluster` would change the default port, and the nodes could not find each
-    /// other after they all restart.
+    /// The default depends on `tls-cluster`. Without this reuse, a change of that option would move every
+    /// node to another port at its next restart, and the nodes could not find each other.
     fn restore_cluster_port(&mut self, dir: &Path, recorded: Option<&NodeAddress>) {
         // Older versions did not persist the port, so fall back to the topology. Skip the fallback if
         // `cluster-announce-bus-port` is set, because the announced port may differ from the listening port.

@@ -1,6 +1,6 @@
 //! Startup checks for data that belongs to the other mode. A cluster node loads only its node directory, and
-//! a standalone server loads only an RDB file or an AOF. Neither may start empty next to the other's data
-//! without a message.
+//! a standalone server loads only an RDB file or an AOF. A server that finds data of the other mode must
+//! report it instead of silently starting empty.
 
 use crate::aof::manifest::Manifest;
 use crate::persistence::aof_dir_in;
@@ -97,7 +97,7 @@ impl Server {
         Ok(())
     }
 
-    /// Returns the startup error of a new node whose data directory has these files with data.
+    /// Returns the startup error for a new node that cannot load the data in `files`.
     pub(super) fn unloadable_files_error(&self, files: &[PathBuf]) -> String {
         let (dir, files) = (self.config.dir.display(), list_files(files));
         format!(

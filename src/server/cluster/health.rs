@@ -56,7 +56,7 @@ impl ClusterState {
         let name = || group_name(id.group_id());
         let primary = self.topology().primary_of(id).and_then(|node_id| self.topology().nodes.get(node_id));
         match health.groups.get(&id.group_id()) {
-            // The assessment can be 100 ms older than this node's promotion.
+            // `health` can be 100 ms old, so it may not show yet that this node has become primary.
             _ if self.shard_id() == Some(id) && self.is_writable_primary(health) => None,
             None => Some(format!("{} is starting", name())),
             Some(group) => match &group.waiting_for {
@@ -91,8 +91,8 @@ impl ClusterState {
         self.outages().iter().map(|outage| outage.slots).sum()
     }
 
-    /// Returns the number of nodes that have the `fail` flag or that no quorum could mark, because the
-    /// metadata group is down.
+    /// Returns the number of nodes that have the `fail` flag. While the metadata group is down, it cannot set
+    /// that flag, so its unreachable members count too.
     pub(crate) fn failed_node_count(&self) -> usize {
         let health = self.raft_status.health();
         let down_meta = health.groups.iter().filter(|(id, group)| id.is_meta() && !group.is_up());

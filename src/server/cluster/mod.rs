@@ -9,7 +9,7 @@
 //!   `hold_reply_without_lease` keeps reads linearizable.
 //! - `routing`: `route` is the admission check for clients, and `route_in_script` is the one for scripts.
 //! - `meet`: `start_meet`, the `invite_` functions and `meet_cron` run the `CLUSTER MEET` handshake.
-//! - `formation`: `start_with_seeds` and `formation_cron` found or join a cluster through `cluster-seeds`.
+//! - `formation`: `start_with_seeds` and `formation_cron` create or join a cluster through `cluster-seeds`.
 //! - `mode_switch`: `try_enable_cluster_mode` turns a standalone server into a node, and `begin_reset` resets
 //!   one.
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
@@ -61,7 +61,8 @@ impl Server {
     /// Returns the client address of this shard's primary if this node is a replica and the primary is known.
     pub(super) fn shard_primary(&self) -> Option<PrimaryAddress> {
         let cluster = self.cluster.as_ref().filter(|cluster| cluster.shard.term().is_none())?;
-        // A node with a full disk cannot apply topology changes, so its topology may still name itself.
+        // A node with a full disk cannot apply topology changes, so its topology may still list it as the
+        // primary. Use the Raft leader in that case.
         let health = cluster.raft_status.health();
         let leader = || health.groups.get(&cluster.shard_id()?.group_id())?.leader.as_ref();
         let is_other = |name: &&NodeId| *name != cluster.my_id();

@@ -107,9 +107,10 @@ impl Server {
 
     /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
     ///
-    /// The other node of a two-node cluster would lose its quorum, so a node that serves no slots first
-    /// removes itself. In a larger cluster, the remaining nodes can replace this one by themselves. A node
-    /// that the topology no longer lists keeps voting until its groups have removed it too.
+    /// If a node simply left a two-node cluster, the other node would lose its quorum. A node that serves no
+    /// slots therefore first removes itself from the topology. In a larger cluster, the remaining nodes can
+    /// replace this one without its help. If the topology no longer lists this node, the node keeps voting
+    /// until its Raft groups have removed it too.
     pub(crate) fn begin_reset(&mut self, mode: ResetMode, proposal_id: ProposalId) {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = cluster.topology();
@@ -153,8 +154,8 @@ impl Server {
         }
     }
 
-    /// Checks that `CLUSTER RESET` would not delete the keys of a primary. A hard reset may delete keys that
-    /// FLUSHALL cannot.
+    /// Checks that `CLUSTER RESET` would not delete the keys of a primary. The exception is a hard reset of a
+    /// forgotten node that accepts no writes, because FLUSHALL cannot delete its keys.
     pub(crate) fn check_can_reset(&self, mode: ResetMode) -> Result<(), &'static str> {
         if !self.config.cluster_seeds.is_empty() && !self.standalone_data_files().is_empty() {
             return Err("ERR An empty node must not have data files; move the RDB file out of the data \
@@ -175,8 +176,8 @@ impl Server {
         }
     }
 
-    /// Returns true if this node has keys and was forgotten before it could become primary again. Only the
-    /// metadata group can promote it, so it will never accept a write.
+    /// Returns true if this node has keys and was forgotten before it could become primary again. Such a node
+    /// will never accept a write, because a promotion needs the metadata group.
     fn has_stranded_keys(&self) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         cluster.raft_status.is_forgotten.load(Ordering::Relaxed)

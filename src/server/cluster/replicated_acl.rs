@@ -54,7 +54,8 @@ impl Server {
         }
     }
 
-    /// Enforces the users that this node knew when it last ran in `dir`, until it has caught up.
+    /// Loads the copy of the replicated users that this node stored in `dir` when it last ran. These users
+    /// apply until the node has caught up.
     pub(super) fn recover_stored_users(&mut self, dir: &Path) {
         if !self.config.is_single_mode() {
             return;
@@ -70,7 +71,7 @@ impl Server {
         self.recover_with(ReplicatedUsers::decode(&lines));
     }
 
-    /// Lets `users` take precedence over the applied changes.
+    /// Makes `users` override the ACL changes that were applied from the Raft log.
     fn recover_with(&mut self, users: ReplicatedUsers) {
         let mut names: BTreeSet<Vec<u8>> = users.names().cloned().collect();
         let old = std::mem::replace(&mut self.acl.stored, StoredUsers::Recovering(users));
@@ -105,7 +106,8 @@ impl Server {
         let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_in_data_shard()) else {
             return false;
         };
-        // A leader counts as caught up from its election on, but has applied its log only as a primary.
+        // `has_caught_up` is true for a leader as soon as it is elected. However, a leader is only sure to
+        // have applied its log once it is primary.
         let is_follower = || cluster.raft_status.leader_id() != Some(cluster.shard.member_id());
         cluster.is_primary() || (cluster.has_caught_up() && is_follower() && !self.is_loading())
     }
@@ -117,8 +119,9 @@ impl Server {
         match self.acl.resolve_user(name) {
             Some(user) if self.acl.user(name) == Some(&user) => {}
             Some(user) => {
-                // As in Redis, a session outlives its password. During recovery, however, the session may
-                // have begun after the cluster revoked that password.
+                // As in Redis, removing a password normally leaves its sessions open. During recovery,
+                // however, a client may have logged in with a password that the cluster had already revoked,
+                // so close the user's sessions.
                 let is_recovering = matches!(self.acl.stored, StoredUsers::Recovering(_));
                 if is_recovering && self.acl.user(name).is_some_and(|old| old.loses_password(&user)) {
                     self.close_sessions_of(name);
@@ -141,7 +144,8 @@ impl Server {
     /// Implements ACL LOAD. On the service port, the file replaces the users of the whole cluster. On the
     /// node's own port, it replaces only those that were never changed on the service port.
     pub(crate) fn load_users_from_file(&mut self, users: Users, client: &mut Client) {
-        // A default user built from this node's `requirepass` could bring back an old password, or none.
+        // Keep the replicated default user if the file defines none. Rebuilding that user from this node's
+        // `requirepass` could bring back an old password, or remove the password.
         let keeps_default = client.conn.is_service
             && self.acl.is_default_user_replicated()
             && !users.contains_key(DEFAULT_USER);

@@ -220,8 +220,8 @@ impl Server {
         }
     }
 
-    /// Postpones a write that affects all keys during a cutover, or while it is unclear which node is
-    /// primary.
+    /// Handles a write that affects all keys. The write is postponed during a cutover, and while it is
+    /// unclear which node is primary.
     fn route_keyless_write(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         let is_primary = cluster.is_primary();
@@ -238,8 +238,8 @@ impl Server {
         if may_be_primary { Err(self.wait_for_primary()) } else { Ok(()) }
     }
 
-    /// Postpones a request while the shard elects a primary, for up to [`ELECTION_WAIT_MS`] and only if this
-    /// node is not partitioned. Otherwise rejects it.
+    /// Postpones a request while the shard elects a primary. Rejects the request instead if this node is
+    /// partitioned, or once [`ELECTION_WAIT_MS`] has passed.
     #[cold]
     fn wait_for_primary(&mut self) -> Rejection {
         let now = self.time.now.mono();
@@ -290,7 +290,8 @@ impl Server {
                 Err(self.redirect_to_owner(cluster, slot, client))
             };
         }
-        // MIGRATE also moves stray keys, which `redis-cli` sends to their owner without opening the slot.
+        // Allow MIGRATE for stray keys too. `redis-cli` moves them to the slot's owner without first setting
+        // the slot to `MIGRATING`.
         let has_keys = || !self.keyspace.is_slot_invisible(slot) && self.keyspace.db(0).slot_len(slot) > 0;
         if command.has_flag(Flags::MOVES_KEYS) && (cluster.owns_or_imports(slot) || has_keys()) {
             return Ok(());
@@ -398,8 +399,8 @@ impl Server {
         }
         keys.sort_unstable();
         keys.dedup();
-        // A script's declared keys were present when it started, so only the script itself can have deleted
-        // them.
+        // A script's declared keys never count as missing. They were present when the script started, so only
+        // the script itself can have deleted them.
         let run = self.scripting.scripts.run.as_ref().filter(|_| request.client.role == ClientRole::Script);
         let is_declared =
             |key: &[u8]| run.is_some_and(|run| run.keys.iter().any(|declared| **declared == *key));

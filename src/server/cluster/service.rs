@@ -13,14 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
-/// A follower that has just started may relay clients for this long before its first report arrives.
+/// A relayed client that is younger than this stays connected even if its follower is not known to be
+/// running. A follower that has just started can relay clients before its first status report arrives.
 const FIRST_REPORT_MS: u64 = 2_000;
 
 /// Status that the relay thread and the main thread share. The relay thread writes all fields unless noted
 /// otherwise.
 #[derive(Default)]
 pub(crate) struct RelayStatus {
-    /// `maxclients` minus the clients of the main thread, which writes this field.
+    /// `maxclients` minus the number of clients on the main thread. Written by the main thread.
     pub client_room: AtomicUsize,
     /// Another node is known to be the leader.
     pub has_leader: AtomicBool,
@@ -123,8 +124,9 @@ impl Server {
         if cluster.shard.term().is_none() || !cluster.is_in_data_shard() {
             self.close_service_clients();
         }
-        // TCP takes minutes to notice a lost follower. Until then, a client that is blocked through it would
-        // consume elements that no application receives.
+        // Disconnect the clients that were relayed by a follower that is no longer running. TCP would take
+        // minutes to notice the loss. In that time, a blocked client would consume elements that no
+        // application receives.
         let (mut unreachable, now) = (Vec::new(), self.time.now.mono());
         let is_old = |client: &Client| now.ms_since(client.info.created_at) >= FIRST_REPORT_MS;
         self.service.relayed.retain(|id, node_id| {

@@ -25,7 +25,7 @@ impl Server {
         self.stray_slots().iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum()
     }
 
-    /// Logs a change in the slots that have stray keys. A replica stays silent, because its data may lag
+    /// Logs a change in the slots that have stray keys. A replica logs nothing, because its data may lag
     /// behind its topology. Called once per second.
     pub(crate) fn stray_keys_cron(&mut self) {
         if !self.cluster.as_ref().is_some_and(|cluster| cluster.is_primary()) {

@@ -16,7 +16,8 @@ use aikv_cluster::topology::{TopologyChange, TopologyError};
 
 impl Server {
     /// Returns true if a transaction must run through [`Server::exec_topology_transaction`]. A transaction
-    /// with a script cannot, because a busy script sends the first part of the reply.
+    /// with a script never does. If the script became busy, the first part of the EXEC reply would be sent
+    /// before the results could be inserted.
     #[inline]
     pub(crate) fn may_change_topology(&self, queue: &MultiQueue) -> bool {
         let has = |flag| queue.iter().any(|(command, _)| command.has_flag(flag));

@@ -145,7 +145,8 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
     }
     pending.iter().for_each(|hook| ctx.server.apply_infallible(hook.apply));
-    // An unchanged option can still change the password, if another leader has replicated a different one.
+    // Apply `requirepass` even if its value is unchanged. An earlier leader may have replicated a different
+    // password for the default user.
     let overrides_replicated = ctx.client.conn.is_service
         && ctx.server.acl.is_default_user_replicated()
         && pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"requirepass"));

@@ -181,7 +181,8 @@ fn read_payload(
     if !dump::verify(payload, checksum) {
         return Err(BAD_PAYLOAD);
     }
-    // Every payload is validated. The option and the user's flag only decide whether that is counted.
+    // Every payload is validated. The option and the user's flag only decide whether the validation is
+    // counted in INFO.
     let sanitize = match server.config.sanitize_dump_payload {
         SanitizeDumpPayload::No => false,
         SanitizeDumpPayload::Yes => true,

@@ -19,7 +19,7 @@ pub(crate) enum Rejection {
     Error(CmdError),
     /// Leave the request in the query buffer and block the client until it can be retried.
     Postpone,
-    /// Like `Postpone`, until the writer of a snapshot has made progress.
+    /// Like `Postpone`, but the request is retried when the snapshot's writer has made progress.
     WaitForSnapshot,
 }
 

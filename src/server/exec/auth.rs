@@ -218,8 +218,9 @@ impl Server {
 
     // ---- Changing users ----
 
-    /// Stores a modified user and applies it to its clients. Clients that would keep receiving
-    /// what the user no longer allows are disconnected. `running` is the checked-out client, if any.
+    /// Stores a modified user and applies it to its clients. A client is disconnected if it has a
+    /// subscription or another feed that the user no longer allows. `running` is the checked-out client, if
+    /// any.
     pub(crate) fn change_user(&mut self, user: User, running: Option<&mut Client>) {
         let old = self.acl.user(&user.name).cloned();
         let new = self.acl.replace(user);

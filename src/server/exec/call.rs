@@ -198,7 +198,8 @@ impl Server {
         match outcome {
             Outcome::Done => {}
             Outcome::Block(on) => {
-                // Moving every payload out saves the other arms a call to the destructor of `Outcome`.
+                // Drop the payload explicitly. If every arm moves its payload out, the compiler need not call
+                // the destructor of `Outcome` after the match.
                 drop(on);
                 blocking::write_would_block_reply(client, command.spec.on_timeout);
                 self.count_call(client, command, args, client.reply.mark(), 0);

@@ -9,7 +9,8 @@ use crate::command::{CmdError, CmdResult};
 use crate::resp::ReplyMark;
 use crate::server::Server;
 
-/// A script cannot be disconnected, so it gets this error if a write has an oversized reply.
+/// The error that a script gets if the reply to one of its writes is too large. A normal client is
+/// disconnected instead.
 const REPLY_DROPPED: CmdError =
     CmdError::new("ERR the command was executed, but its reply is larger than request-memory-limit allows");
 
@@ -58,7 +59,8 @@ impl Server {
         }
     }
 
-    /// Returns the bytes that the request may still use. Spare capacity of the output buffer is not in use.
+    /// Returns the bytes that the request may still use. Spare capacity of the output buffer does not count
+    /// as used.
     #[inline]
     fn memory_left_for(&self, client: &Client) -> usize {
         // The queued writes will be copied into the replication stream and from there into the AOF buffer.
@@ -76,7 +78,8 @@ impl Server {
             return usize::MAX;
         }
         if command.has_flag(Flags::WRITE) {
-            // A write cannot be undone, so reads must not use up the room for its reply.
+            // Give the reply to a write extra room, in case earlier replies have used up the limit. The write
+            // cannot be undone if its reply does not fit.
             max_bytes = max_bytes.saturating_add(self.budget.memory_limit() / 2);
         }
         client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
@@ -102,14 +105,15 @@ impl Server {
                 left.min(self.config.lua_memory_limit as usize)
             }
             ClientRole::Script => left,
-            // Otherwise each further command could build and discard another huge reply.
+            // Once a reply was dropped, allow no more output. Otherwise each further command could build and
+            // discard another huge reply.
             _ if self.unit.has_dropped_reply => 0,
             _ => left.saturating_add(client.reply.buffered_bytes()).min(self.budget.memory_limit()),
         }
     }
 
     /// Removes the limit of [`Server::limit_reply`], and replaces the result if the command exceeded the
-    /// budget. `max_bytes` is the result of that function.
+    /// budget. `max_bytes` is the value that `limit_reply` returned.
     #[inline]
     pub(super) fn enforce_budget(
         &mut self,
@@ -140,7 +144,7 @@ impl Server {
             return;
         }
         let has_effects = command.spec.flags.any(Flags::WRITE | Flags::PUSH_REPLY);
-        // Shared strings are copied for a script.
+        // For a script, all shared strings count, because they are copied into the Lua heap.
         let shared_bytes = match client.role {
             ClientRole::Script => client.reply.shared_bytes(),
             _ => client.reply.repeated_shared_bytes(mark),
@@ -151,7 +155,7 @@ impl Server {
             let error = self.drop_reply(client, max_bytes);
             *result = Err(if has_effects { REPLY_DROPPED } else { error });
             if has_effects {
-                // An error would claim that nothing has changed.
+                // Disconnect the client, because an error reply would imply that the command changed nothing.
                 self.close_for_output(client);
             }
         }
@@ -181,8 +185,9 @@ impl Server {
             return;
         }
         let (left, used) = (self.budget.bytes_left(), scripts.used_bytes());
-        // The heap holds cached scripts and garbage. Granting only half on top of it keeps the garbage of
-        // successive requests from adding up, because the VM collects when it is half full.
+        // `used` includes cached scripts and garbage. Allow only half of the remaining budget on top of
+        // `used`. The VM collects garbage when the heap is half full, so this keeps the garbage of successive
+        // requests from adding up.
         let budget = left.max(used + left / 2);
         let configured = self.config.lua_memory_limit as usize;
         self.scripting.is_limited_by_budget = configured == 0 || budget < configured;

@@ -46,7 +46,7 @@ impl Server {
             return BatchResult::Done;
         }
         client.info.last_active_at = self.time.now.mono();
-        // Take the query buffer out of the client, because the arguments borrow from it.
+        // Take the query buffer out of the client, because the arguments borrow from the buffer.
         let mut input = std::mem::take(&mut client.query_buf);
         input.parse(self.request_limits(&client));
         client.buffer_stats.record_query_buffer(&input);

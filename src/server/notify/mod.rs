@@ -24,10 +24,12 @@ use crate::client_id::ClientIndex;
 use crate::command::spec::Flags;
 use aikv_sys::log;
 
-/// How many receivers ahead to prefetch the client struct. The next constant applies to the output buffer.
+/// How many receivers ahead to prefetch the client struct.
 const PREFETCH_CLIENTS_AHEAD: usize = 8;
+/// How many receivers ahead to prefetch the output buffer.
 const PREFETCH_BUFFERS_AHEAD: usize = 4;
-/// Up to this many receivers stay in the CPU cache. Prefetching them would add 5% to the cost of a PUBLISH.
+/// Prefetching is skipped for up to this many receivers. They stay in the CPU cache, and prefetching them
+/// would add 5% to the cost of a PUBLISH.
 const NO_PREFETCH_MAX_RECEIVERS: usize = 256;
 
 impl Server {

@@ -43,7 +43,7 @@ impl Server {
         if !should_track || !command.has_flag(Flags::READONLY) || command.has_flag(Flags::SCRIPT_RUNNER) {
             return;
         }
-        // Notify earlier changes first, so that they do not invalidate this read.
+        // Send the invalidations for earlier changes first, so that they do not invalidate this read.
         self.notify_pending_changes();
         let mut keys = Vec::new();
         find_keys(command.spec, &args, &mut keys);

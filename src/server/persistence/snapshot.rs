@@ -11,8 +11,9 @@ use crate::resp::Args;
 use crate::server::Server;
 use crate::server::exec::admission::{Rejection, queued_commands};
 
-/// The bounds for the duration of one slice of the scan.
+/// Minimum duration of one slice of the scan.
 const MIN_SLICE_NS: u64 = 250_000;
+/// Maximum duration of one slice of the scan.
 const MAX_SLICE_NS: u64 = 1_000_000;
 /// A busy event loop spends this many times as long on clients as on the scan.
 const CLIENT_TIME_FACTOR: u64 = 3;
@@ -86,7 +87,7 @@ impl Server {
         (self.keyspace.is_scanning() || self.keyspace.has_snapshot_waiters()).then_some(POLL_INTERVAL_MS)
     }
 
-    /// Returns true if the command would change a key that should wait for the snapshot's writer.
+    /// Returns true if the command must wait for the snapshot's writer before it changes one of its keys.
     fn must_wait_for_snapshot(&mut self, db: usize, command: &Command, args: &Args<'_>) -> bool {
         let mut keys: Vec<KeyRef> = Vec::new();
         if !command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)

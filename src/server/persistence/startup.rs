@@ -16,7 +16,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// Limits the search for other data, because the data directory can be any directory, such as a home.
+/// Limits the search for other data, because the data directory can be any directory, such as a home
+/// directory.
 const MAX_SEARCHED_ENTRIES: usize = 1000;
 const MAX_SEARCHED_DIRS: usize = 100;
 /// Maximum number of other data directories that the server log names.
@@ -64,7 +65,7 @@ impl Server {
     }
 
     /// Moves the server's own RDB file aside if it has keys and the newer AOF has none. After an accidental
-    /// FLUSHDB, the operator may have put that same snapshot back, and the next save would overwrite it.
+    /// FLUSHDB, the operator may have restored this file from a backup, and the next save would overwrite it.
     fn keep_rdb_if_only_copy(&self, name: &str) {
         let (limits, now_ms) = (EncodingLimits::from_config(&self.config), self.time.now.wall_ms);
         if !self.is_dataset_empty() || !File::open(name).is_ok_and(|file| has_live_key(file, limits, now_ms))
@@ -78,8 +79,9 @@ impl Server {
         }
     }
 
-    /// Reports a data file that competes with the loaded AOF. Engine `memory` prefers the AOF, as Redis does,
-    /// so that it can start in the directory of a Redis server.
+    /// Reports a data file that competes with the loaded AOF. With storage engine `aidb`, this is an error.
+    /// With `memory`, it is a warning and the AOF wins, as in Redis, so that the server can start in the
+    /// directory of a Redis server.
     fn report_foreign_file(&self, name: &str) -> Result<(), LoadFailure> {
         let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
         let (file, aof, keys) = (path.display(), aof.display(), self.total_keys());
@@ -143,7 +145,8 @@ impl Server {
     }
 
     /// Warns an empty single-mode node about the data of a standalone server on another port. A server that
-    /// switches to this mode usually changes its `port`, and with it a data directory that contains `{port}`.
+    /// switches to this mode usually gets a new `port`. If `dir` contains `{port}`, its data directory then
+    /// changes too.
     pub(crate) fn log_standalone_data_of_other_ports(&self) {
         let config = &self.config;
         let dirs = other_ports_with_data(config).into_iter().filter_map(|port| config.dir_for_port(port));

@@ -36,9 +36,9 @@ impl Server {
         true
     }
 
-    /// Returns true while the handover is in progress. A cluster node repeats its invitation until then. It
-    /// also waits for the topology to name the new primary, because the election and that change may need its
-    /// votes.
+    /// Returns true while the handover is in progress. A cluster node repeats its request for a leadership
+    /// transfer as long as it is primary. It then waits until the topology names the new primary, because
+    /// both the election and that topology change may need this node's votes.
     pub(in crate::server) fn continue_handover(&mut self) -> bool {
         let Some(cluster) = &mut self.cluster else { return self.replication.failover.is_some() };
         if cluster.is_primary() {

@@ -413,7 +413,8 @@ impl Server {
             let (reply, stats) = (&mut client.reply, &mut self.stats);
             let result =
                 scripts.finish(&mut ClientReplyWriter { reply, stats, has_error: reply_has_error }, too_long);
-            // Small chunks always fit, so the limit must also be compared with the total.
+            // The reply is written in chunks, and each small chunk fits the limit by itself. Compare the
+            // total size with the limit too.
             let is_full =
                 client.reply.is_full() || (result.is_none() && client.reply.buffered_bytes() > max_bytes);
             client.reply.remove_limit();
@@ -481,7 +482,8 @@ impl Server {
         // contain half of its effects.
         let kill = run
             .and_then(|run| run.kill_reason.take().or((is_shutting_down && !run.wrote).then_some(SHUT_DOWN)));
-        // Commands of other clients have run since the last time slice.
+        // Set the exemption again, because other clients' commands may have changed it since the last time
+        // slice.
         self.budget.set_exempt(self.is_applying_for(&client));
         let vm = self.scripting.scripts.vm();
         let step = match kill {

@@ -44,7 +44,7 @@ pub struct ScriptState {
     /// True if an error has been written to the current script's reply, and the call has not yet been counted
     /// as failed.
     pub(crate) reply_has_error: bool,
-    /// True if the request budget is the limit of the Lua heap, and not `lua-memory-limit`.
+    /// True if the Lua heap is currently limited by the request budget instead of by `lua-memory-limit`.
     pub(crate) is_limited_by_budget: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Prepares the RDB file of an empty node as the first snapshot of a new single-mode cluster.
 //!
-//! The file is copied and verified before the node takes part in founding. A cluster whose first snapshot
-//! cannot be loaded would never elect a primary.
+//! The file is copied and verified before the node helps to create the cluster. A cluster whose first
+//! snapshot cannot be loaded would never elect a primary.
 
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
@@ -94,7 +94,7 @@ impl Server {
                 "the file defines ACL users. Load it into a standalone server and run SAVE to remove them",
             ));
         }
-        // The transfer to the other nodes verifies the file in this way.
+        // Sending the snapshot to other nodes runs the same check, so detect a failure now.
         wal::read_rdb_file(path, |_| Ok(()))
     }
 }

@@ -28,13 +28,15 @@ use std::net::SocketAddr;
 /// changes.
 const FAST_INTERVAL_MS: u64 = 50;
 const PROGRESS_WINDOW_MS: u64 = 3_000;
-/// Interval between the rounds of a waiting node otherwise.
+/// Interval between the probe rounds of a waiting node whose wait reason has not changed recently.
 const WAITING_INTERVAL_MS: u64 = 400;
-/// Interval between the rounds of a member while another node is silent. The interval grows with the number
-/// of addresses, because every member probes all of them.
+/// Minimum interval between a cluster member's probe rounds while some node in the topology is not known to
+/// be running.
 const SEARCH_INTERVAL_MS: u64 = 500;
+/// The search interval is at least this long per seed address, because every member probes all addresses.
 const SEARCH_INTERVAL_PER_ADDRESS_MS: u64 = 100;
-/// Interval between the rounds of a member otherwise. They only detect mistakes in the seeds.
+/// Interval between a cluster member's probe rounds while all nodes are running. These rounds only detect
+/// mistakes in `cluster-seeds`.
 const IDLE_INTERVAL_MS: u64 = 60_000;
 /// Minimum time before logging a line that differs from the previous one.
 const LOG_CHANGE_INTERVAL_MS: u64 = 1_000;
@@ -235,7 +237,8 @@ impl Server {
         }
     }
 
-    /// Makes a node with Raft members wait for as long as its topology is provisional.
+    /// Updates the wait reason of a node that has Raft members. Such a node waits while its topology is
+    /// provisional.
     pub(super) fn update_waiting_for_topology(&mut self) {
         let Some(topology) = self.cluster.as_ref().map(|cluster| cluster.topology()) else { return };
         let reason = topology.is_provisional().then(|| WaitReason::FirstContact(topology.cluster_id()));

@@ -24,7 +24,8 @@ pub(crate) fn check_membership(
 ) -> Result<(), Rejection> {
     let mut allowed = Flags::LOADING | Flags::HEALTH_CHECK | Flags::NO_AUTH;
     if server.formation.empty.is_none() {
-        // CLUSTER RESET is the way out of a provisional topology whose cluster is gone.
+        // Allow admin commands. If the cluster that this node is joining no longer exists, the node needs
+        // CLUSTER RESET to stop waiting.
         allowed = allowed.with(Flags::ADMIN);
     }
     match server.wait_reason() {
@@ -43,8 +44,8 @@ impl Server {
         Settings { mode, initial_nodes, shards, protocol_version: PROTOCOL_VERSION }
     }
 
-    /// Describes an empty node. Its secret has a fixed incarnation, because it must compare equal after a
-    /// restart.
+    /// Describes an empty node. The incarnation in `secret` is a constant, because the profile must be the
+    /// same after a restart.
     pub(super) fn profile_of(&self, identity: &NodeIdentity, has_data: bool) -> NodeProfile {
         let announced = &self.config.cluster_announce_hostname;
         NodeProfile {

@@ -58,8 +58,8 @@ impl Server {
         Ok(())
     }
 
-    /// Ends the empty stage. The members are durable before they run, so that a restart never repeats this
-    /// step with a member that has already voted.
+    /// Creates and starts the first Raft members of an empty node. The members are written to disk before
+    /// they run. Otherwise, a restart could create a member again after it has voted.
     pub(super) fn start_first_members(&mut self, members: Vec<RecoveredMember>) -> io::Result<()> {
         if let Some(EmptyState { bootstrap, .. }) = self.formation.empty.as_deref() {
             wal::create_members(&bootstrap.dir, &members)?;
@@ -73,7 +73,8 @@ impl Server {
 }
 
 /// Returns the plans that an empty node accepted before a restart. The node gets a new ID unless its plan
-/// file proves that the old one has never had Raft members. A copy of the file proves nothing.
+/// file proves that the old ID has never had Raft members. A plan file in a copied directory is no such
+/// proof.
 fn resume_or_renew_identity(
     bootstrap: &mut NodeBootstrap,
     integrity: DiskIntegrity,

@@ -144,7 +144,8 @@ impl Server {
             MeetResponse::Probed(_) => Err(MeetError::Rejected("unexpected response".to_owned())),
             MeetResponse::Ready { is_node, .. } => {
                 match self.introduction(host) {
-                    // The other server must not leave standalone mode for a cluster that cannot take it.
+                    // Check first that this cluster can add the other server, before that server leaves
+                    // standalone mode.
                     Some(mine) if !is_node => mine.check_can_add_standalone()?,
                     Some(_) => {}
                     None => return self.become_node_for(client).map(|()| Outcome::Converted),

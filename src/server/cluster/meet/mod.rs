@@ -1,7 +1,7 @@
 //! The server's side of `CLUSTER MEET`. The protocol is in [`aikv_cluster::meet`].
 //!
 //! - `initiator`: runs the handshake for the client that sent the command.
-//! - `responder`: answers `CLUSTER INVITE`, and decides which credentials count.
+//! - `responder`: answers `CLUSTER INVITE`, and lists the valid credentials.
 
 mod initiator;
 mod responder;
@@ -63,7 +63,8 @@ impl Server {
         self.resume_meets();
     }
 
-    /// Describes this node to a server that it sees at `receiver_host`. Returns `None` outside cluster mode.
+    /// Describes this node for another server. `receiver_host` is that server's host as seen from here.
+    /// Returns `None` outside cluster mode.
     fn introduction(&self, receiver_host: &str) -> Option<Introduction> {
         let cluster = self.cluster.as_ref()?;
         let mut topology = cluster.topology().as_ref().clone();

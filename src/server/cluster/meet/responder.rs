@@ -18,14 +18,16 @@ const WARNING_INTERVAL_MS: u64 = 5_000;
 
 impl Server {
     /// Returns the secrets that let another server form a cluster with this one: the hash of `masterauth`,
-    /// and the password hashes of the administrators. For an administrator without a password, the user name
-    /// is all that a client needs, and so it is all that a server needs. Those come last, because they
-    /// encrypt nothing. With `cluster-secret-file`, that secret is the only credential.
+    /// and the password hashes of the administrators. An administrator without a password contributes its
+    /// user name, because a client needs no more than that to log in. User names come last in the list,
+    /// because they are not secret and so give no protection as encryption keys. If `cluster-secret-file` is
+    /// set, its secret is the only credential.
     pub(in crate::server::cluster) fn meet_credentials(&self) -> Vec<Credential> {
         if !self.config.cluster_secret.is_empty() {
             return vec![Credential::new(format!("file {}", self.config.cluster_secret.reveal()))];
         }
-        // A user with CONFIG SET can set `masterauth`, and so could choose a credential anyway.
+        // Any user with CONFIG SET permission counts as an administrator. Such a user could choose a
+        // credential anyway, by setting `masterauth`.
         let command = self.table.original_subcommand("config", "set");
         let is_admin = |user: &&Arc<User>| user.enabled && command.is_some_and(|c| user.has_command(c.id));
         let admins = || self.acl.users().values().filter(is_admin);
@@ -117,7 +119,8 @@ impl Server {
     fn handle_meet_check(&mut self, initiator_is_node: bool) -> Result<MeetResponse, MeetError> {
         self.check_can_become_node().map_err(|error| other_server_refuses(&error))?;
         let is_listening = match self.introduction("") {
-            // The initiator must not leave standalone mode for a cluster that cannot take it.
+            // Check first that this cluster can add the initiator, before the initiator leaves standalone
+            // mode.
             Some(mine) if !initiator_is_node => mine.check_can_add_standalone().map(|()| true)?,
             Some(_) => true,
             None => self.reserve_cluster_port()?,
@@ -165,7 +168,7 @@ impl Server {
     }
 }
 
-/// Words an error reply of this server for the initiator's client.
+/// Rewords one of this server's error replies for the client that sent `CLUSTER MEET` to the initiator.
 fn other_server_refuses(error: &str) -> MeetError {
     MeetError::Rejected(format!("the other server replied: {}", MeetError::rejected(&error)))
 }

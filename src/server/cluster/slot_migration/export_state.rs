@@ -38,8 +38,8 @@ pub(super) enum CutoverStep {
 pub(super) struct ExportState {
     phase: Phase,
     attempt: u64,
-    /// Number of attempts that this stream has aborted. Those of earlier streams may have had another target
-    /// primary, so they do not count toward the backoff.
+    /// Number of attempts that this stream has aborted. Aborts of earlier streams do not count toward the
+    /// backoff, because the target may have had another primary then.
     aborts: u64,
     needs_restart: bool,
     has_failed: bool,

@@ -128,7 +128,8 @@ impl Server {
         fits
     }
 
-    /// Gives up the import's headroom once no import is active and the keys of a failed one are deleted.
+    /// Ends the allowance by which an import may exceed `maxmemory`. This waits until no import is active and
+    /// the keys of any failed import are deleted.
     pub(super) fn release_import_headroom(&mut self) {
         let Some(cluster) = &self.cluster else { return };
         let mut targets = cluster.topology().active_migrations().map(|migration| migration.target.shard_id);

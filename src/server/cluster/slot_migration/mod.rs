@@ -65,7 +65,8 @@ impl Server {
         }
     }
 
-    /// Proposes the end time of the migrations that have just failed, if this node is one of their primaries.
+    /// Proposes recording the end time of each migration that has just failed. Only the primaries of the
+    /// migration's source and target shards do so.
     pub(super) fn record_failed_migrations(&mut self) {
         let time = self.time.now.unix();
         let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.is_primary()) else { return };

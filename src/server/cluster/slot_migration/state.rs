@@ -74,8 +74,9 @@ impl SlotExport {
 }
 
 impl SlotMigrationState {
-    /// Returns how far an import may have exceeded `maxmemory` before it could be rejected. Eviction
-    /// tolerates this much, so that the node's own keys do not make room for copies that will be deleted.
+    /// Returns the number of bytes by which an import may exceed `maxmemory` before this node can reject it.
+    /// Eviction tolerates this excess. Otherwise the node would evict its own keys to make room for imported
+    /// copies that are about to be deleted.
     pub(crate) fn import_headroom_bytes(&self) -> usize {
         self.import_headroom_bytes
     }

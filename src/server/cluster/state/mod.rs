@@ -191,7 +191,8 @@ impl ClusterState {
         }
     }
 
-    /// Proposes this node's zone if it differs from the topology, in the way of [`ClusterState::announce`].
+    /// Proposes this node's zone if it differs from the topology. Like [`ClusterState::announce`], updates
+    /// the local copy at once.
     pub(super) fn announce_zone(&mut self, zone: &str) {
         if self.topology.nodes.get(&self.my_id).is_some_and(|myself| myself.zone != zone)
             && let Some(myself) = Arc::make_mut(&mut self.topology).nodes.get_mut(&self.my_id)

@@ -129,7 +129,7 @@ impl ShardState {
         self.role = ShardRole::Transferring { term, is_pause_reported: false };
     }
 
-    /// Returns the term of the leadership transfer, once per transfer.
+    /// Returns the term on the first call during a leadership transfer, and `None` on all other calls.
     pub(crate) fn take_unreported_pause(&mut self) -> Option<Term> {
         let ShardRole::Transferring { term, is_pause_reported } = &mut self.role else { return None };
         (!std::mem::replace(is_pause_reported, true)).then_some(*term)
@@ -166,8 +166,8 @@ impl ShardState {
         self.has_unresolved_writes = true;
     }
 
-    /// Returns true if this former primary is known to hold writes that may be undone. Unlike a read of a
-    /// key, a command such as KEYS or FUNCTION LIST cannot be redirected, so it is rejected in this case.
+    /// Returns true if this former primary is known to hold writes that may be undone. Commands such as KEYS
+    /// and FUNCTION LIST are then rejected, because they name no key and so cannot be redirected.
     pub(crate) fn has_unresolved_writes(&self) -> bool {
         self.has_unresolved_writes
     }

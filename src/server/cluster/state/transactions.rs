@@ -61,7 +61,7 @@ impl Transactions {
     /// Adds a change whose result belongs at the current end of `reply`.
     ///
     /// # Errors
-    /// Fails unless [`Transactions::begin`] was called, and after a reset.
+    /// Fails if [`Transactions::begin`] was not called, or if the transaction already contains a reset.
     pub(crate) fn record(&mut self, change: TopologyChange, reply: &Reply) -> Result<(), CmdError> {
         let open = self.open.as_mut().ok_or(CANNOT_WAIT)?;
         if open.reset.is_some() {
@@ -75,8 +75,8 @@ impl Transactions {
     /// Adds a `CLUSTER RESET` whose result belongs at the current end of `reply`.
     ///
     /// # Errors
-    /// Fails if the transaction accesses data or changes the topology, because the node would leave before
-    /// that has committed.
+    /// Fails if the transaction accesses data or changes the topology, because the node would leave the
+    /// cluster before the transaction's other effects have committed.
     pub(crate) fn record_reset(&mut self, mode: ResetMode, reply: &Reply) -> Result<(), CmdError> {
         let open = self.open.as_mut().ok_or(CANNOT_WAIT)?;
         if open.accesses_data || !open.result_offsets.is_empty() {

@@ -331,7 +331,7 @@ fn out_of_memory(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply_ok(ctx)
 }
 
-/// A cluster node's dataset must match its shard's Raft log.
+/// The error for a reload on a cluster node, whose dataset must always match its shard's Raft log.
 pub(super) const NO_RELOAD_IN_CLUSTER: CmdError =
     CmdError::new("ERR Reloading the dataset is not allowed in cluster mode");
 

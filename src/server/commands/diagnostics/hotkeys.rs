@@ -192,7 +192,8 @@ fn cpu_time() -> CpuTime {
 fn get(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (now, cpu_time) = (ctx.server.time.now.mono(), cpu_time());
     let active = ctx.server.stats.hot_keys.has_active_session(now, cpu_time);
-    // Long names are truncated, so they cannot be matched against key patterns.
+    // Show key names only if the user may read all keys. Long names are stored truncated, so they cannot be
+    // checked against the user's key patterns.
     let shows_keys = ctx.client.can_read_all_keys();
     let reply = &mut ctx.client.reply;
     let Some(session) = ctx.server.stats.hot_keys.session() else {

@@ -109,7 +109,7 @@ impl Fields {
 fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut requested: Vec<String> = ctx.args.iter().skip(1).map(aikv_sys::util::text::lowercase).collect();
     if !ctx.client.can_read_all_keys() {
-        // Like an unknown name, an empty one selects no section.
+        // Hide the sections with key names by blanking their names. An empty name selects no section.
         requested.iter_mut().filter(|name| KEY_SECTIONS.contains(&name.as_str())).for_each(String::clear);
     }
     ctx.server.stats.memory.sample();
@@ -518,7 +518,7 @@ fn quote_key(key: &[u8]) -> String {
     String::from_utf8_lossy(&out).replace(',', "\\x2c").replace('=', "\\x3d")
 }
 
-/// Replaces the separators of subfields in a host name that a client has chosen.
+/// Replaces the characters that separate subfields, because a client can choose any host name.
 fn subfield(host: &str) -> String {
     host.replace([',', '='], "_")
 }

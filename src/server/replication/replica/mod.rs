@@ -109,7 +109,7 @@ impl Server {
     }
 
     /// Returns true while a restart would lose the writes of a promoted replica, because its AOF is still
-    /// incomplete. After a disk error, writes are rejected instead.
+    /// incomplete. Returns false after a disk error, because writes are then rejected instead of paused.
     fn is_waiting_for_aof(&self) -> bool {
         self.config.appendonly
             && self.persistence.aof.is_incomplete()
