@@ -127,8 +127,8 @@ impl ScriptCache {
         self.by_sha.get(&key).map(|id| ScriptId(*id))
     }
 
-    /// Compiles and caches a script that is not yet in the cache. Adds the number of scripts evicted for it
-    /// to `evicted`.
+    /// Compiles and caches a script that is not yet in the cache. Increments `evicted` for each script that
+    /// is evicted to make room.
     pub fn add(
         &mut self,
         body: &[u8],
@@ -186,8 +186,8 @@ impl ScriptCache {
     /// Defragments the bodies of a batch of scripts, starting at cursor `from` (initially 0). Returns the
     /// next cursor, or `None` when the scan is complete.
     ///
-    /// Bodies are reference counted, so another holder of an old body only keeps that allocation alive.
-    /// Compiled code in the VM is not moved.
+    /// A body is moved by copying it. Bodies are reference counted, so any other holder of the old copy can
+    /// keep using it. Compiled code in the VM is not moved.
     pub fn defrag_step(&mut self, from: usize, defragger: &mut Defragger) -> Option<usize> {
         const BATCH_SIZE: usize = 32;
         for id in from..(from + BATCH_SIZE).min(self.scripts.capacity()) {

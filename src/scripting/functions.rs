@@ -259,8 +259,8 @@ impl Functions {
         (Box::new(old), object_count)
     }
 
-    /// Replaces all libraries with those of a primary, to which no time or memory limit applies. On error,
-    /// the existing libraries are unchanged.
+    /// Replaces all libraries with those of a primary. No time or memory limit applies while they are loaded.
+    /// On error, the existing libraries are unchanged.
     pub(crate) fn replace_all(&mut self, sources: &[Vec<u8>]) -> Result<(), CmdError> {
         let mut fresh = Functions::new(self.limit, self.seed.wrapping_add(1));
         for source in sources {

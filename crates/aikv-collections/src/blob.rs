@@ -1,5 +1,5 @@
 //! A reference-counted, copy-on-write byte buffer for values that are too long to store inline. A reply can
-//! keep the buffer alive while it is being sent; a write during that time copies it first.
+//! keep the buffer alive until the reply has been sent. A write during that time first copies the buffer.
 //!
 //! A single allocation holds a 16-byte header (reference count, length, capacity) and the bytes. The capacity
 //! is exact unless the buffer has grown by appending.
@@ -142,8 +142,8 @@ impl Blob {
         self.append(bytes);
     }
 
-    /// Passes `max_len` bytes of uninitialized spare capacity to `read`, which must fill a prefix and return
-    /// it. That prefix is appended to the blob. Returns the number of bytes appended.
+    /// Passes `max_len` bytes of uninitialized spare capacity to `read`. `read` must fill a prefix of those
+    /// bytes and return the prefix. The prefix is appended to the blob. Returns the number of bytes appended.
     ///
     /// # Panics
     /// Panics if `read` returns a non-empty slice that is not a prefix of its argument.
@@ -168,8 +168,8 @@ impl Blob {
         Ok(n)
     }
 
-    /// Reserves capacity for `additional` more bytes. Growth doubles the required size below 1 MiB and adds 1
-    /// MiB above that.
+    /// Reserves capacity for `additional` more bytes. If the blob must grow, the new capacity is twice the
+    /// required size. From a required size of 1 MiB, it is the required size plus 1 MiB.
     pub fn reserve(&mut self, additional: usize) {
         let required = self.len().checked_add(additional).expect("blob size overflow");
         if required > self.capacity() || self.is_shared() {
@@ -393,7 +393,7 @@ impl Clone for Blob {
 
 impl Drop for Blob {
     fn drop(&mut self) {
-        // Checking the count first saves a unique owner the atomic write.
+        // Read the reference count before decrementing it, so that a unique owner can skip the atomic write.
         if self.is_static()
             || (self.header().refs.load(Ordering::Acquire) != 1
                 && self.header().refs.fetch_sub(1, Ordering::Release) != 1)

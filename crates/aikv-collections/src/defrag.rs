@@ -13,8 +13,9 @@ use std::ptr::NonNull;
 
 /// Larger trees are skipped, because rebuilding them would take too long.
 const MAX_REBUILD_LEN: usize = 16_384;
-/// Number of elements whose addresses are checked, each in a different node. Sampling starts at the first
-/// element, because traversing the entire tree would take longer than rebuilding it.
+/// Number of elements whose addresses are checked, each in a different node. The samples come from the start
+/// of the tree. Spreading them over the entire tree would need a traversal, which takes longer than the
+/// rebuild.
 const REBUILD_SAMPLES: usize = 8;
 /// Maximum number of elements in a standard library B-tree node.
 const NODE_ELEMENTS: usize = 11;
@@ -69,7 +70,8 @@ pub fn defrag_vec<T>(owner: &mut Vec<T>, defragger: &mut Defragger) {
 /// Moves the allocation of a deque if the defragger selects it. This makes the elements contiguous, so use it
 /// only for deques of a few hundred elements.
 pub fn defrag_deque<T>(owner: &mut VecDeque<T>, defragger: &mut Defragger) {
-    // Check first, using an element's address, to avoid rearranging the deque for nothing.
+    // Use the address of an element to check whether the allocation should move. This avoids rearranging a
+    // deque that then stays in place.
     if owner.front().is_some_and(|element| defragger.should_move(std::ptr::from_ref(element).cast())) {
         let mut vec = Vec::from(take(owner));
         defrag_vec(&mut vec, defragger);

@@ -69,9 +69,9 @@ pub(super) unsafe fn read_prefixed<'a>(at: NonNull<u8>) -> &'a [u8] {
     }
 }
 
-/// Maximum member length that can be stored in the low bits of the handle, which the alignment leaves free.
-/// Only lengths that are a multiple of 8 are stored there. Such members exactly fill their allocation, so a
-/// length byte would cost them 8 more bytes.
+/// Maximum length of a member whose length is stored in the handle. The alignment leaves the low bits of the
+/// handle free for that purpose. Only lengths that are a multiple of 8 are stored there. Such members exactly
+/// fill their allocation, so a length byte would cost them 8 more bytes.
 const MAX_TAGGED_LEN: usize = 7 * ALIGN;
 
 /// Returns the low bits of the handle for a member of `len` bytes: `len / 8`, or 0 if the length is stored in

@@ -2,9 +2,9 @@
 //! that looks up a database key or refers to one by hash uses [`hash_key`], so that the hash is computed once
 //! per request and passed down. [`hash_bytes`] is for everything else, such as set members.
 //!
-//! In cluster mode, bits 8 to 21 of a key's hash hold its hash slot, so that code with only the hash, such as
-//! the timing wheel, can find the slot's table. This does not skew the tables, because each table remixes
-//! hashes with its own seed.
+//! In cluster mode, bits 8 to 21 of a key's hash hold the key's hash slot. Code that has only the hash, such
+//! as the timing wheel, can therefore find the table of that slot. This does not skew the tables, because
+//! each table remixes hashes with its own seed.
 
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use foldhash::SharedSeed;
@@ -79,8 +79,8 @@ impl Seeds {
 
 thread_local!(static TABLE_SEED_COUNTER: Cell<u64> = const { Cell::new(0) });
 
-/// Swaps this thread's position in the sequence of table seeds, so that two servers in one test can each have
-/// their own.
+/// Swaps this thread's position in the sequence of table seeds, so that each of two servers in one test can
+/// have its own sequence.
 #[cfg(any(test, feature = "test-util"))]
 pub fn swap_table_seed_counter(counter: &mut u64) {
     *counter = TABLE_SEED_COUNTER.replace(*counter);

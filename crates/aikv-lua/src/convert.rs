@@ -192,7 +192,7 @@ pub(super) unsafe fn is_error(l: LuaState) -> bool {
     is_string
 }
 
-/// Error texts are truncated to this size, because they are copied outside the memory limit.
+/// Error texts are truncated to this size, because their copies do not count toward the Lua memory limit.
 const ERROR_TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// Copies the string on top of the stack for use in an error.

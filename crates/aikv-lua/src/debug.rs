@@ -184,8 +184,8 @@ unsafe extern "C-unwind" fn hook(l: LuaState, event: *mut ffi::lua_Debug) {
 /// of [`DebugState::eval_thread`].
 unsafe fn evaluate(l: LuaState, evaluation: *const Evaluation) {
     let ctx = context(l);
-    // Creating the coroutine must not fail on the script's memory limit. It stays on the stack of `l`, which
-    // keeps it from being collected.
+    // Disable the script's memory limit, so that creating the coroutine cannot fail. The coroutine stays on
+    // the stack of `l`, so it is not garbage collected.
     (*ctx).enforce_limit = false;
     let thread = ffi::lua_newthread(l);
     (*ctx).enforce_limit = true;
@@ -388,9 +388,9 @@ impl Vm {
     /// Returns the formatted result of the last evaluation, or its error message. Output longer than `max`
     /// bytes may be truncated.
     pub fn eval_result(&mut self, max: usize) -> Result<Vec<u8>, Vec<u8>> {
-        // SAFETY: The fiber is suspended in the hook, which keeps the coroutine alive until the next resume,
-        // with its result on top. The memory limit is disabled and the stack space is checked, so
-        // `format_value` cannot raise.
+        // SAFETY: The fiber is suspended in the hook, which keeps the coroutine of the evaluation alive until
+        // the next resume. The result is on top of that coroutine's stack. The memory limit is disabled and
+        // the stack space is checked, so `format_value` cannot raise.
         unsafe {
             let state = &raw const (*self.context()).debug;
             let (l, status) = ((*state).eval_thread, (*state).eval_status);

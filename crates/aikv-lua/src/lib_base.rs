@@ -1,5 +1,5 @@
-//! Replacements for functions of the Lua standard library that would bypass proxy tables, accept bytecode,
-//! reconfigure the shared garbage collector, or run without limits.
+//! Replacements for some functions of the Lua standard library. The originals would bypass the sandbox's
+//! read-only proxy tables, accept bytecode, reconfigure the shared garbage collector, or run without limits.
 
 use crate::sandbox::{check_writable, is_proxy, push_proxy_target, remember as remember_one};
 use crate::state::{
@@ -105,8 +105,8 @@ unsafe extern "C-unwind" fn next(l: LuaState) -> c_int {
     OriginalFn::Next.call(l)
 }
 
-/// Returns the proxy-aware `next` and the argument unchanged, so that the underlying table never reaches the
-/// script.
+/// Implements `pairs`. Returns the proxy-aware `next` function together with the table that was passed in. A
+/// proxy is not unwrapped, so its underlying table never reaches the script.
 unsafe extern "C-unwind" fn pairs(l: LuaState) -> c_int {
     ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
     ffi::lua_pushcclosure(l, next, 0);
@@ -149,8 +149,8 @@ unsafe extern "C-unwind" fn setmetatable(l: LuaState) -> c_int {
     1
 }
 
-/// Charges for processing the elements of the table in argument 1 from index `from`. Four elements cost about
-/// one Lua instruction.
+/// Counts the work of processing the table in argument 1, from index `from` onward, toward the next
+/// interrupt. Four elements cost about one Lua instruction.
 unsafe fn charge_for_elements(l: LuaState, from: f64) {
     if ffi::lua_type(l, 1) == ffi::LUA_TTABLE {
         charge(l, (ffi::lua_objlen(l, 1) as f64 - from) as usize / 4);
@@ -174,7 +174,7 @@ unsafe extern "C-unwind" fn insert(l: LuaState) -> c_int {
     check_writable(l);
     if ffi::lua_gettop(l) == 3 {
         // Truncate the index as Lua does. Lua shifts every position from the index to the end of the table,
-        // even empty ones.
+        // even empty ones. A very negative index would therefore take a long time, and is rejected.
         let index = ffi::luaL_checkinteger(l, 2) as c_int;
         if index < MIN_INSERT_INDEX {
             argument_error(l, 2, c"position out of bounds");

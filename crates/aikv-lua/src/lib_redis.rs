@@ -379,7 +379,8 @@ pub(super) unsafe fn interrupt(l: LuaState) {
             _ => return,
         }
     }
-    // The debugger's hook raises the error itself and must not be replaced.
+    // Make the hook fire on every instruction, so that `pcall` cannot keep the killed script alive. A
+    // debugged script keeps the debugger's hook, which raises the kill error itself.
     if !(*ctx).debug.active {
         ffi::lua_sethook(l, Some(hook), ffi::LUA_MASKCOUNT, 1);
         ffi::lua_sethook((*ctx).main, Some(hook), ffi::LUA_MASKCOUNT, 1);

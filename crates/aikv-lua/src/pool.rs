@@ -40,8 +40,8 @@ impl Pool {
             let block = self.lists[class];
             self.lists[class] = (*block).next;
             self.pooled_bytes -= class * CLASS_BYTES;
-            // The next free block is cold and will be needed soon. These cache misses cost 6% of a BullMQ
-            // job.
+            // Prefetch the next free block, which is not in the CPU cache and will be needed soon. Without
+            // the prefetch, these cache misses cost 6% of the time of a BullMQ job.
             prefetch(self.lists[class]);
             prefetch(self.lists[class].wrapping_byte_add(size - 1));
             return block.cast();

@@ -70,8 +70,8 @@ pub(super) struct VmContext {
     pub interruptible: bool,
     /// The caller has requested an interrupt right after the current reply is delivered.
     pub interrupt_requested: bool,
-    /// Work charged for library functions and long strings, measured in Lua instructions. Counts from the
-    /// last interrupt that such work caused.
+    /// Work done by library functions and on long strings, measured in Lua instructions. When the total
+    /// reaches `HOOK_INSTRUCTIONS`, the script is interrupted and the total restarts at 0.
     pub charged_steps: usize,
     /// Estimates how much longer than usual one instruction can take. See [`VmContext::raise_weight`].
     pub weight: usize,
@@ -116,8 +116,9 @@ impl VmContext {
 }
 
 impl VmContext {
-    /// Records that a large object exists, which shortens the interrupt period. A single instruction may scan
-    /// the whole object, for example to compare strings, convert one to a number or find the next table key.
+    /// Records that a large object exists, so that interrupts come after fewer instructions. This is needed
+    /// because a single instruction may scan the whole object. Examples are comparing strings, converting a
+    /// string to a number and finding the next table key.
     #[inline]
     pub(super) unsafe fn raise_weight(ctx: *mut VmContext, weight: usize) {
         (*ctx).weight = (*ctx).weight.max(weight);
@@ -159,7 +160,7 @@ pub(super) unsafe fn check_buffer(l: LuaState, more: usize) {
     let max = if (*ctx).limit > 0 { (*ctx).limit.saturating_sub((*ctx).used) } else { usize::MAX };
     let buffer = &mut (*ctx).buffer;
     let needed = buffer.len().saturating_add(more).saturating_add(BUFFER_SLACK_BYTES);
-    // Doubling must not take the capacity beyond the limit either.
+    // The capacity grows by doubling, but never beyond the memory that the limit still allows.
     let fits = needed <= max
         && (needed <= buffer.capacity()
             || buffer.try_reserve_exact((2 * buffer.capacity()).clamp(needed, max) - buffer.len()).is_ok());
@@ -169,8 +170,9 @@ pub(super) unsafe fn check_buffer(l: LuaState, more: usize) {
     }
 }
 
-/// Charges a library function for `steps` units of work, each comparable to one Lua instruction. This makes
-/// long native loops as interruptible as Lua code. Raises an error if the script is killed.
+/// Counts `steps` units of work by a library function toward the next interrupt. One unit is comparable to
+/// one Lua instruction. This makes long native loops as interruptible as Lua code. Raises an error if the
+/// script is killed.
 #[inline]
 pub(super) unsafe fn charge(l: LuaState, steps: usize) {
     let ctx = context(l);

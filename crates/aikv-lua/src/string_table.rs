@@ -1,5 +1,5 @@
 //! A replacement for Lua's string interning (`lstring.c`). The functions here have the same symbol names, so
-//! the linker uses them and omits that file. Lua 5.1 hashes at most 32 bytes of a long string; strings that
+//! the linker uses them and omits `lstring.c`. Lua 5.1 hashes at most 32 bytes of a long string; strings that
 //! differ only in other bytes all collide, and a reply with many of them took seconds to convert.
 //!
 //! Two hashes are used. A secretly seeded hash selects the bucket in the string table, and is recomputed when
@@ -16,8 +16,8 @@ use std::ffi::{c_char, c_int, c_void};
 
 /// The length at which Lua's original hash starts to skip bytes.
 const LONG_BYTES: usize = 32;
-/// Creating a string of at least this length is charged, because the instruction count does not reflect its
-/// cost.
+/// Creating a string of at least this length counts as extra work toward the next interrupt, because the
+/// instruction count does not reflect the cost.
 const BIG_BYTES: usize = 4096;
 /// A long string raises `VmContext::weight` to at least the string's length divided by this value.
 pub(super) const STRING_WEIGHT_BYTES: usize = 128 * 1024;
@@ -123,7 +123,8 @@ unsafe fn insert(l: LuaState, text: &[u8], bucket: *mut *mut TString) -> *mut c_
 }
 
 /// Charges for creating a long string. Also raises `VmContext::weight`, because later instructions may scan
-/// the string. Yielding is not possible here, so this requests an interrupt at the next instruction.
+/// the string. The script cannot yield here, so an interrupt that becomes due is requested for the next
+/// instruction.
 #[cold]
 unsafe fn charge_long_string(l: LuaState, ctx: *mut VmContext, len: usize) {
     VmContext::raise_weight(ctx, len / STRING_WEIGHT_BYTES);

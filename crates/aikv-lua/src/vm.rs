@@ -447,7 +447,8 @@ impl Vm {
             self.cursor = ReplyCursor::default();
             self.kill_reason = None;
             state::trim_buffer(self.context);
-            // No object outlives an EVAL script, but function libraries can retain large objects.
+            // Lower the weight to what the remaining objects can justify. No object outlives an EVAL script,
+            // but function libraries can retain large objects.
             let kept_max =
                 if self.role == VmRole::Scripts { 0 } else { (*self.context).used / STRING_WEIGHT_BYTES };
             (*self.context).weight = (*self.context).weight.min(kept_max);

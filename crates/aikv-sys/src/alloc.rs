@@ -17,7 +17,8 @@ static GLOBAL: Jemalloc = Jemalloc;
 
 /// jemalloc built with 8-byte size classes (`JEMALLOC_SYS_WITH_LG_QUANTUM=3` in `.cargo/config.toml`). The
 /// stock wrapper assumes 16-byte classes and would return misaligned blocks. This wrapper passes every
-/// alignment above 8 explicitly. Without the variable it is still correct but uses more memory.
+/// alignment above 8 explicitly. Without that environment variable, the allocator is still correct but uses
+/// more memory.
 pub struct Jemalloc;
 
 /// Options that jemalloc reads on first use:
@@ -150,9 +151,9 @@ impl Counters {
     }
 }
 
-/// Returns the allocated bytes, rounded to size classes. The count is exact for the calling thread, and as of
-/// the last [`publish`] for other threads. Takes about a nanosecond, so the main thread can call it before
-/// every command.
+/// Returns the allocated bytes, rounded to size classes. The calling thread's share is exact. The share of
+/// each other thread dates from that thread's last [`publish`]. Takes about a nanosecond, so the main thread
+/// can call it before every command.
 #[inline]
 pub fn used_memory() -> usize {
     let local = counters();
@@ -171,8 +172,8 @@ pub fn publish() {
 }
 
 /// Removes `bytes` that the calling thread has just allocated from [`used_memory`]. The thread that frees the
-/// block must undo this with a negative number. Other threads never see the block, provided that this call
-/// precedes the next [`publish`].
+/// block must undo this with a negative number. If this call precedes the calling thread's next [`publish`],
+/// other threads never count the block either.
 pub fn exclude_from_used_memory(bytes: i64) {
     let mut local = counters();
     local.published += bytes;

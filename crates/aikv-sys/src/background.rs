@@ -153,8 +153,9 @@ impl Worker {
     }
 }
 
-/// Waits for the next job. Returns `None` when the queue is closed. The thread cache is flushed before
-/// blocking: this thread never reuses the blocks that it freed, and each cached block pins a slab.
+/// Waits for the next job. Returns `None` when the queue is closed. Before blocking, flushes the allocator's
+/// thread cache. This thread never reuses the blocks that it freed, and each cached block keeps its slab from
+/// being released.
 fn next_job(queue: &Receiver<Job>) -> Option<Job> {
     match queue.try_recv() {
         Err(TryRecvError::Empty) => {

@@ -1,6 +1,6 @@
-//! Low-level socket helpers, and blocking I/O outside the event loop for the Lua debugger, which may block
-//! the whole process. [`BlockingSocket`] does not own its descriptor and does not change `O_NONBLOCK`,
-//! because that flag is shared with other processes that hold the socket.
+//! Low-level socket helpers, and blocking I/O outside the event loop. The blocking I/O is for the Lua
+//! debugger, which is allowed to block the whole process. [`BlockingSocket`] does not own its descriptor and
+//! does not change `O_NONBLOCK`, because that flag is shared with other processes that hold the socket.
 
 use crate::process::check;
 use crate::signals;

@@ -4,10 +4,10 @@
 //!
 //! jemalloc serves blocks of up to 14 KiB from slabs, which are runs of pages with blocks of one size class
 //! (a *bin*). A slab is released only when all its blocks are free. As in Redis, a block is moved if its slab
-//! is no fuller than the average of the bin's non-full slabs and is not the slab that currently serves
-//! allocations. The numbers come from jemalloc's `experimental.utilization.query`, at about 70 ns per query.
-//! That query does not report the number of full slabs. That number is read from the bin statistics once per
-//! time slice and then tracked incrementally.
+//! is no fuller than the average of the bin's non-full slabs. Blocks are never moved out of the *current*
+//! slab, which serves new allocations. The numbers come from jemalloc's `experimental.utilization.query`, at
+//! about 70 ns per query. The query does not report the number of full slabs, so that number is read from the
+//! bin statistics once per time slice and then tracked incrementally.
 
 use crate::alloc;
 use std::alloc::{Layout, handle_alloc_error};
@@ -102,8 +102,9 @@ impl Defragger {
         }
     }
 
-    /// Starts a time slice and disables the thread cache until [`Defragger::end_slice`]. The cache would hand
-    /// out blocks from sparse slabs again and keep emptied slabs alive.
+    /// Starts a time slice and disables the thread cache until [`Defragger::end_slice`]. If enabled, the
+    /// cache would hand out blocks from sparse slabs again, and its blocks would keep otherwise empty slabs
+    /// from being released.
     pub fn begin_slice(&mut self) {
         alloc::set_thread_cache(false);
         alloc::refresh_stats();

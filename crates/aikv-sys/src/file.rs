@@ -296,8 +296,8 @@ pub fn lock_unused(path: &Path) -> io::Result<File> {
 
 /// Takes an exclusive POSIX lock on a file, creating it if necessary. Returns false if another process holds
 /// the lock. Fork children do not inherit the lock, so it is released when this process exits. Closing any
-/// descriptor of the file would also release it, so the descriptor is leaked and no other code in this
-/// process may open the file.
+/// descriptor of the file would also release the lock. The descriptor is therefore leaked, and no other code
+/// in this process may open the file.
 pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
     let file = File::options().create(true).append(true).open(path)?;
     let (l_type, l_whence) = (libc::F_WRLCK as libc::c_short, libc::SEEK_SET as libc::c_short);
@@ -317,7 +317,8 @@ pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
 /// file and survives the replacement or deletion of the file. It is released when it is dropped.
 ///
 /// A directory can be opened only for reading, which permits only shared locks. The owner therefore takes a
-/// shared lock on the byte whose offset is a hash of the name, and then checks that it is the only one.
+/// shared lock on one byte of the directory, at an offset that is a hash of the name. The owner then checks
+/// that there is no other lock on that byte.
 #[derive(Debug)]
 pub struct NameLock {
     dir: File,
@@ -478,9 +479,9 @@ const SHORT_WRITE_BYTES: usize = 7;
 static FAULT_OPERATION: AtomicU8 = AtomicU8::new(0);
 static FAULT_ERRNO: AtomicI32 = AtomicI32::new(0);
 static FAULT_AFTER: AtomicU64 = AtomicU64::new(0);
-/// State of [`DiskFault::fail_nth`]: the number of operations before the first failure, and the number of
-/// failures.
+/// The number of operations that remain before [`DiskFault::fail_nth`] causes the first failure.
 static NTH: AtomicI64 = AtomicI64::new(i64::MAX);
+/// The number of consecutive operations that then fail.
 static NTH_COUNT: AtomicI64 = AtomicI64::new(0);
 
 impl DiskFault {

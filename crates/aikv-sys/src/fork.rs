@@ -36,8 +36,8 @@ pub fn in_child() -> bool {
 
 /// Forks a process that runs `child` and exits with the returned status, without running exit handlers. The
 /// child ignores SIGINT and SIGHUP, because the terminal sends them to the whole process group and the server
-/// decides when to stop the child. SIGTERM and SIGUSR1 terminate it immediately, and it is killed when the
-/// forking thread exits.
+/// decides when to stop the child. SIGTERM and SIGUSR1 terminate the child immediately. The child is also
+/// killed when the forking thread exits.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<Pid> {
     // SAFETY: jemalloc and glibc make their locks usable in the child through `pthread_atfork`, and the rules
     // of this module forbid `child` to take any other lock.
@@ -79,8 +79,8 @@ pub fn report_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     Ok((reader, writer))
 }
 
-/// Closes all inherited descriptors in a child, except the standard streams and `keep`. Otherwise a client
-/// would not see the parent close its connection until the child exits.
+/// Closes all inherited descriptors in a child, except the standard streams and `keep`. Otherwise, a
+/// connection that the parent closes would stay open for the client until the child exits.
 ///
 /// # Panics
 /// Panics outside a fork child.

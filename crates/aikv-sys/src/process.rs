@@ -264,8 +264,8 @@ pub fn lower_thread_priority() {
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
 }
 
-/// Disables transparent huge pages for this process. After a fork, a one-byte write would otherwise copy 2
-/// MiB.
+/// Disables transparent huge pages for this process. With huge pages, a one-byte write after a fork would
+/// copy 2 MiB.
 pub fn disable_thp() -> io::Result<()> {
     // SAFETY: the call takes no pointers.
     check(unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) })

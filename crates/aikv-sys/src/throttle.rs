@@ -5,7 +5,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-/// Number of steps between pauses, equal to about 0.2 ms of freeing.
+/// Number of work steps between pauses. When freeing values, this many steps take about 0.2 ms.
 const STEPS_PER_PAUSE: usize = 2000;
 /// Length of a pause, which is enough for a waiting thread to be scheduled.
 const PAUSE: Duration = Duration::from_micros(50);

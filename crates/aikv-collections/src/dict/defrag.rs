@@ -13,10 +13,10 @@ use aikv_sys::defrag::Defragger;
 const PREFETCH_DISTANCE: u32 = 2;
 
 impl<E: DictElement> Dict<E> {
-    /// Defragments one bucket by calling `each` on its elements (up to 8). The first bucket of a segment also
-    /// moves the segment, and cursor 0 also moves the directory. Returns the next cursor; 0 is both the start
-    /// and the end, as in [`Dict::scan`]. The table may change between calls, in which case a bucket may be
-    /// visited twice or skipped.
+    /// Defragments one bucket by calling `each` on its elements (up to 8). At the first bucket of a segment,
+    /// the call also moves the segment. At cursor 0, it also moves the directory. Returns the next cursor; 0
+    /// is both the start and the end, as in [`Dict::scan`]. The table may change between calls, in which case
+    /// a bucket may be visited twice or skipped.
     ///
     /// This is safe because only the table holds the addresses: directory words point to segments and slot
     /// words to elements, and both are updated here. No element guard can exist while the table is mutably

@@ -8,9 +8,10 @@
 //! - A lookup touches one directory word, one bucket and the element.
 //! - Elements are laid out in hash order. A scan cursor is therefore a position in hash space and stays valid
 //!   when segments grow, split, merge or shrink.
-//! - Cursors reveal where elements are. Each table therefore remixes hashes with its own seed, so that
-//!   information from one table is useless against another. A client can still use a table's own cursors to
-//!   pick elements that cluster in one segment. Such a segment is rehashed with a salt.
+//! - Cursors reveal where elements are, which could help a client craft collisions. Each table therefore
+//!   remixes hashes with its own seed, so that information from one table is useless against another. A
+//!   client can still use a table's own cursors to pick elements that cluster in one segment. Such a segment
+//!   is rehashed with a random salt.
 //!
 //! Read `segment` first: it defines the bit layouts and the terms lane, slot word, window and home bucket.
 
@@ -40,8 +41,8 @@ use std::ptr::NonNull;
 /// Sibling segments merge when together they hold at most this many elements. This is about half the count at
 /// which a segment splits, so merges and splits cannot alternate.
 const MAX_MERGED_LEN: u32 = 224;
-/// `reserve` plans for at most this many elements per segment. Hashes are not spread evenly, and most
-/// segments should fit their share without splitting.
+/// `reserve` plans for at most this many elements per segment. The value is below the capacity of a segment,
+/// because hashes are not spread evenly. Most segments should then fit their share without splitting.
 const MAX_RESERVED_PER_SEGMENT: u32 = 410;
 /// The directory is halved when it has this many words per segment and no segment needs its full depth.
 const SPARSE_DIRECTORY: usize = 8;
@@ -168,8 +169,8 @@ impl<E: DictElement> Dict<E> {
         unsafe { DictMut::new(word_ptr) }
     }
 
-    /// Looks up an element for modification, but removes and returns it if `is_dead` returns true. Both use
-    /// one lookup, so lazy expiry needs no second probe.
+    /// Looks up an element for modification. If `is_dead` returns true for the element, removes and returns
+    /// it instead. The removal reuses the lookup, so lazy expiry needs no second probe.
     #[inline(always)]
     pub fn get_live(&mut self, hash: u64, key: &[u8], is_dead: impl FnOnce(&E) -> bool) -> DictLookup<'_, E> {
         let Some(found) = self.find(hash, |element| keys_equal(element.key(), key)) else {
@@ -264,8 +265,8 @@ impl<E: DictElement> Dict<E> {
         self.seeded(unsafe { borrow_element::<E>(&address) }.hash())
     }
 
-    /// Returns the directory index for a hash: its top `depth` bits. Uses two shifts because `depth` can be
-    /// 0.
+    /// Returns the directory index for a hash: its top `depth` bits. Uses two shifts, because a single shift
+    /// by `64 - depth` would overflow when `depth` is 0.
     #[inline(always)]
     fn index(&self, seeded: u64) -> usize {
         ((seeded >> 1) >> self.shift) as usize
@@ -461,9 +462,9 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
-    /// Splits a segment in two by the next hash bit after its depth. The elements themselves are read only if
-    /// the window moves, which happens at every fourth depth, or if the segment or one of its halves is
-    /// salted.
+    /// Splits a segment in two by the next hash bit after its depth. The windows in the slot words usually
+    /// determine the new positions. The elements must be read and hashed in two cases: if the window moves,
+    /// which happens at every fourth depth, and if the segment or one of its halves is salted.
     fn split(&mut self, seeded: u64, segment: Segment) {
         let depth = segment.depth;
         if depth == self.depth() {
@@ -531,8 +532,8 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
-    /// Releases memory after a removal: repeatedly merges a nearly empty segment with its sibling, then
-    /// shortens it, then halves the directory if that is sparse.
+    /// Releases memory after a removal. First merges a nearly empty segment with its sibling, repeatedly if
+    /// possible. Then shortens the resulting segment, and halves the directory if the directory is sparse.
     #[cold]
     #[inline(never)]
     fn shrink(&mut self, seeded: u64, mut segment: Segment) {
@@ -570,7 +571,9 @@ impl<E: DictElement> Dict<E> {
         let mut merged = self.new_segment(length_for(count), depth - 1);
         let mut distance = 0;
         for (half, half_seeded) in [(segment, seeded), (other, other_seeded)] {
-            // If the window moves back by four bits, recover those bits from the directory index.
+            // At every fourth depth, the window of the merged segment starts four hash bits earlier. The slot
+            // words do not contain those bits. All elements of a half share the bits, so take them from
+            // `half_seeded`.
             let regained =
                 if depth.is_multiple_of(4) { Some(window(half_seeded, depth - 1) & 0xf000) } else { None };
             half.for_each(|word| {

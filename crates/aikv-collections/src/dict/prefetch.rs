@@ -23,8 +23,8 @@ impl<E: DictElement> Dict<E> {
         span: usize,
     ) -> [Option<DictRef<'a, E>>; PREFETCH_BATCH_SIZE] {
         lookups.clone().for_each(|(table, hash)| table.prefetch_bucket(hash));
-        // Compute all addresses first and then issue the prefetches back to back, because their page walks
-        // overlap only if they are close together. This saves about 5% of a GET.
+        // Compute all addresses first, and then issue the prefetches back to back. The CPU overlaps the page
+        // walks of prefetches only if they are issued in quick succession. This saves about 5% of a GET.
         let (mut lines, mut count) = ([[ptr::null(); 2]; PREFETCH_BATCH_SIZE], 0);
         let mut elements = [None; PREFETCH_BATCH_SIZE];
         for (((table, hash), lines), element) in lookups.zip(&mut lines).zip(&mut elements) {

@@ -149,7 +149,8 @@ impl<E: DictElement> Dict<E> {
         let at_window = window(at << (64 - CURSOR_BITS), depth);
         let at_fraction = fraction(at_window, depth);
         let home_index = home(at_window, depth, segment.length);
-        // A cursor issued when the segment was deeper can be more precise than the window.
+        // A cursor that was issued when the segment was deeper can have bits set beyond the end of the
+        // window. An element whose window ties with the cursor is then compared by its full hash.
         let finer = at & ((1 << (CURSOR_BITS - 16 - window_start(depth))) - 1) != 0;
         let mut visited = 0;
         let mut index = home_index;
@@ -190,9 +191,10 @@ impl<E: DictElement> Dict<E> {
         if self.is_empty() {
             return None;
         }
-        // Rejection sampling over lanes. Two rules make all lanes equally likely. A draw is rejected unless
-        // it hits the first of the segment's directory words, and the bucket is drawn from the same range for
-        // every segment.
+        // Rejection sampling over lanes. Two rules make all lanes equally likely. First, several directory
+        // words can point to one segment, so a draw counts only if it hits the first of those words. Second,
+        // segments differ in length, so the bucket is drawn from the same range for every segment, and a
+        // bucket past the end is rejected.
         let range = if self.directory.len() == 1 { self.segment_at(0)?.length } else { MAX_REGULAR_LENGTH };
         for _ in 0..MAX_RANDOM_TRIES {
             let bits = random();

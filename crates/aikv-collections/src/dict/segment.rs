@@ -6,9 +6,9 @@
 //!
 //! The top `depth` bits of a hash select the segment. The following bits select the *home* bucket as a
 //! fraction of the segment's length, so buckets are in hash order. The window starts at the hash bit `depth`,
-//! rounded down to a multiple of four. Comparing windows rejects nearly all other elements in a bucket. The
-//! window also determines an element's new position after a resize and in three out of four splits, so the
-//! element itself need not be read.
+//! rounded down to a multiple of four. Comparing windows rejects nearly all other elements in a bucket. After
+//! a resize, and in three out of four splits, the window also determines an element's new position. The
+//! element itself then need not be read.
 //!
 //! All buckets between an element's home and its actual bucket are full, so a lookup stops at the first
 //! bucket with an empty lane. Removal preserves this invariant by shifting elements back (Knuth's algorithm
@@ -361,8 +361,8 @@ impl Segment {
         self.header().slack < 0
     }
 
-    /// Accepts the current clustering until the total probe distance doubles. No salt can separate identical
-    /// hashes.
+    /// Accepts the current clustering until the total probe distance has at least doubled. This is for a
+    /// segment that is still clustered after salting, because no salt can separate identical hashes.
     pub(super) fn raise_threshold(&mut self) {
         let header = self.header_mut();
         header.slack = 2 * MAX_MEAN_PROBE_DISTANCE * i64::from(header.count) - header.slack;

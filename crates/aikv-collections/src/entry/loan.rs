@@ -1,8 +1,8 @@
-//! Support for snapshots: an epoch, a scan that can update it, and loans of boxed objects.
+//! Support for snapshots: the epoch of an entry, a scan that can update epochs, and loans of boxed objects.
 //!
-//! A loan shares an object with another thread, which only reads it. The object moves into a [`Loan`],
-//! and the payload word points at it, so reading a lent object costs nothing extra. The owner takes the
-//! object back before its next modification.
+//! A loan shares an object with another thread, which only reads it. The object moves into a [`Loan`], and
+//! the entry's payload word still points at the object, so reading a lent object costs nothing extra. The
+//! owner takes the object back before modifying it.
 
 use super::{CLASS, EPOCH, Entry, IS_LENT, OBJECT, RawPayload, Word};
 use crate::dict::Dict;
@@ -13,7 +13,8 @@ use std::ops::Deref;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-/// A counter modulo 4 that is stored in each entry.
+/// A counter modulo 4 that is stored in each entry. A snapshot uses it to recognize the entries that it has
+/// not saved yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Epoch(u8);
 
@@ -44,7 +45,8 @@ pub struct Loan<V> {
 }
 
 impl<V> Loan<V> {
-    /// Returns the object once it has no other owner, or else a copy of it.
+    /// Returns the object. If another entry still shares it, first lets the borrower wait for the loan to
+    /// end. If the object is still shared after that, returns a copy.
     pub(super) fn into_object(self: Arc<Self>) -> Box<V> {
         let is_returned = || Arc::strong_count(&self) == 1;
         if !is_returned() {

@@ -172,8 +172,8 @@ fn find_short(lp: &[u8], mut at: usize, needle: &[u8], stride: usize) -> Option<
             {
                 return Some(at);
             }
-            // This offset does not depend on a load, so the CPU can run ahead through elements of equal
-            // length.
+            // The next offset is computed from the needle's length and not from a byte loaded from the
+            // listpack. The CPU can therefore run ahead through elements of that length.
             at = end + 1;
         } else if lp[at] == END {
             return None;

@@ -89,7 +89,8 @@ fn validate_element<'a>(
         return None;
     }
     let value = decode(elements, at).0;
-    // Replacement and comparison rely on the shortest encoding, which all servers write.
+    // Reject an element that does not use the shortest encoding, because replacement and comparison rely on
+    // that encoding. No server writes a longer one.
     if encoded_length(&value) != length + bytes {
         return None;
     }

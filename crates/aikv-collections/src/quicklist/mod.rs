@@ -189,7 +189,7 @@ impl Quicklist {
             pos
         } else if at < node.len() {
             self.split(pos, at);
-            // The chunk may have been split as well.
+            // Splitting the node may also have split its chunk, so look up the position again.
             let (pos, _) = self.locate(index - 1).expect("index must be in the list");
             self.add_node(
                 NodePosition { node: pos.node + 1, ..pos },
@@ -501,7 +501,7 @@ impl Quicklist {
     /// Merges small nodes around `index` after a modification, then recompresses them.
     fn merge_and_recompress(&mut self, index: usize, limits: &QuicklistLimits) {
         let Some((pos, _)) = self.locate(index.min(self.len.saturating_sub(1))) else { return };
-        // The nodes on both sides may be the halves of a node that was just split.
+        // Try to merge with both neighbors, because they may be the halves of a node that was just split.
         let pos =
             self.prev_position(pos).map_or(pos, |before| self.merge_with_next(before, limits).unwrap_or(pos));
         let pos = self.merge_with_next(pos, limits).unwrap_or(pos);

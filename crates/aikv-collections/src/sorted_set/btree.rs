@@ -8,8 +8,8 @@
 //! - An inner node has at least two children, and stores the exact first member, first score and member count
 //!   of each.
 //!
-//! Insertion makes space on the way down by moving members of a full child to a sibling or splitting it, so
-//! it needs only one pass. Removal climbs back up to merge nodes.
+//! Insertion needs only one pass, because it makes space on the way down. A full child either passes members
+//! to a sibling or is split. Removal climbs back up to merge nodes.
 
 use super::member::MemberPtr;
 use super::node::{ChildEntry, INNER_CAPACITY, Inner, LEAF_CAPACITY, Leaf, NodePtr};
@@ -18,8 +18,8 @@ use aikv_sys::throttle;
 use std::cmp::Ordering;
 use std::ptr::NonNull;
 
-/// A full leaf does not move members to a sibling that has more than this, because the sibling would soon be
-/// full too. Also the maximum size of a merged leaf.
+/// A full leaf moves members to a sibling only if the sibling has at most this many. A fuller sibling would
+/// soon be full too. This is also the maximum size of a merged leaf.
 const LEAF_FILL_LIMIT: usize = LEAF_CAPACITY * 7 / 8;
 /// A node with fewer entries is merged with a sibling or takes some of the sibling's entries.
 const LEAF_MIN: usize = LEAF_CAPACITY / 3;
@@ -98,8 +98,8 @@ impl SortedBound<'_> {
     fn is_in_or_after_child(&self, inner: &Inner, at: usize) -> bool {
         let score = inner.entries.scores[at];
         match self {
-            // A member belongs to the child that starts with it. The scores usually decide, which saves a
-            // cache miss.
+            // A bound that equals the first member of a child belongs to that child. Compare the scores
+            // first: they usually differ, which saves the cache miss of reading the member.
             SortedBound::Member(bound, member) => match score.partial_cmp(bound) {
                 // SAFETY: links in the tree point to live members.
                 Some(Ordering::Equal) => unsafe { inner.first(at).bytes() <= *member },
@@ -546,7 +546,8 @@ impl BTree {
         // SAFETY: the position was just located in this tree, which is mutably borrowed.
         let leaf = unsafe { leaf(pos.leaf.cast()) };
         assert!(leaf.link(pos.slot) == link, "tree position holds a different member");
-        // At either end of a leaf, a neighbor is in another leaf and ancestors may store the score.
+        // Give up on the first and the last member of a leaf. One neighbor of such a member is in another
+        // leaf, and inner nodes may hold a copy of the first member's score.
         if pos.slot == 0 || pos.slot + 1 == leaf.len() {
             return false;
         }

@@ -1,8 +1,8 @@
 //! The nodes of the sorted set's B+ tree, as fixed-size arrays. The ordering logic is in `btree`.
 //!
-//! A leaf takes 768 bytes and holds member links with their scores rounded to `f32`, which decides most
-//! comparisons without touching the member. An inner node takes 1 KiB and holds, for each child, its first
-//! member, that member's score and the number of members in the subtree.
+//! A leaf takes 768 bytes and holds member links with their scores rounded to `f32`. The rounded scores
+//! decide most comparisons, so the member need not be read. An inner node takes 1 KiB and holds, for each
+//! child, its first member, that member's score and the number of members in the subtree.
 
 use super::member::MemberPtr;
 use std::ptr::NonNull;

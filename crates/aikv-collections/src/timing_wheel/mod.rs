@@ -1,15 +1,16 @@
 //! A hierarchical timing wheel (Varghese and Lauck, 1987) that stores only a 64-bit key hash per item.
 //!
-//! When an item comes up, the wheel calls back to its owner to *resolve* it: to learn whether the key still
-//! exists and when it expires. A TTL can therefore be extended or removed without touching the wheel.
+//! When the wheel reaches an item, it calls back to its owner to *resolve* the item. The owner reports
+//! whether the key still exists and when the key expires. A TTL can therefore be extended or removed without
+//! touching the wheel.
 //!
 //! - Level 0 has slots of 1 ms, and a slot of each higher level spans 128 slots of the level below. Six
 //!   levels of 256 slots cover 278 years; anything later is kept in one overflow list.
 //! - An item is scheduled in the lowest level in which its deadline is fewer than 256 slots ahead.
-//! - The items of a higher-level slot cascade down while the preceding slot elapses. Those two slots together
-//!   span exactly the 256 slots of the level below, so the items fit in the lower level as soon as the
-//!   cascade starts. Even for a million items in one slot, the work is spread over the preceding slot's
-//!   duration and finishes long before the items are due.
+//! - The items of a higher-level slot *cascade*, or move to a lower level, while the preceding slot elapses.
+//!   Those two slots together span exactly the 256 slots of the level below, so the items fit in the lower
+//!   level as soon as the cascade starts. Even for a million items in one slot, the work is spread over the
+//!   preceding slot's duration and finishes long before the items are due.
 //! - All work is counted in items and limited by the caller's budget.
 //!
 //! The owner must schedule an item when a key gets a deadline and has no item yet. It must schedule another
@@ -33,7 +34,8 @@ const LEVEL_SHIFT: u32 = 7;
 /// If the clock moves back by at most this much, the wheel keeps its time. After a larger jump, it resolves
 /// all items again.
 const BACKWARD_TOLERANCE_MS: i64 = 1000;
-/// Overflow items are rechecked after this many slots of the top level, well within the 256 that it covers.
+/// Overflow items are rechecked after this many slots of the top level, which is well within the 256 slots of
+/// that level.
 const OVERFLOW_RECHECK_SLOTS: i64 = 128;
 
 /// 2^64 divided by the golden ratio. Multiplying by it spreads small numbers over all bits.
@@ -222,8 +224,9 @@ impl TimingWheel {
         chains.flat_map(Chain::iter).find(|hash| is_match(*hash))
     }
 
-    /// Discards stale items in the same order as `find` visits them, and stops at the first live item.
-    /// Otherwise a caller that deletes each key it finds would have to skip more stale items on every call.
+    /// Discards stale items in the same order as `find` visits them, and stops at the first live item. A
+    /// caller that deletes each key that `find` returns leaves stale items behind. Without this function,
+    /// each `find` would have to skip more of them.
     pub fn discard_leading_stale(&mut self, is_stale: &mut dyn FnMut(u64) -> bool) {
         let mut drain_stale = |chain: &mut Chain| {
             while chain.chunk_items(0).last().is_some_and(|hash| is_stale(*hash)) {
@@ -276,7 +279,7 @@ impl TimingWheel {
 
     /// Advances the wheel to `now_ms`, which must be below 2^62, and resolves up to `budget` items that are
     /// due or must cascade. `resolve(hash)` returns the key's current deadline to reschedule the item, or
-    /// `None` to discard it because the key no longer exists or has just been expired.
+    /// `None` to discard the item. `None` means that the key no longer exists or has just been expired.
     pub fn advance(
         &mut self,
         now_ms: i64,
@@ -396,8 +399,8 @@ impl TimingWheel {
                 *remaining -= 1;
                 self.track_chunks(change);
                 self.len -= 1;
-                // Always reschedule after `now`, so that no result of `resolve` can make `advance` loop
-                // forever.
+                // Reschedule the item for `now + 1` at the earliest, so that no result of `resolve` can make
+                // `advance` loop forever.
                 self.resolve_item(hash, now + 1, resolve);
             }
         }
@@ -406,9 +409,9 @@ impl TimingWheel {
 
     /// Resolves an item that was removed from its slot and reschedules it if its key still has a deadline.
     fn resolve_item(&mut self, hash: u64, earliest: i64, resolve: &mut dyn FnMut(u64) -> Option<i64>) {
-        // Mark the hash here and not in `schedule`. The owner may schedule a later deadline for a hash whose
-        // older item still represents the earliest deadline. That older item must not be dropped as a
-        // duplicate.
+        // Record the hash as seen by the compaction sweep here, and not in `schedule`. The owner may schedule
+        // a later deadline for a hash whose older item still represents the earliest deadline. That older
+        // item must not be dropped as a duplicate.
         self.rescheduling.mark_seen(hash);
         if let Some(deadline) = resolve(hash) {
             self.schedule(hash, deadline.max(earliest));
@@ -463,7 +466,8 @@ impl TimingWheel {
         slots.slots[slot].push(hash)
     }
 
-    /// Returns the wheel's time in slots of `level`.
+    /// Returns the wheel's time divided by the slot duration of `level`. Parameters named `unit` use this
+    /// scale.
     fn unit(&self, level: usize) -> i64 {
         self.now >> (LEVEL_SHIFT * level as u32)
     }

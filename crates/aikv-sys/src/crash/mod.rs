@@ -31,8 +31,8 @@ pub fn install_crash_handler(commit: &'static str) -> io::Result<()> {
     let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
     // SAFETY: the stack is leaked, so it stays valid for the life of the process.
     check(unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) })?;
-    // The first backtrace loads the unwinder, which allocates. That is not allowed in the handler, so do it
-    // now.
+    // The first backtrace loads the unwinder, which allocates. The signal handler must not allocate, so take
+    // the first backtrace now.
     let mut frames = [std::ptr::null_mut(); 4];
     capture_backtrace(&mut frames);
     for signal in FATAL_SIGNALS {
@@ -129,7 +129,7 @@ fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
 }
 
 extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
-    // The interrupted code continues, and may be about to read the `errno` of its last system call.
+    // Preserve `errno`. The interrupted code continues after this handler, and may be about to read it.
     // SAFETY: the pointer is valid for the life of this thread.
     let errno = unsafe { *libc::__errno_location() };
     // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`. `si_pid` is 0 if no process sent the

@@ -29,8 +29,8 @@ pub fn compress(input: &[u8], max: usize) -> Option<Vec<u8>> {
 /// Maximum size of the hash table, as a power of two.
 const MAX_HASH_BITS: u32 = 14;
 
-/// A reusable compressor. The hash table is not cleared between inputs: positions keep increasing, so entries
-/// from earlier inputs are recognized by being below `base`.
+/// A reusable compressor. The hash table is not cleared between inputs. Instead, the stored positions keep
+/// increasing from one input to the next, so an entry below `base` belongs to an earlier input.
 pub struct Compressor {
     /// Maps the hash of four bytes to `base` plus the offset where they last occurred.
     seen: Box<[u32]>,

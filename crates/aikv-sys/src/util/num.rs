@@ -225,9 +225,9 @@ pub fn push_human(out: &mut Vec<u8>, value: f64) {
     out.extend_from_slice(if text == "-0" { b"0" } else { text.as_bytes() });
 }
 
-/// Appends a finite non-zero double in its shortest round-trip form. Uses positional notation for an integer
-/// that needs at most 7 trailing zeros, and for a fraction that has at most 6 decimals or lies between 10^-3
-/// and 10^4. Otherwise uses scientific notation, such as `1.5e+21`.
+/// Appends a finite non-zero double in its shortest round-trip form. An integer uses positional notation if
+/// it needs at most 7 trailing zeros. A fraction uses positional notation if it has at most 6 decimals or
+/// lies between 10^-3 and 10^4. All other values use scientific notation, such as `1.5e+21`.
 fn push_shortest(out: &mut Vec<u8>, value: f64) {
     if value.is_sign_negative() {
         out.push(b'-');
