@@ -122,8 +122,8 @@ impl<'a> Ctx<'a> {
         }
     }
 
-    /// Charges for processing a value again each time that its key is repeated among these arguments.
-    /// Returns the total size of the repeated values in bytes.
+    /// Charges the request budget for keys that appear more than once among these arguments, because each
+    /// repetition processes the value again. Returns the total size of the repeated values in bytes.
     pub(crate) fn charge_repeated_keys(&self, keys: Range<usize>) -> Result<usize, CmdError> {
         if keys.len() <= UNCHECKED_KEYS_MAX {
             return Ok(0);
@@ -176,8 +176,9 @@ impl<'a> Ctx<'a> {
         self.ks.changes.subscriptions.contains(Subscribers::PROPAGATION)
     }
 
-    /// Returns the memory that it takes to propagate one command whose names have `name_bytes` in total. A
-    /// command that is propagated once per element repeats its key, and must reserve this for each of them.
+    /// Returns the memory needed to propagate one command. `name_bytes` is the total length of the key and
+    /// any other names in it. A handler that propagates one command per element repeats the key each time, so
+    /// it must reserve this amount per element.
     pub(crate) fn propagation_bytes(&self, name_bytes: usize) -> usize {
         if self.is_propagating() {
             (COPIES_OF_A_WRITE - 1) * (PROPAGATED_COMMAND_BYTES + name_bytes)

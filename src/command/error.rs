@@ -10,9 +10,9 @@ use crate::resp::Args;
 #[derive(Clone, Debug)]
 pub struct CmdError(ErrorText);
 
-/// The text of an error. `Counted` marks an error that the error statistics already include. Using a variant
-/// instead of a `bool` field makes the type consist of full machine words. With a `bool` followed by padding,
-/// the CPU stalled on every copy of a command result, which cost 4% of the time of a GET.
+/// The text of an error. `Counted` marks an error that the error statistics already include. `Counted` is a
+/// variant and not a `bool` field, so that the type consists of full machine words. With a `bool` followed by
+/// padding, the CPU stalled on every copy of a command result, which cost 4% of the time of a GET.
 #[derive(Clone, Debug)]
 enum ErrorText {
     Static(&'static [u8]),

@@ -6,8 +6,8 @@
 use crate::config::NotifyFlags;
 use crate::resp::{Args, OwnedArgs};
 
-/// As in Redis, each expired field is propagated as its own HDEL. The fields of a longer key share one, so
-/// that the copies of the key cannot exhaust memory.
+/// For keys up to this length, each expired field is propagated as its own HDEL, as in Redis. For a longer
+/// key, the expired fields share one HDEL, so that copies of the key cannot exhaust memory.
 const REPEATED_KEY_BYTES_MAX: usize = 64;
 
 bitflags::bitflags! {

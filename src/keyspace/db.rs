@@ -236,7 +236,8 @@ impl Db {
     ) -> [Option<DictRef<'a, Entry>>; PREFETCH_BATCH_SIZE] {
         let lookups = keys.map(|(db, hash)| (db.tables.table(hash), hash));
         if hashes_embed_slots() {
-            // There are too many per-slot tables for their structs and directories to stay cached.
+            // Prefetch the table structs and directories first. There are too many per-slot tables for them
+            // to stay cached.
             lookups.clone().for_each(|(table, _)| prefetch(table));
             lookups.clone().for_each(|(table, hash)| table.prefetch_directory(hash));
         }

@@ -16,8 +16,9 @@ const POOL_SIZE: usize = 16;
 /// Wheel items sampled per requested volatile key, because some items are stale.
 const STALE_FACTOR: usize = 4;
 
-/// Above this lazy-free backlog in bytes, eviction frees all but very large values on the main thread. This
-/// slows clients that write faster than the background thread frees, so memory stays near the limit.
+/// If more than this many bytes await lazy free, eviction frees values on the main thread, except for very
+/// large ones. This slows down clients that write faster than the background thread can free, so memory stays
+/// near `maxmemory`.
 const MAX_LAZY_FREE_BACKLOG: usize = 64 << 20;
 /// Volatile keys count as rare if there are more than this many entries per volatile key.
 const RARE_VOLATILE_RATIO: usize = 16;

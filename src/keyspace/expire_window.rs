@@ -1,9 +1,9 @@
 //! Decides how far ahead the timing wheel of a database holds expire times.
 //!
 //! If many keys have a TTL, as with sessions and caches, the wheel holds only those that expire in the next
-//! few minutes. This saves 8 bytes per key, and a periodic refill scan of the table schedules the next ones
-//! in time. If volatile keys are few or rare, the scan would cost more than it saves, so the wheel holds all
-//! of them.
+//! few minutes. This saves 8 bytes per key. A periodic refill scan of the table adds the other keys to the
+//! wheel before they are due. If volatile keys are few or rare, the scan would cost more than it saves, so
+//! the wheel holds all of them.
 
 use super::slot_tables::KeyCounts;
 
@@ -22,8 +22,8 @@ const VOLATILE_RATIO: usize = 4;
 /// End time of an unbounded window.
 const UNBOUNDED: i64 = i64::MAX;
 
-/// The range of expire times that the timing wheel holds. Every entry that expires within the window either
-/// has a wheel item or has yet to be reached by the refill scan in progress.
+/// The range of expire times that the timing wheel holds. Every entry that expires within the window has a
+/// wheel item, unless a refill scan is in progress and has not reached the entry yet.
 #[derive(Clone, Copy)]
 pub(super) struct ExpireWindow {
     end_ms: i64,

@@ -92,7 +92,8 @@ impl Keyspace {
         let Some(mut entry) = self.dbs[db].get_mut(key) else { return (0, false) };
         let old = next_field_expiry(&entry);
         if old.is_none_or(|at| at > cutoff_ms) {
-            // Write access could make a mere read wait for a snapshot.
+            // No field has expired, so return before modifying the hash. A modification can wait for a
+            // snapshot, which would delay a mere read.
             return (0, true);
         }
         let mut fields = Vec::new();

@@ -443,7 +443,8 @@ impl Keyspace {
         self.dbs[db].insert(hash, entry, now_ms)
     }
 
-    /// Deletes a hidden expired entry that may still occupy `key`, so that the key can be inserted.
+    /// Under `ExpirePolicy::Hide`, an expired entry may still be stored under `key`. Deletes that entry, so
+    /// that the key can be inserted.
     fn remove_hidden_entry(&mut self, db: usize, key: HashedKey<'_>) {
         if self.expire_policy == ExpirePolicy::Hide
             && let Some(old) = self.dbs[db].remove(key)

@@ -75,8 +75,8 @@ pub struct Reply {
     shared: VecDeque<(usize, Bytes)>,
     shared_bytes: usize,
     pub proto: Proto,
-    /// The size in KiB beyond which `buf` does not grow. 0 means that a write has been dropped. The unit
-    /// lets the field fit in the padding.
+    /// The size in KiB beyond which `buf` does not grow. 0 means that a write has been dropped. Counting in
+    /// KiB lets the field be a `u32`, which fits in the struct's padding.
     limit_kib: u32,
 }
 
@@ -336,8 +336,8 @@ impl Reply {
         self.buf.len() / 1024 >= self.limit_kib as usize
     }
 
-    /// Returns the size of the shared values since `mark`, without the largest. One value of any size can
-    /// therefore be read.
+    /// Returns the total size of the shared values since `mark`, except for the largest one. The largest is
+    /// exempt from the reply limit, so that a client can read one value of any size.
     pub(crate) fn repeated_shared_bytes(&self, mark: ReplyMark) -> usize {
         let sizes = self.shared.iter().skip(mark.shared).map(|(_, bytes)| bytes.len());
         sizes.clone().sum::<usize>() - sizes.max().unwrap_or(0)

@@ -105,7 +105,7 @@ fn find_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
 
 /// The work of one BY or GET lookup, in steps of the request budget.
 const LOOKUP_STEPS: usize = 5;
-/// The work per element that is not charged, because ordinary options need no more.
+/// Steps per element that are not charged to the request budget. Ordinary options stay within this allowance.
 const FREE_STEPS_PER_ELEMENT: usize = 64;
 /// The size of an element in a propagated RPUSH, in addition to its bytes.
 const ELEMENT_OVERHEAD_BYTES: usize = 8;
@@ -388,9 +388,9 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
             }
         });
         if plan.by.is_some() && exists {
-            // Many elements can refer to one large value.
+            // Charge for the size of the BY value, because many elements can refer to the same large value.
             ctx.budget.charge((found.len() / BYTES_PER_STEP).saturating_sub(FREE_STEPS_PER_ELEMENT))?;
-            // The buffer of the sort keys doubles when it grows.
+            // Check that the budget allows the buffer of the sort keys to double, as it does when it grows.
             ctx.budget.reserve(if plan.alpha { elements.bytes.len() + found.len() } else { 0 })?;
         }
         let text = match (&collation, plan.by) {
@@ -499,7 +499,7 @@ fn load_elements(
     let len = crate::value::len(&entry);
     let range = limit(plan, len);
     let count = if needs_sort { len } else { range.len() };
-    // An item is much larger than a short element of a list.
+    // Check the budget first, because an `Item` takes much more memory than a short list element.
     ctx.budget.reserve(count * size_of::<Item>())?;
     elements.items.reserve_exact(count);
     if needs_sort {
@@ -525,7 +525,8 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) -> Resu
             });
         }
     }
-    // SORT counts as a write, so the server would disconnect the client instead of reporting the error.
+    // Report an oversized reply here. SORT counts as a write, so the server would otherwise disconnect the
+    // client instead of returning an error.
     if ctx.reply.is_full() { Err(Exceeded::Memory.into()) } else { Ok(()) }
 }
 

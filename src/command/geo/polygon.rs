@@ -5,7 +5,8 @@ use super::geohash::{Point, Shape, distance};
 
 /// Maximum number of vertices, which bounds the cost of a search.
 pub(crate) const MAX_VERTICES: usize = 10_000;
-/// Testing a point against this many vertices costs about as much as finding the point.
+/// Vertices per point test that are not charged to the request budget. Testing this many costs about as much
+/// as finding the point.
 const FREE_VERTICES: usize = 64;
 /// Vertices that are tested in one step of the request budget.
 const VERTICES_PER_STEP: usize = 4;
@@ -79,7 +80,8 @@ impl Polygon {
             [west, east, (west + east) / 2.0].map(|longitude| Point { longitude, latitude })
         });
         let radius = far.map(|point| distance(middle, point)).fold(0.0, f64::max);
-        // More than 90 degrees away, an edge may be farthest between those points. Search the whole globe.
+        // If the east and west edges are more than 90 degrees from `middle`, the farthest point may lie
+        // between those candidates. Search the whole globe in that case.
         let radius = if east - west > 180.0 { HALF_CIRCUMFERENCE_METERS } else { radius };
         (Shape::Circle { radius }, middle)
     }

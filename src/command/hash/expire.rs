@@ -210,7 +210,7 @@ impl TimeFormat {
     fn parse_expire_time(self, ctx: &Ctx<'_>, argument: &[u8]) -> Result<i64, CmdError> {
         let time = int(argument)?;
         if ctx.is_applying {
-            // Valkey accepts later times than Redis.
+            // Clamp a replayed time instead of rejecting it, because Valkey accepts later times than Redis.
             let at = time.saturating_mul(self.unit_ms).saturating_add(self.base_ms(ctx));
             return Ok(at.clamp(1, hash::EXPIRY_MAX));
         }
@@ -514,7 +514,8 @@ fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
     let at = 2 + 2 * usize::from(update.is_some()) + usize::from(persist);
     let first = parse_fields(args, at, BAD_NUMFIELDS)?;
     if let Some(entry) = ctx.ks.peek(ctx.db, key).filter(|_| args.len() - first > 1) {
-        // A field can be repeated, and the reply must be known to fit before the first change.
+        // Check that the reply fits in the budget before the first change. Repeating a field can make the
+        // reply much larger than the hash.
         let view = hash::view(&entry, ctx.expiry_cutoff_ms());
         let values = args.iter().skip(first).filter_map(|field| view.get(field));
         ctx.budget.reserve(values.map(value::reply_bytes).sum())?;

@@ -121,8 +121,9 @@ pub(super) fn of_mut(entry: &mut Entry) -> Result<&mut Node, CmdError> {
     }
 }
 
-/// Parses argument `at` as JSON. The FORMAT option does not affect parsing. An AOF rewrite stores a whole
-/// document in one argument, so the nesting limit for the arguments of clients does not apply to it.
+/// Parses argument `at` as JSON. The FORMAT option does not affect parsing. Commands from the AOF or the
+/// primary may nest more deeply than client input, because an AOF rewrite stores a whole document in one
+/// argument.
 pub(super) fn value(ctx: &Ctx<'_>, at: usize) -> Result<Node, CmdError> {
     let parse = if ctx.is_applying { json::parse::parse_stored } else { json::parse };
     Ok(parse(text(ctx.args.get(at))?)?)
@@ -159,8 +160,8 @@ pub(super) enum VisitOrder {
     InnermostFirst,
 }
 
-/// Adds the cost of modifying a node to the estimate. The last argument is the number of earlier matches of
-/// the same node, which will have modified it by then.
+/// Adds the cost of modifying a node to the estimate. A path can match the same node several times. The last
+/// argument is the number of times that the command will already have modified this node.
 pub(super) type CostFn<'c> = &'c dyn Fn(&mut Estimate<'_>, &Node, usize) -> Result<(), Exceeded>;
 
 /// Describes which matches of a path a command modifies, and at what cost.

@@ -232,13 +232,15 @@ fn pop_position(index: i64, len: usize) -> usize {
     }
 }
 
-/// Adds the cost of popping from an array and of replying with the element. `earlier` pops come first.
+/// Adds the cost of popping from an array and of replying with the element. `earlier` is the number of
+/// elements that the command will already have popped from this array.
 fn add_pop(estimate: &mut Estimate<'_>, array: &Node, index: i64, earlier: usize) -> Result<(), Exceeded> {
     let elements = array.children();
     let Some(len @ 1..) = elements.len().checked_sub(earlier) else { return Ok(()) };
     let at = pop_position(index, len);
     estimate.add((len - at) / ELEMENTS_PER_STEP, 0)?;
-    // The earlier pops have removed elements either before or after this one.
+    // The earlier pops remove elements either before or after this position, so two elements are candidates.
+    // Charge for both.
     for element in elements[at..=at + earlier].iter().step_by(earlier.max(1)) {
         let steps = NODE_STEPS * CopyCost::of(std::slice::from_ref(element)).steps;
         // The text is printed first and then copied into the reply.

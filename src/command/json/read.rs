@@ -42,7 +42,8 @@ fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node, budget: &Budget) -> Res
     select(path_arg, document, budget)?.first().copied().ok_or_else(|| path_arg.missing())
 }
 
-/// Calls `pass` to process the matches of a path. A single match is read once, whatever its size.
+/// Calls `pass` to process the matches of a path. A single match is read only once, so its work may go
+/// uncharged (see `Budget::free_pass`).
 fn read_matches<T>(found: &[&Node], budget: &Budget, pass: impl FnOnce() -> T) -> T {
     if found.len() == 1 { budget.free_pass(pass) } else { pass() }
 }
@@ -387,7 +388,8 @@ fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) ->
     };
     let mut range = (from.max(0)..to).take_while(|_| budget.status().is_ok());
     let mut find = || range.find(|at| is_strictly_equal(&elements[*at as usize], value, budget));
-    // Comparing containers can cost more than their size, because objects share their keys.
+    // Only the search for a scalar may go uncharged. Objects share their keys, so comparing containers can
+    // take more work than their size in memory suggests.
     Some(if value.is_container() { find() } else { budget.free_pass(find) }.unwrap_or(-1))
 }
 

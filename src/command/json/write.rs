@@ -103,7 +103,7 @@ fn check(
 ) -> Result<(), CmdError> {
     let (locations, values) = (target.locations(), std::slice::from_ref(value));
     check_depth(locations.iter(), values)?;
-    // The value is moved into a single location.
+    // With a single location, the value is moved instead of copied, so there is no copy cost.
     let copy = if locations.len() > 1 { CopyCost::of(values) } else { CopyCost::default() };
     if mode == WriteMode::Replace && !matches!(target, Target::Members(..)) {
         return Ok(estimate.add(locations.len() * copy.steps, locations.len() * copy.bytes)?);

@@ -161,7 +161,8 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
     let remaining = if is_rotation { len } else { len - count };
     finish_removal(ctx, source, pop_event(request.from), Removal { count, remaining });
     if ctx.is_propagating() {
-        // On a replica, popping the last element deletes the key, and the push recreates it without its TTL.
+        // A rotation of the whole list must also propagate the TTL. On a replica, the pop deletes the key,
+        // and the push recreates it without a TTL.
         let entry = ctx.ks.peek(db, source).filter(|_| is_rotation && count == len);
         let expiry = entry.and_then(|entry| entry.expiry());
         ctx.propagate =

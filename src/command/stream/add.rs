@@ -211,7 +211,8 @@ impl<'a> AddTrimOptions<'a> {
             };
         };
         match (trim.precision, limit) {
-            // Redis propagates LIMIT even after it has rewritten the trim to an exact one.
+            // Accept LIMIT on replay, because Redis propagates it even after rewriting the trim to an exact
+            // one.
             (TrimPrecision::Exact, _) if parse_ctx.is_applying => {}
             (TrimPrecision::Approximate(_), _) if parse_ctx.is_applying => {
                 trim.precision = TrimPrecision::Approximate(0)
@@ -387,8 +388,9 @@ fn xadd_idempotent(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, message: Idm
 
 /// If the message is a duplicate, counts it and returns the ID of the original entry.
 ///
-/// The primary's decision is final, because records expire by each server's own clock. A replayed new entry
-/// has a new ID. A replayed duplicate has the ID of the original entry or, if it comes from Redis, `*`.
+/// A replayed XADD must follow the primary's decision, because each server expires IDMP records by its own
+/// clock. The ID argument shows that decision. A new entry has a new ID. A duplicate has the ID of the
+/// original entry, or `*` if Redis propagated it.
 fn count_duplicate(
     ctx: &mut Ctx<'_>,
     id: IdSpec,

@@ -113,7 +113,7 @@ fn finish_claim(ctx: &mut Ctx<'_>, mut result: ClaimResult) {
     let key = ctx.args.get(1);
     if result.is_new_consumer {
         record_metadata_change(ctx.ks, ctx.db, key, CREATE_CONSUMER);
-        // A propagated XCLAIM creates its consumer.
+        // A propagated XCLAIM creates its consumer. Without one, the creation must be propagated separately.
         if result.claimed == 0 {
             result.commands.push(create_consumer_command(key, ctx.args.get(2), ctx.args.get(3)));
         }
@@ -186,7 +186,8 @@ impl ClaimArgs {
             None => DeliveryCountUpdate::Increment,
         };
         // Replace a negative or future time with now instead of failing, because client clocks may be skewed.
-        // The primary has already done that with its own clock.
+        // A replayed time may be in the future, because the primary has already checked it against its own
+        // clock.
         let latest_ms = if ctx.is_applying { i64::MAX } else { now_ms };
         let delivered_ms = time.filter(|time| (0..=latest_ms).contains(time)).unwrap_or(now_ms);
         Ok(ClaimArgs { min_idle_ms, ids, delivered_ms, deliveries, force, just_id, last_id })

@@ -136,8 +136,9 @@ pub(crate) fn retention_of(stream: &Stream, config: &Config) -> IdmpRetention {
 }
 
 /// Stores the configured retention in a stream without IDMP state, and returns the command that replicates
-/// it. XNACK needs this, because the RDB type for released entries always includes a retention, and the
-/// built-in one would replace the configured one after a reload.
+/// it. XNACK needs this, because the RDB type for a stream with released entries always includes a retention.
+/// Without IDMP state, the RDB would store the built-in retention, which would override the configured
+/// retention after a reload.
 pub(super) fn pin_configured_retention(
     stream: &mut Stream,
     key: &[u8],
@@ -247,7 +248,8 @@ fn xidmprecord(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let is_first = stream.idmp.is_none();
     let idmp = idmp(stream, config);
-    // A replayed record was new when it first ran. An older record found here had expired by then.
+    // Do not look for an older record on replay. The message was new when the command first ran, so any older
+    // record of it had already expired.
     let old = if is_applying {
         None
     } else {

@@ -439,7 +439,7 @@ fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]
     // Each occurrence of a key can deliver its pending entries again.
     let mut bytes = ctx.charge_repeated_keys(read.keys())? * REPLY_BYTES_PER_STORED_BYTE;
     let count = if read.count == 0 { usize::MAX } else { read.count };
-    // Each entry takes more than one byte of MAXSIZE.
+    // MAXSIZE also bounds the number of entries, because each entry takes more than one byte.
     let count = [read.max.entries, read.max.bytes].into_iter().flatten().fold(count, usize::min);
     let new_keys = read.keys().zip(read_from).filter(|(_, from)| matches!(from, ReadFrom::New));
     for key in new_keys.map(|(at, _)| ctx.key(at)) {
@@ -463,7 +463,8 @@ fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]
 
 /// Approximate memory of an entry in the pending entries lists of a group and its consumer.
 const PENDING_ENTRY_BYTES: usize = 64;
-/// A reply spells out the IDs and field names that a stream stores compactly.
+/// Estimated bytes of reply per byte of a stored stream. A reply spells out the IDs and field names that the
+/// stream stores compactly.
 const REPLY_BYTES_PER_STORED_BYTE: usize = 8;
 
 /// Minimum delay before a blocked XREADGROUP with CLAIM checks for idle entries again. It has to poll,
@@ -516,7 +517,7 @@ impl GroupRead<'_> {
                 true
             }
         };
-        // A propagated XCLAIM creates its consumer.
+        // A propagated XCLAIM creates its consumer. Without one, the creation must be propagated separately.
         let has_claims = claimed > 0 || (delivered > 0 && !self.read.noack);
         if let Some(commands) = self.commands.as_mut().filter(|_| is_new && !has_claims) {
             commands.push(create_consumer_command(key.bytes, self.group, self.consumer));

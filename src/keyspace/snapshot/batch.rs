@@ -5,13 +5,14 @@ use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{MAX_INLINE, NewPayload, Payload};
 use std::io;
 
-/// An object of at most this free effort and size is copied, because a loan would enlarge it permanently.
+/// An object within both of these limits (free effort and bytes) is copied. Sharing an object with the
+/// writer, called a *loan*, enlarges the object permanently.
 const TINY_EFFORT: usize = 64;
 const TINY_BYTES: usize = 16 << 10;
 /// Copying a value above this free effort or size would delay other clients noticeably.
 const LARGE_EFFORT: usize = 1000;
 const LARGE_BYTES: usize = 1 << 20;
-/// The average size of key and value for which a batch reserves records.
+/// Assumed size of one key and its value. A batch uses it to estimate how many records to reserve.
 const BYTES_PER_RECORD: usize = 64;
 
 /// How a value is captured.
@@ -19,9 +20,11 @@ const BYTES_PER_RECORD: usize = 64;
 pub(super) enum SizeClass {
     /// Copied, or shared if it is a blob.
     Small,
-    /// An object that is lent. A write copies it.
+    /// An object that is shared with the writer. A command that modifies it before it is written makes a
+    /// copy.
     Medium,
-    /// Shared, and written ahead of the batches. A write waits for that.
+    /// Shared with the writer, which writes it ahead of the other batches. A command that would modify it
+    /// waits until it is written.
     Large,
 }
 

@@ -25,7 +25,7 @@ use scan::Capture;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The databases share this many bytes for the batches that they are filling.
+/// Total size in bytes of the batches that are still being filled, divided among the databases.
 const OPEN_BATCHES_BYTES: usize = 2 << 20;
 const MIN_BATCH_BYTES: usize = 1 << 10;
 const MAX_BATCH_BYTES: usize = 128 << 10;
@@ -219,7 +219,8 @@ impl Keyspace {
         snapshot.queue.close();
         self.dbs.iter_mut().for_each(|db| db.snapshot.stop_capturing());
         if let Some(waiters) = &mut self.snapshots.waiters {
-            // No later snapshot reaches this count, so the next poll retries the commands.
+            // Set a batch count that no later snapshot can reach. The next poll then sees a different count
+            // and retries the commands.
             *waiters = Waiters { completed: u64::MAX, timer: None };
         }
         if bytes > 0 {

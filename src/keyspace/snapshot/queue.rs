@@ -14,13 +14,16 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The scan pauses at this many queued bytes. That is enough to keep the writer busy between two slices.
+/// The scan pauses at this many queued bytes. That is enough to keep the writer busy until the event loop
+/// resumes the scan.
 const SCAN_LIMIT: usize = 8 << 20;
-/// Clients that would add to a lane are postponed when it has this many bytes.
+/// When a lane (one of the two parts of the queue) has this many bytes, commands that would add to it are
+/// postponed.
 const POSTPONE_LIMIT: usize = 20 << 20;
 /// The event loop waits when a lane has this many bytes. Only writes that cannot be postponed get that far.
 const WAIT_LIMIT: usize = 28 << 20;
-/// The limits apply only from this many large values, so that deleting one huge value delays no other write.
+/// `POSTPONE_LIMIT` and `WAIT_LIMIT` apply to the lane of large values only if it holds at least this many
+/// values. Deleting one huge value therefore delays no other write.
 const MIN_LARGE_BACKLOG: usize = 4;
 /// The interval at which a waiting event loop checks the writer.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
@@ -290,7 +293,8 @@ impl SnapshotQueue {
         self.completed.fetch_add(1, SeqCst);
     }
 
-    /// Frees the batches of a closed queue. Their loans refer to the queue, so they would otherwise leak.
+    /// Frees the batches of a closed queue. They would otherwise leak, because the objects that they share
+    /// with the keyspace hold a reference to the queue.
     pub(super) fn clear(&self) {
         let contents = std::mem::take(&mut *self.lock());
         drop(contents);

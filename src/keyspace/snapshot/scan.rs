@@ -9,7 +9,8 @@ use aikv_collections::entry::{Borrower, Epoch, Payload, PinnedEntry};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// A write to a large object copies it if the writer makes no progress for this long.
+/// A command that modifies a large object waits until the snapshot has written the object. If the writer
+/// makes no progress for this long, the command copies the object instead.
 const LOAN_TIMEOUT_MS: u64 = 1000;
 
 /// The snapshot state of one database. An entry is *unsaved* if its epoch differs from that of the database.
@@ -183,7 +184,8 @@ struct SnapshotBorrower {
 
 impl Borrower<Object> for SnapshotBorrower {
     fn wait(&self, is_returned: &dyn Fn() -> bool) {
-        // Writing a large object takes a fraction of the time that copying it would, and needs no memory.
+        // Wait for the writer. Saving a large object takes a fraction of the time that copying it would, and
+        // needs no memory.
         if self.class == SizeClass::Large && self.queue.is_draining() {
             self.queue.wait(is_returned, LOAN_TIMEOUT_MS);
         }

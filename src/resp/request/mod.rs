@@ -217,7 +217,7 @@ impl QueryBuffer {
         }
     }
 
-    /// Removes `range` by moving the following bytes forward.
+    /// Removes `range` by moving the following bytes toward the start of the buffer.
     fn remove_range(&mut self, range: std::ops::Range<usize>) {
         self.count_moved(self.filled - range.end);
         self.buf.copy_within(range.end..self.filled, range.start);
@@ -256,11 +256,13 @@ impl QueryBuffer {
     }
 
     /// Discards the executed requests, and trims a mostly unused buffer of more than `kept_bytes`. A client
-    /// whose input is fed then holds as little memory as one that uses the shared query buffer.
+    /// whose input arrives through `feed` then holds as little memory as a client that uses the shared query
+    /// buffer.
     #[inline]
     pub(crate) fn release_spare(&mut self, kept_bytes: usize) {
         self.compact();
-        // A buffer that grows by doubling is at least half full, so a long request is not copied repeatedly.
+        // Trim only below a quarter full. A buffer that has just doubled is at least half full, so a long
+        // request is not copied repeatedly while it arrives.
         if self.buf.len() > kept_bytes && self.filled < self.buf.len() / 4 {
             self.return_shared(&mut Vec::new());
         }
@@ -409,7 +411,7 @@ impl QueryBuffer {
     }
 
     /// Returns the unparsed bytes, for data that is not a request, such as the primary's handshake replies.
-    /// No request may be parsed or partly parsed.
+    /// The buffer must not hold a parsed or partly parsed request.
     pub(crate) fn unparsed(&self) -> &[u8] {
         debug_assert!(self.state == ParseState::Start && self.requests.is_empty());
         &self.buf[self.parse_pos..self.filled]

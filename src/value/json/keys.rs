@@ -192,8 +192,8 @@ pub(crate) fn change(keys: &mut Arc<ObjectKeys>, change: impl FnOnce(&mut Object
     *keys = intern(&names, 0, &mut |_, _| {});
 }
 
-/// Returns the cost of [`change`] for a list to which `added` keys have been appended since. `None` is an
-/// empty list.
+/// Returns the cost of [`change`] for the list `keys`, assuming that `added` more keys are appended to it
+/// first. `None` is an empty list.
 pub(super) fn change_cost(keys: Option<&Arc<ObjectKeys>>, added: usize) -> CopyCost {
     let names = keys.map_or(&[][..], |keys| keys.names());
     let is_shared = added == 0 && keys.is_some_and(|keys| Arc::strong_count(keys) > 1);
@@ -202,13 +202,15 @@ pub(super) fn change_cost(keys: Option<&Arc<ObjectKeys>>, added: usize) -> CopyC
     }
     let bytes: usize = names.iter().map(|name| name.bytes().len()).sum();
     let steps = CHANGE_STEPS + names.len() * KEY_COPY_STEPS + PASSES_PER_CHANGE * bytes / BYTES_PER_STEP;
-    // A short list is interned, and a list that is not shared replaces its predecessor.
+    // Only the copy of a long, shared list takes more memory. A short list is interned again, and the copy of
+    // an unshared list replaces the original.
     let is_duplicated = is_shared && (names.len() >= SHARED_MAX || bytes > SHARED_BYTES_MAX / 2);
     let copy_bytes = if is_duplicated { bytes + size_of_val(names) } else { 0 };
     CopyCost { steps, bytes: size_of::<JsonString>() + copy_bytes }
 }
 
-/// Returns the work that `added` recently appended keys of `bytes` in total add to [`change_cost`].
+/// Returns the work of copying recently appended keys again, which [`change_cost`] does not include. `added`
+/// is their number, and `bytes` is their total size.
 pub(super) fn recopy_steps(added: usize, bytes: usize) -> usize {
     if added > SHARED_MAX { 0 } else { added * KEY_COPY_STEPS + PASSES_PER_CHANGE * bytes / BYTES_PER_STEP }
 }

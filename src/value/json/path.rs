@@ -14,7 +14,7 @@ use std::cmp::Ordering;
 const VISIT_STEPS: usize = 4;
 /// The work of recording a match for an update, apart from its segments.
 const LOCATION_STEPS: usize = 16;
-/// Each segment of a location is copied, resolved and freed.
+/// Number of passes over each segment of a location: it is copied, resolved and freed.
 const PASSES_PER_SEGMENT: usize = 3;
 
 /// A parsed JSONPath expression.

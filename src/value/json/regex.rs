@@ -6,9 +6,10 @@ use ::regex::bytes::{Regex, RegexBuilder};
 
 /// Size limit of a compiled regular expression.
 const COMPILED_BYTES_MAX: usize = 1 << 18;
-/// No expression within the size limit has more positions than this.
+/// Upper bound of the positions in an expression within the size limit. A position is one byte of the pattern
+/// after its counted repetitions are written out.
 const POSITIONS_MAX: usize = COMPILED_BYTES_MAX / 16;
-/// The work of compiling any expression, and the further work per byte of the pattern.
+/// The fixed work of compiling an expression, regardless of its length.
 const COMPILE_STEPS: usize = 4_000;
 const COMPILE_STEPS_PER_BYTE: usize = 150;
 /// The work of building an automaton up to the size limit.

@@ -383,8 +383,9 @@ impl Stream {
         }
     }
 
-    /// Rebuilds the last node without its deleted entries, so that their IDs can be used again. Whether such
-    /// entries are still stored depends on the node size, which may differ on a replica.
+    /// Rebuilds the last node without its deleted entries, so that their IDs can be used again. Otherwise the
+    /// result of reusing an ID could differ on a replica, because the node size determines whether a deleted
+    /// entry is still stored.
     fn compact_last_node(&mut self) {
         let Some((master, _)) = self.nodes.tail() else { return };
         let bytes = |value: ListpackValue<'_>| value.bytes(&mut DigitBuffer::default()).to_vec();
