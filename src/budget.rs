@@ -1,7 +1,7 @@
 //! The request budget, which limits the memory and the work of one command, transaction or script.
 //!
 //! A handler whose cost is proportional to its arguments plus the data that it reads needs no code for this.
-//! A handler that can multiply the two uses [`Budget`], and does so before its first change:
+//! A handler whose cost can be the product of those two sizes must use [`Budget`] before it changes anything:
 //!
 //! - [`Budget::charge`] counts work, in steps of about 10 ns.
 //! - [`Budget::reserve`] checks that an allocation fits, before it is made.
@@ -9,7 +9,8 @@
 //!
 //! Memory that is already allocated is read from the allocator, so nothing has to be released. The server
 //! limits the reply (`server::exec::limits`). If a command that does not write exceeds its budget, the server
-//! also replaces its reply with the error, so a callback that cannot return an error may simply stop.
+//! also replaces the command's reply with the budget error. A callback that cannot return an error may
+//! therefore simply stop.
 
 use crate::config::Config;
 use aikv_sys::alloc::used_memory;
@@ -18,14 +19,17 @@ use aikv_sys::util::glob::{self, Case};
 use std::cell::Cell;
 use std::sync::LazyLock;
 
-/// The automatic memory limit is this multiple of `maxmemory`, because a reply is larger than the compact
-/// encoding of its data. Growing buffers can take five times the limit in address space.
+/// The automatic memory limit is this multiple of `maxmemory`. The multiple is above 1 because a reply is
+/// larger than the compact encoding of its data. While buffers grow, they can take five times the limit in
+/// address space.
 const MAXMEMORY_MULTIPLE: u64 = 3;
 /// Lower bound of the automatic memory limit.
 const AUTOMATIC_MIN_BYTES: u64 = 256 << 20;
-/// Steps that each command of a transaction adds, so that any number of cheap commands fits.
+/// Each command of a transaction adds this many steps to the budget, so that a transaction can have any
+/// number of cheap commands.
 const STEPS_PER_COMMAND: usize = 5_000;
-/// Memory that storing and propagating one byte of a transaction may take without being counted.
+/// For each queued byte of a transaction, this many bytes of memory are not counted. They cover storing and
+/// propagating the writes.
 const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
 /// [`Budget::charge`] also checks the memory, once in this many steps.
 const MEMORY_CHECK_STEPS: usize = 4096;
@@ -34,7 +38,8 @@ pub(crate) const BYTES_PER_STEP: usize = 16;
 /// A write can exist this many times at once: as the command, the value, the propagated command and a part
 /// of the replication stream.
 pub(crate) const COPIES_OF_A_WRITE: usize = 4;
-/// Glob comparisons per byte of the text that are free. Ordinary patterns need one or two.
+/// A glob match may make this many comparisons per byte of the text before the budget is charged. Ordinary
+/// patterns need one or two.
 const FREE_COMPARISONS_PER_BYTE: usize = 32;
 const COMPARISONS_PER_STEP: usize = 4;
 
@@ -89,7 +94,8 @@ pub struct Budget {
     /// Set while a command from the AOF or a primary runs. Such a command must not fail.
     is_exempt: bool,
     steps_left: Cell<usize>,
-    /// The used memory when the request first checked it. An ordinary command never does.
+    /// The used memory at the request's first memory check. Stays `None` for an ordinary command, which makes
+    /// no such check.
     baseline_bytes: Cell<Option<usize>>,
     /// Whether the request can still use [`Budget::free_pass`].
     has_free_pass: Cell<bool>,
@@ -201,21 +207,21 @@ impl Budget {
         self.baseline_bytes.set(None);
     }
 
-    /// Restores the full amount of work. Each command of a script starts with it, because
-    /// `busy-reply-threshold` governs the running time of a script.
+    /// Restores the full amount of work. Each command of a script starts with the full amount, because
+    /// `busy-reply-threshold`, not the budget, governs the running time of a script.
     #[inline]
     pub(crate) fn renew_work(&mut self) {
         self.steps_left.set(self.limits.steps);
         self.has_free_pass.set(true);
     }
 
-    /// Starts a transaction whose commands have `queued_bytes`. Memory in proportion to that size is not
-    /// counted, so that a large transaction of ordinary writes runs completely.
+    /// Starts a transaction whose queued commands have a total size of `queued_bytes`. Memory in proportion
+    /// to that size is not counted, so that a large transaction of ordinary writes runs completely.
     pub(crate) fn begin_transaction(&mut self, queued_bytes: usize) {
         self.baseline_bytes.set(Some(used_memory() + queued_bytes * FREE_BYTES_PER_QUEUED_BYTE));
     }
 
-    /// Adds the steps that each command of a transaction brings along.
+    /// Adds `STEPS_PER_COMMAND` steps for one command of a transaction, up to the limit.
     #[inline]
     pub(crate) fn add_command_steps(&mut self) {
         let steps = self.steps_left.get().saturating_add(STEPS_PER_COMMAND);

@@ -8,15 +8,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The complete rules of each changed user, by name. The rules are those of ACL LIST, so they contain
-/// password hashes and no passwords. A deleted user has no rules, and keeps its record because a
-/// configuration file may still declare it.
+/// password hashes and no passwords. A deleted user has a record without rules, because a configuration file
+/// may still declare that user.
 #[derive(Clone, Default)]
 pub(crate) struct ReplicatedUsers(BTreeMap<Vec<u8>, Vec<u8>>);
 
-/// How the copy of the replicated users in the node directory relates to those that the node has applied.
+/// The node directory holds a copy of the replicated users. This is the state of that copy, compared with the
+/// user changes that the node has applied.
 pub(crate) enum StoredUsers {
     /// The node has started and not yet caught up with its cluster. The users in the copy take precedence,
-    /// because the snapshot and the log pass through older states.
+    /// because loading the snapshot and replaying the log pass through older versions of the users.
     Recovering(ReplicatedUsers),
     Outdated,
     Current,
@@ -56,8 +57,8 @@ impl Acl {
         }
     }
 
-    /// Returns true if the default user was changed on the service port. `requirepass` then describes it only
-    /// on the node that was the leader at that time.
+    /// Returns true if the default user was changed on the service port. After such a change, `requirepass`
+    /// matches the default user only on the node that was the leader during the change.
     pub(crate) fn is_default_user_replicated(&self) -> bool {
         self.replicated.0.contains_key(DEFAULT_USER)
     }
@@ -67,8 +68,8 @@ impl Acl {
         self.users.get(name).map_or_else(Vec::new, |user| user.describe())
     }
 
-    /// Records the users from the configuration or the ACL file, to which a user returns if its replicated
-    /// change is undone.
+    /// Records the users from the configuration or the ACL file. If the replicated change of a user is
+    /// undone, the user reverts to this definition.
     pub(crate) fn set_configured_users(&mut self, users: Users) {
         self.configured = users;
     }

@@ -35,7 +35,8 @@ impl Acl {
         if config.has_external_password()
             && let Some(default) = users.iter_mut().find(|user| user.name == DEFAULT_USER)
         {
-            // This fails if ACL SETUSER has already removed the password.
+            // A password from the environment must not be saved, so remove it from this copy of the user. The
+            // removal fails harmlessly if ACL SETUSER has already removed the password.
             let _ = default.apply(&[b"<", config.requirepass.as_bytes()].concat(), rules);
         }
         // A directive cannot delete an included user, but it can replace it with a disabled one.

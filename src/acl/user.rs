@@ -18,8 +18,8 @@ pub struct User {
     pub enabled: bool,
     /// Whether any password is accepted.
     pub nopass: bool,
-    /// The `sanitize-payload` flag: whether `sanitize-dump-payload clients` counts the user's RESTORE
-    /// payloads. They are validated either way.
+    /// The `sanitize-payload` flag. Under `sanitize-dump-payload clients`, it decides whether the statistics
+    /// count this user's RESTORE payloads as sanitized. Payloads are validated either way.
     pub sanitize_payload: bool,
     /// SHA-256 hashes of the passwords, in hex.
     passwords: Vec<String>,
@@ -126,8 +126,8 @@ impl User {
         self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(id, spec, args).is_ok())
     }
 
-    /// Returns true if replacing this user with `new` revokes one of `subscriptions`. Such a client must be
-    /// disconnected.
+    /// Returns true if replacing this user with `new` revokes one of `subscriptions`. The client with that
+    /// subscription must then be disconnected.
     pub(crate) fn loses_channels(&self, new: &User, subscriptions: &Subscriptions) -> bool {
         if new.has_all_channels() {
             return false;

@@ -365,7 +365,8 @@ impl AofDir {
         self.file(&format!("{}.rdb-files", self.aof_name))
     }
 
-    /// Returns the path of the empty file that exists from a failed fsync until the next successful rewrite.
+    /// Returns the path of an empty marker file. The server creates the marker when the AOF breaks, as after
+    /// a failed fsync, and deletes it after the next successful rewrite.
     pub(crate) fn broken_marker(&self) -> PathBuf {
         self.file(&format!("{}.needs-rewrite", self.aof_name))
     }
@@ -436,9 +437,9 @@ impl AofDir {
         }
     }
 
-    /// Renames AOF files found without a manifest, so that they cannot be overwritten or deleted as orphans:
-    /// they may be the only copy of the data. Files of an archived manifest get the prefix `old-`, and all
-    /// others get `lost-<now_s>-`.
+    /// Renames the AOF files in a directory that has no manifest. They may be the only copy of the data, and
+    /// would otherwise be overwritten or deleted as orphans. Files of an archived manifest get the prefix
+    /// `old-`, and all others get `lost-<now_s>-`.
     pub(crate) fn archive_orphans(&self, now_s: i64) -> io::Result<()> {
         let old = Manifest::load(&self.archived_manifest()).ok().flatten().unwrap_or_default();
         // If `old-<name>` exists, the original file is already archived. The file now called `name` is then a
@@ -472,8 +473,8 @@ impl AofDir {
 }
 
 /// Returns the archive path for a manifest or legacy AOF. Moving the file there makes the next start load the
-/// RDB file. An AOF archived this way is later deleted, so the suffix is one that an operator would not
-/// choose for a manual backup.
+/// RDB file. The server later deletes the archived AOF. To avoid deleting a manual backup, the path has a
+/// suffix that an operator would not choose.
 pub(crate) fn archived_path(path: PathBuf) -> PathBuf {
     let mut path = path.into_os_string();
     path.push(".replaced-by-snapshot");

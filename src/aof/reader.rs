@@ -142,8 +142,8 @@ pub(crate) struct AofReader<R: Read> {
     /// Running checksum of the file. `None` if reading did not start at offset 0.
     crc: Option<Crc64>,
     verify: AofChecksumMode,
-    /// File length. An argument that would extend past it is reported as truncated, without allocating for
-    /// it.
+    /// File length. An argument that would extend past the end of the file is reported as truncated, and no
+    /// memory is allocated for that argument.
     length: u64,
     line: u64,
     /// File offset of the item being parsed.
@@ -170,9 +170,9 @@ impl<R: Read> AofReader<R> {
         }
     }
 
-    /// Creates a reader that starts at `offset`, for example after an RDB preamble. `buffered` holds the
-    /// bytes from that offset on that were already read from `source`. Checksums are not verified, because
-    /// the preceding bytes are unknown.
+    /// Creates a reader that starts at `offset`, for example after an RDB preamble. `buffered` holds bytes
+    /// that were already read from `source`, starting at `offset`. Checksums are not verified, because the
+    /// preceding bytes are unknown.
     pub(crate) fn starting_at(source: R, buffered: Vec<u8>, offset: u64, length: u64) -> Self {
         let mut reader = AofReader::new(source, length, AofChecksumMode::Skip);
         reader.buffer = buffered;

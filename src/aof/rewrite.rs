@@ -90,8 +90,9 @@ fn with_bytes<R>(value: value::ListpackValue<'_>, f: impl FnOnce(&[u8]) -> R) ->
     f(value.bytes(&mut DigitBuffer::default()))
 }
 
-/// Returns true if XADD, XSETID, XGROUP and XCLAIM can recreate the stream. They cannot express a pending ID
-/// without an entry or an owner, or the state of idempotent producers. Such a stream is written as RESTORE.
+/// Returns true if XADD, XSETID, XGROUP and XCLAIM can recreate the stream. These commands cannot express a
+/// pending ID that has no entry or no owner. They also cannot express the state of idempotent producers. A
+/// stream with any of these is written as RESTORE.
 fn can_rebuild_with_commands(stream: &Stream) -> bool {
     let can_claim_all = |group: &ConsumerGroup| {
         group

@@ -1,8 +1,8 @@
 //! Client state: connections, blocking, transactions, pushes and buffer limits. Socket I/O is in `net`, and
 //! command execution is in `server`.
 //!
-//! State that few clients need, such as a transaction or subscriptions, is boxed in an `Option` of [`Client`]
-//! whose presence also serves as the flag.
+//! State that few clients need, such as a transaction or subscriptions, is an `Option<Box<_>>` field of
+//! [`Client`]. No separate flag is needed: for example, a client is in a transaction if that field is `Some`.
 
 mod admission_flags;
 pub(crate) mod blocked;
@@ -447,8 +447,9 @@ impl Client {
         self.user.as_ref().is_none_or(|user| user.can_read_all_keys())
     }
 
-    /// Returns true if the client may see the arguments with which others run a command with these flags. Any
-    /// argument can hold a key name or a value, and those of pub/sub commands hold channels and messages.
+    /// Returns true if this client may see the arguments of another client's command, which has these flags.
+    /// Any argument can hold a key name or a value. The arguments of pub/sub commands hold channels and
+    /// messages.
     pub(crate) fn may_see_args(&self, flags: Flags) -> bool {
         let has_all_channels = || self.user.as_ref().is_none_or(|user| user.has_all_channels());
         self.can_read_all_keys() && (!flags.any(Flags::PUBSUB) || has_all_channels())

@@ -51,8 +51,8 @@ pub struct Clients {
     /// Clients with held output.
     held: BTreeSet<ClientIndex>,
     monitors: BTreeSet<ClientIndex>,
-    /// The users of the clients that may not read every key. Invalidations are checked against them, also
-    /// while the client is checked out.
+    /// The ACL user of each client that may not read every key. Invalidations are checked against this map,
+    /// which stays available while the client is checked out.
     key_restrictions: HashMap<ClientId, Arc<User>>,
     pub limits: ClientLimits,
     pub limit_stats: ClientLimitStats,
@@ -377,8 +377,9 @@ impl Clients {
         self.held.iter().copied().collect()
     }
 
-    /// Returns the clients with an unacknowledged write: either the reply is held for an offset past
-    /// `durable`, or output is pending and the client's last write lies past `written`.
+    /// Returns the clients with an unacknowledged write. A client has one if the reply to a write is held for
+    /// an offset past `durable`. It also has one if it has pending output and its last write lies past
+    /// `written`.
     pub(crate) fn unacknowledged_writers(
         &self,
         durable: ReplOffset,

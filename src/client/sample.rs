@@ -16,7 +16,8 @@ const LARGE_CLIENT_BYTES: usize = 1024 * 1024;
 pub(super) struct ClientSample {
     /// Index at which the next call continues.
     cursor: usize,
-    /// The last result. An index may since have passed to another client, which is then examined instead.
+    /// The clients that the last call returned. If a new client has reused one of these indexes since, the
+    /// next call examines the new client.
     listed: Vec<ClientIndex>,
 }
 

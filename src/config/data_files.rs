@@ -51,8 +51,9 @@ impl Config {
         if self.has_port_placeholder() { &self.start_dir } else { &self.dir }
     }
 
-    /// Replaces `{port}` in `dir`, and remembers the original value for CONFIG REWRITE. Such a directory is
-    /// created by the server, so relative paths of other files then refer to the startup directory.
+    /// Replaces `{port}` in `dir`, and remembers the original value for CONFIG REWRITE. If `dir` has that
+    /// placeholder, the server creates the directory itself. Relative paths of other files are then resolved
+    /// against the startup directory instead of `dir`.
     pub(super) fn expand_dir(&mut self) {
         if self.has_port_placeholder() {
             self.dir_template = Some(self.dir.clone());
@@ -83,7 +84,8 @@ impl Config {
     }
 
     /// Returns the configuration that CONFIG REWRITE must write for the next start to find the same data.
-    /// `{port}` is kept only while it still leads to the directory in use, which `CONFIG SET port` can end.
+    /// `dir` keeps its `{port}` placeholder if that still expands to the directory in use. After `CONFIG SET
+    /// port`, it may expand to another directory.
     pub(super) fn for_next_start(&self) -> Config {
         let mut config = self.clone();
         if let Some(template) = &self.dir_template

@@ -5,8 +5,8 @@
 //! for a secret names a file that contains it.
 //!
 //! Other programs use the same prefix. Kubernetes sets `AIKV_SERVICE_PORT` and `AIKV_PORT=tcp://...` in every
-//! pod of a namespace that has a Service named `aikv`. Unknown names and such values are therefore not
-//! errors.
+//! pod of a namespace that has a Service named `aikv`. An unknown name, or a value such as `tcp://...`, is
+//! therefore not an error.
 
 use super::error::{ConfigError, Location, edit_distance};
 use super::load::Loader;
@@ -103,7 +103,8 @@ impl Variable {
     ) -> Result<Option<(&'static OptionSpec, Vec<u8>)>, ConfigError> {
         let file_of = || self.key().strip_suffix(FILE_SUFFIX).and_then(by_key);
         let reason = match (by_key(self.key()), file_of()) {
-            // A template with an undefined variable must not remove the password of the file.
+            // Ignore an empty secret, which a deployment template produces from an undefined variable. It
+            // would otherwise remove the password that the configuration file sets.
             (Some(option), _) | (_, Some(option)) if option.has(SENSITIVE) && self.value.is_empty() => {
                 "the variable is empty".to_owned()
             }
@@ -155,7 +156,8 @@ fn intended_key(key: &str) -> Option<String> {
     }
     let (edits, closest) =
         OPTIONS.iter().flat_map(keys).map(|known| (edit_distance(key, &known), known)).min()?;
-    // Short names of other programs, such as `AIKV_PORTS`, resemble an option by chance.
+    // Allow fewer edits for a short name. A short variable of another program, such as `AIKV_PORTS`, can
+    // resemble an option by chance.
     (edits <= MAX_TYPO_EDITS.min(key.len() / 6)).then_some(closest)
 }
 
@@ -199,8 +201,8 @@ impl Config {
         self.was_external(option) && self.external_values.contains(&ExternalValue::of(option, self))
     }
 
-    /// Returns true if `requirepass` comes from the environment. It then overrides the passwords that files
-    /// declare for the default user, and is never saved, not even as a hash.
+    /// Returns true if `requirepass` comes from the environment. That password overrides the passwords that
+    /// files declare for the default user. It is never saved, not even as a hash.
     pub(crate) fn has_external_password(&self) -> bool {
         super::lookup(b"requirepass").is_some_and(|option| self.is_external(option))
     }

@@ -105,9 +105,9 @@ impl Loader {
         self.seen.retain(|(given, _)| given.name != option.name);
     }
 
-    /// Adds a `user` directive: a name followed by rules. The directive replaces one from another file, so
-    /// that CONFIG REWRITE can save changes to an included user. A duplicate within one file is kept, and is
-    /// rejected when the users are created.
+    /// Adds a `user` directive: a name followed by rules. If another file has declared the same user, this
+    /// directive replaces that declaration. This lets CONFIG REWRITE save changes to a user from an included
+    /// file. A duplicate within one file is kept, and is rejected when the users are created.
     pub(super) fn add_user(&mut self, directive: String, location: &Location) {
         let name_of =
             |directive: &str| split_args(directive.as_bytes()).and_then(|args| args.into_iter().next());

@@ -122,7 +122,8 @@ impl Config {
         self.cluster_enabled && !self.is_single_mode()
     }
 
-    /// Returns the most file descriptors that a client needs. A relayed one has a second connection.
+    /// Returns the maximum number of file descriptors per client. A client that is relayed to the leader
+    /// needs a second connection.
     pub(crate) fn files_per_client(&self) -> u64 {
         if self.is_single_mode() { 2 } else { 1 }
     }

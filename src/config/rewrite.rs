@@ -113,8 +113,9 @@ impl ConfFile {
         file
     }
 
-    /// Applies and classifies a line. Returns `None` if the line would prevent a start. Invalid values and
-    /// unreadable included files have no effect, so their options are rewritten if the current value differs.
+    /// Applies and classifies a line. Returns `None` if the line would prevent a start. A line with an
+    /// invalid value, or an `include` of an unreadable file, sets nothing. The affected options are then
+    /// rewritten if their current values differ from the loaded ones.
     fn apply(&mut self, line: &[u8]) -> Option<LineKind> {
         if line.is_empty() || line.starts_with(b"#") {
             return Some(LineKind::Other);
@@ -151,7 +152,8 @@ impl ConfFile {
             |args: Vec<String>| args.iter().map(|args| format!("{} {args}", option.name)).collect();
         if self.included.is_set(option.name) {
             if !is_current {
-                // Omitting a line does not undo an included one, and `save` lines accumulate.
+                // Cancel the included value explicitly. Omitting `replicaof` would leave the included line in
+                // effect, and new `save` lines would add to the included ones.
                 match option.name {
                     "save" if !config.save.is_empty() => args.insert(0, "\"\"".to_owned()),
                     "replicaof" if args.is_empty() => args.push("no one".to_owned()),

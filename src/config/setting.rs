@@ -18,7 +18,8 @@ pub(super) trait Setting<V> {
     /// Formats the value for CONFIG GET.
     fn show(&self, value: &V) -> String;
 
-    /// Returns the exact bytes of the value, which [`Setting::show`] cannot if they are not UTF-8.
+    /// Returns the exact bytes of the value. Unlike [`Setting::show`], this preserves bytes that are not
+    /// valid UTF-8.
     fn bytes(&self, value: &V) -> Vec<u8> {
         self.show(value).into_bytes()
     }

@@ -142,7 +142,7 @@ pub(crate) struct OptionSpec {
     pub set: SetFn,
     /// Formats the value as text.
     pub format_value: fn(&Config) -> String,
-    /// Formats the value for CONFIG GET. Only a password can differ from its text.
+    /// Formats the value for CONFIG GET. The result differs from that of `format_value` only for a password.
     pub format_bytes: fn(&Config) -> Vec<u8>,
     /// Converts the value for a TOML file.
     pub literal: fn(&Config) -> TomlValue,

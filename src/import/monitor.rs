@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-/// Interval between checks of the sources. It is also how long they must be idle before the import ends.
+/// Interval between checks of the sources. The sources must be idle for at least this long before the import
+/// ends.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of checks per progress line.
 const POLLS_PER_LINE: u64 = 4;
@@ -104,7 +105,8 @@ impl Monitor {
                 }
             }
         }
-        // A slot that moved after the last check could be missing from the result.
+        // Check the sources once more. If a slot moved after the last check, its keys could be missing from
+        // the target.
         self.poll_sources()?;
         if self.signals.is_none() {
             report(&self.status());
@@ -113,7 +115,8 @@ impl Monitor {
     }
 
     fn poll_sources(&mut self) -> ImportResult<()> {
-        // Compare with the offsets of the previous check, because expiry keeps adding to the streams.
+        // Measure the lag against the source offsets from the previous check. Expiry keeps adding to the
+        // streams, so the import might never reach the current offsets.
         let has_caught_up = self.lag_bytes() == Some(0);
         let client_writes = self.progress.iter().map(|progress| progress.client_writes()).sum();
         let is_idle = has_caught_up && client_writes == self.client_writes;
@@ -133,7 +136,8 @@ impl Monitor {
     }
 
     fn advance_phase(&mut self) -> ImportResult<()> {
-        /// The first idle check may have compared with offsets from before the signal.
+        /// One idle check is not enough, because it may have used source offsets that were read before the
+        /// operator's signal.
         const IDLE_POLLS_NEEDED: u32 = 2;
         let signals = self.signals.as_ref().map(Signals::take).unwrap_or_default();
         if signals.iter().any(|signal| matches!(signal, Signal::Interrupt | Signal::Terminate)) {

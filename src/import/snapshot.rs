@@ -93,8 +93,8 @@ pub(super) fn read_file(path: &Path, consume: Consumer<'_>) -> ImportResult<()> 
     }
 }
 
-/// Makes the RDB loader accept short reads. Without `WouldBlock` between them, the loader would wait for a
-/// full buffer, which never arrives at the end of the RDB.
+/// Makes the RDB loader accept short reads. Returns `WouldBlock` after each read. Otherwise the loader would
+/// keep reading until its buffer is full, and would hang at the end of the RDB.
 struct ShortReads<R> {
     input: R,
     has_read: bool,

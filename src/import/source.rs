@@ -232,7 +232,8 @@ impl ServerSource {
     /// Returns the server's current INFO.
     ///
     /// # Errors
-    /// Fails if the server may no longer have all writes of the slots that it had when the import started.
+    /// Fails after a failover, a resharding or the loss of the server's link to its primary. The server may
+    /// then be missing writes to the slots that it had when the import started.
     pub(super) fn poll(&self, connection: &mut Connection) -> ImportResult<Info> {
         let address = &self.address;
         let info = Info::fetch(connection).map_err(link_lost)?;

@@ -209,8 +209,8 @@ impl<'a> StreamApplier<'a> {
         }
     }
 
-    /// Applies a FUNCTION command of a cluster. Clients send it to every shard, so it arrives once per shard
-    /// and must not fail when it is repeated.
+    /// Applies a FUNCTION command of a cluster. Clients send such a command to every shard, so the import
+    /// receives it once per shard. The repetitions must not fail.
     fn apply_function_once(&mut self, args: &[&[u8]]) -> ImportResult<()> {
         match *args {
             [name, sub, .., code] if is_keyword(sub, "load") => {
@@ -226,7 +226,8 @@ impl<'a> StreamApplier<'a> {
                     if connection.try_call(args)?.error().is_none() {
                         return Ok(());
                     }
-                    // Repeating the command reports the error, which matters only if the library remains.
+                    // The error matters only if the library still exists. In that case, run the command again
+                    // to return its error.
                     let list = connection.call(&[b"FUNCTION", b"LIST", b"LIBRARYNAME", library])?;
                     if list.into_strings().is_empty() { Ok(()) } else { connection.call(args).map(drop) }
                 })

@@ -204,8 +204,9 @@ impl Target {
         Ok(self.infos()?.iter().map(Info::key_counts).fold(KeyCounts::default(), add))
     }
 
-    /// Stops the target from expiring keys. The source may extend a TTL just before it ends, and that command
-    /// can arrive after the old expire time. The source's stream deletes the keys that really expire.
+    /// Stops the target from expiring keys. A client may extend a TTL on the source just before the key
+    /// expires, and that command can reach the target after the old expire time. The source's stream deletes
+    /// the keys that really expire.
     pub(super) fn enter_import_mode(&mut self) -> ImportResult<()> {
         for node in &mut self.nodes {
             node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"]).map_err(|error| {

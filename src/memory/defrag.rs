@@ -3,8 +3,8 @@
 //! script bodies in time slices between event loop iterations. `Defragger` decides which allocations to move,
 //! and `Keyspace::defrag_step` traverses the data. No state is allocated while `activedefrag` is off.
 //!
-//! Slices run between commands, when no entry is borrowed. They do not run while a script is suspended, or
-//! while a fork child exists, because the moves would trigger copy-on-write of all pages.
+//! Slices run between commands, when no entry is borrowed. They do not run while a script is suspended. They
+//! also do not run while a fork child exists, because the moves would trigger copy-on-write of all pages.
 
 use crate::client::registry::Clients;
 use crate::client_id::ClientIndex;
@@ -20,8 +20,8 @@ use aikv_sys::log;
 
 /// Maximum length of a time slice. Higher effort runs more slices instead of longer ones.
 const MAX_SLICE_NS: u64 = 2_000_000;
-/// Minimum length of a time slice, because starting one costs 50 microseconds. Lower effort runs fewer
-/// slices.
+/// Minimum length of a time slice. Starting a slice costs 50 microseconds, so lower effort runs fewer slices
+/// instead of shorter ones.
 const MIN_SLICE_NS: u64 = 500_000;
 /// Maximum length of a time slice during AOF loading. Slices can be longer then, because clients are already
 /// waiting for the load, and event loop iterations are far apart.

@@ -12,8 +12,9 @@ const MIN_KEY_CHANGE: usize = 50_000;
 const MIN_CHANGE_RATIO: usize = 16;
 /// The key count is stable if it changed by at most this much since the last call.
 const MAX_STABLE_CHANGE: usize = 1000;
-/// Limits on the segments moved and examined per call. Each corresponds to about 0.2 ms.
+/// Maximum number of segments moved per call, which takes about 0.2 ms.
 const MAX_MOVES_PER_SLICE: u64 = 200;
+/// Maximum number of segments examined per call, which also takes about 0.2 ms.
 const MAX_STEPS_PER_SLICE: usize = 1000;
 /// Each pass empties the sparser half of the partly filled slabs.
 const PASSES: u8 = 3;

@@ -12,7 +12,8 @@ const RECENT_ROWS: usize = 60;
 /// The error codes that report the state of the server, as opposed to a mistake in the request.
 const REFUSAL_CODES: [&str; 7] =
     ["BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "MISCONF", "NOREPLICAS", "OOM"];
-/// How long a refusal is reported, so that an operator can read about one that ended between two snapshots.
+/// How long the dashboard keeps reporting that the server refused a client. This gives an operator time to
+/// read about a failure that ended between two snapshots.
 const REFUSAL_REPORT_NS: u64 = 5_000_000_000;
 
 /// Defines [`Row`] together with the list of its field names, which the dashboard uses. A row is serialized

@@ -98,8 +98,8 @@ pub(crate) struct HttpAccess {
     pub password: Secret,
     /// The value of `protected-mode`: without a password, only loopback connections are served.
     pub protected: bool,
-    /// True if the snapshot includes key names and command arguments. Unless Redis clients can read every
-    /// key without a password, this data is included only when the HTTP port requires a password.
+    /// True if the snapshot includes key names and command arguments. It includes them if the HTTP port
+    /// requires a password, or if Redis clients can read every key without a password anyway.
     pub show_keys: bool,
 }
 

@@ -32,8 +32,8 @@ impl MetricType {
 #[derive(Default)]
 pub(super) struct MetricsWriter {
     families: BTreeMap<String, (MetricType, &'static str, String)>,
-    /// The names and labels of the samples so far. Prometheus rejects a repeated series, and clients choose
-    /// some labels, such as the address of a replica.
+    /// The names and labels of the samples so far, for skipping duplicates. Prometheus rejects a repeated
+    /// series. Duplicates can occur because clients choose some labels, such as the address of a replica.
     series: HashSet<String>,
 }
 

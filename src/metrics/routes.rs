@@ -12,8 +12,8 @@ use subtle::ConstantTimeEq;
 
 /// Maximum size of a request head in bytes. Request bodies are ignored.
 pub(crate) const REQUEST_MAX: usize = 8 * 1024;
-/// `/livez` fails if the main thread is blocked for this long. A restart loses more than a slow command does,
-/// so the limit is far above that for readiness.
+/// `/livez` fails if the main thread is blocked for this long. A failed liveness check leads to a restart,
+/// which does more harm than a slow command. This limit is therefore far above the limit for readiness.
 const LIVENESS_THRESHOLD_NS: u64 = 60_000_000_000;
 
 /// Serves HTTP requests from the latest [`MetricsSnapshot`].

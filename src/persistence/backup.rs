@@ -116,8 +116,8 @@ fn mark_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
     std::fs::File::create(aof_dir.path().join(TEMP_AOF_MARKER)).map(drop)
 }
 
-/// Removes a temporary AOF that a crashed server left. Its files are kept, because an operator may have
-/// replaced them with a backup since.
+/// Removes the directory of a temporary AOF that a crashed server left. The AOF files are moved aside first,
+/// because an operator may have replaced them with a backup since the crash.
 pub(super) fn remove_stale_temp_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>) -> io::Result<()> {
     if aof_dir.path().join(TEMP_AOF_MARKER).exists() {
         keep_aof(aof_dir, ctx, "An interrupted BACKUP left a temporary AOF")?;

@@ -14,7 +14,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-/// The locks that this server holds in its working directory. Each method can be called again.
+/// The locks that this server holds in its working directory. It is safe to request a lock that is already
+/// held.
 #[derive(Default)]
 pub(crate) struct DataLocks {
     dir: Option<File>,
@@ -136,7 +137,8 @@ impl Persistence {
             return Err(format!("{} is in use by another server", path.display()));
         }
         process::chdir(dir).map_err(failed)?;
-        // After CONFIG REWRITE, the next start looks only at the new path.
+        // Schedule a save to the new path. After CONFIG REWRITE, the next start looks for the data only
+        // there.
         self.rdb.scheduled |= self.has_save_points(config) && !self.rdb.own_files.is_own(&config.dbfilename);
         Ok(())
     }

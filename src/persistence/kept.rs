@@ -1,6 +1,7 @@
 //! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
 //! `kept-<Unix time>` with the layout of a data directory, so `aikv --restore` accepts that directory. The
-//! server never deletes it, except for the directories of `resync_copy`, which have another prefix.
+//! server never deletes a directory with that name. It deletes only old `kept-resync-*` directories, which
+//! `resync_copy` creates.
 
 use crate::aof::manifest::{AofDir, Manifest};
 use crate::config::{Config, KEPT_DIR_PREFIX};

@@ -107,8 +107,9 @@ pub struct Persistence {
     pub backup: Backup,
     /// The running snapshot job. There is at most one.
     pub child: Option<Child>,
-    /// Runs the child's work on the main thread: at once instead of forking, or after a stepped scan instead
-    /// of in a thread. Used by simulations, which run many servers in one process.
+    /// Runs the child's work on the main thread. In place of a fork, the work runs immediately. In place of a
+    /// snapshot thread, it runs after the keyspace has been scanned step by step. Used by simulations, which
+    /// run many servers in one process.
     pub inline_child: bool,
     /// The write barrier that `DEBUG SNAPSHOT` has disabled for later snapshots.
     pub(crate) skipped_barrier: Option<Barrier>,

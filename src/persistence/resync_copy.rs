@@ -2,8 +2,9 @@
 //! its latest writes.
 //!
 //! A server gets a new replication ID whenever it becomes a primary, and its data files store the current ID.
-//! A dataset whose ID came from a primary is therefore a plain replica's, and needs no copy. Those IDs are
-//! listed in a file. If the list is lost, the worst result is an unnecessary copy.
+//! If the current ID came from a primary, the server is a plain replica and its dataset needs no copy. The
+//! server lists the IDs that came from primaries in a file. If the list is lost, the worst result is an
+//! unnecessary copy.
 
 use super::kept::{KeptDir, restore_command};
 use super::{AofState, PersistCtx, Persistence};
@@ -59,8 +60,9 @@ impl Persistence {
         }
     }
 
-    /// Records that the server is a primary now. Its files can still have the ID of its last primary until
-    /// the first write, but they may already be the only copy of the data.
+    /// Clears the list of IDs from primaries, because this server is now a primary itself. Until the first
+    /// write, its data files can still have the ID of its last primary. That ID must not prevent a copy,
+    /// because the files may already be the only place that has the data.
     pub(crate) fn forget_primary_ids(&mut self, ctx: &mut PersistCtx<'_>) {
         if !std::mem::take(&mut self.primary_ids.0).is_empty() && self.rdb.automatic {
             file::remove_if_exists(&PrimaryIds::path(ctx.config));
@@ -95,14 +97,16 @@ impl Persistence {
         let mut kept = KeptDir::with_prefix(&data_dir, &prefix, ctx.now.wall_ms / 1000);
         // The files are about to go, so the next save point must write the dataset again.
         ctx.keyspace.changes.dirty += 1;
-        // The AOF goes last, so that a crash cannot leave the older RDB file in its place.
+        // Move the AOF last. Otherwise a crash could leave only the RDB file, and the next start would load
+        // that older data.
         if self.rdb.own_files.is_own(&ctx.config.dbfilename) {
             kept.keep_file(Path::new(&ctx.config.dbfilename))?;
         }
         if has_complete_aof {
             kept.keep_aof(self.aof.files().dir())?;
         }
-        // A retry of the resync must not make another copy. Stopping the AOF can have changed the ID.
+        // Add the ID to the list, so that a retry of the resync makes no second copy. Read the ID again,
+        // because stopping the AOF can have changed it.
         self.primary_ids.insert(&ctx.repl_stream.repl_ids().replid);
         if let Some(path) = kept.path() {
             log::warn!(

@@ -13,8 +13,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
 
-/// At most 4 MiB are buffered in memory.
+/// Size of the chunks in which output is queued.
 const CHUNK_BYTES: usize = 64 << 10;
+/// Number of chunks that the in-memory channel holds, 4 MiB in total.
 const MAX_CHUNKS: usize = 64;
 
 /// A writer to a pipe that does not block while the disk has space.
@@ -22,8 +23,8 @@ pub(super) struct Spool {
     chunks: SyncSender<Vec<u8>>,
     /// Receives the result of the thread that writes to the pipe.
     result: Receiver<io::Result<()>>,
-    /// A chunk that did not fit in the channel. It precedes the chunks on disk, and is `None` between writes
-    /// only if there are none.
+    /// A chunk that did not fit in the channel. It precedes the chunks on disk. Between writes, `None`
+    /// implies that there are no chunks on disk.
     next: Option<Vec<u8>>,
     disk: DiskQueue,
     /// The newest output, which does not fill a chunk yet.
@@ -75,8 +76,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Queues a full chunk. If the disk has no space, waits only until the replicas have taken one chunk,
-    /// because a longer wait would count as a stalled writer.
+    /// Queues a full chunk. If the disk has no space, waits until the replicas have taken one chunk. It does
+    /// not wait for more, because the server would then consider the snapshot thread stalled.
     fn push(&mut self, chunk: Vec<u8>) -> io::Result<()> {
         self.send_available()?;
         while let Some(oldest) = self.next.take() {

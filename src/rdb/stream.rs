@@ -16,8 +16,8 @@ const UNKNOWN_ENTRIES_READ: u64 = u64::MAX;
 /// The active time of a consumer that has never received an entry.
 const NEVER_ACTIVE: i64 = -1;
 
-/// Returns the oldest RDB type that represents the stream without loss. Version 2 implies that each
-/// consumer's active time equals its seen time.
+/// Returns the oldest RDB type that represents the stream without loss. Type version 2 stores no active
+/// times, so it fits only if each consumer's active time equals its seen time.
 pub(super) fn rdb_type_for(stream: &Stream) -> u8 {
     let differs = |consumer: &Consumer| consumer.active_ms != Some(consumer.seen_ms);
     let groups = || stream.groups().iter();
@@ -178,8 +178,9 @@ pub(super) fn read_metadata<R: Read>(
     }
     if rdb_type >= types::STREAM_LISTPACKS_4 {
         let idmp = read_idmp(input)?;
-        // Redis 8.8 writes type 5 for every stream. Dropping unused state keeps the stream readable for older
-        // servers. A stream that needs its type anyway may have been set to the defaults on purpose.
+        // Redis 8.8 writes type 5, with idempotency state, for every stream. Drop that state if it is unused,
+        // so that the stream can be saved in a type that older servers read. Keep the state if the stream
+        // needs this type anyway, because its settings may have been set to the defaults on purpose.
         let needs_type = rdb_type == types::STREAM_LISTPACKS_4 || rdb_type_for(stream) == rdb_type;
         if needs_type || !is_unused(&idmp) {
             record_idmp_or_xnack_use();

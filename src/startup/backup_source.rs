@@ -86,15 +86,15 @@ fn extract(input: impl Read, target: &Path) -> io::Result<()> {
             entry.unpack_in(target).map_err(|error| io::Error::other(with_causes(&error)))?;
         }
     }
-    // An archive ends with two blocks of zeros, and the `tar` crate has read at most one. The gzip checksum
-    // follows them.
+    // Read the rest of the input. An archive ends with two blocks of zeros, and the `tar` crate has read at
+    // most one, so a complete archive has bytes left. Reading to the end also verifies the gzip checksum.
     match io::copy(&mut archive.into_inner(), &mut io::sink())? {
         0 => Err(io::Error::other("the archive is truncated")),
         _ => Ok(()),
     }
 }
 
-/// The `tar` crate reports the reason for an error only as its source.
+/// Formats an error with its causes. The `tar` crate puts the reason for an error only in `Error::source`.
 fn with_causes(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {}", with_causes(cause)))
 }
@@ -167,7 +167,8 @@ fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<
                 files.push(path);
             }
         } else if entry.file_type()?.is_dir() && depth > 0 {
-            // A kept directory is the backup itself if nothing else is next to it.
+            // Skip a `kept-*` directory, unless it is the only entry here. In that case, it is the backup to
+            // restore.
             let is_aside = name.starts_with(KEPT_DIR_PREFIX) && fs::read_dir(dir)?.count() > 1;
             if !is_aside && !name.starts_with("temp-restore-") && name != "lost+found" {
                 list_files(&path, depth - 1, files)?;

@@ -10,9 +10,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A killed server and its fork child hold their locks until the kernel has freed their memory.
+/// Number of attempts to take a lock. Retries are needed because a killed server and its fork child hold
+/// their locks until the kernel has freed their memory.
 const LOCK_ATTEMPTS: u32 = 20;
-/// Servers may share a directory, so the second one must not be delayed for long.
+/// The lock on the RDB file gets fewer attempts. Servers may share a directory, so another running server may
+/// hold this lock, and the start must not be delayed for long.
 const SHARED_RDB_LOCK_ATTEMPTS: u32 = 4;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -36,12 +38,14 @@ pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupE
     let locked = lock_dir(&mut locks, config, config.storage_engine)
         .and_then(|()| if config.appendonly { lock_aof(&mut locks, config) } else { Ok(()) })
         .and_then(|()| lock_rdb(&mut locks, config));
-    // If the same server was started twice, the port is the more familiar explanation.
+    // If the port is in use too, report that instead. The same server was probably started twice, and
+    // operators know the port error better than the lock error.
     locked.map_err(|error| check_port(config).err().unwrap_or(error))?;
     if (config.appendonly || !config.save.is_empty())
         && let Err(error) = check_writable(Path::new("."))
     {
-        // Redis starts in any directory, and tools that never save rely on that.
+        // Only warn if `dir` is the startup directory. Redis starts even in a read-only directory, and tools
+        // that never save rely on that.
         if config.dir != config.start_dir {
             return Err(dir_error(config, &error));
         }

@@ -168,8 +168,9 @@ fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
     }
 }
 
-/// Moves the existing data aside and puts the verified RDB file in its place. The AOF is moved last. If the
-/// restore is interrupted, the next start therefore finds the old AOF or the new data, or reports both.
+/// Moves the existing data aside and puts the verified RDB file in its place. The AOF is moved last. After an
+/// interrupted restore, the next start therefore loads the old AOF or the new RDB file, or reports that both
+/// exist.
 fn install(config: &Config, verified: &Verified) -> io::Result<()> {
     let (aof_dir, target) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
     // When root runs the restore, the service user must still be able to read the file.

@@ -1,6 +1,6 @@
 //! Hot-key tracking. A HOTKEYS session examines all commands or a random sample. Separately, while the
-//! dashboard is open, the commands of a fraction of the event-loop iterations are sampled. Both use the slow
-//! log's hook, so they cost nothing when off.
+//! dashboard is open, the commands of a fraction of the event-loop iterations are sampled. Both kinds of
+//! tracking share the slow log's check after each command, so they cost nothing when off.
 
 use super::top_k::{TopK, WeightedKey};
 use aikv_sys::clock::{MonoMs, Now, UnixMs};

@@ -48,7 +48,7 @@ pub struct Tracker {
     pub redirect_broken: bool,
     /// Whether CLIENT CACHING applies to the next command.
     pub caching: bool,
-    /// The BCAST prefixes. None is a prefix of another.
+    /// The BCAST prefixes. No prefix starts with another one, except that the empty prefix may be present.
     prefixes: BTreeSet<Box<[u8]>>,
     /// Approximate memory usage of `prefixes`.
     bytes: usize,
@@ -147,8 +147,8 @@ pub struct Tracking {
 
 /// Base number of keys evicted per `shrink` call. The effort grows while the table stays too large.
 const SHRINK_BATCH_KEYS: usize = 100;
-/// Disconnected clients are purged from a key once it lists this many more than twice the number of tracking
-/// clients.
+/// Clients that no longer track are purged from a key's list when the list is longer than twice the number of
+/// tracking clients plus this number.
 const STALE_CLIENTS_MAX: usize = 16;
 
 impl Tracking {
@@ -345,7 +345,8 @@ fn check_overlap(current: Option<&BTreeSet<Box<[u8]>>>, given: &[Box<[u8]>]) -> 
 /// Returns a member of `set` that overlaps `prefix`, meaning that one of the two starts with the other. The
 /// members must not overlap each other.
 fn overlapping<'a>(set: &'a BTreeSet<Box<[u8]>>, prefix: &[u8]) -> Option<&'a [u8]> {
-    // Only the empty prefix can coexist with others, because it is added by default without a check.
+    // Test the empty prefix separately. It is added by default without an overlap check, so it is the only
+    // member that can overlap other members.
     let before = set.first().filter(|first| first.is_empty());
     let below = || set.range::<[u8], _>((Unbounded, Excluded(prefix))).next_back();
     let from = || set.range::<[u8], _>((Included(prefix), Unbounded)).next();

@@ -83,7 +83,7 @@ impl<'a> GroupView<'a> {
     fn new(snapshot: &'a ClusterSnapshot, id: GroupId, group: &'a GroupHealth) -> GroupView<'a> {
         let mut members: Vec<_> =
             group.members.iter().map(|member| MemberView::new(snapshot, group, member)).collect();
-        // The rows keep their places during a failover.
+        // Sort by address, so that the rows keep their places during a failover.
         members.sort_by(|a, b| a.address.cmp(&b.address));
         GroupView {
             id: id.shard_id().map(|id| format!("{id:x}")),

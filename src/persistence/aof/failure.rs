@@ -58,9 +58,10 @@ impl Persistence {
                 self.aof.queue.clear();
             }
             self.aof.rewrite.schedule();
-            // After a restart, the page cache would still show the data that the disk may have lost. The
-            // marker needs no fsync, because a reboot empties that cache. If the directory is gone, there is
-            // nothing to mark.
+            // Leave a marker file, so that the next start knows that the AOF is broken. The server could not
+            // detect that otherwise, because the page cache would still show the data that the disk may have
+            // lost. The marker needs no fsync, because a reboot empties that cache. If the directory is gone,
+            // there is nothing to mark.
             let _ = std::fs::File::create(self.aof.files.dir().broken_marker());
         }
         self.fail_backup_if_temp_aof(ctx, &text);

@@ -71,8 +71,9 @@ impl Persistence {
         kept
     }
 
-    /// Moves aside the base and incr files that the manifest does not list. A crash can leave such files, but
-    /// so can a backup whose manifest replaced the one that listed them. Empty files are deleted.
+    /// Moves aside the base and incr files that the manifest does not list. Such files may be mere leftovers
+    /// of a crash. They may also be real data, if the manifest of a backup has replaced the manifest that
+    /// listed them. Empty files are deleted.
     pub(super) fn keep_orphans(&self, ctx: &PersistCtx<'_>) -> io::Result<()> {
         let aof_dir = self.aof.files.dir();
         let mut kept = KeptDir::new(&aof_dir.data_dir, ctx.now.wall_ms / 1000);

@@ -11,8 +11,8 @@
 //!   split into two groups that alternate, and each group would cost an fsync.
 //! - `everysec` and `no`: the main thread writes before it sends the iteration's replies. Under `everysec`
 //!   the fsync thread fsyncs once per second. A write could block behind that fsync, so it is postponed for
-//!   up to two seconds, as in Redis. Its reply is not held, so it is postponed only if disk space is reserved
-//!   for it.
+//!   up to two seconds, as in Redis. Replies are still sent during that time, so the postponed write must not
+//!   fail for lack of space. It is therefore postponed only if disk space is reserved for it.
 //!
 //! After an error, writes are rejected with `MISCONF` and reads continue:
 //!
@@ -313,7 +313,8 @@ impl Persistence {
     }
 
     /// Returns false if the write should be postponed. Under `everysec`, a write waits for a running fsync
-    /// for up to two seconds, unless a full disk could then make an acknowledged write fail.
+    /// for up to two seconds. It does not wait if no disk space is reserved for it, because a full disk could
+    /// then fail a write that was already acknowledged.
     fn should_write_now(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync) -> bool {
         let aof = &mut self.aof;
         let can_postpone = policy == Appendfsync::Everysec && !ctx.repl_stream.is_holding_replies();

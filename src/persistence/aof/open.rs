@@ -62,8 +62,9 @@ impl Persistence {
         std::fs::metadata(&path).is_ok_and(|file| file.len() == 0).then_some(path)
     }
 
-    /// Fails if the base file has lost its content. Only Redis writes an empty base, and only in command
-    /// format. [`Persistence::open_aof`] drops such a base, so it cannot occur in an AOF that AiKv has used.
+    /// Fails if the base file has lost its content. An empty base is legitimate only if Redis wrote it, and
+    /// only in command format. [`Persistence::open_aof`] drops such a base from the manifest. An empty base
+    /// in an AOF that AiKv has used is therefore corrupt.
     fn check_base_not_emptied(&self) -> Result<(), LoadFailure> {
         let aof_dir = self.aof.files.dir();
         match self.empty_base() {
@@ -195,13 +196,14 @@ impl Persistence {
         let loaded = self.aof.files.manifest().clone();
         if loaded.is_empty() {
             self.aof.files.dir().create().map_err(failed)?;
-            // The list must exist before the manifest does, or a crash would make the RDB file foreign.
+            // Store the list of the server's own RDB files before the manifest. Otherwise, after a crash
+            // between the two steps, the next start would treat the RDB file as foreign.
             self.store_own_rdb_files(ctx);
             file::remove_if_exists(&self.aof.files.dir().broken_marker());
             self.create_first_base(ctx).map_err(failed)?;
         } else if let Err(error) = self.keep_orphans(ctx) {
             if loaded.incrs.is_empty() {
-                // The first incr file could overwrite one of them.
+                // Creating the first incr file could overwrite an unlisted file that was not moved aside.
                 return Err(failed(error));
             }
             log::warn!("Failed to move unlisted AOF files aside: {}", io_error_text(&error));

@@ -35,7 +35,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 const FAILURES_BEFORE_BACKOFF: u32 = 3;
 /// Upper limit of the exponential backoff.
 const MAX_BACKOFF_MINUTES: i64 = 60;
-/// Retry interval used instead of the backoff while writes are rejected until a rewrite succeeds.
+/// If the server has to reject writes until a rewrite succeeds, failed rewrites are retried at this interval
+/// instead of backing off.
 const URGENT_RETRY_INTERVAL_S: u64 = 10;
 
 /// The scheduling state, progress and statistics of AOF rewrites.
@@ -262,9 +263,9 @@ impl Persistence {
         started.map_err(|error| self.rewrite_failed(ctx, &error))
     }
 
-    /// Retries a failed write before switching to a new incr file. After the switch, only a new base could
-    /// restore the missing commands. However, a disk that is too full for the write cannot hold a base
-    /// either.
+    /// Retries a failed write before switching to a new incr file, and returns an error if the write still
+    /// fails. After the switch, only a new base could restore the unwritten commands. A disk that is too full
+    /// for the write has no room for that base.
     fn require_successful_write(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         self.retry_write(ctx);
         match &self.aof.failure {
@@ -525,7 +526,8 @@ impl Persistence {
                 .and_then(|()| incr.iter().try_for_each(|(file, _, to)| file.rename(to)))
                 .and_then(|()| manifest.store(&aof_dir.manifest_path()));
             if renamed.is_err() && manifest.is_stored_at(&aof_dir.manifest_path()) {
-                // A power failure could bring back the old manifest, so keep the files of both.
+                // The new manifest is in place but may not be durable. A power failure could bring back the
+                // old manifest, so keep the files that either one lists.
                 return renamed;
             }
             if renamed.is_err() {

@@ -255,7 +255,7 @@ const INSERT_BATCH_SIZE: usize = 32;
 impl KeyspaceInserter<'_> {
     /// Inserts the batched entries into the keyspace.
     fn insert_batch(&mut self) -> Result<(), RejectReason> {
-        // Prefetch back to back, so that the page-table walks overlap. Done one at a time, they take a
+        // Prefetch back to back, so that the page-table walks overlap. Without the overlap, the walks take a
         // seventh of the load time.
         self.batch.iter().for_each(|(db, hash, _)| self.keyspace.prefetch_insertion(*db, *hash));
         for (db, hash, entry) in self.batch.drain(..) {
@@ -290,7 +290,8 @@ impl RdbVisitor for KeyspaceInserter<'_> {
             b"aikv-acl-user" => self.stats.replicated_users.push(text.into_owned()),
             b"repl-id" => self.stats.repl_position.replid = text.into_owned(),
             b"repl-stream-db" => self.stats.stream_db = text.parse().unwrap_or_default(),
-            // Offsets are signed in the protocol, which also leaves room for them to grow.
+            // Parse as `i64`, because offsets are signed in the protocol. That bound also leaves room for the
+            // `u64` offset to grow without overflowing.
             b"repl-offset" => {
                 self.stats.repl_position.offset = text.parse::<i64>().map_or(0, |n| n.max(0) as u64)
             }

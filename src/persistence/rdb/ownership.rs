@@ -102,8 +102,8 @@ impl OwnRdbFiles {
         fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) && !self.is_own_at(path, name)
     }
 
-    /// Makes `fingerprint` the only own content of the file `name`. An earlier version of the file is a
-    /// backup from now on.
+    /// Records that the file `name` is the server's own only if it has `fingerprint`. From now on, an earlier
+    /// version of the file counts as foreign, like any other backup.
     fn set(&mut self, name: &str, fingerprint: Fingerprint) {
         let new = OwnFile::new(name, fingerprint);
         self.files.retain(|file| file.name != new.name);
@@ -182,7 +182,8 @@ impl Persistence {
         self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb)
     }
 
-    /// Records a file that this server wrote. A save that failed or was killed may have renamed it anyway.
+    /// Records the file `name` as the server's own if it has this fingerprint. Even a save that failed or was
+    /// killed may have renamed its temporary file to `name`.
     pub(crate) fn adopt_if_installed(&mut self, name: &str, fingerprint: Fingerprint) {
         if Fingerprint::of(Path::new(name)).is_ok_and(|found| found == fingerprint) {
             self.rdb.own_files.set(name, fingerprint);
@@ -208,15 +209,17 @@ impl Persistence {
         self.rdb.own_files.store(path)
     }
 
-    /// Stores the list of own files at `path` from now on. A cluster node never loads its RDB file, and
-    /// would otherwise keep one copy of it per restart.
+    /// Stores the list of own files at `path` from now on. A cluster node never loads its RDB file. Without a
+    /// stored list, the node would treat that file as foreign after every restart and move it aside.
     pub(crate) fn store_rdb_list_at(&mut self, path: PathBuf) {
         self.rdb.own_files.files.extend(OwnRdbFiles::load(&path).files);
         self.rdb.node_list_path = Some(path);
     }
 
-    /// Returns `None` while the AOF on disk may be older than a new RDB file. With engine `aidb`, that is
-    /// only the case during a full resync, after which a replica can safely start from either.
+    /// Returns where the list of own files is stored: at the path of a cluster node, or else next to the AOF.
+    /// The list in the AOF directory means that the AOF supersedes those files. That location is therefore
+    /// not used while the AOF on disk may be older than a new RDB file. Engine `aidb` is an exception: its
+    /// AOF is older only during a full resync, after which the replica can safely start from either file.
     fn rdb_list_path(&self, ctx: &PersistCtx<'_>) -> Option<PathBuf> {
         let is_current = self.aof.state() == AofState::On || ctx.config.storage_engine == Engine::Aidb;
         let in_aof_dir =

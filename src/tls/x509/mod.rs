@@ -105,9 +105,9 @@ impl<'a> Certificate<'a> {
         })
     }
 
-    /// Returns the subject's first common name. Returns `None` if the name is not UTF-8 or contains a NUL
-    /// byte, because C code would read a different name. If a name component has several attributes, only the
-    /// first is considered.
+    /// Returns the subject's first common name. Returns `None` if the name is not UTF-8. Also returns `None`
+    /// if the name contains a NUL byte, because C code would stop there and read a different name. If a name
+    /// component has several attributes, only the first is considered.
     pub(crate) fn common_name(&self) -> Option<&'a [u8]> {
         let mut components = SliceReader::new(self.subject).ok()?;
         loop {
