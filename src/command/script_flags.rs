@@ -88,7 +88,7 @@ fn error_quoting(text: &str, quoted: &[u8]) -> CmdError {
 }
 
 /// Parses the shebang of a script. Returns the flags and the length of the line without its newline. The
-/// caller skips the line but compiles the newline, so that line numbers stay correct.
+/// caller strips the shebang but keeps its newline, so that Lua's line numbers stay correct.
 pub(crate) fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdError> {
     if !body.starts_with(b"#!") {
         return Ok((ScriptFlags::UNDECLARED, 0));

@@ -136,10 +136,12 @@ impl ChildInfo {
     }
 }
 
-/// Runs in the child. Sends progress reports to the server, and stops the work of a canceled thread.
+/// Runs in the child. Sends progress reports to the server. If the child is a thread and has been canceled,
+/// aborts the save.
 pub(crate) struct Reporter {
     pipe: PipeWriter,
-    /// An absolute path, because `CONFIG SET dir` also changes the working directory of a thread.
+    /// An absolute path, because a snapshot thread shares the server's working directory, which `CONFIG SET
+    /// dir` can change during the save.
     temp_file: PathBuf,
     control: Arc<JobControl>,
     clock: Clock,

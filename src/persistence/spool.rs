@@ -18,7 +18,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Number of chunks that the in-memory channel holds, 4 MiB in total.
 const MAX_CHUNKS: usize = 64;
 
-/// A writer to a pipe that does not block while the disk has space.
+/// Writes to a pipe, and buffers on disk what the pipe cannot take yet. A write waits for the pipe only if
+/// the disk buffer is full.
 pub(super) struct Spool {
     chunks: SyncSender<Vec<u8>>,
     /// Receives the result of the thread that writes to the pipe.
@@ -76,8 +77,9 @@ impl Spool {
         Ok(())
     }
 
-    /// Queues a full chunk. If the disk has no space, waits until the replicas have taken one chunk. It does
-    /// not wait for more, because the server would then consider the snapshot thread stalled.
+    /// Queues a full chunk. If the disk has no space, waits until the replicas have taken one chunk. Returns
+    /// as soon as the new chunk fits. Waiting for the whole disk queue to drain could exceed
+    /// `snapshot-stall-timeout`.
     fn push(&mut self, chunk: Vec<u8>) -> io::Result<()> {
         self.send_available()?;
         while let Some(oldest) = self.next.take() {

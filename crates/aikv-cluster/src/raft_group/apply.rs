@@ -53,8 +53,9 @@ pub enum ApplyTask {
     /// Replace all data with this snapshot and report [`ApplyResult::SnapshotLoaded`]. The entries after the
     /// snapshot follow as separate tasks.
     LoadSnapshot(Arc<GroupSnapshot>),
-    /// Take the snapshot with this sequence number. Report [`ApplyResult::SnapshotStarted`] at the point in
-    /// time that it captures, and [`ApplyResult::SnapshotFinished`] when it is complete.
+    /// Take the snapshot with this sequence number. Report [`ApplyResult::SnapshotStarted`] at the moment
+    /// when the snapshot captures the state, and [`ApplyResult::SnapshotFinished`] when the snapshot is
+    /// complete.
     SaveSnapshot(u64),
 }
 
@@ -80,7 +81,8 @@ pub enum ApplyResult {
     SteppedDown(Term),
     /// [`ApplyTask::LoadSnapshot`] has completed.
     SnapshotLoaded,
-    /// The snapshot `seq` captures the state at this point in the sequence of results.
+    /// The snapshot `seq` has started. It contains every write that was reported before this result, and no
+    /// later write.
     SnapshotStarted { seq: u64, source: SnapshotSource },
     /// The snapshot `seq` is complete. `data` is `None` if it failed.
     SnapshotFinished { seq: u64, data: Option<Bytes> },
@@ -122,7 +124,7 @@ struct EntryOffset {
 pub struct ApplyState {
     kind: MemberKind,
     phase: ApplyPhase,
-    /// Last index that the state machine has executed or has been sent.
+    /// Last index sent to the state machine. On a primary, the last index that it executed itself.
     applied_index: LogIndex,
     /// The tick at which committed entries were last sent to the state machine.
     last_apply_tick: u64,
@@ -221,8 +223,8 @@ impl ApplyState {
         self.phase = ApplyPhase::Following;
     }
 
-    /// Returns true if the state machine cannot serve now: it is loading, or the main thread has not yet
-    /// processed the end of its last term.
+    /// Returns true if the state machine cannot serve now: it is loading a snapshot, or has not yet confirmed
+    /// `ApplyTask::StepDown`.
     pub fn is_busy(&self) -> bool {
         matches!(self.phase, ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_))
     }
@@ -312,7 +314,8 @@ impl ApplyState {
     }
 
     /// Sends the committed entries after `applied_index` to the state machine, and stops once its queue holds
-    /// `max_queue_bytes`. The other entries wait in the log, where their payloads need no memory.
+    /// `max_queue_bytes`. The remaining entries stay in the log, which can move their payloads from the heap
+    /// to memory-mapped WAL files.
     fn send_committed(
         &mut self,
         log: &MemberLog,
@@ -427,7 +430,7 @@ impl RaftGroup {
             && self.raft.propose(Vec::new(), payload.to_vec()).is_ok()
     }
 
-    /// Appends writes that the primary has already executed to the log. If that is impossible, marks the
+    /// Appends a log entry for writes that the primary has already executed. If that is impossible, marks the
     /// state machine as diverged.
     fn propose_executed(&mut self, term: Term, commands: Bytes, end_offset: u64, out: &mut GroupReady) {
         let is_primary =
@@ -484,9 +487,9 @@ impl RaftGroup {
                     self.apply_committed(out);
                 } else if had_tail && self.apply_state.tail_term.is_none() {
                     // The former primary's tail is now verified. Send an empty task, which gives the state
-                    // machine its position in the log. Without a position, it cannot take a snapshot. A
-                    // member that lost its log needs that snapshot, and the shard may be unable to commit
-                    // without that member.
+                    // machine its position in the log. Without a position, it cannot take a snapshot. Waiting
+                    // for the next committed entry to supply the position could deadlock. The commit may need
+                    // another member that lost its log and is waiting for a snapshot from this one.
                     let last_index = self.apply_state.applied_index;
                     out.apply_tasks.push(ApplyTask::Apply { payloads: Vec::new(), last_index });
                 }
@@ -506,8 +509,9 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if this replica is about to commit more entries, and no client waits for it. The last
-    /// write of a burst has no successor in the log, so it is applied as soon as it commits.
+    /// Returns true if the committed entries can wait for a larger batch. That requires that uncommitted
+    /// entries follow them, and that no client is waiting for this replica to apply them. The last write of a
+    /// burst has no successor in the log, so it is applied as soon as it commits.
     fn can_defer_apply(&self) -> bool {
         let (log, sent, committed) = (self.log(), self.apply_state.applied_index, self.commit_index());
         self.kind == MemberKind::Data

@@ -91,7 +91,8 @@ fn replay_restores_log_truncated_across_segments() {
         (log.last_id(), log.term_of(LogIndex(89)), log.term_of(LogIndex(90))),
         (LogId { term: Term(2), index: LogIndex(96) }, Some(Term(1)), Some(Term(2)))
     );
-    // Compaction deletes the first segment, and with it the entry that the second segment follows.
+    // Compaction deletes the oldest segments. Replay must then take the term of the last deleted entry from
+    // the file name of the oldest remaining segment.
     let mut wal = reopen(&log);
     wal.write(&later(97..151)).expect("write");
     let last_included = LogId { term: Term(2), index: LogIndex(150) };
@@ -242,7 +243,8 @@ fn any_flipped_bit_in_the_only_copy_stops_the_node() {
     let member_dir = &node.wal.member_dir;
     for path in [node.segment(), member_dir.join("state"), member_dir.join("snapshot")] {
         let original = fs::read(&path).expect("read file");
-        // Without its line break, the last header looks like an interrupted write.
+        // Skip the last line break. Flipping it makes the last record look like an interrupted write rather
+        // than corruption.
         let last_line_break = original.iter().rposition(|byte| *byte == b'\n');
         for pos in (0..original.len()).filter(|pos| Some(*pos) != last_line_break) {
             edit(&path, |bytes| bytes[pos] ^= 1);

@@ -8,7 +8,8 @@ use crate::state::{
 use mlua::ffi;
 use std::ffi::c_int;
 
-/// Buffer space checked for a scalar or the start of any other value.
+/// Bytes reserved before each value: enough for a number, a boolean or null, or for the start of a string or
+/// table.
 const VALUE_BYTES: usize = 40;
 
 pub(super) unsafe extern "C-unwind" fn encode(l: LuaState) -> c_int {
@@ -31,7 +32,8 @@ unsafe fn encode_error(l: LuaState, index: c_int, reason: &std::ffi::CStr) -> ! 
 /// Encodes the value on top of the stack.
 unsafe fn write(l: LuaState, s: &CjsonSettings, depth: c_int) {
     charge(l, 1);
-    // Check for every value, because a sparse array can produce far more output than it has elements.
+    // Check the memory limit before each value, even nil, because every hole in a sparse array is written as
+    // `null`.
     check_buffer(l, VALUE_BYTES);
     match ffi::lua_type(l, -1) {
         ffi::LUA_TSTRING => write_string(l, bytes_at(l, -1)),

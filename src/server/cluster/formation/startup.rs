@@ -1,5 +1,5 @@
-//! Starts a node that has `cluster-seeds`: as a member if its directory has Raft members, and otherwise as an
-//! empty node, which starts its first members later.
+//! Starts a node that is configured with `cluster-seeds`. If its directory holds Raft state, the node rejoins
+//! its cluster. Otherwise it starts empty, and creates its Raft members when it forms or joins a cluster.
 
 use super::EmptyState;
 use crate::server::Server;
@@ -72,9 +72,9 @@ impl Server {
     }
 }
 
-/// Returns the plans that an empty node accepted before a restart. The node gets a new ID unless its plan
-/// file proves that the old ID has never had Raft members. A plan file in a copied directory is no such
-/// proof.
+/// Returns the plans that an empty node accepted before a restart. The node keeps its ID only if its plan
+/// file still exists. That file is deleted before the first Raft member runs, so it proves that the ID was
+/// never used in a Raft group. A plan file in a copied directory is no such proof.
 fn resume_or_renew_identity(
     bootstrap: &mut NodeBootstrap,
     integrity: DiskIntegrity,
