@@ -308,8 +308,9 @@ fn reset_inside_a_transaction_is_complete_when_exec_replies() {
     assert!(format!("{rejected:?}").contains("cannot share a transaction"), "{rejected:?}");
     assert_eq!(cluster.run(0, "CLUSTER MYID"), old_id);
 
-    let replies = ["PONG", "OK", "PONG"].map(|text| Reply::Text(text.into()));
-    assert_eq!(exec(&["PING", "CLUSTER RESET HARD", "PING"]), Reply::Array(replies.to_vec()));
+    let replies = ["PONG", "OK", "OK", "PONG"].map(|text| Reply::Text(text.into()));
+    let lines = ["PING", "CLUSTER RESET HARD", "CLUSTER SET-CONFIG-EPOCH 1", "PING"];
+    assert_eq!(exec(&lines), Reply::Array(replies.to_vec()));
     assert_ne!(cluster.run(0, "CLUSTER MYID"), old_id);
     assert_eq!(text(cluster.run(0, "CLUSTER NODES")).lines().count(), 1);
 }

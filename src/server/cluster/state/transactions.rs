@@ -87,6 +87,11 @@ impl Transactions {
         Ok(())
     }
 
+    /// Returns true if the running transaction has executed `CLUSTER RESET`.
+    pub(crate) fn has_reset(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.reset.is_some())
+    }
+
     /// Ends the transaction. Returns `None` if it made no change.
     pub(crate) fn end(&mut self) -> Option<OpenTransaction> {
         self.open.take().filter(|open| !open.result_offsets.is_empty())

@@ -300,7 +300,7 @@ pub(super) fn save_config(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// epochs itself.
 pub(super) fn set_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let is_single_node = cluster.topology().nodes.len() == 1;
+    let is_single_node = cluster.topology().nodes.len() == 1 || cluster.transactions.has_reset();
     if num::parse_i64(ctx.args.get(2)).is_none_or(|epoch| epoch < 0) {
         return Err(CmdError::text(format!("ERR Invalid config epoch specified: {}", string_arg(ctx, 2))));
     }
