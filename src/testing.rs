@@ -126,7 +126,7 @@ pub mod tls {
 
 pub mod value {
     pub use crate::value::{
-        Direction, EncodingLimits, Entry, ListpackValue, VALUE_TYPES, ValueType, empty_entry, encoding,
+        Direction, EncodingLimits, Entry, ListpackValue, ValueType, empty_entry, encoding, value_types,
     };
 
     pub mod digest {

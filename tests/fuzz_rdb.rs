@@ -13,7 +13,7 @@ use aikv::testing::rdb::{
 use aikv::testing::value::digest::value_digest;
 use aikv::testing::value::stream::{self, IdSpec, Stream};
 use aikv::testing::value::{
-    EncodingLimits, Entry, VALUE_TYPES, ValueType, empty_entry, hash, list, set, string, zset,
+    EncodingLimits, Entry, ValueType, empty_entry, hash, list, set, string, value_types, zset,
 };
 use aikv_collections::hash::seed_hashes;
 use aikv_sys::alloc::used_memory;
@@ -38,7 +38,7 @@ fn text(rng: &mut Rng) -> Vec<u8> {
 
 /// Returns an entry of a random type.
 fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
-    let kind = VALUE_TYPES[rng.below(VALUE_TYPES.len() as u64) as usize];
+    let kind = value_types().nth(rng.below(value_types().count() as u64) as usize).expect("a type");
     let max_len = if rng.below(4) == 0 { 40 } else { 5 };
     let count = 1 + rng.below(max_len);
     match kind {

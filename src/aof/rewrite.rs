@@ -177,13 +177,10 @@ impl CommandWriter {
             ValueType::Stream if can_rebuild_with_commands(stream::view(entry)) => {
                 self.stream(key, stream::view(entry));
             }
-            ValueType::Stream => self.command(&[b"RESTORE", key, b"0", &dump::dump(entry, Compression::Off)]),
-            _ => {
-                let command = module_type::module_value(entry)
-                    .map(|value| value.rewrite_command(key))
-                    .unwrap_or_default();
-                self.command(&command.iter().map(Vec::as_slice).collect::<Vec<_>>());
-            }
+            _ => match module_type::module_value(entry).and_then(|value| value.rewrite_command(key)) {
+                Some(command) => self.command(&command.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+                None => self.command(&[b"RESTORE", key, b"0", &dump::dump(entry, Compression::Off)]),
+            },
         }
         if let Some(at) = entry.expiry() {
             self.header(3);

@@ -30,7 +30,7 @@ pub(crate) use error::{CmdError, CmdResult};
 pub(crate) use spec::Spec;
 
 use crate::resp::OwnedArgs;
-use crate::value::{Entry, ValueType, entry_type};
+use crate::value::{Entry, ValueType, has_type};
 
 /// The handler of a data command.
 pub(crate) type DataFn = fn(&mut Ctx<'_>) -> CmdResult;
@@ -127,7 +127,7 @@ pub(crate) fn check_type<E: std::ops::Deref<Target = Entry>>(
     expected: ValueType,
 ) -> Result<Option<E>, CmdError> {
     match entry {
-        Some(entry) if entry_type(&entry) != expected => Err(error::WRONG_TYPE),
+        Some(entry) if !has_type(&entry, expected) => Err(error::WRONG_TYPE),
         entry => Ok(entry),
     }
 }

@@ -246,6 +246,7 @@ bits! { Acl, ACL_NAMES, "The ACL categories and their names, in the order of ACL
     /// Scripts and functions.
     SCRIPTING = 20, "scripting";
     JSON = 21, "json";
+    SEARCH = 22, "search";
 }
 
 impl Spec {

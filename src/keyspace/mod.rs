@@ -381,7 +381,7 @@ impl Keyspace {
                     let is_big = free_effort_exceeds(&entry, LAZY_FREE_THRESHOLD);
                     let bytes = if is_big { memory_bytes(&entry) } else { 0 };
                     field_expiry.0 = next_field_expiry(&entry);
-                    let old = entry.replace_payload(new_kind as u8, take_payload());
+                    let old = entry.replace_payload(new_kind.tag(), take_payload());
                     field_expiry.1 = next_field_expiry(&entry);
                     crate::value::string::clear_modified_flag(&mut entry);
                     if is_big {
@@ -430,7 +430,7 @@ impl Keyspace {
         payload: NewPayload<'_, Object>,
         expiry: Option<i64>,
     ) -> DictMut<'_, Entry> {
-        let mut entry = Entry::new(key.bytes, new_kind as u8, payload, expiry);
+        let mut entry = Entry::new(key.bytes, new_kind.tag(), payload, expiry);
         entry.set_clock(self.access.initial());
         self.insert_entry(db, key.hash, entry)
     }

@@ -67,7 +67,7 @@ fn elements(entry: &Entry) -> Vec<String> {
         }),
         crate::value::ValueType::String => all.push(string::as_int(entry).unwrap().to_string()),
         crate::value::ValueType::Stream => all.push(stream::view(entry).len().to_string()),
-        crate::value::ValueType::Json => unreachable!("legacy files contain no JSON values"),
+        kind => unreachable!("legacy files contain no values of type {kind:?}"),
     }
     all
 }

@@ -5,8 +5,8 @@ use super::RdbErrorKind;
 use super::format::module;
 use super::input::{RdbInput, RdbResult};
 use super::output::RdbOutput;
-use crate::value::module_type::{ModuleField, ModuleType};
-use crate::value::{Entry, MODULE_TYPES, NewKey, entry_type, module_type};
+use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
+use crate::value::{Entry, MODULE_TYPES, NewKey, module_type};
 use aikv_collections::entry::NewPayload;
 use std::io::{Read, Write};
 
@@ -15,12 +15,9 @@ const VERSION_BITS: u32 = 10;
 
 /// Writes the value of an entry that holds a module type.
 pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry) {
-    let module_type = MODULE_TYPES.iter().find(|module_type| module_type.kind == entry_type(entry));
-    let (Some(module_type), Some(value)) = (module_type, module_type::module_value(entry)) else {
-        unreachable!("a value without an RDB type of its own must be a module type")
-    };
-    out.length(module_id(module_type.kind.name(), module_type.version));
-    value.save(&mut |field| match field {
+    let value = module_type::module_value(entry).expect("a type without its own RDB type is a module type");
+    out.length(module_id(value.module_type().name, value.encoding_version()));
+    value.save(entry.key(), &mut |field| match field {
         ModuleField::Signed(n) => {
             out.length(module::SIGNED);
             out.length(n as u64);
@@ -48,7 +45,7 @@ pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry) {
 /// Returns the module type with this ID, or `None` if AiKv does not implement it.
 pub(super) fn find(id: u64) -> Option<&'static ModuleType> {
     let name = module_name(id);
-    MODULE_TYPES.iter().find(|module_type| module_type.kind.name() == name)
+    MODULE_TYPES.iter().copied().find(|module_type| module_type.name == name)
 }
 
 /// Reads a value of the module type with this ID.
@@ -57,18 +54,37 @@ pub(super) fn read<R: Read>(input: &mut RdbInput<R>, id: u64, new_key: NewKey<'_
         let text = format!("Unknown module type '{}'", module_name(id));
         return Err(input.error(RdbErrorKind::Rejected(text)));
     };
-    let mut fields = Vec::new();
-    while let Some(field) = read_field(input)? {
-        fields.push(field);
-    }
     let version = id as u16 & ((1 << VERSION_BITS) - 1);
-    let value = (module_type.load)(version, &fields).ok_or_else(|| {
-        let name = module_type.kind.name();
+    let mut fields = FieldInput { input, end: None };
+    let value = (module_type.load)(version, &mut fields).filter(|_| fields.next_field().is_none());
+    fields.end.transpose()?;
+    let value = value.ok_or_else(|| {
+        let name = module_type.name;
         input.error(RdbErrorKind::Corrupt(
             format!("Invalid value of module type {name}, encoding version {version}").into(),
         ))
     })?;
     Ok(new_key.entry(module_type.kind, NewPayload::Object(Box::new(value))))
+}
+
+/// Passes the fields of one value to its loader.
+struct FieldInput<'a, R> {
+    input: &'a mut RdbInput<R>,
+    /// Set after the end marker or an error.
+    end: Option<RdbResult<()>>,
+}
+
+impl<R: Read> FieldReader for FieldInput<'_, R> {
+    fn next_field(&mut self) -> Option<ModuleField<'static>> {
+        if self.end.is_some() {
+            return None;
+        }
+        match read_field(self.input) {
+            Ok(Some(field)) => return Some(field),
+            end => self.end = Some(end.map(drop)),
+        }
+        None
+    }
 }
 
 /// Reads the next field of a value. Returns `None` at the end marker.

@@ -34,7 +34,10 @@ fn text(rng: &mut Rng) -> Vec<u8> {
 
 /// Returns an entry of a random type with up to a few dozen elements.
 pub(super) fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
-    let kind = crate::value::VALUE_TYPES[rng.below(7) as usize];
+    let kind = {
+        use ValueType::{Hash, Json, List, Set, Stream, String, Zset};
+        [String, List, Set, Zset, Hash, Stream, Json][rng.below(7) as usize]
+    };
     let expiry = (rng.below(3) == 0).then(|| START_MS + 1 + rng.below(1 << 40) as i64);
     let mut draft = crate::value::empty_entry(kind);
     if kind == ValueType::String {

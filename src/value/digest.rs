@@ -89,7 +89,7 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
         // Redis omits the contents if the module has no digest callback. AiKv always includes them.
         _ => module_type::module_value(entry)
             .into_iter()
-            .for_each(|value| value.rewrite_command(b"").iter().for_each(|part| mix.add_ordered(part))),
+            .for_each(|value| value.digest(&mut |part| mix.add_ordered(part))),
     }
     if entry.expiry().is_some() {
         mix.add_unordered(EXPIRES);

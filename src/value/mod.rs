@@ -21,7 +21,7 @@ pub(crate) use aikv_collections::listpack::DigitBuffer;
 pub use aikv_collections::listpack::ListpackValue;
 pub use aikv_collections::sorted_set::Direction;
 
-use module_type::{ModuleType, ModuleValue};
+use module_type::{Module, ModuleType, ModuleValue};
 
 use crate::config::Config;
 use crate::resp::Reply;
@@ -33,7 +33,8 @@ use aikv_collections::{listpack, prefetch, prefetch_bytes, size_class, sorted_se
 use aikv_sys::util::rng::Rng;
 use std::fmt;
 
-/// A data type, as reported by `TYPE`. The discriminant is the tag stored in each entry.
+/// A data type, as reported by `TYPE`. The discriminant of a core type is the tag stored in its entries.
+/// The tag has only four bits, so all module types share [`MODULE_TAG`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ValueType {
@@ -43,26 +44,36 @@ pub enum ValueType {
     Zset = 3,
     Hash = 4,
     Stream = 5,
-    Json = 6,
+    Json = MODULE_TAG,
 }
 
-/// All types, indexed by tag.
-pub const VALUE_TYPES: [ValueType; 7] = [
+/// The tag of all module types. Their variants of [`ValueType`] start at this number.
+const MODULE_TAG: u8 = 15;
+
+/// The core types, indexed by tag.
+const CORE_TYPES: &[ValueType] = &[
     ValueType::String,
     ValueType::List,
     ValueType::Set,
     ValueType::Zset,
     ValueType::Hash,
     ValueType::Stream,
-    ValueType::Json,
 ];
 
 /// The built-in types that Redis ships as modules.
-pub(crate) const MODULE_TYPES: &[ModuleType] = &[json::TYPE];
+pub(crate) const MODULE_TYPES: &[&ModuleType] = &[&json::TYPE];
+
+/// The modules that `MODULE LIST` reports.
+pub(crate) const MODULES: &[Module] = &[Module { name: "ReJSON", version: 20803, command_groups: &["json"] }];
+
+/// Returns all types.
+pub fn value_types() -> impl Iterator<Item = ValueType> {
+    CORE_TYPES.iter().copied().chain(MODULE_TYPES.iter().map(|module_type| module_type.kind))
+}
 
 impl ValueType {
     /// Returns the name that `TYPE` reports.
-    pub const fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             ValueType::String => "string",
             ValueType::List => "list",
@@ -70,22 +81,22 @@ impl ValueType {
             ValueType::Zset => "zset",
             ValueType::Hash => "hash",
             ValueType::Stream => "stream",
-            ValueType::Json => "ReJSON-RL",
+            _ => {
+                let module_type = MODULE_TYPES.iter().find(|module_type| module_type.kind == self);
+                module_type.expect("every other type is in MODULE_TYPES").name
+            }
         }
     }
 
-    /// Returns the type with this tag.
-    ///
-    /// # Panics
-    /// Panics if the tag is unknown.
+    /// Returns the tag that entries of this type store.
     #[inline]
-    pub(crate) fn from_tag(tag: u8) -> ValueType {
-        VALUE_TYPES[tag as usize]
+    pub(crate) fn tag(self) -> u8 {
+        (self as u8).min(MODULE_TAG)
     }
 
     /// Parses a type name, ignoring case, as in `SCAN ... TYPE`.
     pub(crate) fn from_name(name: &[u8]) -> Option<ValueType> {
-        VALUE_TYPES.into_iter().find(|k| name.eq_ignore_ascii_case(k.name().as_bytes()))
+        value_types().find(|k| name.eq_ignore_ascii_case(k.name().as_bytes()))
     }
 }
 
@@ -98,7 +109,9 @@ pub enum Object {
     /// A large hash, or a hash with field TTLs.
     Hash(hash::HashObject),
     Stream(Box<stream::Stream>),
+    /// JSON is the most common module type. Its own variant saves an allocation per document.
     Json(json::Node),
+    Module(Box<dyn ModuleValue>),
 }
 
 impl Object {
@@ -106,6 +119,7 @@ impl Object {
     pub(crate) fn as_module_value(&self) -> Option<&dyn ModuleValue> {
         match self {
             Object::Json(document) => Some(document),
+            Object::Module(value) => Some(&**value),
             _ => None,
         }
     }
@@ -114,6 +128,7 @@ impl Object {
     pub(crate) fn as_module_value_mut(&mut self) -> Option<&mut dyn ModuleValue> {
         match self {
             Object::Json(document) => Some(document),
+            Object::Module(value) => Some(&mut **value),
             _ => None,
         }
     }
@@ -128,6 +143,7 @@ impl fmt::Debug for Object {
             Object::Hash(_) => "Hash",
             Object::Stream(_) => "Stream",
             Object::Json(_) => "Json",
+            Object::Module(value) => value.module_type().name,
         })
     }
 }
@@ -138,7 +154,18 @@ pub type Entry = aikv_collections::entry::Entry<Object>;
 /// Returns the type of an entry's value.
 #[inline]
 pub(crate) fn entry_type(entry: &Entry) -> ValueType {
-    ValueType::from_tag(entry.kind())
+    CORE_TYPES.get(usize::from(entry.kind())).copied().unwrap_or_else(|| module_entry_type(entry))
+}
+
+/// Returns true if an entry's value has this type. For a core type, this compares only the tag.
+#[inline]
+pub(crate) fn has_type(entry: &Entry, kind: ValueType) -> bool {
+    entry.kind() == kind.tag() && (kind.tag() != MODULE_TAG || module_entry_type(entry) == kind)
+}
+
+#[inline(never)]
+fn module_entry_type(entry: &Entry) -> ValueType {
+    module_type::module_value(entry).expect("the tag denotes a module type").module_type().kind
 }
 
 /// Returns the encoding name that `OBJECT ENCODING` reports.
@@ -303,7 +330,7 @@ pub fn empty_entry(kind: ValueType) -> Entry {
         ValueType::Stream => stream::payload(stream::Stream::default()),
         _ => NewPayload::Inline(b""),
     };
-    Entry::new(b"", kind as u8, payload, None)
+    Entry::new(b"", kind.tag(), payload, None)
 }
 
 /// Returns the memory used by a key and its value, in bytes. For large collections, the element sizes are
@@ -391,6 +418,7 @@ pub(crate) fn duplicate_object(object: &Object) -> Object {
         }
         Object::Stream(stream) => Object::Stream(stream.clone()),
         Object::Json(document) => document.duplicate(),
+        Object::Module(value) => value.duplicate(),
     }
 }
 
@@ -422,7 +450,7 @@ pub(crate) struct NewKey<'a> {
 impl NewKey<'_> {
     /// Creates the entry with the given value.
     pub(crate) fn entry(self, kind: ValueType, payload: NewPayload<'_, Object>) -> Entry {
-        Entry::new(self.key, kind as u8, payload, self.expiry)
+        Entry::new(self.key, kind.tag(), payload, self.expiry)
     }
 }
 

@@ -4,11 +4,16 @@
 //! `value/mod.rs` and `command/mod.rs`.
 
 use super::{Entry, Object, ValueType};
-use aikv_collections::entry::Payload;
+use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_sys::defrag::Defragger;
+use std::any::Any;
+use std::borrow::Cow;
 
 /// The operations that every value of a module type supports. Redis: `RedisModuleTypeMethods`.
-pub(crate) trait ModuleValue {
+///
+/// The snapshot thread calls [`ModuleValue::save`] while the main thread may read the value.
+pub trait ModuleValue: Any + Send + Sync {
+    fn module_type(&self) -> &'static ModuleType;
     /// Returns a deep copy.
     fn duplicate(&self) -> Object;
     /// Returns the memory used in addition to the [`Object`] itself, in bytes. May be an estimate for very
@@ -19,35 +24,83 @@ pub(crate) trait ModuleValue {
     /// Defragments part of the value, starting at `cursor` (initially 0). Returns the next cursor, or `None`
     /// when done.
     fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64>;
-    /// Emits the fields of the value's RDB encoding.
-    fn save(&self, emit: &mut dyn FnMut(ModuleField<'_>));
-    /// Returns a command that recreates the value under `key`, for AOF rewrites without an RDB preamble.
-    fn rewrite_command(&self, key: &[u8]) -> Vec<Vec<u8>>;
-
+    /// Returns the encoding version that [`ModuleValue::save`] writes. It must fit in ten bits.
+    fn encoding_version(&self) -> u16;
+    /// Emits the fields of the value's RDB encoding. Some encodings contain the name of the key.
+    fn save(&self, key: &[u8], emit: &mut dyn FnMut(ModuleField<'_>));
     /// Returns the approximate size of the output of [`ModuleValue::save`]. If parts of the value are shared,
     /// this can be much more than its memory usage.
     fn saved_bytes(&self) -> usize;
+
+    /// Returns a command that recreates the value under `key`, for AOF rewrites without an RDB preamble.
+    /// With `None`, the rewrite uses `RESTORE`.
+    fn rewrite_command(&self, _key: &[u8]) -> Option<Vec<Vec<u8>>> {
+        None
+    }
+
+    /// Emits the contents for `DEBUG DIGEST`. Equal values must emit equal bytes, even after a reload.
+    fn digest(&self, emit: &mut dyn FnMut(&[u8])) {
+        self.save(b"", &mut |field| match field {
+            ModuleField::Signed(n) => emit(&n.to_le_bytes()),
+            ModuleField::Unsigned(n) => emit(&n.to_le_bytes()),
+            ModuleField::Float(n) => emit(&n.to_le_bytes()),
+            ModuleField::Double(n) => emit(&n.to_le_bytes()),
+            ModuleField::String(bytes) => emit(&bytes),
+        });
+    }
 }
 
 /// One field in the RDB encoding of a module value.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum ModuleField<'a> {
+pub enum ModuleField<'a> {
     Signed(i64),
     Unsigned(u64),
     Float(f32),
     Double(f64),
-    String(std::borrow::Cow<'a, [u8]>),
+    String(Cow<'a, [u8]>),
 }
 
-/// Describes a module type. Its name in RDB files is the name that `TYPE` reports.
-pub(crate) struct ModuleType {
+/// Reads the fields of a module value one at a time, so that loading needs no second copy of a large value.
+///
+/// Each method returns `None` at the end of the value, if the input fails, or if the field has another type.
+pub trait FieldReader {
+    fn next_field(&mut self) -> Option<ModuleField<'static>>;
+
+    /// Reads an integer. Redis writes signed numbers with the unsigned opcode, so both opcodes are accepted.
+    fn unsigned(&mut self) -> Option<u64> {
+        match self.next_field()? {
+            ModuleField::Unsigned(n) => Some(n),
+            ModuleField::Signed(n) => Some(n as u64),
+            _ => None,
+        }
+    }
+
+    fn double(&mut self) -> Option<f64> {
+        let ModuleField::Double(n) = self.next_field()? else { return None };
+        Some(n)
+    }
+
+    fn string(&mut self) -> Option<Vec<u8>> {
+        let ModuleField::String(bytes) = self.next_field()? else { return None };
+        Some(bytes.into_owned())
+    }
+}
+
+/// Describes a module type.
+pub struct ModuleType {
     pub kind: ValueType,
-    /// The name and version of the Redis module that this type is compatible with. Clients check for them.
-    pub module: (&'static str, u32),
-    /// The encoding version that [`ModuleValue::save`] writes. Must fit in ten bits.
-    pub version: u16,
-    /// Builds a value from an encoding version and its fields. Returns `None` if they are invalid.
-    pub load: fn(u16, &[ModuleField<'_>]) -> Option<Object>,
+    /// The name that `TYPE` reports. RDB files store it too, so it has exactly nine characters.
+    pub name: &'static str,
+    /// Builds a value from an encoding version and all of its fields. Returns `None` if they are invalid.
+    pub load: fn(u16, &mut dyn FieldReader) -> Option<Object>,
+}
+
+/// A Redis module whose commands are built in. Clients check for its name and version.
+pub(crate) struct Module {
+    pub name: &'static str,
+    pub version: u32,
+    /// The `Spec::group` values of its commands.
+    pub command_groups: &'static [&'static str],
 }
 
 /// Returns the value of an entry that holds a module type, and `None` for other types.
@@ -56,4 +109,23 @@ pub(crate) fn module_value(entry: &Entry) -> Option<&dyn ModuleValue> {
         Payload::Object(object) => object.as_module_value(),
         _ => None,
     }
+}
+
+/// Returns the value of an entry if it is a `T`.
+#[inline]
+pub(crate) fn view<T: ModuleValue>(entry: &Entry) -> Option<&T> {
+    let Payload::Object(Object::Module(value)) = entry.payload() else { return None };
+    (&**value as &dyn Any).downcast_ref()
+}
+
+/// Mutable version of [`view`].
+#[inline]
+pub(crate) fn view_mut<T: ModuleValue>(entry: &mut Entry) -> Option<&mut T> {
+    let PayloadMut::Object(Object::Module(value)) = entry.payload_mut() else { return None };
+    (&mut **value as &mut dyn Any).downcast_mut()
+}
+
+/// Returns the payload for storing `value` under a key.
+pub(crate) fn payload(value: impl ModuleValue) -> NewPayload<'static, Object> {
+    NewPayload::Object(Box::new(Object::Module(Box::new(value))))
 }

@@ -12,7 +12,7 @@ use crate::command::table::{Command, CommandTable, subcommand};
 use crate::command::usage::{self, ArgKind, UsageArg};
 use crate::resp::Reply;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::value::MODULE_TYPES;
+use crate::value::MODULES;
 use aikv_sys::util::glob;
 
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
@@ -382,11 +382,9 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let filter = parse_list(ctx)?;
     let is_match = |command: &Command| match &filter {
         ListFilter::All => true,
-        // At most one module is built in, so all commands with the MODULE flag belong to it.
-        ListFilter::Module(name) => {
-            let known = MODULE_TYPES.iter().any(|of_type| is_keyword(name, of_type.module.0));
-            known && command.spec.flags.has(Flags::MODULE)
-        }
+        ListFilter::Module(name) => MODULES.iter().any(|module| {
+            is_keyword(name, module.name) && module.command_groups.contains(&command.spec.group)
+        }),
         ListFilter::Category(category) => category.is_some_and(|category| command.acl.has(category)),
         ListFilter::Pattern(pattern) => {
             glob::matches(pattern, command.spec.name.as_bytes(), glob::Case::Insensitive)

@@ -6,8 +6,8 @@ use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
 use crate::resp::Reply;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::value::MODULE_TYPES;
-use crate::value::module_type::ModuleType;
+use crate::value::MODULES;
+use crate::value::module_type::Module;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 const LOADING: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::PROTECTED);
@@ -95,8 +95,8 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Writes the list of built-in modules, for MODULE LIST and HELLO.
 pub(super) fn reply_modules(reply: &mut Reply) {
-    reply.array(MODULE_TYPES.len());
-    for ModuleType { module: (name, version), .. } in MODULE_TYPES {
+    reply.array(MODULES.len());
+    for Module { name, version, .. } in MODULES {
         reply.map(4);
         reply.bulk_str("name");
         reply.bulk_str(name);

@@ -4,17 +4,18 @@ use super::parse::parse_stored;
 use super::print::to_json_text;
 use super::rdb_formats::{from_cbor, from_v0_fields};
 use super::{JsonView, Node};
-use crate::value::module_type::{ModuleField, ModuleType, ModuleValue};
+use crate::value::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue};
 use crate::value::{Object, ValueType};
 use aikv_sys::defrag::Defragger;
 use std::sync::Arc;
 
-/// The JSON module type. Encoding version 3 of RedisJSON stores the document as JSON text.
-pub(crate) const TYPE: ModuleType =
-    ModuleType { kind: ValueType::Json, module: ("ReJSON", 20803), version: 3, load };
+/// The JSON module type.
+pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::Json, name: "ReJSON-RL", load };
 
-fn load(version: u16, fields: &[ModuleField<'_>]) -> Option<Object> {
-    let node = match (version, fields) {
+fn load(version: u16, input: &mut dyn FieldReader) -> Option<Object> {
+    // Only the obsolete version 0 has more than a few fields.
+    let fields: Vec<_> = std::iter::from_fn(|| input.next_field()).collect();
+    let node = match (version, &fields[..]) {
         (0, fields) => {
             let mut fields = fields.iter();
             from_v0_fields(&mut fields, 0).filter(|_| fields.next().is_none())
@@ -35,6 +36,10 @@ const MEASURED_MAX: usize = 1 << 14;
 const NODES_PER_DEFRAG_STEP: usize = 200;
 
 impl ModuleValue for Node {
+    fn module_type(&self) -> &'static ModuleType {
+        &TYPE
+    }
+
     fn duplicate(&self) -> Object {
         Object::Json(self.clone())
     }
@@ -57,7 +62,12 @@ impl ModuleValue for Node {
             .then_some(cursor)
     }
 
-    fn save(&self, emit: &mut dyn FnMut(ModuleField<'_>)) {
+    /// Version 3 of RedisJSON stores the document as JSON text.
+    fn encoding_version(&self) -> u16 {
+        3
+    }
+
+    fn save(&self, _key: &[u8], emit: &mut dyn FnMut(ModuleField<'_>)) {
         emit(ModuleField::String(to_json_text(self).into()));
     }
 
@@ -65,8 +75,8 @@ impl ModuleValue for Node {
         super::cost::text_bytes(self)
     }
 
-    fn rewrite_command(&self, key: &[u8]) -> Vec<Vec<u8>> {
-        vec![b"JSON.SET".to_vec(), key.to_vec(), b"$".to_vec(), to_json_text(self)]
+    fn rewrite_command(&self, key: &[u8]) -> Option<Vec<Vec<u8>>> {
+        Some(vec![b"JSON.SET".to_vec(), key.to_vec(), b"$".to_vec(), to_json_text(self)])
     }
 }
 

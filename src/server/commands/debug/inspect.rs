@@ -87,8 +87,7 @@ fn serialized_len(entry: &Entry) -> usize {
         }
         // Each node adds 17 bytes for its ID and 2 for its length.
         ValueType::Stream => stream::view(entry).nodes().map(|(_, node)| node.len() + 19).sum(),
-        _ => module_type::module_value(entry)
-            .map_or(0, |value| value.rewrite_command(b"").iter().map(Vec::len).sum()),
+        _ => module_type::module_value(entry).map_or(0, |value| value.saved_bytes()),
     }
 }
 

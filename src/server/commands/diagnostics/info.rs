@@ -16,8 +16,8 @@ use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::{Server, ServerCtx, ServerHandler};
 use crate::stats::IoThreadStats;
-use crate::value::MODULE_TYPES;
-use crate::value::module_type::ModuleType;
+use crate::value::MODULES;
+use crate::value::module_type::Module;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::version::AIKV_VERSION;
 use aikv_sys::{alloc, process};
@@ -669,7 +669,7 @@ fn cpu(_: &Server, f: &mut Fields) {
 
 /// Lists the modules whose data types are built in.
 fn modules(_: &Server, out: &mut Fields) {
-    for ModuleType { module: (name, version), .. } in MODULE_TYPES {
+    for Module { name, version, .. } in MODULES {
         let more = "api=1,filters=0,usedby=[],using=[],options=[]";
         out.add("module", format_args!("name={name},ver={version},{more}"));
     }

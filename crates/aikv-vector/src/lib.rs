@@ -1,0 +1,2 @@
+//! Quantized vectors and the HNSW graph of AiKv.
+#![forbid(unsafe_code)]
