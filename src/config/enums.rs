@@ -60,6 +60,14 @@ choices! {
         Fork = "fork",
     }
 
+    /// The reply to a query that exceeds its time limit (`search-on-timeout`).
+    OnTimeout {
+        /// The results that were found in time, with a warning in RESP3.
+        Return = "return",
+        /// An error.
+        Fail = "fail",
+    }
+
     /// The fsync policy of the AOF (`appendfsync`).
     Appendfsync {
         /// Once per second.

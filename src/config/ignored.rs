@@ -17,6 +17,11 @@ pub(super) const AUTOMATIC_PREFETCH: Option<&str> =
     Some("AiKv prefetches the keys of pipelined commands automatically");
 pub(super) const NO_ARRAYS: Option<&str> = Some("AiKv has no arrays");
 pub(super) const FIXED_MIGRATION_LIMITS: Option<&str> = Some("the limits of slot migrations are fixed");
+pub(super) const NO_SEARCH_THREADS: Option<&str> =
+    Some("queries and indexing run on the main thread in short time slices");
+pub(super) const NO_SEARCH_GC: Option<&str> =
+    Some("indexes are updated in place and need no garbage collector");
+pub(super) const NO_SEARCH_TUNING: Option<&str> = Some("AiKv's indexes use other data structures");
 
 /// Generates `Config` and `OPTIONS` from the given table followed by the ignored options.
 #[rustfmt::skip]
@@ -211,6 +216,81 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Percentage of the nodes that each gossip message describes.
         "cluster-message-gossip-perc" cluster_message_gossip_perc: u32 = 10, int(1, 100), MODIFIABLE | HIDDEN,
             note: Some("nodes use Raft instead of gossip");
+    }
+    Search {
+        /// Number of threads that run queries.
+        "search-workers" search_workers: u32 = 0, int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Number of threads that run during loading and resharding.
+        "search-min-operation-workers" search_min_operation_workers: u32 = 4, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_THREADS;
+        /// Number of threads that prefer queries to indexing.
+        "search-workers-priority-bias-threshold" search_workers_priority_bias_threshold: u32 = 1,
+            int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Number of threads that coordinate queries in a cluster.
+        "search-threads" search_threads: u32 = 20, int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Number of threads for the connections between shards.
+        "search-io-threads" search_io_threads: u32 = 1, int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Number of connections to each other shard.
+        "search-conn-per-shard" search_conn_per_shard: u32 = 0, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_THREADS;
+        /// Number of pending shard replies below which a cursor requests more rows.
+        "search-cursor-reply-threshold" search_cursor_reply_threshold: u32 = 1, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_THREADS;
+        /// Time in milliseconds to wait for connections to all shards.
+        "search-topology-validation-timeout" search_topology_validation_timeout: u32 = 30000,
+            int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Number of keys that the initial scan indexes between pauses.
+        "search-bg-index-sleep-gap" search_bg_index_sleep_gap: u32 = 100, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_THREADS;
+        /// Number of indexing operations between pauses during loading.
+        "search-indexer-yield-every-ops" search_indexer_yield_every_ops: u32 = 1000, int(0, UINT_MAX),
+            MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Disable the garbage collection of indexes.
+        "search-no-gc" search_no_gc: bool = false, YesNo, MODIFIABLE, note: NO_SEARCH_GC;
+        /// Number of index blocks in one garbage collection step.
+        "search-gc-scan-size" search_gc_scan_size: u32 = 100, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_GC;
+        /// Number of deleted documents that starts a garbage collection.
+        "search-fork-gc-clean-threshold" search_fork_gc_clean_threshold: u32 = 100, int(0, UINT_MAX),
+            MODIFIABLE, note: NO_SEARCH_GC;
+        /// Interval between garbage collections, in seconds.
+        "search-fork-gc-run-interval" search_fork_gc_run_interval: u32 = 30, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_GC;
+        /// Delay before a failed garbage collection is retried, in seconds.
+        "search-fork-gc-retry-interval" search_fork_gc_retry_interval: u32 = 5, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_GC;
+        /// Delay before the garbage collection process exits, in seconds.
+        "search-fork-gc-sleep-before-exit" search_fork_gc_sleep_before_exit: u32 = 0, int(0, UINT_MAX),
+            MODIFIABLE, note: NO_SEARCH_GC;
+        /// Maximum number of buckets in the document table.
+        "search-max-doctablesize" search_max_doctablesize: u32 = 1_000_000, int(0, UINT_MAX), IMMUTABLE,
+            note: NO_SEARCH_TUNING;
+        /// Disable memory pools.
+        "search-no-mem-pools" search_no_mem_pools: bool = false, YesNo, MODIFIABLE, note: NO_SEARCH_TUNING;
+        /// Store document IDs without compression.
+        "search-raw-docid-encoding" search_raw_docid_encoding: bool = false, YesNo, MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Number of alternatives from which a union uses a heap.
+        "search-union-iterator-heap" search_union_iterator_heap: u32 = 20, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Maximum growth of a vector index in one step, in bytes.
+        "search-vss-max-resize" search_vss_max_resize: u32 = 0, int(0, UINT_MAX), MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Maximum number of vectors that wait for insertion into a graph.
+        "search-tiered-hnsw-buffer-limit" search_tiered_hnsw_buffer_limit: u32 = 1024, int(0, UINT_MAX),
+            MODIFIABLE, note: NO_SEARCH_TUNING;
+        /// Skip reindexing when a write changes no indexed field.
+        "search-partial-indexed-docs" search_partial_indexed_docs: bool = false, YesNo, MODIFIABLE,
+            note: Some("AiKv always compares the indexed fields");
+        /// Enable experimental features, such as the COLLECT reducer.
+        "search-enable-unstable-features" search_enable_unstable_features: bool = false, YesNo, MODIFIABLE,
+            note: Some("all search features are always enabled");
+        /// Response of a query to a lack of memory.
+        "search-on-oom" search_on_oom: String = "return".to_owned(), TEXT, MODIFIABLE,
+            note: Some("a query that exceeds the request budget always fails");
+        /// Path of the configuration for Chinese word segmentation.
+        "search-friso-ini" search_friso_ini: String = String::new(), TEXT, MODIFIABLE,
+            note: Some("Chinese text is indexed without a dictionary");
     }
     Tls {
         /// File with Diffie-Hellman parameters.

@@ -450,6 +450,53 @@ options_with_ignored! {
         /// Default number of idempotency IDs that a stream remembers per producer (XADD IDMP).
         "stream-idmp-maxsize" stream_idmp_maxsize: u64 = 100, int(1, 10_000), MODIFIABLE;
     }
+    Search {
+        /// Dialect of queries that have no DIALECT argument.
+        "search-default-dialect" search_default_dialect: u8 = 1, int(1, 4), MODIFIABLE;
+        /// Scoring function of queries that have no SCORER argument.
+        /// If empty, the scorer is `BM25STD` when the announced Redis version is 8 or later, and `TFIDF`
+        /// otherwise.
+        "search-default-scorer" search_default_scorer: String = String::new(),
+            checked("a scorer such as BM25STD", scorer), MODIFIABLE;
+        /// Time limit in milliseconds for queries that have no TIMEOUT argument. 0 means no limit.
+        /// Redis defaults to 500. In AiKv, a long query does not block other clients, so it may finish.
+        "search-timeout" search_timeout: u64 = 0, int(0, LONG_MAX), MODIFIABLE;
+        /// Whether a query that exceeds its time limit returns partial results or an error.
+        "search-on-timeout" search_on_timeout: OnTimeout = OnTimeout::Return, OneOf, MODIFIABLE;
+        /// Minimum number of characters in a prefix, suffix or infix query.
+        "search-min-prefix" search_min_prefix: usize = 2, int(1, UINT_MAX), MODIFIABLE;
+        /// Minimum number of characters in a word that is stemmed.
+        "search-min-stem-len" search_min_stem_len: usize = 4, int(2, UINT_MAX), MODIFIABLE;
+        /// Minimum number of characters in a word that is matched phonetically.
+        "search-min-phonetic-term-len" search_min_phonetic_term_len: usize = 3, int(1, UINT_MAX), MODIFIABLE;
+        /// Distance in words between the elements of a JSON array in a TEXT field.
+        /// The distance keeps a phrase from matching across two elements.
+        "search-multi-text-slop" search_multi_text_slop: u32 = 100, int(1, UINT_MAX), IMMUTABLE;
+        /// Divisor that the `BM25STD.TANH` scorer applies to a score before normalizing it.
+        "search-bm25std-tanh-factor" search_bm25std_tanh_factor: u32 = 4, int(1, 10_000), MODIFIABLE;
+        /// Maximum number of terms that a prefix, wildcard or fuzzy query may match.
+        /// A query that matches more terms fails. Redis silently uses only the first 200.
+        "search-max-prefix-expansions" search_max_prefix_expansions: usize = 100_000, int(1, LONG_MAX),
+            MODIFIABLE;
+        /// Maximum sum of the offset and the count in the LIMIT of FT.SEARCH.
+        "search-max-search-results" search_max_search_results: usize = 1_000_000, int(0, 1 << 31), MODIFIABLE;
+        /// Maximum number of rows that FT.AGGREGATE may return.
+        "search-max-aggregate-results" search_max_aggregate_results: usize = 1 << 31, int(0, 1 << 31),
+            MODIFIABLE;
+        /// Maximum number of groups in one GROUPBY step.
+        "search-max-aggregate-groups" search_max_aggregate_groups: usize = 1_000_000, int(1, LONG_MAX),
+            MODIFIABLE;
+        /// Maximum nesting depth of a query.
+        "search-max-query-depth" search_max_query_depth: usize = 128, int(1, 256), MODIFIABLE;
+        /// Maximum number of dimensions of a new VECTOR field.
+        "search-max-dimensions" search_max_dimensions: usize = 32_768, int(1, 32_768), MODIFIABLE;
+        /// Maximum number of open cursors per index.
+        "search-index-cursor-limit" search_index_cursor_limit: usize = 128, int(0, LONG_MAX), MODIFIABLE;
+        /// Time in milliseconds after which an unused cursor is closed. MAXIDLE can only shorten this time.
+        "search-cursor-max-idle" search_cursor_max_idle: u64 = 300_000, int(1, LONG_MAX), MODIFIABLE;
+        /// Number of rows per read of a cursor that has no COUNT argument.
+        "search-cursor-read-size" search_cursor_read_size: usize = 1000, int(1, INT_MAX), MODIFIABLE;
+    }
     Pubsub {
         /// Keyspace notifications to publish, as flag characters. Empty disables them.
         /// Channel types: `K` per key, `E` per event. Event classes: `g` generic, `$` string, `l` list, `s`
@@ -741,6 +788,22 @@ fn strict_or_relaxed(text: &str) -> Result<(), &'static str> {
 
 fn sync_or_best_effort(text: &str) -> Result<(), &'static str> {
     one_of(text, &["sync", "best-effort"], "argument must be 'sync' or 'best-effort'")
+}
+
+fn scorer(text: &str) -> Result<(), &'static str> {
+    const SCORERS: [&str; 10] = [
+        "",
+        "BM25",
+        "BM25STD",
+        "BM25STD.NORM",
+        "BM25STD.TANH",
+        "DISMAX",
+        "DOCSCORE",
+        "HAMMING",
+        "TFIDF",
+        "TFIDF.DOCNORM",
+    ];
+    one_of(text, &SCORERS, "Invalid default scorer value")
 }
 
 fn size_or_unlimited(text: &str) -> Result<(), &'static str> {

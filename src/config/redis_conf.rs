@@ -137,8 +137,8 @@ fn run_directive(
                 Ok(())
             }
             None => reject(&format!(
-                "{} cannot be loaded: modules are not supported, and only JSON is built in. Remove this \
-                 directive if you do not use the module",
+                "{} cannot be loaded: modules are not supported, and this one is not built in. Remove \
+                 this directive if you do not use the module",
                 lossy(path)
             )),
         },
@@ -167,6 +167,7 @@ fn built_in_module(path: &str) -> Option<&'static str> {
     let name = file.strip_prefix("lib").unwrap_or(&file).split(['.', '-', '_']).next()?;
     match name {
         "rejson" | "redisjson" | "json" | "valkeyjson" => Some("JSON"),
+        "redisearch" | "search" | "valkeysearch" => Some("search"),
         "valkeylua" => Some("Lua"),
         _ => None,
     }

@@ -86,8 +86,10 @@ fn only_built_in_modules_can_be_named() {
     let args = ["--loadmodule", "/opt/lib/rejson.so", "--loadmodule", "libjson.so", "argument"];
     let log = start(dir.path(), aikv(&args, &[])).log();
     assert!(log.contains("/opt/lib/rejson.so is not loaded, because JSON is built in"), "{log}");
-    let errors = failure(dir.path(), aikv(&["--loadmodule", "json/redisearch.so"], &[]));
-    assert!(errors.contains("redisearch.so cannot be loaded"), "{errors}");
+    let log = start(dir.path(), aikv(&["--loadmodule", "redisearch.so"], &[])).log();
+    assert!(log.contains("redisearch.so is not loaded, because search is built in"), "{log}");
+    let errors = failure(dir.path(), aikv(&["--loadmodule", "json/redisgears.so"], &[]));
+    assert!(errors.contains("redisgears.so cannot be loaded"), "{errors}");
 }
 
 /// Returns the reason for which `program` rejects the option at startup, or `None` if it accepts it.
