@@ -68,7 +68,7 @@ pub(super) fn read<R: Read>(input: &mut RdbInput<R>, id: u64, new_key: NewKey<'_
 }
 
 /// Passes the fields of one value to its loader.
-struct FieldInput<'a, R> {
+struct FieldInput<'a, R: Read> {
     input: &'a mut RdbInput<R>,
     /// Set after the end marker or an error.
     end: Option<RdbResult<()>>,
