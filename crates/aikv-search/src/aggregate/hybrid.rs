@@ -1,0 +1,381 @@
+//! The clauses of FT.HYBRID, and the fusion of its text ranking with its vector ranking.
+//!
+//! Each ranking is a separate query. Its hits become *candidates*: input rows that also carry the ranking,
+//! the key and the score. Candidates from several shards can be concatenated before they are fused.
+
+use super::AggregateError::{self, Malformed};
+use super::value::set_cell;
+use super::{Arguments, KEY_PROPERTY, Plan, Property, Row, SCORE_PROPERTY, Source, Steps, Value};
+use crate::exec::Scorer;
+use crate::query::{
+    self, FieldName, Knn, Node, NodeKind, ParseOptions, Query, VectorOption, VectorRange, VectorSearch,
+    VectorUse, lossy,
+};
+use crate::schema::DistanceMetric;
+use hashbrown::HashMap;
+
+const DEFAULT_K: usize = 10;
+const DEFAULT_WINDOW: usize = 20;
+const DEFAULT_RRF_CONSTANT: f64 = 60.0;
+const DEFAULT_LINEAR_WEIGHTS: [f64; 2] = [0.3, 0.7];
+/// The name of the distance in a range query, which yields none without a name.
+const RANGE_DISTANCE: &str = "__vsim_distance";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ranking {
+    Text,
+    Vector,
+}
+
+impl Ranking {
+    pub const ALL: [Ranking; 2] = [Ranking::Text, Ranking::Vector];
+
+    /// Returns the keyword of the ranking's clause.
+    pub fn name(self) -> &'static str {
+        match self {
+            Ranking::Text => "SEARCH",
+            Ranking::Vector => "VSIM",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Neighbors {
+    Nearest(usize),
+    Within(f64),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fusion {
+    /// Reciprocal rank fusion: each ranking adds `1 / (constant + rank)`.
+    Reciprocal { constant: f64 },
+    /// A weighted sum of the scores, with one weight per ranking.
+    Linear { weights: [f64; 2] },
+}
+
+/// The SEARCH, VSIM and COMBINE clauses.
+#[derive(Clone, Debug)]
+pub struct Hybrid {
+    text: Vec<u8>,
+    scorer: Option<Scorer>,
+    vector_field: String,
+    /// `$name`, or the vector itself.
+    vector: Vec<u8>,
+    neighbors: Neighbors,
+    vector_options: Vec<VectorOption>,
+    filter: Option<Vec<u8>>,
+    fusion: Fusion,
+    /// The number of hits of each ranking that take part.
+    window: usize,
+    /// The names of the scores, by ranking.
+    aliases: [Option<String>; 2],
+    combined_alias: Option<String>,
+}
+
+impl Hybrid {
+    /// Consumes the clauses, which start with SEARCH.
+    ///
+    /// # Errors
+    /// Fails if a clause is missing or malformed.
+    pub fn parse(args: &mut Arguments<'_>) -> Result<Hybrid, AggregateError> {
+        if !args.eat("SEARCH") {
+            return Err(Malformed("SEARCH argument is required"));
+        }
+        let mut hybrid = Hybrid {
+            text: args.bytes("SEARCH")?.to_vec(),
+            scorer: None,
+            vector_field: String::new(),
+            vector: Vec::new(),
+            neighbors: Neighbors::Nearest(DEFAULT_K),
+            vector_options: Vec::new(),
+            filter: None,
+            fusion: Fusion::Reciprocal { constant: DEFAULT_RRF_CONSTANT },
+            window: DEFAULT_WINDOW,
+            aliases: [None, None],
+            combined_alias: None,
+        };
+        while !args.eat("VSIM") {
+            if args.eat("SCORER") {
+                hybrid.scorer =
+                    Some(Scorer::parse(args.bytes("SCORER")?).ok_or(Malformed("No such scorer"))?);
+            } else if !parse_alias(args, &mut hybrid.aliases[Ranking::Text as usize])? {
+                return Err(if args.is_empty() {
+                    Malformed("VSIM argument is required")
+                } else {
+                    args.unknown("SEARCH")
+                });
+            }
+        }
+        hybrid.parse_vector_clause(args)?;
+        if args.eat("COMBINE") {
+            hybrid.parse_combine(args)?;
+        }
+        Ok(hybrid)
+    }
+
+    fn parse_vector_clause(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
+        let field = args.bytes("VSIM")?.strip_prefix(b"@");
+        self.vector_field = lossy(field.ok_or(Malformed("Missing @ prefix for vector field name"))?);
+        self.vector = args.bytes("VSIM")?.to_vec();
+        if args.eat("KNN") {
+            let mut list = self.parse_vector_options(args.list("KNN")?, "K")?;
+            self.neighbors = Neighbors::Nearest(list.positive_count("K")?);
+        } else if args.eat("RANGE") {
+            let mut list = self.parse_vector_options(args.list("RANGE")?, "RADIUS")?;
+            self.neighbors = Neighbors::Within(list.number("RADIUS")?);
+        }
+        if args.eat("FILTER") {
+            self.parse_filter(args)?;
+        }
+        parse_alias(args, &mut self.aliases[Ranking::Vector as usize]).map(|_| ())
+    }
+
+    /// Reads pairs of names and values, and returns a cursor at the value of `required`.
+    fn parse_vector_options<'a>(
+        &mut self,
+        mut list: Arguments<'a>,
+        required: &'static str,
+    ) -> Result<Arguments<'a>, AggregateError> {
+        let mut value = Arguments::new(&[]);
+        while !list.is_empty() {
+            if list.eat(required) {
+                value = list;
+                list.bytes(required)?;
+            } else if !parse_alias(&mut list, &mut self.aliases[Ranking::Vector as usize])? {
+                self.vector_options
+                    .push(VectorOption { name: list.text("VSIM")?, value: list.text("VSIM")? });
+            }
+        }
+        Ok(value)
+    }
+
+    /// Reads `query [POLICY policy] [BATCH_SIZE size]`, which may be preceded by a count. The options are
+    /// hints without effect.
+    fn parse_filter(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
+        let mut after_list = *args;
+        let mut list = after_list.list("FILTER").ok().filter(|list| !list.is_empty());
+        if list.is_some() {
+            *args = after_list;
+        }
+        let args = list.as_mut().unwrap_or(args);
+        self.filter = Some(args.bytes("FILTER")?.to_vec());
+        loop {
+            if args.eat("BATCH_SIZE") {
+                args.positive_count("BATCH_SIZE")?;
+            } else if !args.eat("POLICY") {
+                return Ok(());
+            } else if !["ADHOC", "ADHOC_BF", "BATCHES"].iter().any(|policy| args.eat(policy)) {
+                return Err(args.unknown("POLICY"));
+            }
+        }
+    }
+
+    fn parse_combine(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
+        if args.eat("LINEAR") {
+            self.fusion = Fusion::Linear { weights: DEFAULT_LINEAR_WEIGHTS };
+        } else if !args.eat("RRF") {
+            return Err(args.unknown("COMBINE"));
+        }
+        let has_list = args.rest().first().is_some_and(|arg| arg.first().is_some_and(u8::is_ascii_digit));
+        let mut list = if has_list { args.list("COMBINE")? } else { Arguments::new(&[]) };
+        while !list.is_empty() {
+            match &mut self.fusion {
+                Fusion::Reciprocal { constant } if list.eat("CONSTANT") => {
+                    *constant = list.number("CONSTANT")?
+                }
+                Fusion::Linear { weights } if list.eat("ALPHA") => weights[0] = list.number("ALPHA")?,
+                Fusion::Linear { weights } if list.eat("BETA") => weights[1] = list.number("BETA")?,
+                _ if list.eat("WINDOW") => self.window = list.positive_count("WINDOW")?,
+                _ if parse_alias(&mut list, &mut self.combined_alias)? => {}
+                _ => return Err(list.unknown("COMBINE")),
+            }
+        }
+        parse_alias(args, &mut self.combined_alias).map(|_| ())
+    }
+
+    pub fn scorer(&self) -> Option<Scorer> {
+        self.scorer
+    }
+
+    pub fn vector_field(&self) -> &str {
+        &self.vector_field
+    }
+
+    /// Returns the number of hits that a ranking contributes.
+    pub fn limit(&self, ranking: Ranking) -> usize {
+        match (ranking, self.neighbors) {
+            (Ranking::Vector, Neighbors::Nearest(k)) => k.min(self.window),
+            _ => self.window,
+        }
+    }
+
+    /// Returns the query of a ranking. The vector query yields its distance under its first distance name.
+    ///
+    /// # Errors
+    /// Fails if the query is malformed or has a vector clause of its own.
+    pub fn query(&self, ranking: Ranking, options: &ParseOptions<'_>) -> Result<Query, AggregateError> {
+        if ranking == Ranking::Text {
+            let mut root = parse_without_vectors(&self.text, options)?;
+            exclude_tags_from_score(&mut root);
+            return Ok(Query { root, knn: None });
+        }
+        let root = parse_without_vectors(self.filter.as_deref().unwrap_or(b"*"), options)?;
+        let name = self.vector.strip_prefix(b"$").filter(|name| query::lexer::word_len(name) == name.len());
+        let blob = name.map_or(Ok(self.vector.as_slice()), |name| options.params.get(name))?;
+        let field = FieldName { name: self.vector_field.clone(), offset: 0 };
+        let mut search = VectorSearch::new(field, lossy(name.unwrap_or_default()), blob.to_vec());
+        let is_range = matches!(self.neighbors, Neighbors::Within(_));
+        for option in &self.vector_options {
+            search.set_option(
+                option.clone(),
+                if is_range { VectorUse::Range } else { VectorUse::knn(&root) },
+            )?;
+        }
+        let Neighbors::Within(radius) = self.neighbors else {
+            return Ok(Query { root, knn: Some(Knn { k: self.limit(ranking), search }) });
+        };
+        search.distance_alias = Some(RANGE_DISTANCE.to_owned());
+        let range = Node::new(NodeKind::VectorRange(Box::new(VectorRange { radius, search })));
+        let root = match root.kind {
+            NodeKind::All => range,
+            NodeKind::Empty => root,
+            _ => Node::new(NodeKind::And(vec![range, root])),
+        };
+        Ok(Query { root, knn: None })
+    }
+
+    /// Returns the properties of a fused row. The key and the score are returned unless there is a LOAD.
+    pub fn properties(&self, steps: &Steps) -> Vec<Property> {
+        let property =
+            |name: &str, source, is_returned| Property { name: name.to_owned(), source, is_returned };
+        let mut properties = vec![
+            property(KEY_PROPERTY, Source::Key, !steps.has_load()),
+            property(SCORE_PROPERTY, Source::Score, !steps.has_load() && self.combined_alias.is_none()),
+        ];
+        for (ranking, alias) in self.aliases.iter().enumerate() {
+            properties.extend(alias.as_ref().map(|alias| property(alias, Source::Yielded(ranking), true)));
+        }
+        properties.extend(self.combined_alias.as_ref().map(|alias| property(alias, Source::Score, true)));
+        properties
+    }
+
+    /// Converts a distance to a score that is higher for nearer vectors.
+    pub fn similarity(metric: DistanceMetric, distance: f64) -> f64 {
+        match metric {
+            DistanceMetric::L2 => 1.0 / (1.0 + distance),
+            DistanceMetric::Cosine | DistanceMetric::InnerProduct => 1.0 - distance / 2.0,
+        }
+    }
+
+    /// Turns the input row of a hit into a candidate.
+    pub fn candidate(mut row: Row, ranking: Ranking, key: &[u8], score: f64) -> Row {
+        row.extend(
+            [Value::string(key), Value::Number(score), Value::Number(f64::from(ranking as u8))].map(Some),
+        );
+        row
+    }
+
+    /// Returns the input rows of `plan`, best first. Rows with equal scores keep the order of the rankings.
+    pub fn fuse(&self, candidates: Vec<Row>, plan: &Plan) -> Vec<Row> {
+        let mut positions = HashMap::new();
+        let mut fused: Vec<Fused> = Vec::new();
+        for (ranking, hits) in self.rank(candidates).into_iter().enumerate() {
+            for (Candidate { row, key, score }, rank) in hits.into_iter().zip(1u32..) {
+                let position = *positions.entry(key).or_insert(fused.len());
+                if position == fused.len() {
+                    fused.push(Fused { row, combined: 0.0, scores: [None, None] });
+                }
+                fused[position].scores[ranking] = Some(score);
+                fused[position].combined += match self.fusion {
+                    Fusion::Reciprocal { constant } => 1.0 / (constant + f64::from(rank)),
+                    Fusion::Linear { weights } => weights[ranking] * score,
+                };
+            }
+        }
+        fused.sort_by(|left, right| right.combined.total_cmp(&left.combined));
+        fused.into_iter().map(|fused| fused.into_row(plan)).collect()
+    }
+
+    /// Returns the input rows of each ranking separately, for WITHCURSOR.
+    pub fn separate(&self, candidates: Vec<Row>, plan: &Plan) -> [Vec<Row>; 2] {
+        let mut rankings = [Vec::new(), Vec::new()];
+        for (ranking, hits) in self.rank(candidates).into_iter().enumerate() {
+            for Candidate { row, score, .. } in hits {
+                let mut fused = Fused { row, combined: score, scores: [None, None] };
+                fused.scores[ranking] = Some(score);
+                rankings[ranking].push(fused.into_row(plan));
+            }
+        }
+        rankings
+    }
+
+    /// Returns the best candidates of each ranking, in order.
+    fn rank(&self, candidates: Vec<Row>) -> [Vec<Candidate>; 2] {
+        let mut rankings = [Vec::new(), Vec::new()];
+        for mut row in candidates {
+            let mut pop = || row.pop().flatten();
+            if let (Some(ranking), Some(Value::Number(score)), Some(key)) = (pop(), pop(), pop()) {
+                rankings[usize::from(ranking.is_true())].push(Candidate { row, key, score });
+            }
+        }
+        for (hits, ranking) in rankings.iter_mut().zip(Ranking::ALL) {
+            hits.sort_by(|left, right| right.score.total_cmp(&left.score));
+            hits.truncate(self.limit(ranking));
+        }
+        rankings
+    }
+}
+
+struct Candidate {
+    row: Row,
+    key: Value,
+    score: f64,
+}
+
+struct Fused {
+    row: Row,
+    combined: f64,
+    /// The score in each ranking that contains the document.
+    scores: [Option<f64>; 2],
+}
+
+impl Fused {
+    fn into_row(mut self, plan: &Plan) -> Row {
+        for input in plan.inputs() {
+            let score = match input.source {
+                Source::Score => Some(self.combined),
+                Source::Yielded(ranking) => self.scores.get(ranking).copied().flatten(),
+                _ => continue,
+            };
+            set_cell(&mut self.row, input.column, score.map(Value::Number));
+        }
+        self.row
+    }
+}
+
+/// Consumes `YIELD_SCORE_AS name`, and returns whether it was present.
+fn parse_alias(args: &mut Arguments<'_>, alias: &mut Option<String>) -> Result<bool, AggregateError> {
+    let is_present = args.eat("YIELD_SCORE_AS");
+    if is_present {
+        *alias = Some(args.text("YIELD_SCORE_AS")?);
+    }
+    Ok(is_present)
+}
+
+fn parse_without_vectors(text: &[u8], options: &ParseOptions<'_>) -> Result<Node, AggregateError> {
+    let query = query::parse(text, options)?;
+    let mut has_vectors = query.knn.is_some();
+    query.root.visit(&mut |node| has_vectors |= matches!(node.kind, NodeKind::VectorRange(_)));
+    if has_vectors {
+        return Err(Malformed("Vector expressions are not allowed in FT.HYBRID SEARCH or FILTER"));
+    }
+    Ok(query.root)
+}
+
+/// In FT.HYBRID, Redis treats tags as filters that add nothing to the text score.
+fn exclude_tags_from_score(node: &mut Node) {
+    if matches!(node.kind, NodeKind::Tags { .. }) {
+        node.attributes.weight.get_or_insert(0.0);
+    }
+    node.children_mut().iter_mut().for_each(exclude_tags_from_score);
+}

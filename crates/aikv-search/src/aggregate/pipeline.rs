@@ -1,0 +1,225 @@
+//! Runs a [`Plan`] one row at a time, so that the caller can pause between any two rows.
+//!
+//! A row passes through the stages until it is dropped, or retained by a sort or a grouping. When the source
+//! is exhausted, those stages are emptied from first to last, and their rows pass through the later stages.
+
+use super::group::Grouper;
+use super::plan::{BoundExpr, Operation};
+use super::sort::{Sorter, Window};
+use super::value::{cell, set_cell};
+use super::{AggregateError, Plan, Row, Value, row_bytes};
+use crate::work::Work;
+
+/// The work of moving one row through one stage.
+const STAGE_WORK: usize = 4;
+/// The work of one heap operation.
+const SORT_WORK: usize = 16;
+/// The bytes of a row that can be processed in one unit of work.
+const BYTES_PER_WORK_UNIT: usize = 16;
+
+/// The settings of one run.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    pub max_rows: usize,
+    pub max_groups: usize,
+    /// The limit for the rows and groups that the stages retain.
+    pub max_memory_bytes: usize,
+    /// The seed of RANDOM_SAMPLE.
+    pub seed: u64,
+}
+
+/// Supplies the input rows of a plan.
+pub trait RowSource {
+    /// Returns the number of remaining calls of [`RowSource::next_row`].
+    fn remaining(&self) -> usize;
+
+    /// Returns `None` for a document that no longer exists.
+    fn next_row(&mut self, work: &mut Work) -> Option<Row>;
+}
+
+impl RowSource for std::vec::IntoIter<Row> {
+    fn remaining(&self) -> usize {
+        self.len()
+    }
+
+    fn next_row(&mut self, _work: &mut Work) -> Option<Row> {
+        self.next()
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Output {
+    Row(Row),
+    /// The allowance ran out.
+    Pending,
+    Done,
+}
+
+/// Counts retained values as if none were shared, which also bounds the size of the results.
+pub(super) struct Memory {
+    available_bytes: usize,
+}
+
+impl Memory {
+    pub(super) fn reserve(&mut self, bytes: usize) -> Result<(), AggregateError> {
+        self.available_bytes = self.available_bytes.checked_sub(bytes).ok_or(AggregateError::OutOfMemory)?;
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self, bytes: usize) {
+        self.available_bytes += bytes;
+    }
+}
+
+enum Stage {
+    Apply { expr: BoundExpr, column: usize },
+    Filter(BoundExpr),
+    Group(Box<Grouper>),
+    Sort(Sorter),
+    Limit { window: Window, input_rows: usize },
+}
+
+pub struct Pipeline {
+    stages: Vec<Stage>,
+    /// The stage that is being emptied, or `None` while the source is read.
+    draining: Option<usize>,
+    memory: Memory,
+    max_rows: usize,
+    output_rows: usize,
+}
+
+impl Pipeline {
+    /// # Errors
+    /// Fails if a LIMIT of the plan exceeds `limits`.
+    pub fn new(plan: &Plan, limits: &Limits) -> Result<Pipeline, AggregateError> {
+        let mut stages = Vec::new();
+        for operation in plan.operations().iter().cloned() {
+            stages.push(match operation {
+                Operation::Sort { window, .. } | Operation::Limit(window)
+                    if window.count > limits.max_rows =>
+                {
+                    return Err(AggregateError::LimitTooLarge(limits.max_rows));
+                }
+                Operation::Apply { expr, column } => Stage::Apply { expr, column },
+                Operation::Filter(expr) => Stage::Filter(expr),
+                Operation::Group(grouping) => Stage::Group(Box::new(Grouper::new(grouping, limits))),
+                Operation::Sort { keys, window } => Stage::Sort(Sorter::new(keys, window)),
+                Operation::Limit(window) => Stage::Limit { window, input_rows: 0 },
+            });
+        }
+        let memory = Memory { available_bytes: limits.max_memory_bytes };
+        Ok(Pipeline { stages, draining: None, memory, max_rows: limits.max_rows, output_rows: 0 })
+    }
+
+    /// Returns the number of results before the last SORTBY or LIMIT was applied. The number is final once
+    /// the pipeline is done.
+    pub fn total(&self) -> usize {
+        let total = self.stages.iter().rev().find_map(|stage| match stage {
+            Stage::Sort(sorter) => Some(sorter.input_rows()),
+            Stage::Limit { input_rows, .. } => Some(*input_rows),
+            Stage::Group(grouper) => Some(grouper.group_count()),
+            Stage::Apply { .. } | Stage::Filter(_) => None,
+        });
+        total.unwrap_or(self.output_rows)
+    }
+
+    /// Works until there is a result or the allowance runs out.
+    ///
+    /// # Errors
+    /// Fails if an expression fails or a limit is exceeded. The pipeline must not be used after that.
+    pub fn poll(&mut self, source: &mut dyn RowSource, work: &mut Work) -> Result<Output, AggregateError> {
+        while !work.is_exhausted() {
+            work.charge(STAGE_WORK);
+            let row = match self.draining {
+                None => self.read(source, work),
+                Some(position) if position < self.stages.len() => self.drain(position, work),
+                Some(_) => return Ok(Output::Done),
+            };
+            let Some(row) = row else { continue };
+            let first_stage = self.draining.map_or(0, |position| position + 1);
+            if let Some(row) = self.process(first_stage, row, work)? {
+                self.output_rows += 1;
+                let is_allowed = self.output_rows <= self.max_rows;
+                return if is_allowed { Ok(Output::Row(row)) } else { Err(AggregateError::TooManyRows) };
+            }
+        }
+        Ok(Output::Pending)
+    }
+
+    fn read(&mut self, source: &mut dyn RowSource, work: &mut Work) -> Option<Row> {
+        // If a LIMIT receives every row of the source, the rows beyond it only have to be counted.
+        let first = self.stages.iter_mut().find(|stage| !matches!(stage, Stage::Apply { .. }));
+        match first {
+            Some(Stage::Limit { window, input_rows }) if *input_rows >= window.end() => {
+                *input_rows += source.remaining();
+            }
+            _ if source.remaining() > 0 => return source.next_row(work),
+            _ => {}
+        }
+        self.draining = Some(0);
+        None
+    }
+
+    fn drain(&mut self, position: usize, work: &mut Work) -> Option<Row> {
+        let row = match &mut self.stages[position] {
+            Stage::Sort(sorter) => {
+                if sorter.settle() {
+                    work.charge(SORT_WORK);
+                    return None;
+                }
+                sorter.pop()
+            }
+            Stage::Group(grouper) => grouper.pop(),
+            _ => None,
+        };
+        if row.is_none() {
+            self.draining = Some(position + 1);
+        }
+        row
+    }
+
+    /// Returns the row if it passes the last stage.
+    fn process(
+        &mut self,
+        first_stage: usize,
+        mut row: Row,
+        work: &mut Work,
+    ) -> Result<Option<Row>, AggregateError> {
+        let mut bytes = row_bytes(&row);
+        work.charge(bytes / BYTES_PER_WORK_UNIT);
+        for stage in &mut self.stages[first_stage..] {
+            work.charge(STAGE_WORK);
+            match stage {
+                Stage::Apply { expr, column } => {
+                    let value = evaluate(expr, &row, work)?;
+                    bytes += value.size_bytes();
+                    if bytes > self.memory.available_bytes {
+                        return Err(AggregateError::OutOfMemory);
+                    }
+                    set_cell(&mut row, *column, Some(value));
+                }
+                Stage::Filter(expr) => {
+                    if !evaluate(expr, &row, work)?.is_true() {
+                        return Ok(None);
+                    }
+                }
+                Stage::Limit { window, input_rows } => {
+                    *input_rows += 1;
+                    if *input_rows <= window.offset || *input_rows > window.end() {
+                        return Ok(None);
+                    }
+                }
+                Stage::Group(grouper) => return grouper.push(&row, &mut self.memory, work).map(|()| None),
+                Stage::Sort(sorter) => {
+                    work.charge(SORT_WORK);
+                    return sorter.push(row, &mut self.memory).map(|()| None);
+                }
+            }
+        }
+        Ok(Some(row))
+    }
+}
+
+fn evaluate(bound: &BoundExpr, row: &[Option<Value>], work: &mut Work) -> Result<Value, AggregateError> {
+    Ok(bound.expr.evaluate(&|position| cell(row, bound.columns[position]).cloned(), work)?)
+}

@@ -1,0 +1,300 @@
+//! Binds the property names of [`Steps`] to columns, and determines what must be read from each document.
+//!
+//! Every LOAD is moved to the start, so that documents are read in one place. A field of the schema that a
+//! step uses is loaded without LOAD.
+
+use super::group::Grouping;
+use super::sort::{SortKey, Window};
+use super::steps::{Arrangement, DEFAULT_WINDOW, Load, MAX_PROPERTIES, NamedReducer, Step};
+use super::value::cell;
+use super::{AggregateError, KEY_PROPERTY, Row, Steps, Value};
+use crate::expr::{Expr, MATCHED_TERMS};
+use crate::schema::{FieldId, Schema};
+use hashbrown::HashMap;
+use std::sync::Arc;
+
+/// Where the value of a column comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    Key,
+    Score,
+    /// A number that the query yields under an alias: a vector distance, or a score of FT.HYBRID.
+    Yielded(usize),
+    /// The words of the query that the document contains, as an array.
+    MatchedTerms,
+    /// A field of the schema as the key stores it.
+    Field(FieldId),
+    /// A field that a step uses without LOAD. A SORTABLE field has its normalized value.
+    SortValue(FieldId),
+    /// A hash field or a JSON path that is not in the schema.
+    Path(String),
+    /// All fields, as a map.
+    AllFields,
+}
+
+/// A value that the query computes for each document.
+#[derive(Clone, Debug)]
+pub struct Property {
+    pub name: String,
+    pub source: Source,
+    /// False if the property is returned only after LOAD.
+    pub is_returned: bool,
+}
+
+/// A column that the caller fills for each document.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Input {
+    pub column: usize,
+    pub source: Source,
+}
+
+/// One property of a result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cell<'a> {
+    pub name: &'a [u8],
+    pub value: &'a Value,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct BoundExpr {
+    pub expr: Expr,
+    /// The column of each property of `expr`.
+    pub columns: Vec<usize>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Operation {
+    Apply { expr: BoundExpr, column: usize },
+    Filter(BoundExpr),
+    Group(Grouping),
+    Sort { keys: Arc<[SortKey<usize>]>, window: Window },
+    Limit(Window),
+}
+
+#[derive(Clone, Debug)]
+struct Column {
+    name: String,
+    role: Role,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    Returned,
+    Hidden,
+    /// The column of `LOAD *`, whose entries are returned.
+    AllFields,
+}
+
+/// The columns of the rows between two GROUPBY steps.
+#[derive(Clone, Debug, Default)]
+struct Columns {
+    list: Vec<Column>,
+    positions: HashMap<Vec<u8>, usize>,
+}
+
+impl Columns {
+    fn find(&self, name: &[u8]) -> Option<usize> {
+        self.positions.get(name).copied()
+    }
+
+    fn add(&mut self, name: &str, role: Role) -> Result<usize, AggregateError> {
+        if self.list.len() == MAX_PROPERTIES {
+            return Err(AggregateError::TooComplex);
+        }
+        if role != Role::AllFields && self.positions.insert(name.into(), self.list.len()).is_some() {
+            return Err(AggregateError::DuplicateProperty(name.to_owned()));
+        }
+        self.list.push(Column { name: name.to_owned(), role });
+        Ok(self.list.len() - 1)
+    }
+}
+
+/// An aggregation that is ready to run.
+#[derive(Clone, Debug, Default)]
+pub struct Plan {
+    inputs: Vec<Input>,
+    operations: Vec<Operation>,
+    columns: Columns,
+}
+
+impl Plan {
+    /// # Errors
+    /// Fails if a step uses an unknown property or defines one twice.
+    pub fn new(steps: &Steps, schema: &Schema, properties: &[Property]) -> Result<Plan, AggregateError> {
+        let mut planner = Planner { plan: Plan::default(), schema, properties, is_grouped: false };
+        for property in properties.iter().filter(|property| property.is_returned) {
+            planner.load(&Load { identifier: property.name.clone(), name: property.name.clone() })?;
+        }
+        steps.list().iter().try_for_each(|step| planner.add_step(step))?;
+        Ok(planner.plan)
+    }
+
+    pub fn inputs(&self) -> &[Input] {
+        &self.inputs
+    }
+
+    /// Returns the input row of one document.
+    pub fn read_row(&self, mut read: impl FnMut(&Source) -> Option<Value>) -> Row {
+        let mut row = vec![None; self.inputs.last().map_or(0, |input| input.column + 1)];
+        for input in &self.inputs {
+            row[input.column] = read(&input.source);
+        }
+        row
+    }
+
+    /// Returns the properties of a result, in the order of the reply.
+    pub fn cells<'a>(&'a self, row: &'a [Option<Value>]) -> Vec<Cell<'a>> {
+        let mut cells = Vec::new();
+        for (column, value) in self.columns.list.iter().zip(row) {
+            match (column.role, value) {
+                (Role::Returned, Some(value)) => cells.push(Cell { name: column.name.as_bytes(), value }),
+                (Role::AllFields, Some(Value::Map(entries))) => {
+                    let entries = entries.iter().filter(|entry| !self.is_returned(&entry.name, row));
+                    cells.extend(entries.map(|entry| Cell { name: &entry.name, value: &entry.value }));
+                }
+                _ => {}
+            }
+        }
+        cells
+    }
+
+    fn is_returned(&self, name: &[u8], row: &[Option<Value>]) -> bool {
+        let column = self.columns.find(name);
+        column.is_some_and(|it| self.columns.list[it].role == Role::Returned && cell(row, it).is_some())
+    }
+
+    pub(super) fn operations(&self) -> &[Operation] {
+        &self.operations
+    }
+}
+
+struct Planner<'a> {
+    plan: Plan,
+    schema: &'a Schema,
+    properties: &'a [Property],
+    /// True after the first GROUPBY, where rows no longer belong to documents.
+    is_grouped: bool,
+}
+
+impl Planner<'_> {
+    fn add_step(&mut self, step: &Step) -> Result<(), AggregateError> {
+        let operation = match step {
+            Step::Load(_) | Step::LoadAll if self.is_grouped => {
+                return Err(AggregateError::Malformed("LOAD cannot be applied after projectors or reducers"));
+            }
+            Step::Load(loads) => return loads.iter().try_for_each(|load| self.load(load)),
+            Step::LoadAll if self.loads_all() => return Ok(()),
+            Step::LoadAll => return self.add_input("*", Role::AllFields, Source::AllFields).map(|_| ()),
+            Step::Apply { expr, name } => {
+                Operation::Apply { expr: self.bind(expr)?, column: self.define(name)? }
+            }
+            Step::Filter(expr) => Operation::Filter(self.bind(expr)?),
+            Step::Group { keys, reducers } => Operation::Group(self.group(keys, reducers)?),
+            Step::Arrange(arrangement) => self.arrange(arrangement)?,
+        };
+        self.plan.operations.push(operation);
+        Ok(())
+    }
+
+    fn loads_all(&self) -> bool {
+        self.plan.inputs.iter().any(|input| input.source == Source::AllFields)
+    }
+
+    fn add_input(&mut self, name: &str, role: Role, source: Source) -> Result<usize, AggregateError> {
+        let column = self.plan.columns.add(name, role)?;
+        self.plan.inputs.push(Input { column, source });
+        Ok(column)
+    }
+
+    fn computed_source(&self, name: &str) -> Option<Source> {
+        match name {
+            KEY_PROPERTY => Some(Source::Key),
+            MATCHED_TERMS => Some(Source::MatchedTerms),
+            _ => self.properties.iter().find(|it| it.name == name).map(|property| property.source.clone()),
+        }
+    }
+
+    fn load(&mut self, Load { identifier, name }: &Load) -> Result<(), AggregateError> {
+        let field = || self.schema.field_id(identifier.as_bytes()).map(Source::Field);
+        let source = self.computed_source(identifier).or_else(field);
+        let source = source.unwrap_or_else(|| Source::Path(identifier.clone()));
+        let Some(column) = self.plan.columns.find(name.as_bytes()) else {
+            return self.add_input(name, Role::Returned, source).map(|_| ());
+        };
+        self.plan.columns.list[column].role = Role::Returned;
+        if let Some(input) = self.plan.inputs.iter_mut().find(|input| input.column == column) {
+            input.source = source;
+        }
+        Ok(())
+    }
+
+    /// Returns the column that APPLY writes.
+    fn define(&mut self, name: &str) -> Result<usize, AggregateError> {
+        let Some(column) = self.plan.columns.find(name.as_bytes()) else {
+            return self.plan.columns.add(name, Role::Returned);
+        };
+        self.plan.columns.list[column].role = Role::Returned;
+        Ok(column)
+    }
+
+    /// Returns the column of a property that a step reads. `unknown` makes the step's error.
+    fn resolve(
+        &mut self,
+        name: &str,
+        unknown: fn(String) -> AggregateError,
+    ) -> Result<usize, AggregateError> {
+        if let Some(column) = self.plan.columns.find(name.as_bytes()) {
+            return Ok(column);
+        }
+        if self.is_grouped {
+            return Err(unknown(name.to_owned()));
+        }
+        if let Some(source) = self.computed_source(name) {
+            return self.add_input(name, Role::Hidden, source);
+        }
+        let source = match self.schema.field_id(name.as_bytes()) {
+            Some(field) if self.loads_all() => Source::Field(field),
+            Some(field) => Source::SortValue(field),
+            None if self.loads_all() => Source::Path(name.to_owned()),
+            None => return Err(unknown(name.to_owned())),
+        };
+        self.add_input(name, Role::Returned, source)
+    }
+
+    fn bind(&mut self, expr: &Expr) -> Result<BoundExpr, AggregateError> {
+        let columns =
+            expr.properties().iter().map(|it| self.resolve(it, AggregateError::UnknownExpressionProperty));
+        Ok(BoundExpr { expr: expr.clone(), columns: columns.collect::<Result<_, _>>()? })
+    }
+
+    fn arrange(&mut self, Arrangement { keys, window }: &Arrangement) -> Result<Operation, AggregateError> {
+        if keys.is_empty() {
+            return Ok(Operation::Limit(window.unwrap_or(DEFAULT_WINDOW)));
+        }
+        let mut bound = Vec::new();
+        for key in keys {
+            let property = self.resolve(&key.property, AggregateError::UnknownSortProperty)?;
+            bound.push(SortKey { property, direction: key.direction });
+        }
+        Ok(Operation::Sort { keys: bound.into(), window: window.unwrap_or(DEFAULT_WINDOW) })
+    }
+
+    fn group(&mut self, keys: &[String], reducers: &[NamedReducer]) -> Result<Grouping, AggregateError> {
+        let mut grouping = Grouping { keys: Vec::new(), reducers: Vec::new() };
+        let mut columns = Columns::default();
+        for key in keys {
+            grouping.keys.push(self.resolve(key, AggregateError::UnknownGroupProperty)?);
+            columns.add(key, Role::Returned)?;
+        }
+        let returned = self.plan.columns.list.iter().filter(|column| column.role == Role::Returned);
+        let returned: Vec<String> = returned.map(|column| column.name.clone()).collect();
+        for NamedReducer { reducer, name } in reducers {
+            let column = |name: &str| self.resolve(name, AggregateError::UnknownReducerProperty);
+            grouping.reducers.push(reducer.bind(&returned, column)?);
+            columns.add(name, Role::Returned)?;
+        }
+        self.plan.columns = columns;
+        self.is_grouped = true;
+        Ok(grouping)
+    }
+}

@@ -1,0 +1,308 @@
+//! The reducers of GROUPBY: their arguments, and their state for one group.
+
+use super::arguments::{Arguments, property_name};
+use super::pipeline::Memory;
+use super::sort::{SortKey, Sorter, Window};
+use super::value::cell;
+use super::{AggregateError, AggregateError::Malformed, MapEntry, Row, Value};
+use aikv_sys::util::rng::Rng;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+const MAX_SAMPLE_SIZE: usize = 1000;
+
+keyword_enum! {
+    pub enum Function {
+        Count = "COUNT",
+        CountDistinct = "COUNT_DISTINCT",
+        CountDistinctish = "COUNT_DISTINCTISH",
+        Sum = "SUM",
+        Min = "MIN",
+        Max = "MAX",
+        Avg = "AVG",
+        StdDev = "STDDEV",
+        Quantile = "QUANTILE",
+        ToList = "TOLIST",
+        FirstValue = "FIRST_VALUE",
+        RandomSample = "RANDOM_SAMPLE",
+        Collect = "COLLECT",
+    }
+}
+
+/// A reducer with its arguments. `P` is the name of a property, or its column once the plan is made.
+#[derive(Clone, Debug)]
+pub(super) struct Reducer<P> {
+    function: Function,
+    /// The properties that are reduced. Only COLLECT has more than one.
+    inputs: Vec<P>,
+    /// The names of `inputs`, for the results of COLLECT.
+    names: Vec<Arc<[u8]>>,
+    /// The order of the rows, for FIRST_VALUE and COLLECT.
+    order: Vec<SortKey<P>>,
+    /// The rows that FIRST_VALUE, RANDOM_SAMPLE and COLLECT keep.
+    window: Window,
+    quantile: f64,
+    is_distinct: bool,
+}
+
+impl Reducer<String> {
+    pub(super) fn parse(name: &str, mut args: Arguments<'_>) -> Result<Self, AggregateError> {
+        let unknown = || AggregateError::UnknownReducer(name.to_owned());
+        let function = Function::parse(name.as_bytes()).ok_or_else(unknown)?;
+        let mut reducer = Reducer {
+            function,
+            inputs: Vec::new(),
+            names: Vec::new(),
+            order: Vec::new(),
+            window: Window::ALL,
+            quantile: 0.0,
+            is_distinct: false,
+        };
+        match function {
+            Function::Count if !args.is_empty() => return Err(Malformed("Count accepts 0 values only")),
+            Function::Count => {}
+            _ if args.is_empty() => return Err(AggregateError::ReducerArguments(function.name())),
+            Function::Collect => reducer.parse_collect(&mut args)?,
+            _ => reducer.parse_single_input(&mut args)?,
+        }
+        if args.is_empty() { Ok(reducer) } else { Err(args.unknown(function.name())) }
+    }
+
+    fn parse_single_input(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
+        let name = self.function.name();
+        self.inputs.push(args.property(name)?);
+        match self.function {
+            Function::Quantile => {
+                let quantile = args.number(name).ok().filter(|quantile| *quantile <= 1.0);
+                self.quantile = quantile.ok_or(Malformed("Percentage must be between 0.0 and 1.0"))?;
+                // Redis estimates quantiles and accepts a resolution. Ours are exact.
+                if !args.is_empty() {
+                    args.positive_count(name)?;
+                }
+            }
+            Function::RandomSample => {
+                self.window.count = args.count(name)?;
+                if self.window.count > MAX_SAMPLE_SIZE {
+                    return Err(Malformed("Sample size too large"));
+                }
+            }
+            Function::FirstValue => {
+                self.window.count = 1;
+                if args.eat("BY") {
+                    let property = args.property(name)?;
+                    self.order.push(SortKey::with_direction(property, args));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// `FIELDS *` leaves the inputs empty.
+    fn parse_collect(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
+        if !args.eat("FIELDS") {
+            return Err(Malformed("Bad arguments for COLLECT: FIELDS must come first"));
+        }
+        if !args.eat("*") {
+            self.inputs = args.list("FIELDS")?.rest().iter().map(|arg| property_name(arg)).collect();
+            if self.inputs.is_empty() {
+                return Err(AggregateError::ReducerArguments("FIELDS"));
+            }
+        }
+        loop {
+            if args.eat("DISTINCT") {
+                self.is_distinct = true;
+            } else if args.eat("SORTBY") {
+                self.order = SortKey::parse_list(args)?;
+            } else if args.eat("LIMIT") {
+                self.window = Window::parse(args)?;
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Replaces names with columns. `visible` lists the properties that `COLLECT FIELDS *` stands for.
+    pub(super) fn bind(
+        &self,
+        visible: &[String],
+        mut column: impl FnMut(&str) -> Result<usize, AggregateError>,
+    ) -> Result<Reducer<usize>, AggregateError> {
+        let is_all = self.function == Function::Collect && self.inputs.is_empty();
+        let names = if is_all { visible } else { &self.inputs };
+        let inputs = names.iter().map(|name| column(name)).collect::<Result<_, _>>()?;
+        let mut order = Vec::new();
+        for key in &self.order {
+            order.push(SortKey { property: column(&key.property)?, direction: key.direction });
+        }
+        let names = names.iter().map(|name| name.as_bytes().into()).collect();
+        let Reducer { function, window, quantile, is_distinct, .. } = *self;
+        Ok(Reducer { function, inputs, names, order, window, quantile, is_distinct })
+    }
+}
+
+/// The state of one reducer for one group.
+pub(super) enum Accumulator {
+    Count(u64),
+    Moments(Moments),
+    Numbers(Vec<f64>),
+    Distinct(BTreeSet<Value>),
+    /// Each row has the inputs and then the sort keys.
+    Rows(Box<Sorter>),
+    Sample {
+        values: Vec<Value>,
+        seen: u64,
+    },
+}
+
+pub(super) struct Moments {
+    count: f64,
+    sum: f64,
+    min: f64,
+    max: f64,
+    mean: f64,
+    /// The sum of the squared deviations from the mean (Welford's algorithm).
+    squares: f64,
+}
+
+impl Moments {
+    const EMPTY: Moments =
+        Moments { count: 0.0, sum: 0.0, min: f64::INFINITY, max: f64::NEG_INFINITY, mean: 0.0, squares: 0.0 };
+
+    fn add(&mut self, number: f64) {
+        self.count += 1.0;
+        self.sum += number;
+        self.min = self.min.min(number);
+        self.max = self.max.max(number);
+        let deviation = number - self.mean;
+        self.mean += deviation / self.count;
+        self.squares += deviation * (number - self.mean);
+    }
+
+    fn result(&self, function: Function) -> f64 {
+        match function {
+            Function::Min => self.min,
+            Function::Max => self.max,
+            Function::Avg => self.sum / self.count,
+            Function::StdDev if self.count < 2.0 => 0.0,
+            Function::StdDev => (self.squares / (self.count - 1.0)).sqrt(),
+            _ => self.sum,
+        }
+    }
+}
+
+impl Reducer<usize> {
+    /// Returns the number of cells that the reducer reads from each row.
+    pub(super) fn width(&self) -> usize {
+        self.inputs.len() + self.order.len()
+    }
+
+    pub(super) fn start(&self) -> Accumulator {
+        match self.function {
+            Function::Count => Accumulator::Count(0),
+            Function::CountDistinct | Function::CountDistinctish | Function::ToList => {
+                Accumulator::Distinct(BTreeSet::new())
+            }
+            Function::Quantile => Accumulator::Numbers(Vec::new()),
+            Function::RandomSample => Accumulator::Sample { values: Vec::new(), seen: 0 },
+            Function::FirstValue | Function::Collect => {
+                let keys = self.order.iter().zip(self.inputs.len()..);
+                let keys = keys.map(|(key, property)| SortKey { property, direction: key.direction });
+                // Duplicates are removed after sorting, and the window is applied after that.
+                let window = if self.is_distinct { Window::ALL } else { self.window };
+                Accumulator::Rows(Box::new(Sorter::new(keys.collect(), window)))
+            }
+            _ => Accumulator::Moments(Moments::EMPTY),
+        }
+    }
+
+    pub(super) fn add(
+        &self,
+        accumulator: &mut Accumulator,
+        row: &[Option<Value>],
+        memory: &mut Memory,
+        rng: &mut Rng,
+    ) -> Result<(), AggregateError> {
+        let value = self.inputs.first().and_then(|column| cell(row, *column));
+        let value = value.filter(|value| !matches!(value, Value::Null));
+        let items = match value {
+            Some(Value::Array(items)) if !self.is_counting() => items,
+            _ => value.map_or(&[][..], std::slice::from_ref),
+        };
+        let numbers = items.iter().filter_map(Value::to_number);
+        match accumulator {
+            Accumulator::Count(count) => *count += 1,
+            Accumulator::Moments(moments) => numbers.for_each(|number| moments.add(number)),
+            Accumulator::Numbers(all) => {
+                memory.reserve(items.len() * size_of::<f64>())?;
+                all.extend(numbers);
+            }
+            Accumulator::Distinct(set) => {
+                for item in items.iter().filter(|item| set.insert((*item).clone())) {
+                    memory.reserve(item.size_bytes())?;
+                }
+            }
+            Accumulator::Rows(sorter) => {
+                let columns = self.inputs.iter().chain(self.order.iter().map(|key| &key.property));
+                sorter.push(columns.map(|column| cell(row, *column).cloned()).collect(), memory)?;
+            }
+            Accumulator::Sample { values, seen } => {
+                let Some(value) = value else { return Ok(()) };
+                *seen += 1;
+                if values.len() < self.window.count {
+                    values.push(value.clone());
+                } else if let Some(slot) = values.get_mut(rng.below(*seen) as usize) {
+                    memory.release(std::mem::replace(slot, value.clone()).size_bytes());
+                } else {
+                    return Ok(());
+                }
+                memory.reserve(value.size_bytes())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// These reducers count an array as one value.
+    fn is_counting(&self) -> bool {
+        matches!(self.function, Function::CountDistinct | Function::CountDistinctish)
+    }
+
+    pub(super) fn finish(&self, accumulator: Accumulator) -> Value {
+        match accumulator {
+            Accumulator::Count(count) => Value::Number(count as f64),
+            Accumulator::Moments(moments) => Value::Number(moments.result(self.function)),
+            Accumulator::Numbers(numbers) if numbers.is_empty() => Value::Number(f64::NAN),
+            Accumulator::Numbers(mut numbers) => {
+                let rank = (self.quantile * numbers.len() as f64).ceil() as usize;
+                let position = rank.clamp(1, numbers.len()) - 1;
+                Value::Number(*numbers.select_nth_unstable_by(position, f64::total_cmp).1)
+            }
+            Accumulator::Distinct(set) if self.is_counting() => Value::Number(set.len() as f64),
+            Accumulator::Distinct(set) => Value::Array(set.into_iter().collect()),
+            Accumulator::Sample { values, .. } => Value::Array(values.into()),
+            Accumulator::Rows(sorter) if self.function == Function::Collect => {
+                self.collect(sorter.into_rows())
+            }
+            Accumulator::Rows(sorter) => {
+                sorter.into_rows().next().and_then(|row| cell(&row, 0).cloned()).unwrap_or(Value::Null)
+            }
+        }
+    }
+
+    fn collect(&self, rows: impl Iterator<Item = Row>) -> Value {
+        let maps = rows.map(|row| {
+            let entries = self.names.iter().zip(row);
+            Value::Map(
+                entries
+                    .filter_map(|(name, value)| Some(MapEntry { name: name.clone(), value: value? }))
+                    .collect(),
+            )
+        });
+        if !self.is_distinct {
+            return Value::Array(maps.collect());
+        }
+        let mut seen = BTreeSet::new();
+        let distinct = maps.filter(|map| seen.insert(map.clone()));
+        Value::Array(distinct.skip(self.window.offset).take(self.window.count).collect())
+    }
+}

@@ -1,0 +1,159 @@
+//! Sorts rows and keeps the best of them. A heap makes both filling and emptying incremental.
+
+use super::arguments::Arguments;
+use super::pipeline::Memory;
+use super::steps::parse_list;
+use super::value::cell;
+use super::{AggregateError, Row, Value, row_bytes};
+use crate::exec::Direction;
+use crate::query::lossy;
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+use std::sync::Arc;
+
+/// A sort criterion. `P` is the name of a property, or its column once the plan is made.
+#[derive(Clone, Debug)]
+pub(super) struct SortKey<P> {
+    pub property: P,
+    pub direction: Direction,
+}
+
+impl SortKey<String> {
+    /// Consumes the arguments of SORTBY: a count, and properties with optional directions.
+    pub(super) fn parse_list(args: &mut Arguments<'_>) -> Result<Vec<Self>, AggregateError> {
+        let mut list = parse_list(args, "SORTBY")?;
+        let mut keys = Vec::new();
+        while let Some(arg) = list.pop() {
+            let name = arg.strip_prefix(b"@").ok_or_else(|| AggregateError::SortDirection(lossy(arg)))?;
+            keys.push(SortKey::with_direction(lossy(name), &mut list));
+        }
+        Ok(keys)
+    }
+
+    pub(super) fn with_direction(property: String, args: &mut Arguments<'_>) -> Self {
+        let is_descending = !args.eat("ASC") && args.eat("DESC");
+        SortKey {
+            property,
+            direction: if is_descending { Direction::Descending } else { Direction::Ascending },
+        }
+    }
+}
+
+/// The rows that LIMIT keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Window {
+    pub offset: usize,
+    pub count: usize,
+}
+
+impl Window {
+    pub(super) const ALL: Window = Window { offset: 0, count: usize::MAX };
+
+    pub(super) fn parse(args: &mut Arguments<'_>) -> Result<Window, AggregateError> {
+        if args.rest().len() < 2 {
+            return Err(AggregateError::Malformed("LIMIT requires two arguments"));
+        }
+        match (args.count("LIMIT"), args.count("LIMIT")) {
+            (Ok(offset), Ok(count)) => Ok(Window { offset, count }),
+            _ => Err(AggregateError::Malformed("LIMIT needs two numeric arguments")),
+        }
+    }
+
+    pub(super) fn end(self) -> usize {
+        self.offset.saturating_add(self.count)
+    }
+}
+
+/// Rows without a value come last in both directions.
+fn compare_rows(keys: &[SortKey<usize>], left: &[Option<Value>], right: &[Option<Value>]) -> Ordering {
+    let mut orderings = keys.iter().map(|key| {
+        let [left, right] =
+            [left, right].map(|row| cell(row, key.property).filter(|it| !matches!(it, Value::Null)));
+        match (left, right, key.direction) {
+            (Some(left), Some(right), Direction::Ascending) => left.cmp(right),
+            (Some(left), Some(right), Direction::Descending) => right.cmp(left),
+            _ => left.is_none().cmp(&right.is_none()),
+        }
+    });
+    orderings.find(|ordering| ordering.is_ne()).unwrap_or(Ordering::Equal)
+}
+
+struct Entry {
+    keys: Arc<[SortKey<usize>]>,
+    /// The position in the input, which breaks ties.
+    sequence: usize,
+    row: Row,
+}
+
+impl Ord for Entry {
+    fn cmp(&self, other: &Entry) -> Ordering {
+        compare_rows(&self.keys, &self.row, &other.row).then(self.sequence.cmp(&other.sequence))
+    }
+}
+
+impl PartialOrd for Entry {
+    fn partial_cmp(&self, other: &Entry) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Entry) -> bool {
+        self.sequence == other.sequence
+    }
+}
+
+impl Eq for Entry {}
+
+/// A stable sort that keeps only the rows up to the end of a window.
+pub(super) struct Sorter {
+    keys: Arc<[SortKey<usize>]>,
+    window: Window,
+    /// The worst row is on top.
+    heap: BinaryHeap<Entry>,
+    /// The rows that have left the heap, worst first.
+    reversed: Vec<Row>,
+    input_rows: usize,
+}
+
+impl Sorter {
+    pub(super) fn new(keys: Arc<[SortKey<usize>]>, window: Window) -> Sorter {
+        Sorter { keys, window, heap: BinaryHeap::new(), reversed: Vec::new(), input_rows: 0 }
+    }
+
+    pub(super) fn input_rows(&self) -> usize {
+        self.input_rows
+    }
+
+    pub(super) fn push(&mut self, row: Row, memory: &mut Memory) -> Result<(), AggregateError> {
+        self.input_rows += 1;
+        if self.heap.len() >= self.window.end() {
+            if self.heap.peek().is_none_or(|worst| compare_rows(&self.keys, &row, &worst.row).is_ge()) {
+                return Ok(());
+            }
+            memory.release(self.heap.pop().map_or(0, |worst| size_of::<Entry>() + row_bytes(&worst.row)));
+        }
+        memory.reserve(size_of::<Entry>() + row_bytes(&row))?;
+        self.heap.push(Entry { keys: self.keys.clone(), sequence: self.input_rows, row });
+        Ok(())
+    }
+
+    /// Moves one row to its final position. Returns false when all rows of the window are in place.
+    pub(super) fn settle(&mut self) -> bool {
+        let has_work = self.heap.len() > self.window.offset;
+        if has_work {
+            self.reversed.extend(self.heap.pop().map(|entry| entry.row));
+        }
+        has_work
+    }
+
+    /// Returns the next row of the window. [`Sorter::settle`] must have returned false.
+    pub(super) fn pop(&mut self) -> Option<Row> {
+        self.reversed.pop()
+    }
+
+    pub(super) fn into_rows(mut self) -> impl Iterator<Item = Row> {
+        while self.settle() {}
+        self.reversed.into_iter().rev()
+    }
+}

@@ -1,0 +1,173 @@
+//! Parses the steps of an aggregation: LOAD, APPLY, FILTER, GROUPBY, SORTBY and LIMIT.
+
+use super::arguments::{Arguments, property_name};
+use super::reducer::Reducer;
+use super::sort::{SortKey, Window};
+use super::{AggregateError, AggregateError::Malformed};
+use crate::expr::Expr;
+use crate::query::lossy;
+
+const MAX_STEPS: usize = 256;
+/// The limit for the properties of one step and for the columns of a row.
+pub(super) const MAX_PROPERTIES: usize = 4096;
+/// The number of rows that SORTBY and FT.HYBRID return without an explicit limit, as in Redis.
+pub(super) const DEFAULT_WINDOW: Window = Window { offset: 0, count: 10 };
+
+/// The steps of an aggregation, in order.
+#[derive(Clone, Debug, Default)]
+pub struct Steps {
+    list: Vec<Step>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Step {
+    Load(Vec<Load>),
+    LoadAll,
+    Apply { expr: Expr, name: String },
+    Filter(Expr),
+    Group { keys: Vec<String>, reducers: Vec<NamedReducer> },
+    Arrange(Arrangement),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Load {
+    /// A property, a hash field or a JSON path.
+    pub identifier: String,
+    pub name: String,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct NamedReducer {
+    pub reducer: Reducer<String>,
+    pub name: String,
+}
+
+/// SORTBY and LIMIT. As in Redis, all of those between two GROUPBY steps form one step, which has the
+/// position of the first.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Arrangement {
+    pub keys: Vec<SortKey<String>>,
+    pub window: Option<Window>,
+}
+
+impl Steps {
+    /// Consumes one step. Returns false if the next argument does not start one.
+    ///
+    /// # Errors
+    /// Fails if the step is malformed.
+    pub fn parse_step(&mut self, args: &mut Arguments<'_>) -> Result<bool, AggregateError> {
+        if args.eat("LOAD") {
+            self.list.push(parse_load(args)?);
+        } else if args.eat("APPLY") {
+            let text = args.bytes("APPLY/FILTER")?;
+            let name = parse_alias(args)?.unwrap_or_else(|| lossy(text));
+            self.list.push(Step::Apply { expr: Expr::parse(text)?, name });
+        } else if args.eat("FILTER") {
+            self.list.push(Step::Filter(Expr::parse(args.bytes("APPLY/FILTER")?)?));
+        } else if args.eat("GROUPBY") {
+            self.list.push(parse_group(args)?);
+        } else if args.eat("SORTBY") {
+            self.parse_sort(args)?;
+        } else if args.eat("LIMIT") {
+            let window = Window::parse(args)?;
+            self.arrange(|arrangement| arrangement.window = Some(window));
+        } else {
+            return Ok(false);
+        }
+        if self.list.len() > MAX_STEPS { Err(AggregateError::TooComplex) } else { Ok(true) }
+    }
+
+    /// Limits the result to the default of FT.HYBRID, unless it has a limit.
+    pub fn limit_by_default(&mut self) {
+        self.arrange(|arrangement| _ = arrangement.window.get_or_insert(DEFAULT_WINDOW));
+    }
+
+    pub(super) fn list(&self) -> &[Step] {
+        &self.list
+    }
+
+    pub(super) fn has_load(&self) -> bool {
+        self.list.iter().any(|step| matches!(step, Step::Load(_) | Step::LoadAll))
+    }
+
+    fn parse_sort(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
+        let keys = SortKey::parse_list(args)?;
+        let max = if args.eat("MAX") { args.count("MAX")? } else { 0 };
+        let is_repeated = self.arrange(|arrangement| {
+            if max > 0 {
+                arrangement.window.get_or_insert(DEFAULT_WINDOW).count = max;
+            }
+            !std::mem::replace(&mut arrangement.keys, keys).is_empty()
+        });
+        if is_repeated {
+            return Err(Malformed(
+                "Multiple SORTBY steps are not allowed. Sort multiple fields in a single step",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Changes the arrangement after the latest GROUPBY, which is created if necessary.
+    fn arrange<T>(&mut self, change: impl FnOnce(&mut Arrangement) -> T) -> T {
+        let latest = self.list.iter_mut().rfind(|step| matches!(step, Step::Arrange(_) | Step::Group { .. }));
+        if let Some(Step::Arrange(arrangement)) = latest {
+            return change(arrangement);
+        }
+        let mut arrangement = Arrangement::default();
+        let result = change(&mut arrangement);
+        self.list.push(Step::Arrange(arrangement));
+        result
+    }
+}
+
+/// Consumes a counted list that has one or more arguments per property.
+pub(super) fn parse_list<'a>(
+    args: &mut Arguments<'a>,
+    option: &'static str,
+) -> Result<Arguments<'a>, AggregateError> {
+    Some(args.list(option)?)
+        .filter(|list| list.rest().len() <= MAX_PROPERTIES)
+        .ok_or(AggregateError::TooComplex)
+}
+
+fn parse_alias(args: &mut Arguments<'_>) -> Result<Option<String>, AggregateError> {
+    args.eat("AS").then(|| args.pop().map(lossy).ok_or(Malformed("AS needs argument"))).transpose()
+}
+
+fn parse_load(args: &mut Arguments<'_>) -> Result<Step, AggregateError> {
+    if args.eat("*") {
+        return Ok(Step::LoadAll);
+    }
+    let mut list = parse_list(args, "LOAD")?;
+    let mut loads = Vec::new();
+    while let Some(identifier) = list.pop().map(property_name) {
+        let alias = parse_alias(&mut list);
+        let alias = alias.map_err(|_| Malformed("LOAD path AS name - must be accompanied with NAME"))?;
+        loads.push(Load { name: alias.unwrap_or_else(|| identifier.clone()), identifier });
+    }
+    Ok(Step::Load(loads))
+}
+
+fn parse_group(args: &mut Arguments<'_>) -> Result<Step, AggregateError> {
+    let mut keys = Vec::new();
+    for key in parse_list(args, "GROUPBY")?.rest() {
+        keys.push(lossy(
+            key.strip_prefix(b"@").ok_or_else(|| AggregateError::BareGroupProperty(lossy(key)))?,
+        ));
+    }
+    let mut reducers = Vec::new();
+    while args.eat("REDUCE") {
+        let function = args.text("REDUCE")?;
+        let list = parse_list(args, "REDUCE")?;
+        let reducer = Reducer::parse(&function, list)?;
+        let name = parse_alias(args)?.unwrap_or_else(|| {
+            let arguments: Vec<String> = list.rest().iter().map(|arg| property_name(arg)).collect();
+            format!("__generated_alias{function}{}", arguments.join(",")).to_ascii_lowercase()
+        });
+        reducers.push(NamedReducer { reducer, name });
+        if reducers.len() > MAX_STEPS {
+            return Err(AggregateError::TooComplex);
+        }
+    }
+    Ok(Step::Group { keys, reducers })
+}

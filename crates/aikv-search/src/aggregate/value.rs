@@ -1,0 +1,177 @@
+//! The values that expressions and the aggregation pipeline work with.
+
+use aikv_sys::util::num::parse_f64;
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+
+/// The precision of numbers in replies, which Redis formats with `%.12g`.
+const SIGNIFICANT_DIGITS: i32 = 12;
+
+/// The values of one document or group, by column. `None` is a property that the row does not have.
+pub type Row = Vec<Option<Value>>;
+
+/// A value that is cheap to clone. Its order is total: numbers, strings, arrays, maps, and then null.
+#[derive(Clone, Debug)]
+pub enum Value {
+    Null,
+    Number(f64),
+    String(Arc<[u8]>),
+    Array(Arc<[Value]>),
+    Map(Arc<[MapEntry]>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MapEntry {
+    pub name: Arc<[u8]>,
+    pub value: Value,
+}
+
+impl Value {
+    pub fn string(bytes: impl AsRef<[u8]>) -> Value {
+        Value::String(bytes.as_ref().into())
+    }
+
+    pub fn from_bool(value: bool) -> Value {
+        Value::Number(f64::from(value))
+    }
+
+    pub fn is_true(&self) -> bool {
+        match self {
+            Value::Null => false,
+            Value::Number(number) => *number != 0.0,
+            Value::String(bytes) => !bytes.is_empty(),
+            Value::Array(items) => !items.is_empty(),
+            Value::Map(entries) => !entries.is_empty(),
+        }
+    }
+
+    pub fn as_bytes(&self) -> Option<&[u8]> {
+        match self {
+            Value::String(bytes) => Some(bytes),
+            _ => None,
+        }
+    }
+
+    /// Returns a number, or the number that a string spells.
+    pub fn to_number(&self) -> Option<f64> {
+        match self {
+            Value::Number(number) => Some(*number),
+            Value::String(bytes) => parse_f64(bytes),
+            _ => None,
+        }
+    }
+
+    /// Returns a string, or a number in the format of replies.
+    pub fn to_text(&self) -> Option<Cow<'_, [u8]>> {
+        match self {
+            Value::Number(number) => Some(format_number(*number).into_bytes().into()),
+            Value::String(bytes) => Some(Cow::Borrowed(bytes)),
+            _ => None,
+        }
+    }
+
+    /// Returns the size that the value would have if none of its parts were shared.
+    pub fn size_bytes(&self) -> usize {
+        size_of::<Value>()
+            + match self {
+                Value::Null | Value::Number(_) => 0,
+                Value::String(bytes) => bytes.len(),
+                Value::Array(items) => items.iter().map(Value::size_bytes).sum(),
+                Value::Map(entries) => entries.iter().map(|it| it.name.len() + it.value.size_bytes()).sum(),
+            }
+    }
+
+    fn rank(&self) -> u8 {
+        match self {
+            Value::Number(_) => 0,
+            Value::String(_) => 1,
+            Value::Array(_) => 2,
+            Value::Map(_) => 3,
+            Value::Null => 4,
+        }
+    }
+}
+
+/// Returns the sum of [`Value::size_bytes`] over a row, including its empty cells.
+pub fn row_bytes(row: &[Option<Value>]) -> usize {
+    let cells = row.iter().map(|cell| cell.as_ref().map_or(size_of::<Value>(), Value::size_bytes));
+    size_of::<Row>() + cells.sum::<usize>()
+}
+
+pub(super) fn cell(row: &[Option<Value>], column: usize) -> Option<&Value> {
+    row.get(column)?.as_ref()
+}
+
+pub(super) fn set_cell(row: &mut Row, column: usize, value: Option<Value>) {
+    if row.len() <= column {
+        row.resize(column + 1, None);
+    }
+    row[column] = value;
+}
+
+/// Gives both zeros one representation, and all NaNs another.
+fn canonical(number: f64) -> f64 {
+    if number.is_nan() { f64::NAN } else { number + 0.0 }
+}
+
+impl Ord for Value {
+    fn cmp(&self, other: &Value) -> Ordering {
+        match (self, other) {
+            (Value::Number(left), Value::Number(right)) => canonical(*left).total_cmp(&canonical(*right)),
+            (Value::String(left), Value::String(right)) => left.cmp(right),
+            (Value::Array(left), Value::Array(right)) => left.cmp(right),
+            (Value::Map(left), Value::Map(right)) => left.cmp(right),
+            _ => self.rank().cmp(&other.rank()),
+        }
+    }
+}
+
+impl PartialOrd for Value {
+    fn partial_cmp(&self, other: &Value) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Value {
+    fn eq(&self, other: &Value) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Value {}
+
+impl Hash for Value {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        match self {
+            Value::Null => state.write_u8(0),
+            Value::Number(number) => canonical(*number).to_bits().hash(state),
+            Value::String(bytes) => bytes.hash(state),
+            Value::Array(items) => items.hash(state),
+            Value::Map(entries) => entries.hash(state),
+        }
+    }
+}
+
+/// Formats a number as Redis does in query results: a 64-bit integer in full, and others like `%.12g`.
+pub fn format_number(number: f64) -> String {
+    if number.fract() == 0.0 && number.abs() < i64::MAX as f64 {
+        return (number as i64).to_string();
+    }
+    if !number.is_finite() {
+        return number.to_string().to_ascii_lowercase();
+    }
+    let scientific = format!("{number:.*e}", SIGNIFICANT_DIGITS as usize - 1);
+    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
+    let exponent: i32 = exponent.parse().unwrap_or(0);
+    if (-4..SIGNIFICANT_DIGITS).contains(&exponent) {
+        trim_fraction(&format!("{number:.*}", (SIGNIFICANT_DIGITS - 1 - exponent) as usize)).to_owned()
+    } else {
+        format!("{}e{exponent:+03}", trim_fraction(mantissa))
+    }
+}
+
+fn trim_fraction(decimal: &str) -> &str {
+    if decimal.contains('.') { decimal.trim_end_matches('0').trim_end_matches('.') } else { decimal }
+}

@@ -1,0 +1,106 @@
+//! Evaluates an expression for one row.
+
+use super::{ExprError, Function, Lookup, Node, Operation, Operator};
+use crate::aggregate::Value;
+use crate::query::lossy;
+use std::cmp::Ordering;
+
+/// The limit for the total size of the operands and intermediate results of one evaluation.
+pub(super) const MAX_BYTES: usize = 64 << 20;
+/// The bytes that can be copied or compared in one unit of work.
+const BYTES_PER_WORK_UNIT: usize = 16;
+
+pub(super) struct Evaluation<'a> {
+    properties: &'a [String],
+    lookup: Lookup<'a>,
+    processed_bytes: usize,
+}
+
+impl<'a> Evaluation<'a> {
+    pub(super) fn new(properties: &'a [String], lookup: Lookup<'a>) -> Evaluation<'a> {
+        Evaluation { properties, lookup, processed_bytes: 0 }
+    }
+
+    pub(super) fn work(&self) -> usize {
+        self.processed_bytes / BYTES_PER_WORK_UNIT
+    }
+
+    pub(super) fn evaluate(&mut self, node: &Node) -> Result<Value, ExprError> {
+        let value = match node {
+            Node::Literal(value) => value.clone(),
+            Node::Property(position) => (self.lookup)(*position)
+                .ok_or_else(|| ExprError::NoValue(self.properties[*position].clone()))?,
+            Node::Not(operand) => Value::from_bool(!self.evaluate(operand)?.is_true()),
+            Node::Chain { first, rest } => {
+                let first = self.evaluate(first)?;
+                rest.iter().try_fold(first, |left, operation| self.operate(&left, operation))?
+            }
+            Node::Call { function, args } => self.call(*function, args)?,
+        };
+        self.processed_bytes += value.size_bytes();
+        if self.processed_bytes > MAX_BYTES {
+            return Err(ExprError::TooMuchData);
+        }
+        Ok(value)
+    }
+
+    fn operate(&mut self, left: &Value, operation: &Operation) -> Result<Value, ExprError> {
+        match operation.operator {
+            Operator::Or if left.is_true() => Ok(Value::from_bool(true)),
+            Operator::And if !left.is_true() => Ok(Value::from_bool(false)),
+            operator => apply(operator, left, &self.evaluate(&operation.operand)?),
+        }
+    }
+
+    /// `exists` and `case` do not evaluate all of their arguments.
+    fn call(&mut self, function: Function, args: &[Node]) -> Result<Value, ExprError> {
+        match (function, args) {
+            (Function::Exists, [arg]) => match self.evaluate(arg) {
+                Err(ExprError::NoValue(_)) => Ok(Value::from_bool(false)),
+                result => Ok(Value::from_bool(result? != Value::Null)),
+            },
+            (Function::Case, [condition, if_true, if_false]) => {
+                let branch = if self.evaluate(condition)?.is_true() { if_true } else { if_false };
+                self.evaluate(branch)
+            }
+            _ => function.call(&args.iter().map(|arg| self.evaluate(arg)).collect::<Result<Vec<_>, _>>()?),
+        }
+    }
+}
+
+fn apply(operator: Operator, left: &Value, right: &Value) -> Result<Value, ExprError> {
+    let arithmetic = |calculate: fn(f64, f64) -> f64| {
+        let operands = left.to_number().zip(right.to_number()).ok_or(ExprError::NotANumber);
+        operands.map(|(left, right)| Value::Number(calculate(left, right)))
+    };
+    let ordered = |test: fn(Ordering) -> bool| Ok(Value::from_bool(compare(left, right)?.is_some_and(test)));
+    let is_equal = || compare(left, right) == Ok(Some(Ordering::Equal));
+    match operator {
+        // The left operand has not decided the result.
+        Operator::Or | Operator::And => Ok(Value::from_bool(right.is_true())),
+        Operator::Equal => Ok(Value::from_bool(is_equal())),
+        Operator::NotEqual => Ok(Value::from_bool(!is_equal())),
+        Operator::Less => ordered(Ordering::is_lt),
+        Operator::LessOrEqual => ordered(Ordering::is_le),
+        Operator::Greater => ordered(Ordering::is_gt),
+        Operator::GreaterOrEqual => ordered(Ordering::is_ge),
+        Operator::Add => arithmetic(|left, right| left + right),
+        Operator::Subtract => arithmetic(|left, right| left - right),
+        Operator::Multiply => arithmetic(|left, right| left * right),
+        Operator::Divide => arithmetic(|left, right| left / right),
+        Operator::Remainder => arithmetic(|left, right| left % right),
+        Operator::Power => arithmetic(f64::powf),
+    }
+}
+
+/// Null is less than every other value. A value that is compared with a number must convert to one.
+fn compare(left: &Value, right: &Value) -> Result<Option<Ordering>, ExprError> {
+    let number = |value: &Value| {
+        value.to_number().ok_or_else(|| ExprError::Incomparable(lossy(value.as_bytes().unwrap_or_default())))
+    };
+    Ok(match (left, right) {
+        (Value::Null, _) | (_, Value::Null) => Some(right.cmp(left)),
+        (Value::Number(_), _) | (_, Value::Number(_)) => number(left)?.partial_cmp(&number(right)?),
+        _ => Some(left.cmp(right)),
+    })
+}

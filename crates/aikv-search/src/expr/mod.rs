@@ -1,0 +1,130 @@
+//! The expressions of APPLY and FILTER in FT.AGGREGATE, and of FILTER in FT.CREATE.
+//!
+//! From the loosest to the tightest binding, the operators are `||`, `&&`, `!`, the comparisons, `+ -`,
+//! `* / %`, `^` and the sign. Only `^` groups from the right.
+
+mod eval;
+mod functions;
+mod parser;
+#[cfg(test)]
+mod tests;
+mod time;
+
+use crate::aggregate::Value;
+use crate::work::Work;
+use eval::Evaluation;
+use functions::Function;
+
+/// The property from which `matched_terms()` takes its result. No query can spell this name.
+pub const MATCHED_TERMS: &str = "\0matched_terms";
+
+/// Returns the value of the property at a position of [`Expr::properties`], if the row has one.
+pub type Lookup<'a> = &'a dyn Fn(usize) -> Option<Value>;
+
+/// A parsed expression.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Expr {
+    root: Node,
+    properties: Vec<String>,
+}
+
+impl Expr {
+    /// # Errors
+    /// Fails on bad syntax, on an unknown function and if the expression is too large or deep.
+    pub fn parse(text: &[u8]) -> Result<Expr, ExprError> {
+        parser::parse(text)
+    }
+
+    /// Returns the distinct properties that the expression reads, without their `@`.
+    pub fn properties(&self) -> &[String] {
+        &self.properties
+    }
+
+    /// # Errors
+    /// Fails if a property has no value, if an operand has the wrong type or if a string grows too large.
+    pub fn evaluate(&self, lookup: Lookup<'_>, work: &mut Work) -> Result<Value, ExprError> {
+        let mut evaluation = Evaluation::new(&self.properties, lookup);
+        let result = evaluation.evaluate(&self.root);
+        work.charge(evaluation.work());
+        result
+    }
+
+    /// Returns true if the expression has a value and that value is true.
+    pub fn matches(&self, lookup: Lookup<'_>) -> bool {
+        self.evaluate(lookup, &mut Work::unlimited()).is_ok_and(|value| value.is_true())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+enum Node {
+    Literal(Value),
+    /// A position in [`Expr::properties`].
+    Property(usize),
+    Not(Box<Node>),
+    /// Operations that are applied from left to right. A list keeps the tree of a long sum shallow.
+    Chain {
+        first: Box<Node>,
+        rest: Vec<Operation>,
+    },
+    Call {
+        function: Function,
+        args: Vec<Node>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct Operation {
+    operator: Operator,
+    operand: Node,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operator {
+    Or,
+    And,
+    Equal,
+    NotEqual,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+    Add,
+    Subtract,
+    Multiply,
+    Divide,
+    Remainder,
+    Power,
+}
+
+/// The reason why an expression could not be parsed or evaluated. `Display` gives the error reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExprError {
+    #[error("Syntax error at offset {offset} near '{near}'")]
+    Syntax { offset: usize, near: String },
+    #[error("Unknown symbol '{0}'")]
+    UnknownSymbol(String),
+    #[error("Unknown function name '{0}'")]
+    UnknownFunction(String),
+    #[error("Invalid arguments for function '{0}'")]
+    ArgumentCount(&'static str),
+    #[error("The expression is too long or too deeply nested")]
+    TooComplex,
+    #[error("The expression processes too much data")]
+    TooMuchData,
+    #[error("{0}: has no value, consider using EXISTS if applicable")]
+    NoValue(String),
+    #[error("Could not convert value to a number")]
+    NotANumber,
+    #[error("Error converting string '{0}' to number")]
+    Incomparable(String),
+    #[error("to_number: cannot convert string '{0}'")]
+    ToNumber(String),
+    #[error("Invalid type for argument {position} in function '{function}'")]
+    ArgumentType { position: usize, function: &'static str },
+    #[error("Not enough arguments for format")]
+    FormatArguments,
+    #[error("Unknown format specifier passed")]
+    FormatSpecifier,
+    #[error("Invalid geo string")]
+    GeoString,
+}

@@ -1,0 +1,278 @@
+//! The syntax tree of a query.
+//!
+//! Parameters have been substituted, escapes removed and stop words dropped. Field names are not resolved,
+//! because the parser does not know the schema.
+
+/// A parsed query.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Query {
+    /// The documents that match. With `knn`, the candidates for the nearest neighbors.
+    pub root: Node,
+    pub knn: Option<Knn>,
+}
+
+impl Query {
+    /// Returns the names under which the query yields vector distances.
+    pub fn distance_names(&self) -> Vec<String> {
+        let mut names: Vec<String> = self.knn.iter().map(Knn::distance_name).collect();
+        self.root.visit(&mut |node| {
+            if let NodeKind::VectorRange(range) = &node.kind {
+                names.extend(range.search.distance_alias.clone());
+            }
+        });
+        names
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Node {
+    pub kind: NodeKind,
+    pub attributes: Attributes,
+}
+
+impl Node {
+    pub fn new(kind: NodeKind) -> Node {
+        Node { kind, attributes: Attributes::default() }
+    }
+
+    pub fn children(&self) -> &[Node] {
+        match &self.kind {
+            NodeKind::And(children) | NodeKind::Or(children) => children,
+            NodeKind::Not(child) | NodeKind::Optional(child) | NodeKind::InFields { child, .. } => {
+                std::slice::from_ref(child)
+            }
+            _ => &[],
+        }
+    }
+
+    pub fn children_mut(&mut self) -> &mut [Node] {
+        match &mut self.kind {
+            NodeKind::And(children) | NodeKind::Or(children) => children,
+            NodeKind::Not(child) | NodeKind::Optional(child) | NodeKind::InFields { child, .. } => {
+                std::slice::from_mut(child)
+            }
+            _ => &mut [],
+        }
+    }
+
+    /// Calls `visitor` for this node and then for all of its descendants.
+    pub fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a Node)) {
+        visitor(self);
+        for child in self.children() {
+            child.visit(visitor);
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum NodeKind {
+    /// Matches nothing: the query is empty or has only stop words. This kind occurs only at the root.
+    Empty,
+    /// `*`
+    All,
+    /// A word in lowercase. The empty word is `""`, which needs INDEXEMPTY.
+    Term(String),
+    /// `"a b"`: one or more lowercase words that are adjacent, in order and not expanded.
+    Phrase(Vec<String>),
+    /// The text of the pattern is in lowercase.
+    Pattern(Pattern),
+    /// `%word%`, with a Levenshtein distance from 1 to 3.
+    Fuzzy {
+        term: String,
+        distance: u8,
+    },
+    And(Vec<Node>),
+    Or(Vec<Node>),
+    Not(Box<Node>),
+    /// `~child`
+    Optional(Box<Node>),
+    /// `@a|b:child` restricts the text nodes in `child` to some fields. Nested restrictions intersect.
+    InFields {
+        fields: Vec<FieldName>,
+        child: Box<Node>,
+    },
+    /// `@field:{a | b}`
+    Tags {
+        field: FieldName,
+        values: Vec<TagValue>,
+    },
+    /// `@field:[min max]` or a comparison. `!=` is the negation of a range.
+    Numeric {
+        field: FieldName,
+        range: NumericRange,
+    },
+    /// `@field:[longitude latitude radius unit]`
+    Geo {
+        field: FieldName,
+        circle: Circle,
+    },
+    /// `@field:[WITHIN $shape]`. The text of the shape has not been validated.
+    Shape {
+        field: FieldName,
+        relation: ShapeRelation,
+        wkt: String,
+    },
+    VectorRange(Box<VectorRange>),
+    /// `ismissing(@field)`
+    Missing(FieldName),
+}
+
+/// The name of a field, without the `@`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldName {
+    pub name: String,
+    /// The position of the `@` in the query, for error messages.
+    pub offset: usize,
+}
+
+/// The attributes in `=>{$weight: 2; ...}`. `None` means that an attribute was not given.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Attributes {
+    pub weight: Option<f64>,
+    pub slop: Option<u32>,
+    pub in_order: Option<bool>,
+    pub phonetic: Option<bool>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pattern {
+    pub kind: PatternKind,
+    /// The text without the enclosing `*` or `w'...'`.
+    pub text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PatternKind {
+    Prefix,
+    Suffix,
+    Infix,
+    /// `?` matches one character and `*` any number. A backslash in the text escapes the next character.
+    Wildcard,
+}
+
+/// One alternative of a tag query, in its original case.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TagValue {
+    /// Several words have been joined with one space. The empty value needs INDEXEMPTY.
+    Exact(Vec<u8>),
+    Pattern(Pattern),
+}
+
+/// A range of numbers. The bounds may be infinite but not NaN, and `min` may exceed `max`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct NumericRange {
+    pub min: f64,
+    pub max: f64,
+    pub excludes_min: bool,
+    pub excludes_max: bool,
+}
+
+impl NumericRange {
+    pub fn inclusive(min: f64, max: f64) -> NumericRange {
+        NumericRange { min, max, excludes_min: false, excludes_max: false }
+    }
+
+    pub fn contains(&self, value: f64) -> bool {
+        let is_above = if self.excludes_min { value > self.min } else { value >= self.min };
+        is_above && if self.excludes_max { value < self.max } else { value <= self.max }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Circle {
+    pub longitude: f64,
+    pub latitude: f64,
+    /// The radius in `unit`.
+    pub radius: f64,
+    pub unit: DistanceUnit,
+}
+
+impl Circle {
+    pub fn radius_meters(&self) -> f64 {
+        self.radius
+            * match self.unit {
+                DistanceUnit::Meters => 1.0,
+                DistanceUnit::Kilometers => 1000.0,
+                DistanceUnit::Miles => 1609.34,
+                DistanceUnit::Feet => 0.3048,
+            }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DistanceUnit {
+    Meters,
+    Kilometers,
+    Miles,
+    Feet,
+}
+
+impl DistanceUnit {
+    pub fn parse(name: &[u8]) -> Option<DistanceUnit> {
+        let units = [Self::Meters, Self::Kilometers, Self::Miles, Self::Feet];
+        units.into_iter().find(|unit| name.eq_ignore_ascii_case(unit.name().as_bytes()))
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            DistanceUnit::Meters => "m",
+            DistanceUnit::Kilometers => "km",
+            DistanceUnit::Miles => "mi",
+            DistanceUnit::Feet => "ft",
+        }
+    }
+}
+
+/// How the shape in a document must relate to the shape in the query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShapeRelation {
+    Within,
+    Contains,
+    Intersects,
+    Disjoint,
+}
+
+/// `=>[KNN k @field $vector ...]`
+#[derive(Clone, Debug, PartialEq)]
+pub struct Knn {
+    pub k: usize,
+    pub search: VectorSearch,
+}
+
+impl Knn {
+    /// Returns the name of the distance in results: the alias, or `__<field>_score`.
+    pub fn distance_name(&self) -> String {
+        let default = || format!("__{}_score", self.search.field.name);
+        self.search.distance_alias.clone().unwrap_or_else(default)
+    }
+}
+
+/// `@field:[VECTOR_RANGE radius $vector]`. The distance is yielded only if it has an alias.
+#[derive(Clone, Debug, PartialEq)]
+pub struct VectorRange {
+    /// Not negative.
+    pub radius: f64,
+    pub search: VectorSearch,
+}
+
+/// The parts that KNN and range queries have in common.
+#[derive(Clone, Debug, PartialEq)]
+pub struct VectorSearch {
+    pub field: FieldName,
+    /// The bytes of the query vector. Their length has not been checked.
+    pub blob: Vec<u8>,
+    /// The name of the parameter that held the vector.
+    pub parameter: String,
+    pub distance_alias: Option<String>,
+    /// EF_RUNTIME, or its SVS-VAMANA counterpart SEARCH_WINDOW_SIZE.
+    pub ef_runtime: Option<usize>,
+    pub epsilon: Option<f64>,
+    /// All options as they were given, including those that are only validated.
+    pub options: Vec<VectorOption>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VectorOption {
+    pub name: String,
+    pub value: String,
+}

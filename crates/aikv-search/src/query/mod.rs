@@ -1,0 +1,143 @@
+//! The query language of FT.SEARCH, FT.AGGREGATE and FT.HYBRID.
+//!
+//! [`parse`] turns the text of a query into a [`Query`], and [`explain`] prints one for FT.EXPLAIN.
+
+mod ast;
+mod attributes;
+mod explain;
+mod fields;
+pub(crate) mod lexer;
+mod parser;
+#[cfg(test)]
+mod tests;
+mod vector;
+
+pub use ast::*;
+pub use explain::{Expander, explain};
+pub use parser::parse;
+pub(crate) use vector::VectorUse;
+
+use std::collections::HashMap;
+
+/// The version of the query syntax.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Dialect {
+    V1,
+    V2,
+    /// Has the syntax of dialect 2, but replies have all values of a JSON path. Dialect 4 is a synonym.
+    V3,
+}
+
+impl Dialect {
+    pub fn from_number(number: u64) -> Option<Dialect> {
+        match number {
+            1 => Some(Dialect::V1),
+            2 => Some(Dialect::V2),
+            3 | 4 => Some(Dialect::V3),
+            _ => None,
+        }
+    }
+}
+
+/// The values of the PARAMS option.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Params(HashMap<Vec<u8>, Vec<u8>>);
+
+impl Params {
+    /// Reads alternating names and values.
+    ///
+    /// # Errors
+    /// Fails if there is no pair, if a value is missing or if a name is repeated.
+    pub fn from_pairs(args: &[impl AsRef<[u8]>]) -> Result<Params, ParseError> {
+        if args.is_empty() || !args.len().is_multiple_of(2) {
+            return Err(ParseError::UnpairedParameter);
+        }
+        let mut params = HashMap::new();
+        for pair in args.chunks(2) {
+            if params.insert(pair[0].as_ref().to_vec(), pair[1].as_ref().to_vec()).is_some() {
+                return Err(ParseError::DuplicateParameter(lossy(pair[0].as_ref())));
+            }
+        }
+        Ok(Params(params))
+    }
+
+    /// # Errors
+    /// Fails if there is no such parameter.
+    pub fn get(&self, name: &[u8]) -> Result<&[u8], ParseError> {
+        self.0.get(name).map(Vec::as_slice).ok_or_else(|| ParseError::UnknownParameter(lossy(name)))
+    }
+}
+
+/// Everything besides its text that determines the meaning of a query.
+#[derive(Clone, Copy)]
+pub struct ParseOptions<'a> {
+    pub dialect: Dialect,
+    pub params: &'a Params,
+    /// Receives a word in lowercase.
+    pub is_stop_word: &'a dyn Fn(&str) -> bool,
+    /// The limit for nested parentheses and operators. The parser lowers it to what the stack can hold.
+    pub max_depth: usize,
+}
+
+/// The reason why a query was rejected. `Display` gives the error reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    #[error("Syntax error at offset {offset} near {near}")]
+    Syntax { offset: usize, near: String },
+    #[error("Syntax error: Expecting a geoshape predicate at offset {0}")]
+    ShapeRelation(usize),
+    #[error("The query is nested more deeply than search-max-query-depth allows")]
+    TooDeep,
+    #[error("The query is too large")]
+    TooLarge,
+    #[error("Parameters must be specified in PARAM VALUE pairs")]
+    UnpairedParameter,
+    #[error("Duplicate parameter `{0}`")]
+    DuplicateParameter(String),
+    #[error("No such parameter `{0}`")]
+    UnknownParameter(String),
+    #[error("Invalid numeric value ({value}) for parameter `{name}`")]
+    NumericParameter { name: String, value: String },
+    #[error("Bad lower range: {0}")]
+    LowerBound(String),
+    #[error("Bad upper range: {0}")]
+    UpperBound(String),
+    #[error("Invalid GeoFilter unit")]
+    GeoUnit,
+    #[error("Invalid GeoFilter lat/lon")]
+    GeoCoordinates,
+    #[error("Invalid GeoFilter radius")]
+    GeoRadius,
+    #[error("Invalid attribute {0}")]
+    UnknownAttribute(String),
+    #[error("Invalid value ({value}) for `{name}`")]
+    AttributeValue { name: String, value: String },
+    #[error("Distance field was specified twice for vector query: {0} and {1}")]
+    DuplicateDistanceAlias(String, String),
+    #[error("Error parsing vector similarity query: negative radius ({0}) given in a range query")]
+    NegativeRadius(String),
+    #[error("Error parsing vector similarity parameters: {0}")]
+    VectorOption(VectorOptionError),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VectorOptionError {
+    #[error("Invalid option")]
+    Unknown,
+    #[error("Parameter was specified twice")]
+    Duplicate,
+    #[error("Invalid value was given")]
+    Value,
+    #[error("invalid hybrid policy was given")]
+    Policy,
+    #[error("hybrid query attributes were sent for a non-hybrid query")]
+    NotHybrid,
+    #[error("range query attributes were sent for a non-range query")]
+    NotRange,
+    #[error("'{0}' is irrelevant for 'ADHOC_BF' policy")]
+    NeedsBatches(&'static str),
+}
+
+pub(crate) fn lossy(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
