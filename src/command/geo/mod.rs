@@ -1,7 +1,6 @@
 //! GEOADD, GEODIST, GEOHASH, GEOPOS and helpers shared by the geo commands. A geospatial index is a sorted
 //! set whose scores are geohashes.
 
-pub(crate) mod geohash;
 pub(crate) mod polygon;
 pub(crate) mod search;
 
@@ -10,10 +9,10 @@ use super::error::{self, CmdError, CmdResult};
 use super::spec::{Acl, Flags, READS_KEY, SPEC, Spec, WRITE_DENYOOM, access, key};
 use super::zset::{ZaddOptions, add};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
-use crate::command::geo::geohash::{LATITUDE_MAX, LONGITUDE_MAX, Point};
 use crate::resp::reply::Proto;
 use crate::resp::{OwnedArgs, Reply};
 use crate::value::{ValueType, zset};
+use aikv_sys::util::geohash::{self, LATITUDE_MAX, LONGITUDE_MAX, Point};
 use aikv_sys::util::num;
 
 /// Spec defaults for geo commands.

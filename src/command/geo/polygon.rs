@@ -1,7 +1,7 @@
 //! Polygons for GEOSEARCH BYPOLYGON. Edges are straight lines in longitude and latitude, not great circles. A
 //! polygon may cross the antimeridian.
 
-use super::geohash::{Point, Shape, distance};
+use aikv_sys::util::geohash::{Point, Shape, distance};
 
 /// Maximum number of vertices, which bounds the cost of a search.
 pub(crate) const MAX_VERTICES: usize = 10_000;

@@ -4,7 +4,6 @@ use super::{GEO, parse_point, parse_unit, reply_distance, reply_point};
 use crate::budget::Budget;
 use crate::command::args::{ArgCursor, float, int_in, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::geo::geohash::{self, Point, Shape};
 use crate::command::geo::polygon::{MAX_VERTICES, Polygon};
 use crate::command::key_specs::KeyRef;
 use crate::command::spec::{
@@ -18,6 +17,7 @@ use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
 use crate::resp::{Args, Reply};
 use crate::value::zset::{BoundSide, SortedBound};
 use crate::value::{Direction, ValueType, empty_entry, zset};
+use aikv_sys::util::geohash::{self, Point, Shape};
 
 const SEARCH_COST: &str = "O(N+log(M)) for N members in the cells covering the area and M members in total.";
 

@@ -1,9 +1,10 @@
 //! Stateless helpers: bit operations, number parsing and formatting, glob matching, quoting, checksums,
-//! digests, hash slots, compression and random numbers.
+//! digests, geohashes, hash slots, compression and random numbers.
 
 pub mod bits;
 pub mod checksum;
 pub mod digest;
+pub mod geohash;
 pub mod glob;
 pub mod hash_slot;
 pub mod lzf;

@@ -1,4 +1,4 @@
-//! Geohash encoding and distance calculations for the geo commands.
+//! Geohash encoding and distance calculations for the geo commands and geo fields.
 //!
 //! A score is a 52-bit geohash that interleaves the bits of latitude and longitude, so the points in one grid
 //! cell form a contiguous score range. Floating-point operations run in the same order as in Redis, so that
@@ -10,11 +10,11 @@
 use std::f64::consts::PI;
 
 /// Number of bits per coordinate in a score.
-pub(crate) const MAX_STEPS: u32 = 26;
+pub const MAX_STEPS: u32 = 26;
 /// Maximum longitude in degrees.
-pub(crate) const LONGITUDE_MAX: f64 = 180.0;
+pub const LONGITUDE_MAX: f64 = 180.0;
 /// Maximum latitude of Web Mercator in degrees.
-pub(crate) const LATITUDE_MAX: f64 = 85.051_128_78;
+pub const LATITUDE_MAX: f64 = 85.051_128_78;
 
 /// Radius of the Earth in meters, as used by Redis.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
@@ -27,7 +27,7 @@ const DEGREE: f64 = PI / 180.0;
 
 /// A position on Earth, in degrees.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Point {
+pub struct Point {
     /// West is negative.
     pub longitude: f64,
     /// South is negative.
@@ -43,25 +43,25 @@ struct Interval {
 
 /// The coordinate ranges that are divided into geohash cells.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Grid {
+pub struct Grid {
     longitude: Interval,
     latitude: Interval,
 }
 
 /// The grid for scores, limited to Web Mercator latitudes.
-pub(crate) const MERCATOR: Grid = Grid {
+pub const MERCATOR: Grid = Grid {
     longitude: Interval { min: -LONGITUDE_MAX, max: LONGITUDE_MAX },
     latitude: Interval { min: -LATITUDE_MAX, max: LATITUDE_MAX },
 };
 /// The grid for standard geohash strings, which includes the poles.
-pub(crate) const GLOBE: Grid = Grid {
+pub const GLOBE: Grid = Grid {
     longitude: Interval { min: -LONGITUDE_MAX, max: LONGITUDE_MAX },
     latitude: Interval { min: -90.0, max: 90.0 },
 };
 
 /// A geohash cell in a grid with `2^steps` divisions per axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Cell {
+pub struct Cell {
     /// The interleaved bits: latitude in even positions and longitude in odd positions.
     pub bits: u64,
     /// Number of bits per coordinate.
@@ -109,7 +109,7 @@ impl Interval {
 
 impl Grid {
     /// Returns the cell that contains a point.
-    pub(crate) fn cell(&self, point: Point, steps: u32) -> Cell {
+    pub fn cell(&self, point: Point, steps: u32) -> Cell {
         let latitude = self.latitude.division_index(point.latitude, steps);
         Cell::join(latitude, self.longitude.division_index(point.longitude, steps), steps)
     }
@@ -139,19 +139,19 @@ impl Cell {
     }
 
     /// Returns the half-open range of the scores of the points in this cell.
-    pub(crate) fn scores(self) -> (f64, f64) {
+    pub fn scores(self) -> (f64, f64) {
         let shift = 2 * (MAX_STEPS - self.steps);
         ((self.bits << shift) as f64, ((self.bits + 1) << shift) as f64)
     }
 }
 
 /// Encodes a point as a sorted set score.
-pub(crate) fn score(point: Point) -> f64 {
+pub fn score(point: Point) -> f64 {
     MERCATOR.cell(point, MAX_STEPS).scores().0
 }
 
 /// Decodes a score to the center of its cell. Every number decodes to some point.
-pub(crate) fn point(score: f64) -> Point {
+pub fn point(score: f64) -> Point {
     // Convert as C does on x86-64: negative numbers wrap to two's complement, and too large ones become 0.
     let bits = match score {
         _ if score < i64::MAX as f64 => score as i64 as u64,
@@ -166,7 +166,7 @@ pub(crate) fn point(score: f64) -> Point {
 }
 
 /// Returns the standard 11-character geohash string of a point. The last character is always `0`.
-pub(crate) fn text(point: Point) -> [u8; 11] {
+pub fn text(point: Point) -> [u8; 11] {
     const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
     let bits = GLOBE.cell(point, MAX_STEPS).bits;
     let digit = |i: usize| if i < 10 { bits >> (52 - 5 * (i + 1)) & 31 } else { 0 };
@@ -178,7 +178,7 @@ fn meridian_distance(a: f64, b: f64) -> f64 {
 }
 
 /// Returns the distance between two points in meters.
-pub(crate) fn distance(a: Point, b: Point) -> f64 {
+pub fn distance(a: Point, b: Point) -> f64 {
     let v = ((b.longitude * DEGREE - a.longitude * DEGREE) / 2.0).sin();
     if v == 0.0 {
         return meridian_distance(a.latitude, b.latitude);
@@ -192,7 +192,7 @@ pub(crate) fn distance(a: Point, b: Point) -> f64 {
 
 /// A search area around a center point. Lengths are in meters.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Shape {
+pub enum Shape {
     Circle {
         radius: f64,
     },
@@ -207,7 +207,7 @@ pub(crate) enum Shape {
 
 impl Shape {
     /// Returns the distance of a point from the center, or `None` if the point is outside the shape.
-    pub(crate) fn distance_inside(self, center: Point, pos: Point) -> Option<f64> {
+    pub fn distance_inside(self, center: Point, pos: Point) -> Option<f64> {
         match self {
             Shape::Circle { radius } => {
                 let distance = distance(center, pos);
@@ -281,7 +281,7 @@ const NEIGHBOR_OFFSETS: [(i32, i32); 9] =
 
 /// Returns the cells that a shape may intersect, in the order that Redis searches them. There are at most
 /// nine. With a very coarse grid, a cell can appear twice.
-pub(crate) fn cells(shape: Shape, center: Point) -> Vec<Cell> {
+pub fn cells(shape: Shape, center: Point) -> Vec<Cell> {
     let (longitudes, latitudes) = shape.bounds(center);
     let mut steps = estimate_steps(shape.max_radius(), center.latitude);
     let mut cell = MERCATOR.cell(center, steps);
@@ -317,7 +317,7 @@ pub(crate) fn cells(shape: Shape, center: Point) -> Vec<Cell> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use aikv_sys::util::rng::Rng;
+    use crate::util::rng::Rng;
 
     const PALERMO: Point = Point { longitude: 13.361389, latitude: 38.115556 };
     const CATANIA: Point = Point { longitude: 15.087269, latitude: 37.502669 };
