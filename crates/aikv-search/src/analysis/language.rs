@@ -1,0 +1,132 @@
+//! Languages, stemming and phonetic codes.
+
+use rphonetic::{DoubleMetaphone, Encoder};
+use snowball_stemmers_rs::{Algorithm, Stemmer};
+
+/// Longer tokens are not words, and some stemmers need more than linear time.
+const MAX_WORD_BYTES: usize = 256;
+
+keyword_enum! {
+    /// The languages that Redis accepts. A language selects only the stemmer.
+    pub enum Language {
+        Arabic = "arabic",
+        Armenian = "armenian",
+        Basque = "basque",
+        Catalan = "catalan",
+        Chinese = "chinese",
+        Danish = "danish",
+        Dutch = "dutch",
+        English = "english",
+        Finnish = "finnish",
+        French = "french",
+        German = "german",
+        Greek = "greek",
+        Hindi = "hindi",
+        Hungarian = "hungarian",
+        Indonesian = "indonesian",
+        Irish = "irish",
+        Italian = "italian",
+        Lithuanian = "lithuanian",
+        Nepali = "nepali",
+        Norwegian = "norwegian",
+        Portuguese = "portuguese",
+        Romanian = "romanian",
+        Russian = "russian",
+        Serbian = "serbian",
+        Spanish = "spanish",
+        Swedish = "swedish",
+        Tamil = "tamil",
+        Turkish = "turkish",
+        Yiddish = "yiddish",
+    }
+}
+
+impl Language {
+    fn algorithm(self) -> Option<Algorithm> {
+        Some(match self {
+            Language::Arabic => Algorithm::Arabic,
+            Language::Armenian => Algorithm::Armenian,
+            Language::Basque => Algorithm::Basque,
+            Language::Catalan => Algorithm::Catalan,
+            Language::Chinese => return None,
+            Language::Danish => Algorithm::Danish,
+            // Snowball 3 replaced its Dutch stemmer. Redis has the earlier one.
+            Language::Dutch => Algorithm::DutchPorter,
+            Language::English => Algorithm::English,
+            Language::Finnish => Algorithm::Finnish,
+            Language::French => Algorithm::French,
+            Language::German => Algorithm::German,
+            Language::Greek => Algorithm::Greek,
+            Language::Hindi => Algorithm::Hindi,
+            Language::Hungarian => Algorithm::Hungarian,
+            Language::Indonesian => Algorithm::Indonesian,
+            Language::Irish => Algorithm::Irish,
+            Language::Italian => Algorithm::Italian,
+            Language::Lithuanian => Algorithm::Lithuanian,
+            Language::Nepali => Algorithm::Nepali,
+            Language::Norwegian => Algorithm::Norwegian,
+            Language::Portuguese => Algorithm::Portuguese,
+            Language::Romanian => Algorithm::Romanian,
+            Language::Russian => Algorithm::Russian,
+            Language::Serbian => Algorithm::Serbian,
+            Language::Spanish => Algorithm::Spanish,
+            Language::Swedish => Algorithm::Swedish,
+            Language::Tamil => Algorithm::Tamil,
+            Language::Turkish => Algorithm::Turkish,
+            Language::Yiddish => Algorithm::Yiddish,
+        })
+    }
+}
+
+/// Returns the stem of a lowercase word, or `None` if the word is its own stem.
+pub fn stem(word: &[u8], language: Language) -> Option<Vec<u8>> {
+    let word = str::from_utf8(word).ok().filter(|word| word.len() <= MAX_WORD_BYTES)?;
+    let stem = Stemmer::create(language.algorithm()?).stem(word);
+    (stem != word).then(|| stem.into_owned().into_bytes())
+}
+
+/// Returns the primary Double Metaphone code of a word, or `None` if the word has no Latin letters.
+pub fn phonetic_code(word: &[u8]) -> Option<Vec<u8>> {
+    // The encoder slices at byte offsets, so it must see only ASCII.
+    let letters = word.iter().take(MAX_WORD_BYTES).filter(|byte| byte.is_ascii_alphabetic());
+    let code = DoubleMetaphone::default().encode(&letters.map(|byte| char::from(*byte)).collect::<String>());
+    (!code.is_empty()).then(|| code.into_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use aikv_sys::util::rng::{Rng, test_seed};
+
+    use super::*;
+
+    #[test]
+    fn stem_depends_on_language() {
+        assert_eq!(stem(b"running", Language::English).unwrap(), b"run");
+        assert_eq!(stem(b"kinder", Language::German).unwrap(), b"kind");
+        assert_eq!(stem(b"run", Language::English), None);
+        assert_eq!(stem(b"running", Language::Chinese), None);
+    }
+
+    #[test]
+    fn similar_sounds_share_a_code() {
+        assert_eq!(phonetic_code(b"jon").unwrap(), phonetic_code(b"john").unwrap());
+        assert_ne!(phonetic_code(b"jon"), phonetic_code(b"mark"));
+        assert_eq!(phonetic_code("数据".as_bytes()), None);
+    }
+
+    #[test]
+    fn random_words_do_not_panic() {
+        let mut rng = Rng::from_seed(test_seed());
+        let scripts =
+            ["aeiousndlrchgwjtzxy", "aeisnéüßıışğ'", "αεοςσητνωά", "аеиоыйстнвя", "الونيةهم", "கள்ைுிம"];
+        for _ in 0..3_000 {
+            let letters: Vec<char> = scripts[rng.below(6) as usize].chars().collect();
+            let len = rng.below(9);
+            let word: String = (0..len).map(|_| letters[rng.below(letters.len() as u64) as usize]).collect();
+            phonetic_code(word.as_bytes());
+            for language in Language::ALL {
+                stem(word.as_bytes(), *language);
+            }
+        }
+    }
+}

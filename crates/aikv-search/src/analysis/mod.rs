@@ -1,0 +1,81 @@
+//! Text analysis: the rules that turn text into terms, shared by indexing, queries and highlighting.
+
+mod language;
+mod patterns;
+mod tokenizer;
+
+pub use language::{Language, phonetic_code, stem};
+pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher};
+pub use patterns::{is_within_distance, matches_wildcard};
+pub use tokenizer::{Token, fold_case, is_cjk, tokenize};
+pub(crate) use tokenizer::{cjk_pair, split_query_word};
+
+use std::collections::{BTreeMap, HashSet};
+
+/// The stop words of an index that does not specify any, as in Redis.
+pub const DEFAULT_STOP_WORDS: &[&str] = &[
+    "a", "is", "the", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "it",
+    "no", "not", "of", "on", "or", "such", "that", "their", "then", "there", "these", "they", "this", "to",
+    "was", "will", "with",
+];
+
+/// The words that are neither indexed nor searched.
+#[derive(Clone, Debug)]
+pub struct StopWords(HashSet<Vec<u8>, foldhash::fast::RandomState>);
+
+impl StopWords {
+    /// `None` selects [`DEFAULT_STOP_WORDS`].
+    pub fn new(words: Option<&[Vec<u8>]>) -> StopWords {
+        StopWords(match words {
+            Some(words) => words.iter().map(|word| fold_case(word).into_owned()).collect(),
+            None => DEFAULT_STOP_WORDS.iter().map(|word| word.as_bytes().to_vec()).collect(),
+        })
+    }
+
+    /// `word` must be in lowercase.
+    pub fn contains(&self, word: &[u8]) -> bool {
+        self.0.contains(word)
+    }
+}
+
+/// The synonym groups of an index. A word can belong to several groups.
+#[derive(Clone, Debug, Default)]
+pub struct Synonyms {
+    groups_by_word: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
+    memberships: u64,
+    memory_bytes: usize,
+}
+
+impl Synonyms {
+    /// Returns the IDs of the groups that contain `word`, which must be in lowercase.
+    pub fn groups_of(&self, word: &[u8]) -> &[Vec<u8>] {
+        self.groups_by_word.get(word).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns each word with the IDs of its groups.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[Vec<u8>])> {
+        self.groups_by_word.iter().map(|(word, groups)| (word.as_slice(), groups.as_slice()))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.groups_by_word.is_empty()
+    }
+
+    pub(crate) fn add(&mut self, group: &[u8], word: &[u8]) {
+        let groups = self.groups_by_word.entry(fold_case(word).into_owned()).or_default();
+        if !groups.iter().any(|known| known == group) {
+            groups.push(group.to_vec());
+            self.memberships += 1;
+            self.memory_bytes += group.len() + word.len() + 6 * size_of::<Vec<u8>>();
+        }
+    }
+
+    /// Returns a number that changes whenever a group does. Groups only grow.
+    pub(crate) fn version(&self) -> u64 {
+        self.memberships
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+}

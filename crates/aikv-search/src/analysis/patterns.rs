@@ -1,0 +1,124 @@
+//! Wildcard and fuzzy matching of terms.
+
+use super::tokenizer::first_char;
+
+/// The largest supported edit distance. Queries allow 3 and FT.SPELLCHECK allows 4.
+const MAX_DISTANCE: usize = 4;
+/// A distance that exceeds every limit and leaves room for additions.
+const FAR: usize = usize::MAX / 2;
+
+/// Returns true if `text` matches a pattern in which `?` is one character, `*` is any number of characters
+/// and `\` escapes. The time is at most the product of both lengths.
+pub fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
+    let (mut pattern_at, mut text_at) = (0, 0);
+    // The positions after the last `*`, from which a mismatch retries one character later.
+    let mut retry: Option<(usize, usize)> = None;
+    while let Some((_, char_len)) = first_char(&text[text_at..]) {
+        let advance = match &pattern[pattern_at..] {
+            [b'*', ..] => {
+                retry = Some((pattern_at + 1, text_at));
+                Some((1, 0))
+            }
+            [b'?', ..] => Some((1, char_len)),
+            [b'\\', byte, ..] => (*byte == text[text_at]).then_some((2, 1)),
+            [byte, ..] => (*byte == text[text_at]).then_some((1, 1)),
+            [] => None,
+        };
+        if let Some((pattern_len, text_len)) = advance {
+            pattern_at += pattern_len;
+            text_at += text_len;
+        } else if let Some((after_star, from)) = retry {
+            pattern_at = after_star;
+            text_at = from + first_char(&text[from..]).map_or(1, |(_, len)| len);
+            retry = Some((pattern_at, text_at));
+        } else {
+            return false;
+        }
+    }
+    pattern[pattern_at..].iter().all(|byte| *byte == b'*')
+}
+
+/// Returns true if the Levenshtein distance in characters is at most `max`, which is capped at 4.
+pub fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
+    FuzzyMatcher::new(a, max).check(b) == FuzzyMatch::Yes
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FuzzyMatch {
+    Yes,
+    No,
+    /// No term that starts with this many bytes of the candidate matches.
+    NoneWithPrefix(usize),
+}
+
+/// Compares terms with one word. Only a diagonal band of the Levenshtein matrix is computed, so a comparison
+/// takes linear time.
+pub(crate) struct FuzzyMatcher {
+    word: Vec<char>,
+    max: usize,
+}
+
+impl FuzzyMatcher {
+    pub(crate) fn new(word: &[u8], max: usize) -> FuzzyMatcher {
+        FuzzyMatcher { word: String::from_utf8_lossy(word).chars().collect(), max: max.min(MAX_DISTANCE) }
+    }
+
+    pub(crate) fn check(&self, term: &[u8]) -> FuzzyMatch {
+        let width = 2 * self.max + 1;
+        // After `row` characters of the term, `band[k]` is their distance to `row + k - max` characters of
+        // the word.
+        let column = |row: usize, k: usize| (row + k).checked_sub(self.max).filter(|j| *j <= self.word.len());
+        let mut band = [FAR; 2 * MAX_DISTANCE + 2];
+        for (k, cell) in band[..width].iter_mut().enumerate() {
+            *cell = column(0, k).unwrap_or(FAR);
+        }
+        let (mut row, mut at) = (0, 0);
+        while let Some((c, len)) = first_char(&term[at..]) {
+            row += 1;
+            at += len;
+            let (mut left, mut best) = (FAR, FAR);
+            for k in 0..width {
+                left = match column(row, k) {
+                    None => FAR,
+                    Some(0) => row,
+                    Some(j) => (band[k] + usize::from(self.word[j - 1] != c)).min(band[k + 1].min(left) + 1),
+                };
+                band[k] = left;
+                best = best.min(left);
+            }
+            if best > self.max {
+                return FuzzyMatch::NoneWithPrefix(at);
+            }
+        }
+        let distance = (self.word.len() + self.max).checked_sub(row).and_then(|k| band.get(k));
+        if distance.is_some_and(|distance| *distance <= self.max) { FuzzyMatch::Yes } else { FuzzyMatch::No }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aikv_sys::util::rng::{Rng, test_seed};
+    use aikv_sys::util::text::levenshtein;
+
+    use super::*;
+
+    #[test]
+    fn wildcards_match_characters() {
+        let is_match = |pattern: &str, text: &str| matches_wildcard(pattern.as_bytes(), text.as_bytes());
+        assert!(is_match("h?l*o", "héllo") && is_match("*", "") && is_match("*ab*c", "aabxcc"));
+        assert!(is_match(r"a\*", "a*") && !is_match(r"a\*", "ab"));
+        assert!(!is_match("h??llo", "héllo") && !is_match("a*b", "abc") && !is_match("?", ""));
+    }
+
+    #[test]
+    fn banded_distance_agrees_with_full_matrix() {
+        let mut rng = Rng::from_seed(test_seed());
+        let mut word =
+            || -> String { (0..rng.below(8)).map(|_| (b'a' + rng.below(3) as u8) as char).collect() };
+        for round in 0..5_000 {
+            let (a, b, max) = (word(), word(), round % 5);
+            let expected = levenshtein(&a, &b) <= max;
+            assert_eq!(is_within_distance(a.as_bytes(), b.as_bytes(), max), expected, "{a} {b} {max}");
+        }
+    }
+}

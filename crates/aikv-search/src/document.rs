@@ -1,0 +1,44 @@
+//! The traits through which the engine reads hashes and JSON values.
+
+use std::borrow::Cow;
+
+use crate::schema::FieldId;
+
+/// The value of a hash field, which is always a string, or one match of a JSON path.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Value<'a> {
+    String(Cow<'a, [u8]>),
+    Number(f64),
+    Bool(bool),
+    Null,
+    Array(Vec<Value<'a>>),
+    /// A JSON object, which no field type accepts.
+    Object,
+}
+
+/// The purpose for which the engine reads a path. An adapter can use it to find a precompiled JSON path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attribute {
+    Field(FieldId),
+    Language,
+    Score,
+    Payload,
+}
+
+/// The current value of one key.
+pub trait Document {
+    /// Returns the value of the hash field `path`, or all matches of the JSON path `path`. The result is
+    /// empty if there is no such value.
+    fn values(&self, attribute: Attribute, path: &[u8]) -> Vec<Value<'_>>;
+
+    /// Returns the Unix time from which queries must ignore the document: the earliest expire time of the key
+    /// and of the hash fields in the schema.
+    fn expire_ms(&self) -> Option<i64>;
+}
+
+/// The keys of the database that an index belongs to. A query opens keys to compute exact vector distances
+/// and to sort by a field that has no column.
+pub trait DocumentSource {
+    /// Returns `None` if the key does not exist or has another type.
+    fn document(&self, key: &[u8]) -> Option<Box<dyn Document + '_>>;
+}

@@ -1,0 +1,92 @@
+//! The state that all steps of a query share.
+
+use roaring::RoaringBitmap;
+
+use super::{ExecError, Limits};
+use crate::document::DocumentSource;
+use crate::index::Index;
+use crate::index::documents::Snapshot;
+use crate::work::{Progress, Work};
+
+pub(super) type Step = Result<Progress, ExecError>;
+
+/// What remains of a query's limits.
+pub(super) struct Budget {
+    expansions: usize,
+    memory_bytes: usize,
+}
+
+impl Budget {
+    pub(super) fn new(limits: Limits) -> Budget {
+        // Occurrences refer to their positions with 32-bit offsets.
+        Budget {
+            expansions: limits.max_expansions,
+            memory_bytes: limits.max_memory_bytes.min(i32::MAX as usize),
+        }
+    }
+
+    pub(super) fn add_expansion(&mut self) -> Result<(), ExecError> {
+        self.expansions = self.expansions.checked_sub(1).ok_or(ExecError::TooManyExpansions)?;
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn allocate(&mut self, bytes: usize) -> Result<(), ExecError> {
+        self.memory_bytes = self.memory_bytes.checked_sub(bytes).ok_or(ExecError::OutOfMemory)?;
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self, bytes: usize) {
+        self.memory_bytes += bytes;
+    }
+}
+
+/// The details about matches that must outlive the matching.
+#[derive(Clone, Copy)]
+pub(super) struct Needs {
+    pub(super) scores: bool,
+    pub(super) positions: bool,
+}
+
+impl Needs {
+    pub(super) fn any(self) -> bool {
+        self.scores || self.positions
+    }
+}
+
+pub(super) struct Context<'a> {
+    pub(super) index: &'a Index,
+    pub(super) source: &'a dyn DocumentSource,
+    pub(super) snapshot: &'a Snapshot,
+    pub(super) needs: Needs,
+    pub(super) budget: &'a mut Budget,
+    pub(super) work: &'a mut Work,
+}
+
+/// A resumable pass over a set of IDs that keeps those that pass a test.
+#[derive(Default)]
+pub(super) struct Filter {
+    next_id: u32,
+}
+
+impl Filter {
+    /// Adds the passing IDs to `out`. `test` charges its own work.
+    pub(super) fn run(
+        &mut self,
+        ids: &RoaringBitmap,
+        out: &mut RoaringBitmap,
+        work: &mut Work,
+        mut test: impl FnMut(u32, &mut Work) -> bool,
+    ) -> Progress {
+        for id in ids.range(self.next_id..) {
+            if work.is_exhausted() {
+                self.next_id = id;
+                return Progress::Pending;
+            }
+            if test(id, work) && out.try_push(id).is_err() {
+                out.insert(id);
+            }
+        }
+        Progress::Done
+    }
+}

@@ -1,0 +1,344 @@
+//! Query execution in time slices.
+//!
+//! An [`Execution`] sees the documents that were live when it started. It computes the exact set of matches,
+//! narrows it to the nearest neighbors for KNN, and selects the best hits. A hit that was deleted, changed or
+//! expired in the meantime is replaced by the next one.
+
+mod context;
+mod node;
+mod plan;
+mod proximity;
+mod rank;
+mod request;
+mod score;
+mod terms;
+#[cfg(test)]
+mod tests;
+mod values;
+mod vector;
+
+pub use rank::{SortKey, compare_sort_keys};
+pub use request::{Direction, ExecError, KeyFilter, Limits, Order, Request, Scorer};
+pub use score::Explanation;
+
+use std::cell::OnceCell;
+
+use roaring::RoaringBitmap;
+
+use self::context::{Budget, Context, Filter, Needs, Step};
+use self::node::Kind;
+use self::plan::Plan;
+use self::rank::{Criterion, Ranked, Ranking};
+use self::score::Scoring;
+use crate::document::DocumentSource;
+use crate::index::documents::{Expiry, Snapshot};
+use crate::index::text::display_term;
+use crate::index::{DocId, Index};
+use crate::work::{Progress, Work};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Hit {
+    pub id: DocId,
+    /// Zero if the request needed no scores.
+    pub score: f64,
+}
+
+/// Runs a query to completion.
+///
+/// # Errors
+/// Fails if the query does not fit the schema or exceeds a limit.
+pub fn search(index: &Index, source: &dyn DocumentSource, request: Request) -> Result<Results, ExecError> {
+    let mut execution = Execution::new(index, request)?;
+    while execution.step(index, source, &mut Work::unlimited())? == Progress::Pending {}
+    Ok(execution.finish(index))
+}
+
+enum Phase {
+    /// Removes the expired documents from the candidates. The value is the last one removed.
+    Expire(Option<Expiry>),
+    Match,
+    /// Applies the key filter. The set has the documents that have passed.
+    FilterKeys(Filter, RoaringBitmap),
+    Neighbors,
+    Rank,
+    Done,
+}
+
+/// A query in progress. While it exists, the index keeps deleted documents readable.
+pub struct Execution {
+    snapshot: Snapshot,
+    needs: Needs,
+    budget: Budget,
+    epoch: u64,
+    state: State,
+}
+
+struct State {
+    plan: Plan,
+    scoring: Scoring,
+    criterion: Criterion,
+    limit: usize,
+    key_filter: Option<KeyFilter>,
+    expiry_cutoff_ms: i64,
+    phase: Phase,
+    /// The documents that the query is about. `None` stands for the whole snapshot.
+    candidates: Option<RoaringBitmap>,
+    /// The matches of the query without its KNN clause.
+    matches: RoaringBitmap,
+    neighbors: RoaringBitmap,
+    ranking: Ranking,
+    ranked: Ranked,
+}
+
+impl Execution {
+    /// # Errors
+    /// Fails if the query does not fit the schema.
+    pub fn new(index: &Index, request: Request) -> Result<Execution, ExecError> {
+        let plan = Plan::new(index, &request)?;
+        let criterion = Criterion::new(&request.order, index, &plan)?;
+        let snapshot = index.documents().snapshot();
+        let scoring = Scoring::new(&request, snapshot.average_length);
+        let scores = request.needs_scores();
+        let needs = Needs { scores, positions: plan.has_proximity || (scores && scoring.uses_positions()) };
+        let ids =
+            |keys: Vec<Vec<u8>>| keys.iter().filter_map(|key| index.doc_id(key)).map(|id| id.0).collect();
+        let state = State {
+            plan,
+            scoring,
+            criterion,
+            limit: request.limit,
+            key_filter: request.key_filter,
+            expiry_cutoff_ms: request.expiry_cutoff_ms,
+            phase: Phase::Expire(None),
+            candidates: request.in_keys.map(ids),
+            matches: RoaringBitmap::new(),
+            neighbors: RoaringBitmap::new(),
+            ranking: Ranking::new(criterion, request.limit),
+            ranked: Ranked::default(),
+        };
+        Ok(Execution { snapshot, needs, budget: Budget::new(request.limits), epoch: index.epoch(), state })
+    }
+
+    /// Returns the names under which the query yields vector distances. That of a KNN clause is first.
+    pub fn distance_names(&self) -> &[Vec<u8>] {
+        &self.state.plan.distance_names
+    }
+
+    /// Advances the time by which hits must not have expired.
+    pub fn set_expiry_cutoff(&mut self, expiry_cutoff_ms: i64) {
+        self.state.expiry_cutoff_ms = expiry_cutoff_ms;
+    }
+
+    /// Continues the query. `index` must be up to date with `source`.
+    ///
+    /// # Errors
+    /// Fails if the query exceeds a limit or the index was cleared. The execution cannot continue then.
+    pub fn step(
+        &mut self,
+        index: &Index,
+        source: &dyn DocumentSource,
+        work: &mut Work,
+    ) -> Result<Progress, ExecError> {
+        if index.epoch() != self.epoch {
+            return Err(ExecError::IndexCleared);
+        }
+        let (snapshot, budget) = (&self.snapshot, &mut self.budget);
+        let mut cx = Context { index, source, snapshot, needs: self.needs, budget, work };
+        while !matches!(self.state.phase, Phase::Done) {
+            if self.state.run_phase(&mut cx)? == Progress::Pending {
+                return Ok(Progress::Pending);
+            }
+        }
+        Ok(Progress::Done)
+    }
+
+    /// Returns the results. All hits are live if this follows the last step directly. If the query is not
+    /// done, the hits are the best of the matches that have been ranked so far.
+    pub fn finish(self, index: &Index) -> Results {
+        let mut state = self.state;
+        if matches!(state.phase, Phase::Rank) {
+            state.take_ranked(index);
+        }
+        let total =
+            if matches!(state.phase, Phase::Rank | Phase::Done) { state.result_set().len() } else { 0 };
+        let State { plan, scoring, mut ranked, limit, .. } = state;
+        ranked.hits.truncate(limit);
+        ranked.keys.truncate(limit);
+        if scoring.scorer() == Scorer::Bm25StdNorm && ranked.max_score > 0.0 {
+            ranked.hits.iter_mut().for_each(|hit| hit.score /= ranked.max_score);
+        }
+        if matches!(state.criterion, Criterion::Score) {
+            ranked.keys.clear();
+        }
+        Results {
+            _snapshot: self.snapshot,
+            needs: self.needs,
+            plan,
+            scoring,
+            total,
+            ranked,
+            terms: OnceCell::new(),
+        }
+    }
+}
+
+impl State {
+    fn result_set(&self) -> &RoaringBitmap {
+        if self.plan.knn.is_some() { &self.neighbors } else { &self.matches }
+    }
+
+    /// Runs the current phase, and enters the next one if it is done.
+    fn run_phase(&mut self, cx: &mut Context<'_>) -> Step {
+        let progress = match &mut self.phase {
+            Phase::Expire(last) => remove_expired(cx, &mut self.candidates, last, self.expiry_cutoff_ms),
+            Phase::Match => self.plan.root.run(cx, self.candidates.as_ref().unwrap_or(&cx.snapshot.live))?,
+            Phase::FilterKeys(filter, passed) => filter.run(&self.matches, passed, cx.work, |id, work| {
+                work.charge(4);
+                self.key_filter.as_ref().is_none_or(|accepts| accepts(cx.index.key(DocId(id))))
+            }),
+            Phase::Neighbors => match &mut self.plan.knn {
+                Some(knn) => knn.run(cx, &self.matches, &mut self.neighbors)?,
+                None => Progress::Done,
+            },
+            Phase::Rank => {
+                let matches = if self.plan.knn.is_some() { &self.neighbors } else { &self.matches };
+                self.ranking.run(cx, &self.plan, &self.scoring, matches)?
+            }
+            Phase::Done => Progress::Done,
+        };
+        if progress == Progress::Done {
+            self.phase = self.next_phase(cx.index);
+        }
+        Ok(progress)
+    }
+
+    fn next_phase(&mut self, index: &Index) -> Phase {
+        match &mut self.phase {
+            Phase::Expire(_) => Phase::Match,
+            Phase::Match => {
+                self.matches = std::mem::take(&mut self.plan.root.matches);
+                if self.key_filter.is_none() {
+                    return Phase::Neighbors;
+                }
+                Phase::FilterKeys(Filter::default(), RoaringBitmap::new())
+            }
+            Phase::FilterKeys(_, passed) => {
+                self.matches = std::mem::take(passed);
+                Phase::Neighbors
+            }
+            Phase::Neighbors => Phase::Rank,
+            Phase::Rank => {
+                if self.take_ranked(index) {
+                    return Phase::Done;
+                }
+                // Each retry has fewer matches and more spare hits, so writes cannot delay the end forever.
+                self.ranking = Ranking::new(self.criterion, self.ranking.capacity().saturating_mul(2));
+                Phase::Neighbors
+            }
+            Phase::Done => Phase::Done,
+        }
+    }
+
+    /// Takes the hits from the ranking, without those that are no longer visible. Returns false if other
+    /// matches must replace them.
+    fn take_ranked(&mut self, index: &Index) -> bool {
+        self.ranked = self.ranking.take();
+        let has_expired =
+            index.documents().expiries(None).next().is_some_and(|it| it.at_ms <= self.expiry_cutoff_ms);
+        if !has_expired && self.result_set().is_subset(index.documents().live()) {
+            return true;
+        }
+        let is_visible = |id| index.is_visible(id, self.expiry_cutoff_ms);
+        let ids = self.ranked.hits.iter().map(|hit| hit.id);
+        let lost: RoaringBitmap = ids.filter(|id| !is_visible(*id)).map(|id| id.0).collect();
+        if lost.is_empty() {
+            return true;
+        }
+        self.ranked.retain(is_visible);
+        self.matches -= &lost;
+        self.neighbors -= &lost;
+        let has_enough = self.ranked.hits.len() as u64 >= self.matches.len().min(self.limit as u64);
+        if has_enough && self.plan.knn.is_none() {
+            return true;
+        }
+        if self.plan.knn.is_some() {
+            self.matches &= index.documents().live();
+        }
+        false
+    }
+}
+
+fn remove_expired(
+    cx: &mut Context<'_>,
+    candidates: &mut Option<RoaringBitmap>,
+    last: &mut Option<Expiry>,
+    cutoff_ms: i64,
+) -> Progress {
+    for expiry in cx.index.documents().expiries(*last).take_while(|expiry| expiry.at_ms <= cutoff_ms) {
+        if cx.work.is_exhausted() {
+            return Progress::Pending;
+        }
+        cx.work.charge(4);
+        candidates.get_or_insert_with(|| RoaringBitmap::clone(&cx.snapshot.live)).remove(expiry.id.0);
+        *last = Some(expiry);
+    }
+    Progress::Done
+}
+
+/// The outcome of a query. While it exists, the index keeps its documents readable.
+pub struct Results {
+    _snapshot: Snapshot,
+    needs: Needs,
+    plan: Plan,
+    scoring: Scoring,
+    total: u64,
+    ranked: Ranked,
+    terms: OnceCell<Vec<Vec<u8>>>,
+}
+
+impl Results {
+    /// Returns the exact number of matches, which is at most k with KNN.
+    pub fn total(&self) -> u64 {
+        self.total
+    }
+
+    pub fn hits(&self) -> &[Hit] {
+        &self.ranked.hits
+    }
+
+    /// Returns the field value or distance by which the hit at `position` was sorted.
+    pub fn sort_key(&self, position: usize) -> Option<&SortKey> {
+        self.ranked.keys.get(position)?.as_ref()
+    }
+
+    pub fn distance_names(&self) -> &[Vec<u8>] {
+        &self.plan.distance_names
+    }
+
+    /// Returns `None` if the document matched through another clause than the named vector search.
+    pub fn distance(&self, name_index: usize, id: DocId) -> Option<f64> {
+        self.plan.vector_leaf(name_index)?.distance(id)
+    }
+
+    /// Explains the score of a hit. The explanation is empty if the request needed no scores.
+    pub fn explain(&self, index: &Index, id: DocId) -> Explanation {
+        if self.needs.scores {
+            self.scoring.explain(index, &self.plan.root, id)
+        } else {
+            Explanation::default()
+        }
+    }
+
+    /// Returns the indexed terms that the query read. A stem starts with `+`.
+    pub fn matched_terms(&self) -> &[Vec<u8>] {
+        self.terms.get_or_init(|| {
+            let mut terms = Vec::new();
+            self.plan.root.visit(&mut |node| {
+                if let Kind::Terms(leaf) = &node.kind {
+                    terms.extend(leaf.terms().iter().map(|term| display_term(&term.text).to_vec()));
+                }
+            });
+            terms
+        })
+    }
+}

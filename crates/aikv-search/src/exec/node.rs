@@ -1,0 +1,200 @@
+//! The plan of a query: a tree whose nodes compute sets of documents.
+//!
+//! A node receives the set of documents that can still match, so a selective clause makes later clauses
+//! cheap. Each node holds its own position, and a time slice resumes by descending the tree again. Positions
+//! are IDs and terms, which stay meaningful when the index changes between slices.
+
+use roaring::RoaringBitmap;
+
+use super::context::{Context, Filter, Step};
+use super::proximity::Proximity;
+use super::terms::TermsLeaf;
+use super::values::{RangeLeaf, ShapeLeaf, TagsLeaf};
+use super::vector::VectorLeaf;
+use crate::index::DocId;
+use crate::schema::FieldId;
+use crate::work::Progress;
+
+pub(super) struct Node {
+    pub(super) kind: Kind,
+    pub(super) weight: f64,
+    /// The result. A parent takes it, unless scoring must know which of its children matched.
+    pub(super) matches: RoaringBitmap,
+    /// The expected number of matches, by which an intersection orders its children.
+    pub(super) estimate: u64,
+}
+
+pub(super) enum Kind {
+    Nothing,
+    All,
+    Missing(FieldId),
+    Terms(Box<TermsLeaf>),
+    Tags(Box<TagsLeaf>),
+    Range(Box<RangeLeaf>),
+    Shape(Box<ShapeLeaf>),
+    Vector(Box<VectorLeaf>),
+    And(Box<Intersection>),
+    Or(Union),
+    Not(Box<Node>),
+    Optional(Box<Node>),
+}
+
+impl Node {
+    pub(super) fn new(kind: Kind, estimate: u64) -> Node {
+        Node { kind, weight: 1.0, matches: RoaringBitmap::new(), estimate }
+    }
+
+    pub(super) fn children(&self) -> &[Node] {
+        match &self.kind {
+            Kind::And(intersection) => &intersection.children,
+            Kind::Or(union) => &union.children,
+            Kind::Not(child) | Kind::Optional(child) => std::slice::from_ref(child),
+            _ => &[],
+        }
+    }
+
+    pub(super) fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a Node)) {
+        visitor(self);
+        self.children().iter().for_each(|child| child.visit(visitor));
+    }
+
+    /// Computes the matches among `within`, which must be the same set in every call.
+    pub(super) fn run(&mut self, cx: &mut Context<'_>, within: &RoaringBitmap) -> Step {
+        if cx.work.is_exhausted() {
+            return Ok(Progress::Pending);
+        }
+        let out = &mut self.matches;
+        let progress = match &mut self.kind {
+            _ if within.is_empty() => Progress::Done,
+            Kind::Nothing => Progress::Done,
+            Kind::All => {
+                out.clone_from(within);
+                Progress::Done
+            }
+            Kind::Missing(field) => {
+                *out = cx.index.field(*field).missing() & within;
+                Progress::Done
+            }
+            Kind::Terms(leaf) => leaf.run(cx, within, out)?,
+            Kind::Tags(leaf) => leaf.run(cx, within, out)?,
+            Kind::Range(leaf) => leaf.run(cx, within, out),
+            Kind::Shape(leaf) => leaf.run(cx, within, out),
+            Kind::Vector(leaf) => leaf.run(cx, within, out)?,
+            Kind::And(intersection) => intersection.run(cx, within, out)?,
+            Kind::Or(union) => union.run(cx, within, out)?,
+            Kind::Not(child) => {
+                let progress = child.run(cx, within)?;
+                if progress == Progress::Done {
+                    *out = within - child.take_matches(cx);
+                }
+                progress
+            }
+            Kind::Optional(child) => {
+                let progress = child.run(cx, within)?;
+                if progress == Progress::Done {
+                    out.clone_from(within);
+                }
+                progress
+            }
+        };
+        if progress == Progress::Done {
+            cx.work.charge(10 + out.serialized_size() / 32);
+            cx.budget.allocate(out.serialized_size())?;
+        }
+        Ok(progress)
+    }
+
+    fn take_matches(&mut self, cx: &mut Context<'_>) -> RoaringBitmap {
+        cx.budget.release(self.matches.serialized_size());
+        std::mem::take(&mut self.matches)
+    }
+
+    /// Returns the children of a union or an optional clause that match a document.
+    pub(super) fn matching_children(&self, id: DocId) -> impl Iterator<Item = &Node> {
+        self.children().iter().filter(move |child| child.matches.contains(id.0))
+    }
+
+    /// Appends the word positions at which this node matches a document, in any order.
+    pub(super) fn positions(&self, id: DocId, out: &mut Vec<u32>) {
+        match &self.kind {
+            Kind::Terms(leaf) => leaf.occurrences(id).iter().for_each(|it| out.extend(leaf.positions(it))),
+            Kind::And(intersection) => intersection.children.iter().for_each(|it| it.positions(id, out)),
+            Kind::Or(_) | Kind::Optional(_) => {
+                self.matching_children(id).for_each(|it| it.positions(id, out))
+            }
+            _ => {}
+        }
+    }
+}
+
+pub(super) struct Intersection {
+    /// At least one.
+    children: Vec<Node>,
+    finished: usize,
+    /// The documents that match all finished children.
+    candidates: RoaringBitmap,
+    proximity: Option<Proximity>,
+    filter: Filter,
+}
+
+impl Intersection {
+    pub(super) fn new(children: Vec<Node>, proximity: Option<Proximity>) -> Intersection {
+        let (candidates, filter) = Default::default();
+        Intersection { children, finished: 0, candidates, proximity, filter }
+    }
+
+    fn run(&mut self, cx: &mut Context<'_>, within: &RoaringBitmap, out: &mut RoaringBitmap) -> Step {
+        while let Some(child) = self.children.get_mut(self.finished) {
+            let within = if self.finished == 0 { within } else { &self.candidates };
+            if child.run(cx, within)? == Progress::Pending {
+                return Ok(Progress::Pending);
+            }
+            self.candidates = child.take_matches(cx);
+            self.finished += 1;
+        }
+        let Some(proximity) = self.proximity else {
+            *out = std::mem::take(&mut self.candidates);
+            return Ok(Progress::Done);
+        };
+        let mut lists = vec![Vec::new(); self.children.len()];
+        let progress = self.filter.run(&self.candidates, out, cx.work, |id, work| {
+            for (child, list) in self.children.iter().zip(&mut lists) {
+                list.clear();
+                child.positions(DocId(id), list);
+                list.sort_unstable();
+                work.charge(4 + list.len() * self.children.len());
+            }
+            proximity.holds(&lists)
+        });
+        if progress == Progress::Done {
+            self.candidates.clear();
+        }
+        Ok(progress)
+    }
+}
+
+pub(super) struct Union {
+    children: Vec<Node>,
+    finished: usize,
+}
+
+impl Union {
+    pub(super) fn new(children: Vec<Node>) -> Union {
+        Union { children, finished: 0 }
+    }
+
+    fn run(&mut self, cx: &mut Context<'_>, within: &RoaringBitmap, out: &mut RoaringBitmap) -> Step {
+        while let Some(child) = self.children.get_mut(self.finished) {
+            if child.run(cx, within)? == Progress::Pending {
+                return Ok(Progress::Pending);
+            }
+            if cx.needs.any() {
+                *out |= &child.matches;
+            } else {
+                *out |= child.take_matches(cx);
+            }
+            self.finished += 1;
+        }
+        Ok(Progress::Done)
+    }
+}

@@ -1,0 +1,384 @@
+//! Turns the syntax tree of a query into a plan: resolves fields, expands words and orders intersections.
+
+use super::node::{Intersection, Kind, Node, Union};
+use super::proximity::Proximity;
+use super::terms::{Matcher, Term, TermsLeaf};
+use super::values::{RangeLeaf, ShapeLeaf, TagQuery, TagsLeaf};
+use super::vector::{Target, VectorLeaf};
+use super::{ExecError, Request};
+use crate::analysis::{self, FuzzyMatcher, fold_case, split_query_word};
+use crate::index::Index;
+use crate::index::postings::FieldMask;
+use crate::index::shape::Shape;
+use crate::index::small_bytes::SmallBytes;
+use crate::index::text::Derived;
+use crate::index::vector::decode_blob;
+use crate::query::{self, Attributes, Dialect, FieldName, NodeKind, Pattern, PatternKind, TagValue};
+use crate::schema::{Field, FieldFlags, FieldId, FieldKind, IndexFlags, VectorAlgorithm};
+
+/// Matching a pattern with one term takes time proportional to both lengths, and cannot be interrupted.
+const MAX_PATTERN_BYTES: usize = 1_024;
+/// The search width without EF_RUNTIME. Redis' default of 10 misses about one neighbor in eight.
+const DEFAULT_EF: usize = 32;
+/// The estimates of clauses whose size is unknown, in the order in which they should run.
+const RANGE_ESTIMATE: u64 = 1 << 40;
+const PATTERN_ESTIMATE: u64 = RANGE_ESTIMATE + 1;
+const NEGATION_ESTIMATE: u64 = RANGE_ESTIMATE + 2;
+const COSTLY_ESTIMATE: u64 = RANGE_ESTIMATE + 3;
+const EVERYTHING_ESTIMATE: u64 = RANGE_ESTIMATE + 4;
+
+type Planned = Result<Node, ExecError>;
+
+pub(super) struct Plan {
+    pub(super) root: Node,
+    pub(super) knn: Option<VectorLeaf>,
+    pub(super) distance_names: Vec<Vec<u8>>,
+    pub(super) has_proximity: bool,
+}
+
+impl Plan {
+    pub(super) fn new(index: &Index, request: &Request) -> Result<Plan, ExecError> {
+        let names = request.query.distance_names();
+        for (position, name) in names.iter().enumerate() {
+            if index.schema().field_id(name.as_bytes()).is_some() {
+                return Err(ExecError::DistanceNameInSchema(name.clone()));
+            }
+            if names[..position].contains(name) {
+                return Err(ExecError::DuplicateDistanceName(name.clone()));
+            }
+        }
+        let mut planner = Planner { index, request, names: &names, has_proximity: false };
+        let fields = request.in_fields.as_ref().map_or(FieldMask::MAX, |fields| planner.text_mask(fields));
+        let mut root = planner.node(&request.query.root, Scope { fields, phonetic: None })?;
+        let mut knn = None;
+        if let Some(query) = &request.query.knn {
+            knn = planner.vector(&query.search, Target::Nearest(query.k), Some(&query.distance_name()))?;
+            if knn.is_none() {
+                root = nothing();
+            }
+        }
+        let has_proximity = planner.has_proximity;
+        Ok(Plan {
+            root,
+            knn,
+            distance_names: names.into_iter().map(String::into_bytes).collect(),
+            has_proximity,
+        })
+    }
+
+    pub(super) fn vector_leaf(&self, name_index: usize) -> Option<&VectorLeaf> {
+        let mut found = self.knn.as_ref().filter(|leaf| leaf.name_index == Some(name_index));
+        if found.is_none() {
+            self.root.visit(&mut |node| match &node.kind {
+                Kind::Vector(leaf) if leaf.name_index == Some(name_index) => found = Some(leaf),
+                _ => {}
+            });
+        }
+        found
+    }
+}
+
+/// The settings that text clauses inherit from their ancestors.
+#[derive(Clone, Copy)]
+struct Scope {
+    fields: FieldMask,
+    phonetic: Option<bool>,
+}
+
+struct Planner<'a> {
+    index: &'a Index,
+    request: &'a Request,
+    names: &'a [String],
+    has_proximity: bool,
+}
+
+fn nothing() -> Node {
+    Node::new(Kind::Nothing, 0)
+}
+
+impl<'a> Planner<'a> {
+    fn node(&mut self, node: &query::Node, mut scope: Scope) -> Planned {
+        scope.phonetic = node.attributes.phonetic.or(scope.phonetic);
+        let mut planned = match &node.kind {
+            NodeKind::And(children) => {
+                let children = self.nodes(children, scope)?;
+                self.intersection(children, self.proximity(node.attributes))
+            }
+            NodeKind::Or(children) => {
+                let children = self.nodes(children, scope)?;
+                let estimate = children.iter().fold(0u64, |sum, child| sum.saturating_add(child.estimate));
+                Node::new(Kind::Or(Union::new(children)), estimate)
+            }
+            NodeKind::Not(child) => {
+                Node::new(Kind::Not(Box::new(self.node(child, scope)?)), NEGATION_ESTIMATE)
+            }
+            NodeKind::Optional(child) => {
+                Node::new(Kind::Optional(Box::new(self.node(child, scope)?)), u64::MAX)
+            }
+            NodeKind::InFields { fields, child } => self.in_fields(fields, child, node.attributes, scope)?,
+            leaf => self.leaf(leaf, scope)?,
+        };
+        planned.weight *= node.attributes.weight.unwrap_or(1.0);
+        Ok(planned)
+    }
+
+    fn nodes(&mut self, nodes: &[query::Node], scope: Scope) -> Result<Vec<Node>, ExecError> {
+        nodes.iter().map(|node| self.node(node, scope)).collect()
+    }
+
+    fn in_fields(
+        &mut self,
+        names: &[FieldName],
+        child: &query::Node,
+        attributes: Attributes,
+        mut scope: Scope,
+    ) -> Planned {
+        let mut fields = Vec::new();
+        for name in names {
+            fields.extend(self.resolve(name, Some("TEXT"))?);
+        }
+        scope.fields &= self.text_mask(&fields);
+        // The slop in `@field:(a b)=>{$slop: 1}` is meant for the words.
+        let NodeKind::And(children) = &child.kind else { return self.node(child, scope) };
+        let slop = attributes.slop.or(child.attributes.slop);
+        let in_order = attributes.in_order.or(child.attributes.in_order);
+        scope.phonetic = child.attributes.phonetic.or(scope.phonetic);
+        let children = self.nodes(children, scope)?;
+        let planned =
+            self.intersection(children, self.proximity(Attributes { slop, in_order, ..attributes }));
+        Ok(Node { weight: child.attributes.weight.unwrap_or(1.0), ..planned })
+    }
+
+    fn leaf(&mut self, leaf: &NodeKind, scope: Scope) -> Planned {
+        let range = |leaf| Node::new(Kind::Range(Box::new(leaf)), RANGE_ESTIMATE);
+        let planned = match leaf {
+            NodeKind::All => Some(Node::new(Kind::All, EVERYTHING_ESTIMATE)),
+            NodeKind::Term(word) => Some(self.word(word, scope)?),
+            NodeKind::Phrase(words) => Some(self.phrase(words.iter().map(String::as_str), scope)?),
+            NodeKind::Pattern(pattern) => Some(self.text_pattern(pattern, scope)?),
+            NodeKind::Fuzzy { term, distance } => {
+                Some(expansion(Matcher::Fuzzy(FuzzyMatcher::new(term.as_bytes(), (*distance).into())), scope))
+            }
+            NodeKind::Tags { field, values } => {
+                self.resolve(field, Some("TAG"))?.map(|field| self.tags(field, values)).transpose()?
+            }
+            NodeKind::Numeric { field, range: bounds } => {
+                self.resolve(field, Some("NUMERIC"))?.map(|field| range(RangeLeaf::numeric(field, *bounds)))
+            }
+            NodeKind::Geo { field, circle } => {
+                self.resolve(field, Some("GEO"))?.map(|field| range(RangeLeaf::circle(field, *circle)))
+            }
+            NodeKind::Shape { field, relation, wkt } => {
+                self.resolve(field, Some("GEOSHAPE"))?.map(|it| self.shape(it, *relation, wkt)).transpose()?
+            }
+            NodeKind::VectorRange(query) => {
+                let (target, name) = (Target::Radius(query.radius as f32), &query.search.distance_alias);
+                let leaf = self.vector(&query.search, target, name.as_ref())?;
+                leaf.map(|leaf| Node::new(Kind::Vector(Box::new(leaf)), COSTLY_ESTIMATE))
+            }
+            NodeKind::Missing(name) => self.resolve(name, None)?.map(|it| self.missing(it)).transpose()?,
+            _ => None,
+        };
+        Ok(planned.unwrap_or_else(nothing))
+    }
+
+    /// Finds a field of the `expected` type. Returns `None` if a clause on the field matches nothing.
+    fn resolve(
+        &self,
+        field: &FieldName,
+        expected: Option<&'static str>,
+    ) -> Result<Option<FieldId>, ExecError> {
+        let (name, offset) = (field.name.clone(), field.offset);
+        let error = match (self.index.schema().field_id(name.as_bytes()), expected) {
+            (None, _) => ExecError::UnknownField { offset, name },
+            (Some(id), Some(expected)) if self.field(id).kind.name() != expected => {
+                ExecError::WrongFieldType { expected, offset, name }
+            }
+            (Some(id), _) => return Ok(self.field(id).is_indexed().then_some(id)),
+        };
+        if self.request.dialect == Dialect::V1 { Ok(None) } else { Err(error) }
+    }
+
+    fn field(&self, id: FieldId) -> &'a Field {
+        self.index.schema().field(id)
+    }
+
+    fn text_mask(&self, fields: &[FieldId]) -> FieldMask {
+        let mask = fields.iter().fold(0, |mask, field| mask | self.index.field(*field).text_mask());
+        if mask != 0 && self.index.schema().flags.contains(IndexFlags::NO_FIELDS) {
+            FieldMask::MAX
+        } else {
+            mask
+        }
+    }
+
+    /// Returns the text fields that satisfy a condition.
+    fn mask_where(&self, condition: impl Fn(&Field) -> bool) -> FieldMask {
+        let fields =
+            (0..self.index.schema().fields.len()).map(FieldId).filter(|id| condition(self.field(*id)));
+        fields.fold(0, |mask, id| mask | self.index.field(id).text_mask())
+    }
+
+    fn proximity(&self, attributes: Attributes) -> Option<Proximity> {
+        let slop = attributes.slop.or(self.request.slop);
+        let in_order = attributes.in_order.unwrap_or(self.request.in_order);
+        (slop.is_some() || in_order).then(|| Proximity { slop: slop.unwrap_or(u32::MAX), in_order })
+    }
+
+    fn intersection(&mut self, mut children: Vec<Node>, proximity: Option<Proximity>) -> Node {
+        self.has_proximity |= proximity.is_some();
+        if !proximity.is_some_and(|proximity| proximity.in_order) {
+            children.sort_by_key(|child| child.estimate);
+        }
+        let Some(estimate) = children.iter().map(|child| child.estimate).min() else { return nothing() };
+        Node::new(Kind::And(Box::new(Intersection::new(children, proximity))), estimate)
+    }
+
+    /// Plans the union of some terms, without those that no document has.
+    fn terms(&self, terms: impl IntoIterator<Item = Term>) -> Node {
+        let mut estimate = 0;
+        let existing = terms.into_iter().filter(|term| {
+            self.index.text().postings(&term.text).inspect(|postings| estimate += postings.len()).is_some()
+        });
+        let leaf = TermsLeaf::with_terms(existing.collect());
+        Node::new(Kind::Terms(Box::new(leaf)), estimate)
+    }
+
+    /// Plans a word together with its synonyms, its sound and its stem.
+    fn word(&mut self, text: &str, scope: Scope) -> Planned {
+        let pieces = split_query_word(text);
+        let ([word], false) = (&pieces[..], self.request.verbatim || text.is_empty()) else {
+            return self.phrase(std::iter::once(text), scope);
+        };
+        let mut terms = vec![Term::new(SmallBytes::new(word), scope.fields)];
+        let groups = self.index.synonyms().groups_of(word);
+        terms.extend(groups.iter().map(|group| Term::new(Derived::Synonym.term(group), scope.fields)));
+        let phonetic_fields = self.mask_where(|it| matches!(it.kind, FieldKind::Text(text) if text.phonetic));
+        match (scope.phonetic, phonetic_fields & scope.fields) {
+            (Some(_), 0) => return Err(ExecError::NotPhonetic),
+            (Some(false), _) | (None, 0) => {}
+            (_, fields) => {
+                let code = analysis::phonetic_code(word);
+                terms.extend(code.map(|code| Term::new(Derived::Phonetic.term(&code), fields)));
+            }
+        }
+        let mut stem_fields = scope.fields;
+        if stem_fields != FieldMask::MAX {
+            stem_fields &= !self.mask_where(|it| matches!(it.kind, FieldKind::Text(text) if text.no_stem));
+        }
+        // A word that is its own stem is indexed only as a word, so the stem is looked up in both forms.
+        let stem = analysis::stem(word, self.request.language.unwrap_or(self.index.schema().language));
+        terms.push(Term::new(Derived::Stem.term(stem.as_ref().unwrap_or(word)), stem_fields));
+        terms.extend(stem.map(|stem| Term::new(SmallBytes::new(&stem), stem_fields)));
+        Ok(self.terms(terms))
+    }
+
+    /// Plans adjacent words without expanding them.
+    fn phrase<'w>(&mut self, words: impl Iterator<Item = &'w str>, scope: Scope) -> Planned {
+        let mut children = Vec::new();
+        for word in words.flat_map(split_query_word).filter(|word| !self.index.stop_words().contains(word)) {
+            let indexes_empty = |field: &Field| field.flags.contains(FieldFlags::INDEX_EMPTY);
+            if word.is_empty() && self.mask_where(indexes_empty) & scope.fields == 0 {
+                return Err(ExecError::EmptyNotIndexed);
+            }
+            children.push(self.terms([Term::new(SmallBytes::new(&word), scope.fields)]));
+        }
+        if children.len() == 1 {
+            return Ok(children.remove(0));
+        }
+        Ok(self.intersection(children, Some(Proximity::PHRASE)))
+    }
+
+    fn text_pattern(&mut self, pattern: &Pattern, scope: Scope) -> Planned {
+        // CJK text has no word boundaries, so a phrase already matches every substring.
+        let is_cjk = |piece: &Vec<u8>| analysis::is_cjk(piece);
+        if pattern.kind != PatternKind::Wildcard && split_query_word(&pattern.text).iter().all(is_cjk) {
+            return self.phrase(std::iter::once(pattern.text.as_str()), scope);
+        }
+        let matcher = self.matcher(pattern.kind, pattern.text.as_bytes())?;
+        Ok(matcher.map_or_else(nothing, |matcher| expansion(matcher, scope)))
+    }
+
+    /// Returns `None` if the pattern is too short to match anything.
+    fn matcher(&self, kind: PatternKind, text: &[u8]) -> Result<Option<Matcher>, ExecError> {
+        if text.len() > MAX_PATTERN_BYTES {
+            return Err(ExecError::PatternTooLong);
+        }
+        let is_long_enough =
+            kind == PatternKind::Wildcard || text.len() >= self.request.limits.min_prefix_len;
+        Ok(is_long_enough.then(|| Matcher::Pattern { kind, text: text.to_vec() }))
+    }
+
+    fn tags(&self, id: FieldId, values: &[TagValue]) -> Planned {
+        let field = self.field(id);
+        let (FieldKind::Tag(options), Some(tags)) = (&field.kind, self.index.field(id).tags()) else {
+            return Ok(nothing());
+        };
+        let normalize =
+            |tag: &[u8]| if options.case_sensitive { tag.to_vec() } else { fold_case(tag).into() };
+        let (mut queries, mut estimate) = (Vec::new(), 0);
+        for value in values {
+            match value {
+                TagValue::Exact(tag) if tag.is_empty() && !field.flags.contains(FieldFlags::INDEX_EMPTY) => {
+                    return Err(ExecError::EmptyNotIndexed);
+                }
+                TagValue::Exact(tag) => {
+                    let tag = normalize(tag);
+                    estimate += tags.sets().get(&tag[..]).map_or(0, |ids| ids.len());
+                    queries.push(TagQuery::Exact(tag));
+                }
+                TagValue::Pattern(pattern) => {
+                    let matcher = self.matcher(pattern.kind, &normalize(pattern.text.as_bytes()))?;
+                    estimate = estimate.max(PATTERN_ESTIMATE);
+                    queries.extend(
+                        matcher.map(|it| TagQuery::Pattern { from: it.prefix().to_vec(), matcher: it }),
+                    );
+                }
+            }
+        }
+        Ok(Node::new(Kind::Tags(Box::new(TagsLeaf::new(id, queries))), estimate))
+    }
+
+    fn shape(&self, id: FieldId, relation: query::ShapeRelation, wkt: &str) -> Planned {
+        let FieldKind::GeoShape(system) = self.field(id).kind else { return Ok(nothing()) };
+        let shape = Shape::parse(wkt.as_bytes(), system)?;
+        shape.validate()?;
+        Ok(Node::new(Kind::Shape(Box::new(ShapeLeaf::new(id, relation, shape))), COSTLY_ESTIMATE))
+    }
+
+    fn missing(&self, id: FieldId) -> Planned {
+        let field = self.field(id);
+        if !field.flags.contains(FieldFlags::INDEX_MISSING) {
+            return Err(ExecError::MissingNotIndexed(String::from_utf8_lossy(&field.name).into()));
+        }
+        Ok(Node::new(Kind::Missing(id), self.index.field(id).missing().len()))
+    }
+
+    fn vector(
+        &self,
+        search: &query::VectorSearch,
+        target: Target,
+        name: Option<&String>,
+    ) -> Result<Option<VectorLeaf>, ExecError> {
+        let Some(id) = self.resolve(&search.field, Some("VECTOR"))? else { return Ok(None) };
+        let FieldKind::Vector(options) = &self.field(id).kind else { return Ok(None) };
+        if search.blob.len() != options.blob_bytes() {
+            return Err(ExecError::BlobSize { actual: search.blob.len(), expected: options.blob_bytes() });
+        }
+        if options.algorithm == VectorAlgorithm::Flat && search.ef_runtime.is_some() {
+            return Err(ExecError::VectorOption);
+        }
+        let query = decode_blob(&search.blob, options.element_type);
+        if !query.iter().all(|component| component.is_finite()) {
+            return Err(ExecError::VectorNotFinite);
+        }
+        let ef = search.ef_runtime.or(options.ef_runtime).unwrap_or(DEFAULT_EF);
+        let mut leaf = VectorLeaf::new(id, query, target, ef);
+        leaf.name_index = self.names.iter().position(|known| Some(known) == name);
+        Ok(Some(leaf))
+    }
+}
+
+fn expansion(matcher: Matcher, scope: Scope) -> Node {
+    Node::new(Kind::Terms(Box::new(TermsLeaf::with_pattern(matcher, scope.fields))), PATTERN_ESTIMATE)
+}

@@ -1,0 +1,198 @@
+//! The guarantees that set the engine apart from RediSearch.
+
+use aikv_sys::util::rng::{Rng, test_seed};
+
+use super::*;
+use crate::index::CorruptGraph;
+
+const VECTORS: FieldId = FieldId(0);
+
+fn random_vector(rng: &mut Rng, dimensions: usize) -> Vec<u8> {
+    blob(&(0..dimensions).map(|_| rng.next_f64() as f32 - 0.5).collect::<Vec<_>>())
+}
+
+fn graph_db(dimensions: usize) -> Db {
+    Db::new(vec![vector("v", VectorAlgorithm::Hnsw, dimensions), tag("g"), text("t")])
+}
+
+/// Writes new vectors to `count` keys, of which 1% have the tag `0`.
+fn fill(db: &mut Db, rng: &mut Rng, count: usize, dimensions: usize) {
+    for key in 0..count {
+        let doc = Doc::new(&[("g", &(key % 100).to_string())]);
+        db.put(key, doc.with("v", vec![string(random_vector(rng, dimensions))]));
+    }
+    db.maintain();
+}
+
+fn exact_neighbors(db: &Db, query: &[u8], accepts: impl Fn(&str) -> bool) -> Vec<String> {
+    let floats = |blob: &[u8]| crate::index::vector::decode_blob(blob, VectorType::Float32);
+    let distance = |doc: &Doc| match &doc.values[&b"v"[..]][0] {
+        Value::String(blob) => aikv_vector::Metric::L2.distance(&floats(blob), &floats(query)),
+        _ => unreachable!(),
+    };
+    let mut all: Vec<_> =
+        db.docs.iter().filter(|(key, _)| accepts(key)).map(|(k, doc)| (distance(doc), k)).collect();
+    all.sort_by(|a, b| a.0.total_cmp(&b.0));
+    all.into_iter().take(5).map(|(_, key)| key.clone()).collect()
+}
+
+fn saved_graph(db: &Db) -> Vec<u8> {
+    let mut data = Vec::new();
+    db.index.save_graph(VECTORS, &mut |chunk| data.extend_from_slice(chunk));
+    data
+}
+
+#[test]
+fn loaded_graph_links_only_changed_vectors() {
+    let mut rng = Rng::from_seed(test_seed());
+    let mut db = graph_db(8);
+    fill(&mut db, &mut rng, 300, 8);
+    let data = saved_graph(&db);
+
+    let settings = IndexSettings { seed: 99, ..IndexSettings::default() };
+    let mut loaded = Db { index: Index::new(db.index.schema().clone(), settings), docs: BTreeMap::new() };
+    for len in [0, 7, 24, data.len() - 1] {
+        assert_eq!(loaded.index.load_graph(VECTORS, &data[..len]), Err(CorruptGraph));
+    }
+    loaded.index.load_graph(VECTORS, &data).unwrap();
+    for (key, doc) in db.docs.iter().rev().skip(10) {
+        loaded.put(key, doc.clone());
+    }
+    loaded.put(0, Doc::default().with("v", vec![string(random_vector(&mut rng, 8))]));
+    assert_eq!(saved_graph(&loaded), data, "a save during the scan must keep the graph");
+    loaded.index.finish_loading();
+    assert!((1..20).contains(&loaded.index.stats().unlinked_vectors));
+
+    let query = random_vector(&mut rng, 8);
+    let found = loaded.run(loaded.request_with("*=>[KNN 5 @v $p EF_RUNTIME 150]", &query));
+    assert_eq!(loaded.keys(&found), exact_neighbors(&loaded, &query, |_| true));
+}
+
+#[test]
+fn index_is_much_smaller_than_its_vectors() {
+    let mut db = graph_db(384);
+    fill(&mut db, &mut Rng::from_seed(test_seed()), 1_000, 384);
+    let bytes_per_vector = db.index.memory_bytes() / 1_000;
+    assert!((384..720).contains(&bytes_per_vector), "{bytes_per_vector}");
+}
+
+#[test]
+fn writing_other_fields_keeps_the_graph() {
+    let mut db = graph_db(8);
+    fill(&mut db, &mut Rng::from_seed(test_seed()), 50, 8);
+    let graph = saved_graph(&db);
+    for (field, change) in [("counter", Change::Unchanged), ("g", Change::Updated), ("t", Change::Updated)] {
+        assert_eq!(db.put(7, db.docs["7"].clone().with(field, vec![string("new")])), change);
+        assert_eq!(saved_graph(&db), graph);
+    }
+    assert_eq!(db.find("new @g:{new}"), "7");
+}
+
+#[test]
+fn memory_and_recall_are_stable_under_churn() {
+    let mut rng = Rng::from_seed(test_seed());
+    let mut db = graph_db(8);
+    fill(&mut db, &mut rng, 500, 8);
+    let initial_bytes = db.index.memory_bytes();
+    for _ in 0..5 {
+        (0..500).step_by(2).for_each(|key| db.delete(key));
+        db.maintain();
+        fill(&mut db, &mut rng, 500, 8);
+    }
+    // The limit allows for the IDs that await a sweep, which are a large share of so small an index.
+    assert!(db.index.memory_bytes() < initial_bytes * 5 / 4, "{initial_bytes} {:?}", db.index.stats());
+    let mut found = 0;
+    for _ in 0..20 {
+        let query = random_vector(&mut rng, 8);
+        let keys = db.keys(&db.run(db.request_with("*=>[KNN 5 @v $p]", &query)));
+        found += exact_neighbors(&db, &query, |_| true).iter().filter(|key| keys.contains(key)).count();
+    }
+    assert!(found >= 95, "{found}");
+}
+
+#[test]
+fn filtered_knn_is_exact_and_nearest_first() {
+    let mut rng = Rng::from_seed(test_seed());
+    let mut db = graph_db(32);
+    fill(&mut db, &mut rng, 800, 32);
+    let query = random_vector(&mut rng, 32);
+    let results = db.run(db.request_with("@g:{0}=>[KNN 5 @v $p]", &query));
+    assert_eq!(db.keys(&results), exact_neighbors(&db, &query, |key| key == "0" || key.ends_with("00")));
+}
+
+#[test]
+fn prefix_finds_every_word_or_fails() {
+    let mut db = Db::new(vec![text("t")]);
+    for key in 0..500 {
+        db.set(key, &[("t", &format!("pre{key}"))]);
+    }
+    assert_eq!(db.run(db.request("pre*")).total(), 500);
+    let limited = |limits| db.error(Request { limits, ..db.request("pre*") });
+    assert_eq!(limited(Limits { max_expansions: 499, ..Limits::default() }), ExecError::TooManyExpansions);
+    assert_eq!(limited(Limits { max_memory_bytes: 1_000, ..Limits::default() }), ExecError::OutOfMemory);
+}
+
+#[test]
+fn expired_documents_are_neither_counted_nor_returned() {
+    let mut db = Db::new(vec![text("t")]);
+    for key in 0..5 {
+        db.put(key, Doc { expire_ms: Some(key), ..Doc::new(&[("t", "word")]) });
+    }
+    let request = |db: &Db| Request { limit: 2, expiry_cutoff_ms: 1, ..db.request("word") };
+    assert_eq!((db.run(request(&db)).total(), db.ranked(request(&db)).as_str()), (3, "2 3"));
+
+    let mut execution = Execution::new(&db.index, request(&db)).unwrap();
+    assert_eq!(execution.step(&db.index, &db, &mut Work::new(50)), Ok(Progress::Pending));
+    execution.set_expiry_cutoff(2);
+    assert_eq!(execution.step(&db.index, &db, &mut Work::unlimited()), Ok(Progress::Done));
+    assert_eq!(db.keys(&execution.finish(&db.index)), ["3", "4"]);
+
+    assert_eq!(db.set(0, &[("t", "word")]), Change::Unchanged);
+    assert_eq!(db.ranked(request(&db)), "0 2");
+}
+
+#[test]
+fn cjk_words_are_found_inside_longer_text() {
+    let mut db = Db::new(vec![text("t")]);
+    db.set("a", &[("t", "内存数据库Redis")]);
+    db.set("b", &[("t", "据说，数学")]);
+    for query in ["数据", "数据库", "库", "数据库redis", "*数据库*", "内存 redis"] {
+        assert_eq!(db.find(query), "a", "{query}");
+    }
+    assert_eq!([db.find("数"), db.find("说数"), db.find("数库")], ["a b", "", ""]);
+}
+
+#[test]
+fn line_breaks_and_unicode_punctuation_separate_words() {
+    let mut db = Db::new(vec![text("t")]);
+    db.set("a", &[("t", "alpha\nbeta，gamma\u{3000}delta")]);
+    assert_eq!([db.find("\"alpha beta gamma delta\""), db.find("alphabeta")], ["a", ""]);
+}
+
+#[test]
+fn writes_are_visible_without_maintenance() {
+    let mut db = Db::new(vec![text("t"), tag("g"), numeric("n")]);
+    db.set("a", &[("t", "old"), ("g", "x"), ("n", "1")]);
+    assert_eq!(db.find("old @g:{x} @n:[1 1]"), "a");
+    db.set("a", &[("t", "new"), ("g", "y"), ("n", "2")]);
+    assert_eq!([db.find("old | @g:{x} | @n:[1 1]"), db.find("new @g:{y} @n:[2 2]")], ["", "a"]);
+    db.delete("a");
+    assert_eq!(db.find("*"), "");
+}
+
+#[test]
+fn results_keep_deleted_documents_readable_until_dropped() {
+    let mut db = Db::new(vec![tag("g")]);
+    db.set("a", &[("g", "X")]);
+    let results = db.run(db.request("*"));
+    db.delete("a");
+    db.maintain();
+    db.set("b", &[("g", "y")]);
+    let id = results.hits()[0].id;
+    assert_eq!(db.index.value(id, FieldId(0)), Some(crate::index::ColumnValue::String(b"X")));
+    assert!(!db.index.is_live(id) && !db.index.needs_maintenance());
+    drop(results);
+    assert!(db.index.needs_maintenance());
+    db.maintain();
+    assert_eq!(db.index.stats().records, 1);
+}

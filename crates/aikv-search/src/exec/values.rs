@@ -1,0 +1,252 @@
+//! The plan nodes for tags, numbers, points and shapes.
+
+use std::collections::BTreeMap;
+use std::ops::{Bound, RangeInclusive};
+
+use aikv_sys::util::geohash::{self, Point};
+use roaring::RoaringBitmap;
+
+use super::ExecError;
+use super::context::{Context, Filter, Step};
+use super::score::Idf;
+use super::terms::{LOOKUP_WORK, Matcher};
+use crate::analysis::FuzzyMatch;
+use crate::index::shape::Shape;
+use crate::index::value_index::{IdSet, Tag, encode_number};
+use crate::index::{DocId, Index};
+use crate::query::{Circle, NumericRange, ShapeRelation};
+use crate::schema::FieldId;
+use crate::work::Progress;
+
+/// The geohash cells around a circle do not reliably cover it near the poles, or if it is very large.
+const MAX_CELL_LATITUDE: f64 = 75.0;
+const MAX_CELL_RADIUS_METERS: f64 = 500_000.0;
+/// A search of the R-tree cannot be resumed. With more candidates than this, the column is scanned instead.
+const MAX_TREE_CANDIDATES: usize = 10_000;
+
+pub(super) enum TagQuery {
+    Exact(Vec<u8>),
+    /// `from` is the next tag to examine.
+    Pattern {
+        matcher: Matcher,
+        from: Vec<u8>,
+    },
+}
+
+pub(super) struct TagsLeaf {
+    field: FieldId,
+    pending: Vec<TagQuery>,
+    /// The tags that exist. Filled only if the query needs scores.
+    found: BTreeMap<Tag, Idf>,
+}
+
+impl TagsLeaf {
+    pub(super) fn new(field: FieldId, queries: Vec<TagQuery>) -> TagsLeaf {
+        TagsLeaf { field, pending: queries, found: BTreeMap::new() }
+    }
+
+    pub(super) fn found_count(&self) -> usize {
+        self.found.len()
+    }
+
+    /// Calls `visit` for each tag by which a matching document matches.
+    #[inline]
+    pub(super) fn for_each_tag(&self, index: &Index, id: DocId, mut visit: impl FnMut(&[u8], Idf)) {
+        if let (1, Some((tag, idf))) = (self.found.len(), self.found.first_key_value()) {
+            return visit(tag, *idf);
+        }
+        let tags = index.field(self.field).tags().map_or(&[][..], |tags| tags.values(id));
+        let mut matching: Vec<_> = tags.iter().filter_map(|tag| self.found.get_key_value(tag)).collect();
+        matching.sort_unstable_by_key(|(tag, _)| *tag);
+        matching.dedup_by_key(|(tag, _)| *tag);
+        matching.into_iter().for_each(|(tag, idf)| visit(tag, *idf));
+    }
+
+    pub(super) fn run(
+        &mut self,
+        cx: &mut Context<'_>,
+        within: &RoaringBitmap,
+        out: &mut RoaringBitmap,
+    ) -> Step {
+        let Some(tags) = cx.index.field(self.field).tags() else { return Ok(Progress::Done) };
+        let mut add = |cx: &mut Context<'_>, tag: &Tag, ids: &IdSet| -> Result<(), ExecError> {
+            cx.work.charge(ids.add_to(out, within));
+            if cx.needs.scores {
+                let is_exact = cx.index.has_exact_counts(cx.snapshot);
+                let count = if is_exact { ids.len() } else { ids.intersection_len(&cx.snapshot.live) };
+                cx.budget.allocate(2 * size_of::<(Tag, Idf)>())?;
+                self.found.insert(Tag::clone(tag), Idf::new(cx.snapshot.live.len(), count));
+            }
+            Ok(())
+        };
+        while let Some(query) = self.pending.last_mut() {
+            if cx.work.is_exhausted() {
+                return Ok(Progress::Pending);
+            }
+            match query {
+                TagQuery::Exact(tag) => {
+                    if let Some((tag, ids)) = tags.sets().get_key_value(&tag[..]) {
+                        add(cx, tag, ids)?;
+                    }
+                }
+                TagQuery::Pattern { matcher, from } => {
+                    let rest = tags.sets().range::<[u8], _>((Bound::Included(&from[..]), Bound::Unbounded));
+                    for (tag, ids) in rest.take_while(|(tag, _)| tag.starts_with(matcher.prefix())) {
+                        if cx.work.is_exhausted() {
+                            *from = tag.to_vec();
+                            return Ok(Progress::Pending);
+                        }
+                        cx.work.charge(4 + tag.len() / 4);
+                        if matcher.check(tag) == FuzzyMatch::Yes {
+                            cx.budget.add_expansion()?;
+                            add(cx, tag, ids)?;
+                        }
+                    }
+                }
+            }
+            cx.work.charge(LOOKUP_WORK);
+            self.pending.pop();
+        }
+        Ok(Progress::Done)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum KeyTest {
+    Number { min: u64, max: u64 },
+    Circle { center: Point, radius_meters: f64 },
+}
+
+impl KeyTest {
+    #[inline]
+    fn accepts(self, key: u64) -> bool {
+        match self {
+            KeyTest::Number { min, max } => min <= key && key <= max,
+            KeyTest::Circle { center, radius_meters } => {
+                geohash::distance(center, geohash::point(key as f64)) <= radius_meters
+            }
+        }
+    }
+
+    fn work(self) -> usize {
+        match self {
+            KeyTest::Number { .. } => 1,
+            KeyTest::Circle { .. } => 15,
+        }
+    }
+}
+
+/// A numeric range or a circle. The size of a range is not known in advance, so the node walks the tree until
+/// that has cost as much as testing the column of every candidate would, and then does the latter.
+pub(super) struct RangeLeaf {
+    field: FieldId,
+    test: KeyTest,
+    /// The parts of the tree that remain to be walked.
+    ranges: Vec<RangeInclusive<u64>>,
+    tree_work: usize,
+    column_scan: Option<Filter>,
+}
+
+impl RangeLeaf {
+    pub(super) fn numeric(field: FieldId, range: NumericRange) -> RangeLeaf {
+        // The keys of NaNs lie beyond those of the infinities, so this cannot overflow.
+        let min = encode_number(range.min) + u64::from(range.excludes_min);
+        let max = encode_number(range.max) - u64::from(range.excludes_max);
+        RangeLeaf::new(field, KeyTest::Number { min, max }, std::iter::once(min..=max))
+    }
+
+    pub(super) fn circle(field: FieldId, circle: Circle) -> RangeLeaf {
+        let center = Point { longitude: circle.longitude, latitude: circle.latitude };
+        let radius = circle.radius_meters();
+        let test = KeyTest::Circle { center, radius_meters: radius };
+        let has_cells = center.latitude.abs() <= MAX_CELL_LATITUDE
+            && center.longitude.abs() < geohash::LONGITUDE_MAX
+            && (0.0..=MAX_CELL_RADIUS_METERS).contains(&radius);
+        if !has_cells {
+            return RangeLeaf::new(field, test, std::iter::once(0..=u64::MAX));
+        }
+        let cells = geohash::cells(geohash::Shape::Circle { radius }, center).into_iter();
+        RangeLeaf::new(field, test, cells.map(|cell| cell.scores().0 as u64..=cell.scores().1 as u64 - 1))
+    }
+
+    fn new(field: FieldId, test: KeyTest, ranges: impl Iterator<Item = RangeInclusive<u64>>) -> RangeLeaf {
+        let ranges = ranges.filter(|range| !range.is_empty()).collect();
+        RangeLeaf { field, test, ranges, tree_work: 0, column_scan: None }
+    }
+
+    pub(super) fn run(
+        &mut self,
+        cx: &mut Context<'_>,
+        within: &RoaringBitmap,
+        out: &mut RoaringBitmap,
+    ) -> Progress {
+        let Some(keys) = cx.index.field(self.field).keys() else { return Progress::Done };
+        let test = self.test;
+        let scan_work = within.len() as usize * test.work();
+        while let (Some(range), None) = (self.ranges.last_mut(), &self.column_scan) {
+            for (key, ids) in keys.sets().range(range.clone()) {
+                if self.tree_work > scan_work {
+                    self.column_scan = Some(Filter::default());
+                    out.clear();
+                    break;
+                }
+                if cx.work.is_exhausted() {
+                    *range = *key..=*range.end();
+                    return Progress::Pending;
+                }
+                let work = test.work() + if test.accepts(*key) { ids.add_to(out, within) } else { 0 };
+                cx.work.charge(work);
+                self.tree_work += work;
+            }
+            self.ranges.pop();
+        }
+        let Some(scan) = &mut self.column_scan else { return Progress::Done };
+        scan.run(within, out, cx.work, |id, work| {
+            let values = keys.values(DocId(id));
+            work.charge(test.work() * values.len().max(1));
+            values.iter().any(|key| test.accepts(*key))
+        })
+    }
+}
+
+pub(super) struct ShapeLeaf {
+    field: FieldId,
+    relation: ShapeRelation,
+    shape: Shape,
+    candidates: Option<RoaringBitmap>,
+    filter: Filter,
+}
+
+impl ShapeLeaf {
+    pub(super) fn new(field: FieldId, relation: ShapeRelation, shape: Shape) -> ShapeLeaf {
+        ShapeLeaf { field, relation, shape, candidates: None, filter: Filter::default() }
+    }
+
+    pub(super) fn run(
+        &mut self,
+        cx: &mut Context<'_>,
+        within: &RoaringBitmap,
+        out: &mut RoaringBitmap,
+    ) -> Progress {
+        let Some(shapes) = cx.index.field(self.field).shapes() else { return Progress::Done };
+        let candidates = self.candidates.get_or_insert_with(|| {
+            if self.relation == ShapeRelation::Disjoint {
+                return within.clone();
+            }
+            let near: RoaringBitmap =
+                shapes.near(&self.shape).take(MAX_TREE_CANDIDATES).map(|id| id.0).collect();
+            cx.work.charge(LOOKUP_WORK + 4 * near.len() as usize);
+            if near.len() < MAX_TREE_CANDIDATES as u64 { near & within } else { within.clone() }
+        });
+        let progress = self.filter.run(candidates, out, cx.work, |id, work| {
+            let relates = |shape: &Shape| shape.relates(self.relation, &self.shape);
+            let (holds, cost) = shapes.get(DocId(id)).map_or((false, 1), relates);
+            work.charge(cost);
+            holds
+        });
+        if progress == Progress::Done {
+            candidates.clear();
+        }
+        progress
+    }
+}

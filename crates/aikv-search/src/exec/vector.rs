@@ -1,0 +1,145 @@
+//! KNN and range searches in a vector field, restricted to a set of documents.
+
+use aikv_vector::{Neighbor, NodeId, SCAN_LIMIT, Search, SearchOptions, Source, Strategy};
+use hashbrown::HashMap;
+use roaring::RoaringBitmap;
+
+use super::context::{Context, Step};
+use crate::document::{Attribute, DocumentSource};
+use crate::index::vector::{VectorField, decode_blob};
+use crate::index::{DocId, Index, record};
+use crate::schema::{FieldId, FieldKind};
+use crate::work::Progress;
+
+/// The work units in one unit of the vector index.
+const WORK_PER_COMPARISON: usize = 3;
+/// A FLAT field is searched through a list of nodes up to this length. Building the list cannot be resumed.
+const MAX_LISTED_NODES: u64 = 50_000;
+
+#[derive(Clone, Copy)]
+pub(super) enum Target {
+    Nearest(usize),
+    Radius(f32),
+}
+
+pub(super) struct VectorLeaf {
+    field: FieldId,
+    query: Vec<f32>,
+    target: Target,
+    ef: usize,
+    /// The position of this search among the distance names of the query.
+    pub(super) name_index: Option<usize>,
+    /// The nodes to find in addition to k, to make up for dead documents and those with several vectors.
+    spare: usize,
+    search: Option<Search>,
+    distances: HashMap<DocId, f32>,
+}
+
+impl VectorLeaf {
+    pub(super) fn new(field: FieldId, query: Vec<f32>, target: Target, ef: usize) -> VectorLeaf {
+        VectorLeaf {
+            field,
+            query,
+            target,
+            ef,
+            name_index: None,
+            spare: 0,
+            search: None,
+            distances: HashMap::new(),
+        }
+    }
+
+    pub(super) fn distance(&self, id: DocId) -> Option<f64> {
+        self.distances.get(&id).copied().map(f64::from)
+    }
+
+    /// Replaces `out` with the documents found. The search can run again after it is done.
+    pub(super) fn run(
+        &mut self,
+        cx: &mut Context<'_>,
+        within: &RoaringBitmap,
+        out: &mut RoaringBitmap,
+    ) -> Step {
+        let Some(vectors) = cx.index.field(self.field).vectors() else { return Ok(Progress::Done) };
+        while !cx.work.is_exhausted() {
+            let (wanted, radius) = match self.target {
+                Target::Nearest(k) => (k, None),
+                Target::Radius(radius) => (usize::MAX, Some(radius)),
+            };
+            let limit = wanted.saturating_add(self.spare);
+            let mut search = self.search.take().unwrap_or_else(|| {
+                let strategy = self.strategy(cx, vectors, within);
+                Search::new(vectors.index(), &self.query, SearchOptions { limit, radius, strategy })
+            });
+            let mut source = Candidates { index: cx.index, keys: cx.source, leaf: self, vectors, within };
+            let granted = (cx.work.remaining().min(1 << 30) as usize / WORK_PER_COMPARISON).max(1);
+            let mut remaining = granted;
+            let is_done = search.step(vectors.index(), &mut source, &mut remaining);
+            cx.work.charge((granted - remaining) * WORK_PER_COMPARISON);
+            if !is_done {
+                self.search = Some(search);
+                continue;
+            }
+            let neighbors = search.into_neighbors();
+            cx.work.charge(4 * neighbors.len());
+            cx.budget.allocate(4 * size_of_val(&neighbors[..]))?;
+            self.collect(cx.index, &neighbors, within, wanted);
+            if self.distances.len() == wanted || neighbors.len() < limit {
+                *out = self.distances.keys().map(|id| id.0).collect();
+                return Ok(Progress::Done);
+            }
+            self.spare = limit.saturating_add(self.spare);
+        }
+        Ok(Progress::Pending)
+    }
+
+    fn strategy(&self, cx: &mut Context<'_>, vectors: &VectorField, within: &RoaringBitmap) -> Strategy {
+        let max_listed = if vectors.has_graph() { SCAN_LIMIT as u64 } else { MAX_LISTED_NODES };
+        // Without a real filter, a small graph is still faster than a scan.
+        if within.len() <= max_listed && within.len() < cx.snapshot.live.len() * 9 / 10 {
+            cx.work.charge(within.len() as usize);
+            return Strategy::Among(within.iter().flat_map(|id| vectors.nodes(DocId(id))).copied().collect());
+        }
+        Strategy::Graph { ef: self.ef }
+    }
+
+    /// Keeps the first `wanted` live documents. The distance of a document is that of its nearest vector.
+    fn collect(&mut self, index: &Index, neighbors: &[Neighbor], within: &RoaringBitmap, wanted: usize) {
+        self.distances.clear();
+        let Some(vectors) = index.field(self.field).vectors() else { return };
+        for neighbor in neighbors {
+            // The node may belong to a newer document by now.
+            let id = vectors.document(neighbor.id).filter(|id| within.contains(id.0) && index.is_live(*id));
+            if let Some(id) = id.filter(|_| self.distances.len() < wanted) {
+                self.distances.entry(id).or_insert(neighbor.distance);
+            }
+        }
+    }
+}
+
+struct Candidates<'a> {
+    index: &'a Index,
+    keys: &'a dyn DocumentSource,
+    leaf: &'a VectorLeaf,
+    vectors: &'a VectorField,
+    within: &'a RoaringBitmap,
+}
+
+impl Source for Candidates<'_> {
+    fn accepts(&mut self, node: NodeId) -> bool {
+        self.vectors.document(node).is_some_and(|id| self.within.contains(id.0))
+    }
+
+    fn rescore(&mut self, node: NodeId, _estimate: f32) -> Option<f32> {
+        let id = self.vectors.document(node)?;
+        let position = self.vectors.nodes(id).iter().position(|other| *other == node)?;
+        let schema = self.index.schema();
+        let field = schema.field(self.leaf.field);
+        let FieldKind::Vector(options) = &field.kind else { return None };
+        let document = self.keys.document(self.index.key(id))?;
+        let values = document.values(Attribute::Field(self.leaf.field), &field.path);
+        let blobs = record::blobs(values, options, schema.key_type).ok()?;
+        let vector = decode_blob(blobs.get(position)?, options.element_type);
+        Some(self.vectors.index().options().metric.distance(&self.leaf.query, &vector))
+    }
+}

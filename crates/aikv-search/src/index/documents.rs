@@ -1,0 +1,284 @@
+//! The document table: IDs, keys and the data that belongs to no field.
+//!
+//! An ID passes through four states:
+//!
+//! 1. *Live*: the ID stands for the current version of a key.
+//! 2. *Retired*: the key was deleted or got a new ID, but an older [`Snapshot`] can still read the document.
+//! 3. *Purged*: the columns are cleared, and only text postings mention the ID.
+//! 4. *Free*: a sweep has removed the postings, and the ID can be assigned again.
+//!
+//! Recycling keeps the IDs dense without renumbering, which would have to wait for all queries and cursors.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::sync::{Arc, Weak};
+
+use hashbrown::HashTable;
+use roaring::RoaringBitmap;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::DocId;
+use super::column::{Column, btree_bytes};
+use super::small_bytes::SmallBytes;
+use crate::analysis::Language;
+
+/// The keys are spread over this many hash tables, so that growing one of them is a short pause.
+const KEY_TABLES: usize = 256;
+
+/// The measures of a document's text by which scorers normalize.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct Norms {
+    /// The number of words, multiplied by the weights of their fields.
+    pub(crate) length: u32,
+    pub(crate) max_frequency: u32,
+}
+
+/// The values of SCORE_FIELD, LANGUAGE_FIELD and PAYLOAD_FIELD.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Metadata {
+    pub(super) score: Option<f32>,
+    pub(super) language: Option<Language>,
+    pub(super) payload: Option<Box<[u8]>>,
+}
+
+impl Metadata {
+    fn heap_bytes(&self) -> usize {
+        self.payload.as_ref().map_or(0, |payload| payload.len())
+    }
+}
+
+/// The documents that were live at one moment. They do not change and stay readable while this exists.
+pub(crate) struct Snapshot {
+    pub(crate) live: Arc<RoaringBitmap>,
+    pub(crate) average_length: f64,
+}
+
+/// The snapshots that share one version of the live set, and the IDs that were retired after that version.
+struct Generation {
+    snapshots: Weak<RoaringBitmap>,
+    retired: Vec<DocId>,
+}
+
+impl Generation {
+    fn has_snapshots(&self) -> bool {
+        self.snapshots.strong_count() > 0
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Expiry {
+    pub(crate) at_ms: i64,
+    pub(crate) id: DocId,
+}
+
+pub(crate) struct Documents {
+    seed: u64,
+    live: Arc<RoaringBitmap>,
+    /// Oldest first. A retired ID is purged when its generation and all older ones have no snapshots.
+    generations: VecDeque<Generation>,
+    free: RoaringBitmap,
+    next_id: u32,
+    ids_by_key: Vec<HashTable<DocId>>,
+    key_table_bytes: usize,
+    keys: Column<SmallBytes>,
+    text_fingerprints: Column<u64>,
+    norms: Column<Norms>,
+    metadata: Column<Metadata>,
+    expire_times: Column<Option<i64>>,
+    /// The live documents that expire.
+    expiries: BTreeSet<Expiry>,
+    total_length: u64,
+    heap_bytes: usize,
+}
+
+fn key_of(keys: &Column<SmallBytes>, id: DocId) -> &[u8] {
+    keys.get(id).map_or(&[], |key| key)
+}
+
+/// Uses bits that the hash tables ignore.
+fn table_number(hash: u64) -> usize {
+    (hash >> 40) as usize % KEY_TABLES
+}
+
+impl Documents {
+    pub(super) fn new(seed: u64) -> Documents {
+        Documents {
+            seed,
+            live: Arc::default(),
+            generations: VecDeque::new(),
+            free: RoaringBitmap::new(),
+            next_id: 0,
+            ids_by_key: vec![HashTable::new(); KEY_TABLES],
+            key_table_bytes: KEY_TABLES * size_of::<HashTable<DocId>>(),
+            keys: Column::default(),
+            text_fingerprints: Column::default(),
+            norms: Column::default(),
+            metadata: Column::default(),
+            expire_times: Column::default(),
+            expiries: BTreeSet::new(),
+            total_length: 0,
+            heap_bytes: 0,
+        }
+    }
+
+    pub(crate) fn live(&self) -> &RoaringBitmap {
+        &self.live
+    }
+
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        let average_length = self.total_length as f64 / self.live.len().max(1) as f64;
+        Snapshot { live: Arc::clone(&self.live), average_length }
+    }
+
+    /// Returns true if no document is retired and none was added or removed since `snapshot`.
+    pub(super) fn is_exactly(&self, snapshot: &Snapshot) -> bool {
+        Arc::ptr_eq(&self.live, &snapshot.live) && self.generations.is_empty()
+    }
+
+    pub(super) fn has_snapshots(&self) -> bool {
+        Arc::strong_count(&self.live) > 1 || self.generations.iter().any(Generation::has_snapshots)
+    }
+
+    /// Starts a new generation if snapshots share the live set.
+    fn live_mut(&mut self) -> &mut RoaringBitmap {
+        if Arc::strong_count(&self.live) > 1 {
+            self.generations
+                .push_back(Generation { snapshots: Arc::downgrade(&self.live), retired: Vec::new() });
+        }
+        Arc::make_mut(&mut self.live)
+    }
+
+    pub(super) fn find(&self, key: &[u8]) -> Option<DocId> {
+        let hash = xxh3_64_with_seed(key, self.seed);
+        self.ids_by_key[table_number(hash)].find(hash, |id| self.key(*id) == key).copied()
+    }
+
+    /// Assigns the lowest free ID to a key that has none.
+    pub(super) fn add(&mut self, key: &[u8]) -> DocId {
+        let id = DocId(self.free.min().unwrap_or(self.next_id));
+        if !self.free.remove(id.0) {
+            self.next_id += 1;
+        }
+        self.live_mut().insert(id.0);
+        let stored = SmallBytes::new(key);
+        self.heap_bytes += stored.heap_bytes();
+        self.keys.set(id, stored);
+        let hash = xxh3_64_with_seed(key, self.seed);
+        let table = &mut self.ids_by_key[table_number(hash)];
+        self.key_table_bytes -= table.allocation_size();
+        table.insert_unique(hash, id, |id| xxh3_64_with_seed(key_of(&self.keys, *id), self.seed));
+        self.key_table_bytes += table.allocation_size();
+        id
+    }
+
+    /// Removes a live document. Returns its ID if the caller must purge it now, because no snapshot has it.
+    pub(super) fn retire(&mut self, id: DocId) -> Option<DocId> {
+        let hash = xxh3_64_with_seed(self.key(id), self.seed);
+        if let Ok(entry) = self.ids_by_key[table_number(hash)].find_entry(hash, |other| *other == id) {
+            entry.remove();
+        }
+        self.set_expire_ms(id, None);
+        self.total_length -= u64::from(self.norms(id).length);
+        self.live_mut().remove(id.0);
+        if !self.has_snapshots() {
+            return Some(id);
+        }
+        self.generations.back_mut()?.retired.push(id);
+        None
+    }
+
+    pub(super) fn can_purge(&self) -> bool {
+        self.generations.front().is_some_and(|oldest| !oldest.has_snapshots())
+    }
+
+    /// Returns a retired ID that no snapshot contains. The caller must purge it.
+    pub(super) fn next_to_purge(&mut self) -> Option<DocId> {
+        while self.can_purge() {
+            if let Some(id) = self.generations.front_mut()?.retired.pop() {
+                return Some(id);
+            }
+            self.generations.pop_front();
+        }
+        None
+    }
+
+    pub(super) fn purge(&mut self, id: DocId) {
+        self.heap_bytes -= self.keys.take(id).heap_bytes() + self.metadata.take(id).heap_bytes();
+        self.text_fingerprints.take(id);
+        self.norms.take(id);
+    }
+
+    pub(super) fn recycle(&mut self, ids: RoaringBitmap) {
+        self.free |= ids;
+    }
+
+    pub(super) fn key(&self, id: DocId) -> &[u8] {
+        key_of(&self.keys, id)
+    }
+
+    #[inline]
+    pub(crate) fn norms(&self, id: DocId) -> Norms {
+        self.norms.copied(id)
+    }
+
+    pub(super) fn text_fingerprint(&self, id: DocId) -> u64 {
+        self.text_fingerprints.copied(id)
+    }
+
+    /// Records the text of a new document.
+    pub(super) fn set_text(&mut self, id: DocId, fingerprint: u64, norms: Norms) {
+        self.text_fingerprints.set(id, fingerprint);
+        self.norms.set(id, norms);
+        self.total_length += u64::from(norms.length);
+    }
+
+    #[inline]
+    pub(super) fn metadata(&self, id: DocId) -> &Metadata {
+        static NONE: Metadata = Metadata { score: None, language: None, payload: None };
+        self.metadata.get(id).unwrap_or(&NONE)
+    }
+
+    pub(super) fn set_metadata(&mut self, id: DocId, metadata: Metadata) {
+        self.heap_bytes += metadata.heap_bytes();
+        self.heap_bytes -= self.metadata.set(id, metadata).heap_bytes();
+    }
+
+    pub(super) fn expire_ms(&self, id: DocId) -> Option<i64> {
+        self.expire_times.copied(id)
+    }
+
+    pub(super) fn set_expire_ms(&mut self, id: DocId, expire_ms: Option<i64>) {
+        if self.expire_ms(id) == expire_ms {
+            return;
+        }
+        if let Some(at_ms) = self.expire_times.set(id, expire_ms) {
+            self.expiries.remove(&Expiry { at_ms, id });
+        }
+        self.expiries.extend(expire_ms.map(|at_ms| Expiry { at_ms, id }));
+    }
+
+    /// Returns the expiries after `after`, earliest first.
+    pub(crate) fn expiries(&self, after: Option<Expiry>) -> impl Iterator<Item = Expiry> {
+        self.expiries.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)).copied()
+    }
+
+    /// Returns the number of IDs in any state.
+    pub(super) fn id_count(&self) -> u32 {
+        self.next_id
+    }
+
+    pub(super) fn key_table_bytes(&self) -> usize {
+        self.key_table_bytes
+    }
+
+    pub(super) fn table_bytes(&self) -> usize {
+        self.keys.memory_bytes()
+            + self.text_fingerprints.memory_bytes()
+            + self.norms.memory_bytes()
+            + self.metadata.memory_bytes()
+            + self.expire_times.memory_bytes()
+            + btree_bytes::<Expiry>(self.expiries.len())
+            + self.live.serialized_size()
+            + self.heap_bytes
+    }
+}

@@ -1,0 +1,239 @@
+//! The data that an index keeps for one field of its schema.
+
+use roaring::RoaringBitmap;
+
+use super::column::Column;
+use super::postings::FieldMask;
+use super::record::{self, IndexingError, Text};
+use super::shape::{Shape, ShapeIndex};
+use super::small_bytes::SmallBytes;
+use super::value_index::{Tag, ValueIndex, decode_number};
+use super::vector::{Vector, VectorField, decode_blob};
+use super::{ColumnValue, DocId, Failures};
+use crate::analysis::fold_case;
+use crate::document::Value;
+use crate::schema::{CoordinateSystem, Field, FieldFlags, FieldKind, KeyType};
+
+pub(crate) enum Store {
+    /// The field is NOINDEX and not SORTABLE, so its values are not even read.
+    Ignored,
+    /// The bit of the field in the shared text index, or zero with NOINDEX.
+    Text(FieldMask),
+    Tags(ValueIndex<Tag>),
+    Numbers(ValueIndex<u64>),
+    Points(ValueIndex<u64>),
+    Shapes(Box<ShapeIndex>),
+    Vectors(Box<VectorField>),
+}
+
+/// The validated values of a field in one document.
+#[derive(Default)]
+pub(super) enum Content<'a> {
+    #[default]
+    None,
+    Texts(Vec<Text<'a>>),
+    Tags(Vec<Tag>),
+    /// Encoded numbers or geohashes.
+    Keys(Vec<u64>),
+    Shape(Box<Shape>),
+    Vectors(Vec<Vector>),
+}
+
+#[derive(Default)]
+pub(super) struct FieldRecord<'a> {
+    pub(super) content: Content<'a>,
+    sort_key: Option<SmallBytes>,
+    /// Set only with INDEXMISSING.
+    is_missing: bool,
+}
+
+pub(crate) struct FieldIndex {
+    pub(super) store: Store,
+    /// The strings to sort by. A tag field has an entry only where the string differs from the first tag.
+    sort_keys: Column<Option<SmallBytes>>,
+    sort_key_heap_bytes: usize,
+    missing: RoaringBitmap,
+    pub(super) failures: Failures,
+}
+
+impl FieldIndex {
+    /// `text_mask` is the next unused bit of the text index.
+    pub(super) fn new(field: &Field, text_mask: FieldMask, seed: u64) -> FieldIndex {
+        let store = match &field.kind {
+            _ if !field.is_indexed() && !field.is_sortable() => Store::Ignored,
+            FieldKind::Text(_) => Store::Text(if field.is_indexed() { text_mask } else { 0 }),
+            FieldKind::Tag(_) => Store::Tags(ValueIndex::new()),
+            FieldKind::Numeric => Store::Numbers(ValueIndex::new()),
+            FieldKind::Geo => Store::Points(ValueIndex::new()),
+            FieldKind::GeoShape(_) => Store::Shapes(Box::default()),
+            FieldKind::Vector(options) => Store::Vectors(Box::new(VectorField::new(options, seed))),
+        };
+        FieldIndex {
+            store,
+            sort_keys: Column::default(),
+            sort_key_heap_bytes: 0,
+            missing: RoaringBitmap::new(),
+            failures: Failures::default(),
+        }
+    }
+
+    pub(crate) fn text_mask(&self) -> FieldMask {
+        if let Store::Text(mask) = self.store { mask } else { 0 }
+    }
+
+    pub(crate) fn tags(&self) -> Option<&ValueIndex<Tag>> {
+        if let Store::Tags(tags) = &self.store { Some(tags) } else { None }
+    }
+
+    /// Returns the index of a numeric or geo field.
+    pub(crate) fn keys(&self) -> Option<&ValueIndex<u64>> {
+        if let Store::Numbers(keys) | Store::Points(keys) = &self.store { Some(keys) } else { None }
+    }
+
+    pub(crate) fn shapes(&self) -> Option<&ShapeIndex> {
+        if let Store::Shapes(shapes) = &self.store { Some(shapes) } else { None }
+    }
+
+    pub(crate) fn vectors(&self) -> Option<&VectorField> {
+        if let Store::Vectors(vectors) = &self.store { Some(vectors) } else { None }
+    }
+
+    pub(super) fn vectors_mut(&mut self) -> Option<&mut VectorField> {
+        if let Store::Vectors(vectors) = &mut self.store { Some(vectors) } else { None }
+    }
+
+    pub(crate) fn missing(&self) -> &RoaringBitmap {
+        &self.missing
+    }
+
+    fn sort_key(&self, id: DocId) -> Option<&[u8]> {
+        self.sort_keys.get(id)?.as_deref()
+    }
+
+    #[inline]
+    pub(super) fn value(&self, id: DocId) -> Option<ColumnValue<'_>> {
+        if let Store::Numbers(numbers) = &self.store {
+            return numbers.values(id).first().map(|key| ColumnValue::Number(decode_number(*key)));
+        }
+        let first_tag = || self.tags()?.values(id).first().map(|tag| &**tag);
+        self.sort_key(id).or_else(first_tag).map(ColumnValue::String)
+    }
+
+    /// Validates `values`. `current` is the document's ID, if it has one.
+    pub(super) fn read<'a>(
+        &self,
+        field: &Field,
+        key_type: KeyType,
+        values: Vec<Value<'a>>,
+        current: Option<DocId>,
+    ) -> Result<FieldRecord<'a>, IndexingError> {
+        let is_missing = values.is_empty() && field.flags.contains(FieldFlags::INDEX_MISSING);
+        let mut sort_key = None;
+        let mut strings = |values| -> Result<Vec<Text<'a>>, IndexingError> {
+            let texts = record::strings(values, field)?;
+            sort_key = texts.first().and_then(|text| make_sort_key(field, key_type, text));
+            Ok(texts)
+        };
+        let content = match (&field.kind, &self.store) {
+            (_, Store::Ignored) => Content::None,
+            (FieldKind::Text(_), _) => Content::Texts(strings(values)?),
+            (FieldKind::Tag(options), _) => {
+                Content::Tags(record::tags(&strings(values)?, *options, field.flags))
+            }
+            (FieldKind::Numeric, _) => Content::Keys(record::numbers(values, key_type)?),
+            (FieldKind::Geo, _) => Content::Keys(
+                strings(values)?.iter().map(|it| record::geohash(it)).collect::<Result<_, _>>()?,
+            ),
+            (FieldKind::GeoShape(system), _) => self.read_shape(&strings(values)?, *system, current)?,
+            (FieldKind::Vector(options), Store::Vectors(store)) => {
+                let mut vectors = Vec::new();
+                for blob in record::blobs(values, options, key_type)? {
+                    let components = decode_blob(&blob, options.element_type);
+                    if !components.iter().all(|component| component.is_finite()) {
+                        return Err(IndexingError::VectorComponent);
+                    }
+                    vectors.push(Vector { components, fingerprint: store.fingerprint(&blob) });
+                }
+                Content::Vectors(vectors)
+            }
+            (FieldKind::Vector(_), _) => Content::None,
+        };
+        if let Content::Tags(tags) = &content
+            && tags.first().map(|tag| &**tag) == sort_key.as_deref()
+        {
+            sort_key = None;
+        }
+        Ok(FieldRecord { content, sort_key, is_missing })
+    }
+
+    fn read_shape(
+        &self,
+        texts: &[Text<'_>],
+        system: CoordinateSystem,
+        current: Option<DocId>,
+    ) -> Result<Content<'static>, IndexingError> {
+        let shape = match texts {
+            [] => return Ok(Content::None),
+            [text] => Shape::parse(text, system)?,
+            _ => return Err(IndexingError::MultipleShapes),
+        };
+        if current.and_then(|id| self.shapes()?.get(id)) != Some(&shape) {
+            shape.validate()?;
+        }
+        Ok(Content::Shape(Box::new(shape)))
+    }
+
+    /// Returns true if storing `record` would change nothing. Text is compared by the caller.
+    pub(super) fn has_record(&self, id: DocId, record: &FieldRecord<'_>) -> bool {
+        let has_content = match (&self.store, &record.content) {
+            (Store::Tags(store), Content::Tags(tags)) => store.values(id) == tags,
+            (Store::Numbers(store) | Store::Points(store), Content::Keys(keys)) => store.values(id) == keys,
+            (Store::Shapes(store), Content::Shape(shape)) => store.get(id) == Some(shape),
+            (Store::Shapes(store), _) => store.get(id).is_none(),
+            (Store::Vectors(store), Content::Vectors(vectors)) => store.has_vectors(id, vectors),
+            _ => true,
+        };
+        has_content
+            && self.sort_key(id) == record.sort_key.as_deref()
+            && self.missing.contains(id.0) == record.is_missing
+    }
+
+    /// Replaces everything but the text postings. The default record removes the document.
+    pub(super) fn set(&mut self, id: DocId, record: FieldRecord<'_>) {
+        match (&mut self.store, record.content) {
+            (Store::Ignored | Store::Text(_), _) => {}
+            (Store::Tags(store), Content::Tags(tags)) => store.set(id, tags),
+            (Store::Tags(store), _) => store.set(id, Vec::new()),
+            (Store::Numbers(store) | Store::Points(store), Content::Keys(keys)) => store.set(id, keys),
+            (Store::Numbers(store) | Store::Points(store), _) => store.set(id, Vec::new()),
+            (Store::Shapes(store), Content::Shape(shape)) => store.set(id, Some(shape)),
+            (Store::Shapes(store), _) => store.set(id, None),
+            (Store::Vectors(store), Content::Vectors(vectors)) => store.set(id, &vectors),
+            (Store::Vectors(store), _) => store.set(id, &[]),
+        }
+        self.sort_key_heap_bytes += record.sort_key.as_ref().map_or(0, SmallBytes::heap_bytes);
+        self.sort_key_heap_bytes -= self.sort_keys.set(id, record.sort_key).map_or(0, |key| key.heap_bytes());
+        if record.is_missing {
+            self.missing.insert(id.0);
+        } else {
+            self.missing.remove(id.0);
+        }
+    }
+
+    pub(super) fn sortable_bytes(&self) -> usize {
+        self.sort_keys.memory_bytes() + self.sort_key_heap_bytes
+    }
+}
+
+/// Returns the string to sort by, or `None` if the field has no column of strings.
+fn make_sort_key(field: &Field, key_type: KeyType, text: &[u8]) -> Option<SmallBytes> {
+    let keeps_case = match &field.kind {
+        FieldKind::Tag(options) => options.case_sensitive || !field.is_sortable(),
+        _ if field.is_sortable() => false,
+        _ => return None,
+    };
+    if keeps_case || key_type == KeyType::Json || field.flags.contains(FieldFlags::UNNORMALIZED) {
+        return Some(SmallBytes::new(text));
+    }
+    Some(SmallBytes::new(&fold_case(text)))
+}

@@ -1,0 +1,279 @@
+//! An index over hashes or JSON documents, which is updated in place. A write is visible to the next query.
+//!
+//! The index stores keys and IDs but no pointers into the keyspace, and no second copy of the documents.
+
+mod column;
+pub(crate) mod documents;
+mod field;
+pub(crate) mod postings;
+pub(crate) mod record;
+pub(crate) mod shape;
+pub(crate) mod small_bytes;
+mod stats;
+pub(crate) mod text;
+mod update;
+pub(crate) mod value_index;
+pub(crate) mod vector;
+
+pub use record::IndexingError;
+pub use shape::ShapeError;
+pub use stats::{Failures, IndexStats};
+pub use vector::CorruptGraph;
+
+use std::ops::Bound;
+
+use self::documents::{Documents, Snapshot};
+use self::field::{FieldIndex, Store};
+use self::postings::{FieldMask, Posting};
+use self::text::TextIndex;
+use self::update::Garbage;
+use self::vector::VectorField;
+use crate::analysis::{Language, StopWords, Synonyms};
+use crate::schema::{Field, FieldId, Schema};
+
+/// Identifies one version of a document. An ID is reused, but not while an execution or its results exist
+/// that can contain it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DocId(pub(crate) u32);
+
+impl DocId {
+    #[inline]
+    fn index(self) -> usize {
+        self.0 as usize
+    }
+}
+
+/// The server options that affect indexing. They are fixed for the life of an index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexSettings {
+    /// Must be random, so that a client cannot construct colliding keys or fingerprints.
+    pub seed: u64,
+    /// Words with fewer bytes are not stemmed.
+    pub min_stem_len: usize,
+    /// Words with fewer bytes get no phonetic code.
+    pub min_phonetic_len: usize,
+    /// The distance in words between the elements of a JSON array.
+    pub multi_text_slop: u32,
+}
+
+impl Default for IndexSettings {
+    fn default() -> IndexSettings {
+        IndexSettings { seed: 0, min_stem_len: 4, min_phonetic_len: 3, multi_text_slop: 100 }
+    }
+}
+
+/// The effect of [`Index::update`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// At most the expire time changed.
+    Unchanged,
+    Updated,
+    Added,
+}
+
+/// A value that the index can provide without opening the key.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum ColumnValue<'a> {
+    Number(f64),
+    String(&'a [u8]),
+}
+
+pub struct Index {
+    schema: Schema,
+    settings: IndexSettings,
+    stop_words: StopWords,
+    synonyms: Synonyms,
+    documents: Documents,
+    text: TextIndex,
+    /// Parallel to the fields of the schema.
+    fields: Vec<FieldIndex>,
+    garbage: Garbage,
+    failures: Failures,
+    /// The number of calls to [`Index::clear`].
+    epoch: u64,
+}
+
+impl Index {
+    /// The schema must respect the limits in [`crate::schema`].
+    pub fn new(mut schema: Schema, settings: IndexSettings) -> Index {
+        let fields = std::mem::take(&mut schema.fields);
+        let mut index = Index {
+            stop_words: StopWords::new(schema.stop_words.as_deref()),
+            schema,
+            settings,
+            synonyms: Synonyms::default(),
+            documents: Documents::new(settings.seed),
+            text: TextIndex::default(),
+            fields: Vec::new(),
+            garbage: Garbage::default(),
+            failures: Failures::default(),
+            epoch: 0,
+        };
+        fields.into_iter().for_each(|field| index.add_field(field));
+        index
+    }
+
+    pub fn schema(&self) -> &Schema {
+        &self.schema
+    }
+
+    pub fn settings(&self) -> &IndexSettings {
+        &self.settings
+    }
+
+    pub fn stop_words(&self) -> &StopWords {
+        &self.stop_words
+    }
+
+    /// Appends a field. An existing document gets its values at its next update.
+    pub fn add_field(&mut self, field: Field) {
+        let used_bits = self.fields.iter().fold(0, |mask, field| mask | field.text_mask());
+        self.fields.push(FieldIndex::new(&field, used_bits.wrapping_add(1), self.settings.seed));
+        self.schema.fields.push(field);
+    }
+
+    /// Removes all documents. Executions in progress fail, and existing results become meaningless.
+    pub fn clear(&mut self) {
+        let empty = Index::new(self.schema.clone(), self.settings);
+        *self = Index { synonyms: std::mem::take(&mut self.synonyms), epoch: self.epoch + 1, ..empty };
+    }
+
+    pub fn synonyms(&self) -> &Synonyms {
+        &self.synonyms
+    }
+
+    /// Adds words to a synonym group. An existing document follows the change at its next update.
+    pub fn add_synonyms(&mut self, group: &[u8], words: &[&[u8]]) {
+        words.iter().for_each(|word| self.synonyms.add(group, word));
+    }
+
+    /// Returns the number of documents, including expired ones whose keys still exist.
+    pub fn len(&self) -> usize {
+        self.documents.live().len() as usize
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.documents.live().is_empty()
+    }
+
+    pub fn doc_id(&self, key: &[u8]) -> Option<DocId> {
+        self.documents.find(key)
+    }
+
+    pub fn key(&self, id: DocId) -> &[u8] {
+        self.documents.key(id)
+    }
+
+    /// Returns false if the key has been deleted or has changed since it had this ID.
+    pub fn is_live(&self, id: DocId) -> bool {
+        self.documents.live().contains(id.0)
+    }
+
+    /// Returns true if the document is live and expires after the cutoff.
+    pub fn is_visible(&self, id: DocId, expiry_cutoff_ms: i64) -> bool {
+        self.is_live(id) && self.documents.expire_ms(id).is_none_or(|at_ms| at_ms > expiry_cutoff_ms)
+    }
+
+    /// Returns the live document with the lowest ID above `after`.
+    pub fn next_document(&self, after: Option<DocId>) -> Option<DocId> {
+        self.documents.live().range(after.map_or(0, |id| id.0 + 1)..).next().map(DocId)
+    }
+
+    pub fn payload(&self, id: DocId) -> Option<&[u8]> {
+        self.documents.metadata(id).payload.as_deref()
+    }
+
+    pub fn language(&self, id: DocId) -> Language {
+        self.documents.metadata(id).language.unwrap_or(self.schema.language)
+    }
+
+    /// Redis keeps the score with single precision, which shows in replies.
+    #[inline]
+    pub fn document_score(&self, id: DocId) -> f64 {
+        f64::from(self.documents.metadata(id).score.unwrap_or(self.schema.score as f32))
+    }
+
+    /// Returns true if [`Index::value`] knows the values of a field.
+    pub fn has_column(&self, field: FieldId) -> bool {
+        match self.field(field).store {
+            Store::Tags(_) | Store::Numbers(_) => true,
+            Store::Text(_) | Store::Points(_) | Store::Shapes(_) => self.schema.field(field).is_sortable(),
+            Store::Ignored | Store::Vectors(_) => false,
+        }
+    }
+
+    /// Returns the first value of a field. A SORTABLE string of a hash is in lowercase, unless the field is
+    /// UNF or CASESENSITIVE. A string of tags is not split.
+    #[inline]
+    pub fn value(&self, id: DocId, field: FieldId) -> Option<ColumnValue<'_>> {
+        self.field(field).value(id)
+    }
+
+    /// Returns the indexed words in byte order. A word can outlive its documents until the next sweep.
+    pub fn terms<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.text.words(from)
+    }
+
+    /// Counts the live documents that have a word in `field`, or in any field. This reads all its postings.
+    pub fn term_document_count(&self, word: &[u8], field: Option<FieldId>) -> u64 {
+        let mask = field.map_or(FieldMask::MAX, |field| self.field(field).text_mask());
+        let entries = self.text.postings(word).into_iter().flat_map(|postings| postings.iter());
+        entries.filter(|it| self.is_live(DocId(it.id)) && Posting::decode(it.body).fields & mask != 0).count()
+            as u64
+    }
+
+    /// Returns the distinct tags of the live documents in byte order.
+    pub fn tag_values(&self, field: FieldId) -> impl Iterator<Item = &[u8]> {
+        let sets = self.field(field).tags().into_iter().flat_map(|tags| tags.sets());
+        sets.filter(|(_, ids)| ids.intersection_len(self.documents.live()) > 0).map(|(tag, _)| &**tag)
+    }
+
+    /// Returns the vector fields that have a graph to save.
+    pub fn graph_fields(&self) -> Vec<FieldId> {
+        let fields = (0..self.fields.len()).map(FieldId);
+        fields.filter(|field| self.field(*field).vectors().is_some_and(VectorField::has_graph)).collect()
+    }
+
+    /// Passes the graph of a field to `out` in chunks of at most 1 MiB.
+    pub fn save_graph(&self, field: FieldId, out: &mut dyn FnMut(&[u8])) {
+        if let Some(vectors) = self.field(field).vectors() {
+            vectors.save_graph(out);
+        }
+    }
+
+    /// Keeps a saved graph for [`Index::finish_loading`], and links no vectors until then.
+    ///
+    /// # Errors
+    /// Fails without a change if the data is damaged, or if the field has no graph or already has vectors.
+    pub fn load_graph(&mut self, field: FieldId, data: &[u8]) -> Result<(), CorruptGraph> {
+        self.fields.get_mut(field.0).and_then(FieldIndex::vectors_mut).ok_or(CorruptGraph)?.load_graph(data)
+    }
+
+    /// Applies the loaded graphs. Call this when all keys have been indexed.
+    pub fn finish_loading(&mut self) {
+        self.vector_fields_mut().for_each(VectorField::finish_loading);
+    }
+
+    #[inline]
+    pub(crate) fn field(&self, field: FieldId) -> &FieldIndex {
+        &self.fields[field.0]
+    }
+
+    pub(crate) fn documents(&self) -> &Documents {
+        &self.documents
+    }
+
+    pub(crate) fn text(&self) -> &TextIndex {
+        &self.text
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Returns true if postings and tags mention only documents in `snapshot`, so that their lengths are
+    /// exact document counts.
+    pub(crate) fn has_exact_counts(&self, snapshot: &Snapshot) -> bool {
+        self.documents.is_exactly(snapshot) && self.garbage.is_empty()
+    }
+}

@@ -1,0 +1,153 @@
+//! Reads and validates the values of a document before the index changes.
+
+use std::borrow::Cow;
+
+use aikv_sys::util::geohash::{self, LATITUDE_MAX, LONGITUDE_MAX, Point};
+use aikv_sys::util::num::{parse_f64, parse_f64_lax};
+
+use super::documents::Metadata;
+use super::shape::ShapeError;
+use super::value_index::{Tag, encode_number};
+use super::vector::push_component;
+use crate::analysis::{Language, fold_case};
+use crate::document::{Attribute, Document, Value};
+use crate::schema::{Field, FieldFlags, FieldKind, KeyType, Schema, TagOptions, VectorOptions};
+
+/// The most bytes of a value that an error message quotes.
+const MAX_QUOTED_BYTES: usize = 128;
+
+/// The reason why a document is left out of an index. `Display` gives the text for FT.INFO.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum IndexingError {
+    #[error("Invalid numeric value: '{0}'")]
+    Number(String),
+    #[error("Invalid geo string")]
+    GeoString,
+    #[error("Invalid geo coordinates: {longitude:.6}, {latitude:.6}")]
+    GeoCoordinates { longitude: f64, latitude: f64 },
+    #[error("Error indexing geoshape: {0}")]
+    Shape(#[from] ShapeError),
+    #[error("GEOSHAPE fields can only contain one shape")]
+    MultipleShapes,
+    #[error("Could not add vector with blob size {actual} (expected size {expected})")]
+    BlobSize { actual: usize, expected: usize },
+    #[error("Invalid vector length. Expected {expected}, got {actual}")]
+    VectorLength { actual: usize, expected: usize },
+    #[error("VECTOR fields can only contain arrays of finite numbers")]
+    VectorComponent,
+    #[error("TEXT/TAG fields can only contain strings or nulls")]
+    NotString,
+    #[error("NUMERIC fields can only contain numeric or nulls")]
+    NotNumber,
+}
+
+pub(super) type Text<'a> = Cow<'a, [u8]>;
+
+/// Replaces arrays with their elements, and drops nulls.
+fn flatten(values: Vec<Value<'_>>) -> impl Iterator<Item = Value<'_>> {
+    let elements = values.into_iter().flat_map(|value| {
+        let (scalar, array) = match value {
+            Value::Array(elements) => (None, elements),
+            scalar => (Some(scalar), Vec::new()),
+        };
+        scalar.into_iter().chain(array)
+    });
+    elements.filter(|value| !matches!(value, Value::Null))
+}
+
+pub(crate) fn strings<'a>(values: Vec<Value<'a>>, field: &Field) -> Result<Vec<Text<'a>>, IndexingError> {
+    if let ([Value::Bool(value)], FieldKind::Tag(_)) = (&values[..], &field.kind) {
+        return Ok(vec![Cow::Borrowed(if *value { &b"true"[..] } else { b"false" })]);
+    }
+    let string = |value| match value {
+        Value::String(text) => Ok(text),
+        _ => Err(IndexingError::NotString),
+    };
+    flatten(values).map(string).collect()
+}
+
+pub(super) fn tags(texts: &[Text<'_>], options: TagOptions, flags: FieldFlags) -> Vec<Tag> {
+    let parts = texts.iter().flat_map(|text| text.split(move |byte| Some(*byte) == options.separator));
+    parts
+        .map(|tag| if options.separator.is_some() { tag.trim_ascii() } else { tag })
+        .filter(|tag| !tag.is_empty() || flags.contains(FieldFlags::INDEX_EMPTY))
+        .map(|tag| if options.case_sensitive { Tag::from(tag) } else { Tag::from(&*fold_case(tag)) })
+        .collect()
+}
+
+/// Returns the keys of a numeric field.
+pub(crate) fn numbers(values: Vec<Value<'_>>, key_type: KeyType) -> Result<Vec<u64>, IndexingError> {
+    let number = |value| match value {
+        Value::Number(number) => Ok(number),
+        Value::String(text) if key_type == KeyType::Hash => parse_f64(&text).ok_or_else(|| {
+            IndexingError::Number(String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_BYTES)]).into())
+        }),
+        _ => Err(IndexingError::NotNumber),
+    };
+    flatten(values).map(|value| number(value).map(encode_number)).collect()
+}
+
+/// Parses a longitude and a latitude that a comma or a space separates.
+pub(super) fn geohash(text: &[u8]) -> Result<u64, IndexingError> {
+    let mut parts = text.split(|byte| matches!(byte, b',' | b' ')).filter(|part| !part.is_empty());
+    let mut next = || parts.next().map(parse_f64_lax);
+    let (Some(Some(longitude)), Some(Some(latitude)), None) = (next(), next(), next()) else {
+        return Err(IndexingError::GeoString);
+    };
+    if longitude.abs() > LONGITUDE_MAX || latitude.abs() > LATITUDE_MAX {
+        return Err(IndexingError::GeoCoordinates { longitude, latitude });
+    }
+    // The upper limits themselves lie just outside the last cell of the grid.
+    let point =
+        Point { longitude: longitude.min(LONGITUDE_MAX - 1e-9), latitude: latitude.min(LATITUDE_MAX - 1e-9) };
+    Ok(geohash::score(point) as u64)
+}
+
+/// Returns the vectors of a field in their binary form.
+pub(crate) fn blobs<'a>(
+    values: Vec<Value<'a>>,
+    options: &VectorOptions,
+    key_type: KeyType,
+) -> Result<Vec<Text<'a>>, IndexingError> {
+    let blob = |value| match value {
+        Value::String(blob) if key_type == KeyType::Hash => {
+            let (actual, expected) = (blob.len(), options.blob_bytes());
+            if actual == expected { Ok(blob) } else { Err(IndexingError::BlobSize { actual, expected }) }
+        }
+        Value::Array(elements) => array_to_blob(&elements, options).map(Cow::Owned),
+        _ => Err(IndexingError::VectorComponent),
+    };
+    values.into_iter().filter(|value| !matches!(value, Value::Null)).map(blob).collect()
+}
+
+fn array_to_blob(elements: &[Value<'_>], options: &VectorOptions) -> Result<Vec<u8>, IndexingError> {
+    if elements.len() != options.dimensions {
+        return Err(IndexingError::VectorLength { actual: elements.len(), expected: options.dimensions });
+    }
+    let mut blob = Vec::with_capacity(options.blob_bytes());
+    for element in elements {
+        let Value::Number(number) = element else { return Err(IndexingError::VectorComponent) };
+        push_component(&mut blob, *number, options.element_type);
+    }
+    Ok(blob)
+}
+
+/// Reads the score, language and payload. As in Redis, an invalid value stands for the default.
+pub(super) fn metadata(schema: &Schema, document: &dyn Document) -> Metadata {
+    let first =
+        |attribute, path: &Option<Vec<u8>>| document.values(attribute, path.as_ref()?).into_iter().next();
+    let string = |attribute, path: &Option<Vec<u8>>| match first(attribute, path)? {
+        Value::String(text) => Some(text),
+        _ => None,
+    };
+    let score = match first(Attribute::Score, &schema.score_field) {
+        Some(Value::Number(score)) => Some(score),
+        Some(Value::String(text)) => parse_f64(&text),
+        _ => None,
+    };
+    Metadata {
+        score: score.map(|score| score as f32).filter(|score| score.is_finite()),
+        language: string(Attribute::Language, &schema.language_field).and_then(|name| Language::parse(&name)),
+        payload: string(Attribute::Payload, &schema.payload_field).map(|payload| payload.into()),
+    }
+}

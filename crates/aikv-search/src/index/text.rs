@@ -1,0 +1,245 @@
+//! The inverted index that all text fields share.
+//!
+//! Besides its words, a document is indexed under their stems, phonetic codes and synonym groups. These
+//! derived terms start with a byte that UTF-8 never uses, so they sort after all words and differ from them.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use hashbrown::HashMap;
+use roaring::RoaringBitmap;
+
+use super::column::btree_bytes;
+use super::documents::Norms;
+use super::postings::{Draft, Entry, FieldMask, Postings};
+use super::small_bytes::SmallBytes;
+use super::{DocId, IndexSettings};
+use crate::analysis::{self, Language, StopWords, Synonyms};
+use crate::schema::{Field, FieldFlags, IndexFlags, TextOptions};
+use crate::work::{Progress, Work};
+
+/// Sorts after every byte of a word.
+pub(crate) const DERIVED_MARK: u8 = 0xff;
+/// The weight of a stem relative to its word, as in Redis.
+const STEM_WEIGHT: f64 = 0.2;
+
+/// The kinds of derived terms, with the prefixes that Redis shows for them.
+#[derive(Clone, Copy)]
+#[repr(u8)]
+pub(crate) enum Derived {
+    Stem = b'+',
+    Phonetic = b'<',
+    Synonym = b'~',
+}
+
+impl Derived {
+    pub(crate) fn term(self, text: &[u8]) -> SmallBytes {
+        SmallBytes::new(&[&[DERIVED_MARK, self as u8][..], text].concat())
+    }
+}
+
+/// Returns a term as Redis spells it.
+pub(crate) fn display_term(term: &[u8]) -> &[u8] {
+    term.strip_prefix(&[DERIVED_MARK]).unwrap_or(term)
+}
+
+/// Collects the terms of one document. As in Redis, positions continue from one field to the next, and stop
+/// words have none.
+pub(super) struct Analyzer<'a> {
+    pub(super) settings: &'a IndexSettings,
+    pub(super) stop_words: &'a StopWords,
+    pub(super) synonyms: &'a Synonyms,
+    pub(super) language: Language,
+    pub(super) output: DocumentTerms,
+}
+
+#[derive(Default)]
+pub(super) struct DocumentTerms {
+    drafts: HashMap<SmallBytes, Draft>,
+    position: u32,
+    norms: Norms,
+}
+
+impl DocumentTerms {
+    /// Adds an occurrence at the current position, and returns its frequency. Redis truncates the weight.
+    fn add(&mut self, term: SmallBytes, fields: FieldMask, weight: f64) -> u32 {
+        let frequency = (weight as u32).max(1);
+        let draft = self.drafts.entry(term).or_default();
+        draft.fields |= fields;
+        draft.frequency = draft.frequency.saturating_add(frequency);
+        draft.positions.push(self.position);
+        self.norms.max_frequency = self.norms.max_frequency.max(draft.frequency);
+        frequency
+    }
+}
+
+impl Analyzer<'_> {
+    pub(super) fn add_field(
+        &mut self,
+        field: &Field,
+        options: TextOptions,
+        mask: FieldMask,
+        texts: &[impl AsRef<[u8]>],
+    ) {
+        for (number, text) in texts.iter().map(AsRef::as_ref).enumerate() {
+            if number > 0 {
+                // The gap keeps a phrase from matching across the elements of an array.
+                let gap = self.settings.multi_text_slop.saturating_sub(1);
+                self.output.position = self.output.position.saturating_add(gap);
+            }
+            if text.is_empty() && field.flags.contains(FieldFlags::INDEX_EMPTY) {
+                self.add_word(text, options, mask);
+            }
+            for token in analysis::tokenize(text) {
+                if self.stop_words.contains(&token.text) {
+                    continue;
+                }
+                self.add_word(&token.text, options, mask);
+                if let Some(pair) = analysis::cjk_pair(text, &token) {
+                    self.output.add(SmallBytes::new(pair), mask, options.weight);
+                }
+            }
+        }
+    }
+
+    fn add_word(&mut self, word: &[u8], options: TextOptions, mask: FieldMask) {
+        let output = &mut self.output;
+        output.position = output.position.saturating_add(1);
+        let frequency = output.add(SmallBytes::new(word), mask, options.weight);
+        output.norms.length = output.norms.length.saturating_add(frequency);
+        if !options.no_stem
+            && word.len() >= self.settings.min_stem_len
+            && let Some(stem) = analysis::stem(word, self.language)
+        {
+            output.add(Derived::Stem.term(&stem), mask, options.weight * STEM_WEIGHT);
+        }
+        if options.phonetic
+            && word.len() >= self.settings.min_phonetic_len
+            && let Some(code) = analysis::phonetic_code(word)
+        {
+            output.add(Derived::Phonetic.term(&code), mask, options.weight);
+        }
+        for group in self.synonyms.groups_of(word) {
+            output.add(Derived::Synonym.term(group), mask, options.weight);
+        }
+    }
+}
+
+/// The position of a sweep in the dictionary.
+#[derive(Default)]
+pub(super) struct SweepCursor {
+    term: SmallBytes,
+    id: u32,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct TextCounters {
+    pub(super) records: u64,
+    pub(super) positions: u64,
+    pub(super) blocks: u64,
+    pub(super) swept_bytes: u64,
+    heap_bytes: usize,
+}
+
+impl TextCounters {
+    /// Runs `change` and accounts for its effect on the size of `postings`.
+    fn track<R>(&mut self, postings: &mut Postings, change: impl FnOnce(&mut Postings) -> R) -> R {
+        self.heap_bytes -= postings.heap_bytes();
+        self.blocks -= postings.block_count();
+        let result = change(postings);
+        self.heap_bytes += postings.heap_bytes();
+        self.blocks += postings.block_count();
+        result
+    }
+}
+
+/// The dictionary is one B-tree, which serves exact, prefix and fuzzy lookups and never has to rehash.
+#[derive(Default)]
+pub(crate) struct TextIndex {
+    terms: BTreeMap<SmallBytes, Postings>,
+    counters: TextCounters,
+}
+
+impl TextIndex {
+    pub(crate) fn postings(&self, term: &[u8]) -> Option<&Postings> {
+        self.terms.get(term)
+    }
+
+    /// Returns the words from `from` on, without derived terms and the empty word.
+    pub(crate) fn words<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let terms = self.terms.range::<[u8], _>((from, Bound::Unbounded)).map(|(term, _)| &**term);
+        terms.filter(|term| !term.is_empty()).take_while(|term| term[0] != DERIVED_MARK)
+    }
+
+    pub(super) fn insert(&mut self, id: DocId, document: DocumentTerms, flags: IndexFlags) -> Norms {
+        let mut body = Vec::new();
+        for (term, mut draft) in document.drafts {
+            if flags.contains(IndexFlags::NO_OFFSETS) {
+                draft.positions.clear();
+            }
+            if flags.contains(IndexFlags::NO_FREQS) {
+                draft.frequency = 1;
+            }
+            draft.encode(&mut body);
+            let term_bytes = term.heap_bytes();
+            let postings = self.terms.entry(term).or_insert_with(|| {
+                self.counters.heap_bytes += term_bytes;
+                Postings::default()
+            });
+            self.counters.track(postings, |postings| postings.insert(Entry { id: id.0, body: &body }));
+            self.counters.records += 1;
+            self.counters.positions += draft.positions.len() as u64;
+        }
+        document.norms
+    }
+
+    /// Removes the documents in `dead` from all posting lists, and the terms that have no others.
+    pub(super) fn sweep(
+        &mut self,
+        dead: &RoaringBitmap,
+        cursor: &mut SweepCursor,
+        work: &mut Work,
+    ) -> Progress {
+        let bytes_before = self.memory_bytes();
+        let mut emptied = Vec::new();
+        let mut progress = Progress::Done;
+        let start = std::mem::take(cursor);
+        'terms: for (term, postings) in self.terms.range_mut::<SmallBytes, _>(&start.term..) {
+            let mut next_id = Some(if *term == start.term { start.id } else { 0 });
+            while let Some(id) = next_id {
+                if work.is_exhausted() {
+                    *cursor = SweepCursor { term: term.clone(), id };
+                    progress = Progress::Pending;
+                    break 'terms;
+                }
+                let swept = self.counters.track(postings, |postings| postings.sweep_block(id, dead));
+                work.charge(4 + swept.visited * if swept.removed > 0 { 4 } else { 1 });
+                self.counters.records -= swept.removed;
+                self.counters.positions -= swept.removed_positions;
+                next_id = swept.next_id;
+            }
+            if postings.block_count() == 0 {
+                work.charge(30);
+                emptied.push(term.clone());
+            }
+        }
+        for term in emptied {
+            self.counters.heap_bytes -= term.heap_bytes();
+            self.terms.remove(&term);
+        }
+        self.counters.swept_bytes += bytes_before.saturating_sub(self.memory_bytes()) as u64;
+        progress
+    }
+
+    pub(super) fn term_count(&self) -> usize {
+        self.terms.len()
+    }
+
+    pub(super) fn counters(&self) -> TextCounters {
+        self.counters
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        btree_bytes::<(SmallBytes, Postings)>(self.terms.len()) + self.counters.heap_bytes
+    }
+}

@@ -1,0 +1,211 @@
+//! Applies writes to an index, and does the work that writes leave behind.
+//!
+//! Tags, numbers, shapes and vectors are updated in place. A document gets a new ID if its text changes,
+//! because its old postings cannot be found without the old text, or if a query is reading the index.
+
+use roaring::RoaringBitmap;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::documents::Metadata;
+use super::field::{Content, FieldIndex, FieldRecord};
+use super::record::{self, IndexingError};
+use super::text::{Analyzer, DocumentTerms, SweepCursor};
+use super::vector::VectorField;
+use super::{Change, DocId, Index};
+use crate::document::{Attribute, Document};
+use crate::schema::{FieldId, FieldKind};
+use crate::work::{Progress, Work};
+
+/// A sweep reads all postings, so it waits until there is one purged ID for this many live ones.
+const LIVE_PER_PURGED: u64 = 4;
+/// With fewer purged IDs there is no sweep, and equal scores in a small index stay in insertion order.
+const MIN_PURGED: u64 = 256;
+/// The work of linking one vector.
+const LINK_WORK: usize = 20_000;
+
+/// The IDs that only text postings still mention.
+#[derive(Default)]
+pub(super) struct Garbage {
+    purged: RoaringBitmap,
+    sweep: Option<Sweep>,
+    pub(super) finished_sweeps: u64,
+}
+
+impl Garbage {
+    pub(super) fn is_empty(&self) -> bool {
+        self.purged.is_empty() && self.sweep.is_none()
+    }
+}
+
+struct Sweep {
+    ids: RoaringBitmap,
+    cursor: SweepCursor,
+}
+
+/// Everything that the index stores about a document.
+struct Record<'a> {
+    fields: Vec<FieldRecord<'a>>,
+    metadata: Metadata,
+    /// Covers all inputs of text analysis. Zero if there is no text.
+    text_fingerprint: u64,
+}
+
+impl Index {
+    /// Indexes the current value of a key. If no indexed value has changed, this only reads and compares.
+    ///
+    /// # Errors
+    /// If a value is invalid, the whole document is left out of the index and the failure is counted.
+    pub fn update(&mut self, key: &[u8], document: &dyn Document) -> Result<Change, IndexingError> {
+        let current = self.documents.find(key);
+        let record = self.read(key, document, current).inspect_err(|error| {
+            self.failures.record(key, error);
+            self.remove(key);
+        })?;
+        let same_text = current.filter(|id| self.documents.text_fingerprint(*id) == record.text_fingerprint);
+        let id = match same_text {
+            Some(id) if self.has_record(id, &record) => {
+                self.documents.set_expire_ms(id, document.expire_ms());
+                return Ok(Change::Unchanged);
+            }
+            Some(id) if !self.documents.has_snapshots() => id,
+            _ => self.assign_id(key, current, &record),
+        };
+        for (field, values) in self.fields.iter_mut().zip(record.fields) {
+            field.set(id, values);
+        }
+        self.documents.set_metadata(id, record.metadata);
+        self.documents.set_expire_ms(id, document.expire_ms());
+        Ok(if current.is_some() { Change::Updated } else { Change::Added })
+    }
+
+    /// Returns false if the key is not in the index.
+    pub fn remove(&mut self, key: &[u8]) -> bool {
+        let Some(id) = self.documents.find(key) else { return false };
+        // A query drops the retired documents among its neighbors anyway, so their vectors can go now.
+        self.vector_fields_mut().for_each(|field| field.set(id, &[]));
+        if let Some(id) = self.documents.retire(id) {
+            self.purge(id);
+        }
+        true
+    }
+
+    fn read<'a>(
+        &mut self,
+        key: &[u8],
+        document: &'a dyn Document,
+        current: Option<DocId>,
+    ) -> Result<Record<'a>, IndexingError> {
+        let mut fields = Vec::with_capacity(self.fields.len());
+        for (number, (field, index)) in self.schema.fields.iter().zip(&mut self.fields).enumerate() {
+            let values = document.values(Attribute::Field(FieldId(number)), &field.path);
+            let record = index.read(field, self.schema.key_type, values, current);
+            fields.push(record.inspect_err(|error| index.failures.record(key, error))?);
+        }
+        let metadata = record::metadata(&self.schema, document);
+        let language = metadata.language.unwrap_or(self.schema.language);
+        let context = self.settings.seed ^ (self.synonyms.version() << 20) ^ ((language as u64) << 12);
+        let mut text_fingerprint = 0;
+        for (number, (record, index)) in fields.iter().zip(&self.fields).enumerate() {
+            if let (Content::Texts(texts), 1..) = (&record.content, index.text_mask()) {
+                for text in texts {
+                    text_fingerprint = xxh3_64_with_seed(text, text_fingerprint ^ context ^ number as u64);
+                }
+            }
+        }
+        Ok(Record { fields, metadata, text_fingerprint })
+    }
+
+    fn has_record(&self, id: DocId, record: &Record<'_>) -> bool {
+        *self.documents.metadata(id) == record.metadata
+            && self.fields.iter().zip(&record.fields).all(|(field, values)| field.has_record(id, values))
+    }
+
+    /// Gives a key a new ID and indexes its text. Its vectors keep their graph nodes.
+    fn assign_id(&mut self, key: &[u8], previous: Option<DocId>, record: &Record<'_>) -> DocId {
+        let unreferenced = previous.and_then(|previous| self.documents.retire(previous));
+        let id = self.documents.add(key);
+        if let Some(previous) = previous {
+            self.vector_fields_mut().for_each(|field| field.transfer(previous, id));
+        }
+        if let Some(previous) = unreferenced {
+            self.purge(previous);
+        }
+        let norms = self.text.insert(id, self.analyze(record), self.schema.flags);
+        self.documents.set_text(id, record.text_fingerprint, norms);
+        id
+    }
+
+    fn analyze(&self, record: &Record<'_>) -> DocumentTerms {
+        let mut analyzer = Analyzer {
+            settings: &self.settings,
+            stop_words: &self.stop_words,
+            synonyms: &self.synonyms,
+            language: record.metadata.language.unwrap_or(self.schema.language),
+            output: DocumentTerms::default(),
+        };
+        for ((field, index), values) in self.schema.fields.iter().zip(&self.fields).zip(&record.fields) {
+            if let (FieldKind::Text(options), Content::Texts(texts), mask @ 1..) =
+                (&field.kind, &values.content, index.text_mask())
+            {
+                analyzer.add_field(field, *options, mask, texts);
+            }
+        }
+        analyzer.output
+    }
+
+    fn purge(&mut self, id: DocId) {
+        for field in &mut self.fields {
+            field.set(id, FieldRecord::default());
+        }
+        self.documents.purge(id);
+        self.garbage.purged.insert(id.0);
+    }
+
+    pub(super) fn vector_fields_mut(&mut self) -> impl Iterator<Item = &mut VectorField> {
+        self.fields.iter_mut().filter_map(FieldIndex::vectors_mut)
+    }
+
+    /// Returns true if [`Index::maintain`] has work. Dropping an execution or its results can change this.
+    pub fn needs_maintenance(&self) -> bool {
+        self.documents.can_purge()
+            || self.garbage.sweep.is_some()
+            || self.is_sweep_due()
+            || self.fields.iter().filter_map(FieldIndex::vectors).any(VectorField::can_link)
+    }
+
+    fn is_sweep_due(&self) -> bool {
+        let (purged, live) = (self.garbage.purged.len(), self.documents.live().len());
+        purged >= MIN_PURGED.max(live / LIVE_PER_PURGED) || (purged > 0 && live == 0)
+    }
+
+    /// Purges retired documents, sweeps their postings and links vectors. Results are correct without this,
+    /// but memory would not be freed.
+    pub fn maintain(&mut self, work: &mut Work) -> Progress {
+        while !work.is_exhausted()
+            && let Some(id) = self.documents.next_to_purge()
+        {
+            self.purge(id);
+            work.charge(20 + 40 * self.fields.len());
+        }
+        if self.garbage.sweep.is_none() && self.is_sweep_due() {
+            let ids = std::mem::take(&mut self.garbage.purged);
+            self.garbage.sweep = Some(Sweep { ids, cursor: SweepCursor::default() });
+        }
+        if let Some(mut sweep) = self.garbage.sweep.take() {
+            match self.text.sweep(&sweep.ids, &mut sweep.cursor, work) {
+                Progress::Pending => self.garbage.sweep = Some(sweep),
+                Progress::Done => {
+                    self.documents.recycle(sweep.ids);
+                    self.garbage.finished_sweeps += 1;
+                }
+            }
+        }
+        for field in self.vector_fields_mut() {
+            while !work.is_exhausted() && field.can_link() {
+                field.link_next();
+                work.charge(LINK_WORK);
+            }
+        }
+        if self.needs_maintenance() { Progress::Pending } else { Progress::Done }
+    }
+}

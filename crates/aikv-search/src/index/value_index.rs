@@ -1,0 +1,213 @@
+//! The index of a tag, numeric or geo field: an ordered map from values to documents, and its inverse.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+
+use roaring::RoaringBitmap;
+
+use super::DocId;
+use super::column::{Column, Values, btree_bytes};
+
+/// A set with more IDs becomes a bitmap.
+const MAX_ARRAY_LEN: usize = 64;
+
+/// The tree and the column share one copy of each tag.
+pub(crate) type Tag = Arc<[u8]>;
+
+pub(crate) trait Key: Ord + Clone {
+    fn heap_bytes(&self) -> usize;
+}
+
+impl Key for Tag {
+    fn heap_bytes(&self) -> usize {
+        (self.len() + 2 * size_of::<usize>()).next_multiple_of(16)
+    }
+}
+
+/// A geohash, or the result of [`encode_number`].
+impl Key for u64 {
+    fn heap_bytes(&self) -> usize {
+        0
+    }
+}
+
+const SIGN_BIT: u64 = 1 << 63;
+
+/// Maps a number to an integer with the same order. Both zeros have the same key.
+pub(crate) fn encode_number(number: f64) -> u64 {
+    let bits = (number + 0.0).to_bits();
+    if bits & SIGN_BIT == 0 { bits | SIGN_BIT } else { !bits }
+}
+
+#[inline]
+pub(crate) fn decode_number(key: u64) -> f64 {
+    f64::from_bits(if key & SIGN_BIT == 0 { !key } else { key & !SIGN_BIT })
+}
+
+/// The documents that have one value.
+pub(crate) enum IdSet {
+    One(u32),
+    /// In ascending order.
+    Array(Box<[u32]>),
+    Bitmap(Box<RoaringBitmap>),
+}
+
+impl IdSet {
+    pub(crate) fn len(&self) -> u64 {
+        match self {
+            IdSet::One(_) => 1,
+            IdSet::Array(ids) => ids.len() as u64,
+            IdSet::Bitmap(ids) => ids.len(),
+        }
+    }
+
+    pub(crate) fn intersection_len(&self, other: &RoaringBitmap) -> u64 {
+        match self {
+            IdSet::One(id) => u64::from(other.contains(*id)),
+            IdSet::Array(ids) => ids.iter().filter(|id| other.contains(**id)).count() as u64,
+            IdSet::Bitmap(ids) => ids.intersection_len(other),
+        }
+    }
+
+    /// Adds the IDs that are also in `within` to `out`, and returns the work done.
+    pub(crate) fn add_to(&self, out: &mut RoaringBitmap, within: &RoaringBitmap) -> usize {
+        let ids = match self {
+            IdSet::One(id) => std::slice::from_ref(id),
+            IdSet::Array(ids) => ids,
+            IdSet::Bitmap(ids) => {
+                *out |= &**ids & within;
+                return 100 + ids.serialized_size() / 16;
+            }
+        };
+        out.extend(ids.iter().filter(|id| within.contains(**id)));
+        4 * ids.len()
+    }
+
+    fn from_sorted(ids: Vec<u32>) -> IdSet {
+        match ids[..] {
+            [id] => IdSet::One(id),
+            _ if ids.len() <= MAX_ARRAY_LEN => IdSet::Array(ids.into()),
+            _ => IdSet::Bitmap(Box::new(ids.into_iter().collect())),
+        }
+    }
+
+    fn to_vec(&self) -> Vec<u32> {
+        match self {
+            IdSet::One(id) => vec![*id],
+            IdSet::Array(ids) => ids.to_vec(),
+            IdSet::Bitmap(ids) => ids.iter().collect(),
+        }
+    }
+
+    fn insert(&mut self, id: u32) {
+        if let IdSet::Bitmap(ids) = self {
+            ids.insert(id);
+            return;
+        }
+        let mut ids = self.to_vec();
+        if let Err(position) = ids.binary_search(&id) {
+            ids.insert(position, id);
+            *self = IdSet::from_sorted(ids);
+        }
+    }
+
+    fn remove(&mut self, id: u32) {
+        if let IdSet::Bitmap(ids) = self {
+            ids.remove(id);
+            if ids.len() > MAX_ARRAY_LEN as u64 / 2 {
+                return;
+            }
+        }
+        let mut ids = self.to_vec();
+        ids.retain(|other| *other != id);
+        *self = IdSet::from_sorted(ids);
+    }
+
+    fn heap_bytes(&self) -> usize {
+        match self {
+            IdSet::One(_) => 0,
+            IdSet::Array(ids) => size_of_val(&**ids),
+            IdSet::Bitmap(ids) => 64 + ids.serialized_size(),
+        }
+    }
+}
+
+pub(crate) struct ValueIndex<K> {
+    sets: BTreeMap<K, IdSet>,
+    column: Column<Values<K>>,
+    heap_bytes: usize,
+    records: u64,
+}
+
+impl<K: Key> ValueIndex<K> {
+    pub(crate) fn new() -> ValueIndex<K> {
+        ValueIndex { sets: BTreeMap::new(), column: Column::default(), heap_bytes: 0, records: 0 }
+    }
+
+    /// The sets include retired documents, so a query must intersect them with its snapshot.
+    pub(crate) fn sets(&self) -> &BTreeMap<K, IdSet> {
+        &self.sets
+    }
+
+    /// Returns the values in the order of the document.
+    #[inline]
+    pub(crate) fn values(&self, id: DocId) -> &[K] {
+        self.column.get(id).map_or(&[], Values::as_slice)
+    }
+
+    pub(crate) fn set(&mut self, id: DocId, mut keys: Vec<K>) {
+        if self.values(id) == keys {
+            return;
+        }
+        let previous = self.column.take(id);
+        for key in previous.as_slice() {
+            self.remove_from_set(key, id);
+        }
+        for key in &mut keys {
+            *key = self.add_to_set(key.clone(), id);
+        }
+        let values = Values::new(keys);
+        self.heap_bytes = self.heap_bytes + values.heap_bytes() - previous.heap_bytes();
+        self.records = self.records + values.as_slice().len() as u64 - previous.as_slice().len() as u64;
+        self.column.set(id, values);
+    }
+
+    /// Returns the tree's copy of the key.
+    fn add_to_set(&mut self, key: K, id: DocId) -> K {
+        let entry = self.sets.entry(key);
+        let key = entry.key().clone();
+        match entry {
+            Entry::Vacant(entry) => {
+                self.heap_bytes += key.heap_bytes();
+                entry.insert(IdSet::One(id.0));
+            }
+            Entry::Occupied(mut entry) => {
+                self.heap_bytes -= entry.get().heap_bytes();
+                entry.get_mut().insert(id.0);
+                self.heap_bytes += entry.get().heap_bytes();
+            }
+        }
+        key
+    }
+
+    fn remove_from_set(&mut self, key: &K, id: DocId) {
+        // The set is already gone if the document had the value twice.
+        let Some(set) = self.sets.get_mut(key) else { return };
+        self.heap_bytes -= set.heap_bytes();
+        set.remove(id.0);
+        self.heap_bytes += set.heap_bytes();
+        if set.len() == 0 {
+            self.heap_bytes -= key.heap_bytes();
+            self.sets.remove(key);
+        }
+    }
+
+    pub(crate) fn records(&self) -> u64 {
+        self.records
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        btree_bytes::<(K, IdSet)>(self.sets.len()) + self.column.memory_bytes() + self.heap_bytes
+    }
+}

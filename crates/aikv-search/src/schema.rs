@@ -1,0 +1,285 @@
+//! The definition of an index: the options and fields of FT.CREATE as plain data.
+
+use bitflags::bitflags;
+
+pub use crate::analysis::Language;
+
+/// Maximum number of fields in an index, as in Redis.
+pub const MAX_FIELDS: usize = 1024;
+/// Maximum number of indexed text fields, as in Redis. Each has one bit in a posting's field mask.
+pub const MAX_TEXT_FIELDS: usize = 128;
+
+/// The position of a field in [`Schema::fields`]. FT.ALTER only appends, so an ID stays valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FieldId(pub usize);
+
+/// The type of the keys that an index covers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeyType {
+    #[default]
+    Hash,
+    Json,
+}
+
+bitflags! {
+    /// The options of FT.CREATE that have no argument.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct IndexFlags: u8 {
+        /// Word positions are not stored, so a phrase matches wherever all its words occur.
+        const NO_OFFSETS = 1;
+        const NO_HIGHLIGHT = 1 << 1;
+        /// Text fields are not told apart.
+        const NO_FIELDS = 1 << 2;
+        /// Every term counts as occurring once.
+        const NO_FREQS = 1 << 3;
+        const MAX_TEXT_FIELDS = 1 << 4;
+        const SKIP_INITIAL_SCAN = 1 << 5;
+    }
+
+    /// The options of a field that have no argument.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct FieldFlags: u8 {
+        const SORTABLE = 1;
+        /// UNF: the sort key keeps its case.
+        const UNNORMALIZED = 1 << 1;
+        const NO_INDEX = 1 << 2;
+        const INDEX_MISSING = 1 << 3;
+        const INDEX_EMPTY = 1 << 4;
+        /// A hint without effect.
+        const WITH_SUFFIX_TRIE = 1 << 5;
+    }
+}
+
+/// Everything that FT.CREATE specifies, apart from the name of the index.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Schema {
+    pub key_type: KeyType,
+    /// An empty list covers all keys.
+    pub prefixes: Vec<Vec<u8>>,
+    /// The text of the FILTER expression. The caller of `Index::update` evaluates it.
+    pub filter: Option<Vec<u8>>,
+    pub language: Language,
+    pub language_field: Option<Vec<u8>>,
+    /// The score of a document that has no score field.
+    pub score: f64,
+    pub score_field: Option<Vec<u8>>,
+    pub payload_field: Option<Vec<u8>>,
+    /// `None` selects the default English stop words.
+    pub stop_words: Option<Vec<Vec<u8>>>,
+    /// TEMPORARY: the index is dropped after this many seconds without use.
+    pub idle_timeout_s: Option<u64>,
+    pub flags: IndexFlags,
+    pub fields: Vec<Field>,
+}
+
+impl Default for Schema {
+    fn default() -> Schema {
+        Schema {
+            key_type: KeyType::Hash,
+            prefixes: Vec::new(),
+            filter: None,
+            language: Language::English,
+            language_field: None,
+            score: 1.0,
+            score_field: None,
+            payload_field: None,
+            stop_words: None,
+            idle_timeout_s: None,
+            flags: IndexFlags::empty(),
+            fields: Vec::new(),
+        }
+    }
+}
+
+impl Schema {
+    /// Finds a field by the name that queries use. Names are case-sensitive.
+    pub fn field_id(&self, name: &[u8]) -> Option<FieldId> {
+        self.fields.iter().position(|field| field.name == name).map(FieldId)
+    }
+
+    /// # Panics
+    /// Panics if `id` belongs to another schema.
+    pub fn field(&self, id: FieldId) -> &Field {
+        &self.fields[id.0]
+    }
+
+    /// Returns true if `key` starts with one of the prefixes.
+    pub fn covers_key(&self, key: &[u8]) -> bool {
+        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Field {
+    /// The hash field or JSON path. FT.INFO calls it the identifier.
+    pub path: Vec<u8>,
+    /// The name in queries: the argument of AS, or else the path. FT.INFO calls it the attribute.
+    pub name: Vec<u8>,
+    pub kind: FieldKind,
+    pub flags: FieldFlags,
+}
+
+impl Field {
+    /// Returns a field without flags whose name is its path.
+    pub fn new(path: &[u8], kind: FieldKind) -> Field {
+        Field { path: path.to_vec(), name: path.to_vec(), kind, flags: FieldFlags::empty() }
+    }
+
+    pub fn is_sortable(&self) -> bool {
+        self.flags.contains(FieldFlags::SORTABLE)
+    }
+
+    pub fn is_indexed(&self) -> bool {
+        !self.flags.contains(FieldFlags::NO_INDEX)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum FieldKind {
+    Text(TextOptions),
+    Tag(TagOptions),
+    Numeric,
+    Geo,
+    GeoShape(CoordinateSystem),
+    Vector(VectorOptions),
+}
+
+impl FieldKind {
+    /// Returns the keyword of the type in FT.CREATE and FT.INFO.
+    pub fn name(&self) -> &'static str {
+        match self {
+            FieldKind::Text(_) => "TEXT",
+            FieldKind::Tag(_) => "TAG",
+            FieldKind::Numeric => "NUMERIC",
+            FieldKind::Geo => "GEO",
+            FieldKind::GeoShape(_) => "GEOSHAPE",
+            FieldKind::Vector(_) => "VECTOR",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct TextOptions {
+    pub weight: f64,
+    pub no_stem: bool,
+    /// PHONETIC. All matchers (`dm:en`, `dm:fr`, `dm:pt` and `dm:es`) are Double Metaphone.
+    pub phonetic: bool,
+}
+
+impl Default for TextOptions {
+    fn default() -> TextOptions {
+        TextOptions { weight: 1.0, no_stem: false, phonetic: false }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TagOptions {
+    /// `None` keeps each string whole.
+    pub separator: Option<u8>,
+    pub case_sensitive: bool,
+}
+
+impl TagOptions {
+    /// Returns the defaults: hash fields are split at commas, and JSON strings are not split.
+    pub fn new(key_type: KeyType) -> TagOptions {
+        TagOptions { separator: (key_type == KeyType::Hash).then_some(b','), case_sensitive: false }
+    }
+}
+
+keyword_enum! {
+    pub enum CoordinateSystem {
+        Flat = "FLAT",
+        Spherical = "SPHERICAL",
+    }
+}
+
+keyword_enum! {
+    pub enum VectorAlgorithm {
+        Flat = "FLAT",
+        Hnsw = "HNSW",
+        /// Served by the HNSW graph.
+        SvsVamana = "SVS-VAMANA",
+    }
+}
+
+keyword_enum! {
+    /// The type of a vector's components. Blobs are little-endian.
+    pub enum VectorType {
+        Float32 = "FLOAT32",
+        Float64 = "FLOAT64",
+        Float16 = "FLOAT16",
+        BFloat16 = "BFLOAT16",
+        Int8 = "INT8",
+        Uint8 = "UINT8",
+    }
+}
+
+impl VectorType {
+    pub fn size_bytes(self) -> usize {
+        match self {
+            VectorType::Float64 => 8,
+            VectorType::Float32 => 4,
+            VectorType::Float16 | VectorType::BFloat16 => 2,
+            VectorType::Int8 | VectorType::Uint8 => 1,
+        }
+    }
+}
+
+keyword_enum! {
+    pub enum DistanceMetric {
+        /// The squared Euclidean distance.
+        L2 = "L2",
+        /// One minus the dot product.
+        InnerProduct = "IP",
+        Cosine = "COSINE",
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct VectorOptions {
+    pub algorithm: VectorAlgorithm,
+    pub element_type: VectorType,
+    pub dimensions: usize,
+    pub metric: DistanceMetric,
+    /// Links per graph node and level.
+    pub m: usize,
+    pub ef_construction: usize,
+    /// `None` if EF_RUNTIME was not given.
+    pub ef_runtime: Option<usize>,
+    pub epsilon: f64,
+    /// Attributes without effect, such as those of SVS-VAMANA, which are kept to be reported as given.
+    pub hints: Vec<VectorHint>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VectorHint {
+    pub name: String,
+    pub value: String,
+}
+
+impl VectorOptions {
+    /// Returns the options with Redis' defaults for the graph.
+    pub fn new(
+        algorithm: VectorAlgorithm,
+        element_type: VectorType,
+        dimensions: usize,
+        metric: DistanceMetric,
+    ) -> VectorOptions {
+        VectorOptions {
+            algorithm,
+            element_type,
+            dimensions,
+            metric,
+            m: 16,
+            ef_construction: 200,
+            ef_runtime: None,
+            epsilon: 0.01,
+            hints: Vec::new(),
+        }
+    }
+
+    /// Returns the size of one vector in a hash field or a query parameter.
+    pub fn blob_bytes(&self) -> usize {
+        self.dimensions * self.element_type.size_bytes()
+    }
+}

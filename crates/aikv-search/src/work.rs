@@ -1,0 +1,46 @@
+//! The allowance that bounds one time slice. The engine has no clock, so it counts work instead.
+
+/// An amount of work. One unit is about 10 ns in a release build: one posting or one column lookup.
+///
+/// A task checks the allowance before each step and charges the step afterwards, so any allowance above zero
+/// makes progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Work {
+    remaining: u64,
+}
+
+impl Work {
+    /// About 0.1 ms. A caller with a clock grants this repeatedly until its time slice ends.
+    pub const QUANTUM: u64 = 10_000;
+
+    pub fn new(units: u64) -> Work {
+        Work { remaining: units }
+    }
+
+    pub fn unlimited() -> Work {
+        Work::new(u64::MAX)
+    }
+
+    #[inline]
+    pub fn charge(&mut self, units: usize) {
+        self.remaining = self.remaining.saturating_sub(units as u64);
+    }
+
+    #[inline]
+    pub fn is_exhausted(&self) -> bool {
+        self.remaining == 0
+    }
+
+    pub fn remaining(&self) -> u64 {
+        self.remaining
+    }
+}
+
+/// The state of a resumable task after a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Progress {
+    Done,
+    /// The allowance ran out. Call the task again.
+    Pending,
+}
