@@ -21,6 +21,7 @@ pub mod mmap;
 pub mod prefetch;
 pub mod process;
 pub mod signals;
+pub mod simd;
 pub mod throttle;
 pub mod uring;
 pub mod util;

@@ -1,2 +1,81 @@
-//! Quantized vectors and the HNSW graph of AiKv.
+//! Quantized vectors and the HNSW graph of AiKv. Vector sets and the vector fields of search indexes are both
+//! built on [`VectorIndex`], and queried with [`Search`].
+//!
+//! The crate has no I/O, clock or randomness: the same operations always produce the same graph.
 #![forbid(unsafe_code)]
+
+mod code;
+mod graph;
+mod index;
+mod rows;
+mod saved;
+mod search;
+#[cfg(test)]
+mod tests;
+mod traversal;
+
+pub use code::{Code, Metric, Quantization};
+pub use graph::GraphOptions;
+pub use index::{IndexOptions, VectorIndex};
+pub use saved::{InvalidGraph, SavedNode};
+pub use search::{SCAN_LIMIT, Search, SearchOptions, Source, Strategy};
+
+use std::cmp::Ordering;
+
+/// The largest dimension for which the dot product of two codes cannot overflow.
+pub const MAX_DIMENSIONS: usize = 65_536;
+
+/// Identifies a vector in a [`VectorIndex`]. IDs are dense, and are reused after a removal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeId(u32);
+
+impl NodeId {
+    pub const fn new(id: u32) -> NodeId {
+        NodeId(id)
+    }
+
+    pub const fn get(self) -> u32 {
+        self.0
+    }
+
+    pub const fn index(self) -> usize {
+        self.0 as usize
+    }
+}
+
+/// A node and its distance from a query. Neighbors are ordered by distance, and then by ID.
+#[derive(Clone, Copy, Debug)]
+pub struct Neighbor {
+    pub id: NodeId,
+    pub distance: f32,
+}
+
+impl Ord for Neighbor {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.distance.total_cmp(&other.distance).then(self.id.cmp(&other.id))
+    }
+}
+
+impl PartialOrd for Neighbor {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Neighbor {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Neighbor {}
+
+/// Scrambles a number with the finalizer of SplitMix64.
+fn mix(seed: u64) -> u64 {
+    let x = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    x ^ (x >> 31)
+}

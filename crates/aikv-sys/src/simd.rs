@@ -1,0 +1,146 @@
+//! Kernels that compare vectors. On x86-64, AVX2 is selected at run time. Elsewhere, the compiler vectorizes
+//! the portable code with the baseline instructions, such as NEON.
+//!
+//! Every kernel returns the same bits on every CPU, so that a replica builds the same graph as its primary.
+//! The kernels are `#[inline]` so that a debug build optimizes them together with their caller. Both
+//! arguments of a kernel must have the same length.
+
+/// Number of independent sums in a floating-point kernel. It fixes the order of the additions.
+const LANES: usize = 32;
+
+/// Returns the dot product of two vectors of signed bytes. No component may be -128, and there may be at most
+/// 131,072 of them. Otherwise the result is unspecified.
+#[inline]
+pub fn dot_i8(a: &[u8], b: &[u8]) -> i32 {
+    #[cfg(target_arch = "x86_64")]
+    if avx2::is_available() {
+        // SAFETY: the CPU supports AVX2.
+        return unsafe { avx2::dot_i8(a, b) };
+    }
+    portable_dot_i8(a, b)
+}
+
+/// Returns the dot product of two vectors of little-endian `f32`.
+#[inline]
+pub fn dot_f32(a: &[u8], b: &[u8]) -> f32 {
+    vectorized(|| sum_f32(a, b, |x, y| x * y))
+}
+
+/// Returns the squared Euclidean distance between two vectors of little-endian `f32`.
+#[inline]
+pub fn squared_distance_f32(a: &[u8], b: &[u8]) -> f32 {
+    vectorized(|| sum_f32(a, b, |x, y| (x - y) * (x - y)))
+}
+
+/// Returns the number of bits that differ. The length must be a multiple of eight bytes.
+#[inline]
+pub fn hamming_distance(a: &[u8], b: &[u8]) -> u32 {
+    vectorized(|| {
+        let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
+        words.fold(0u32, |sum, (x, y)| {
+            sum.wrapping_add((u64::from_le_bytes(*x) ^ u64::from_le_bytes(*y)).count_ones())
+        })
+    })
+}
+
+/// Runs `kernel` in a function that is compiled for AVX2, if the CPU supports it.
+#[inline(always)]
+fn vectorized<T>(kernel: impl FnOnce() -> T) -> T {
+    #[cfg(target_arch = "x86_64")]
+    if avx2::is_available() {
+        // SAFETY: the CPU supports AVX2 and POPCNT.
+        return unsafe { avx2::run(kernel) };
+    }
+    kernel()
+}
+
+#[inline(always)]
+fn portable_dot_i8(a: &[u8], b: &[u8]) -> i32 {
+    a.iter().zip(b).fold(0, |sum, (x, y)| sum.wrapping_add(i32::from(*x as i8) * i32::from(*y as i8)))
+}
+
+#[inline(always)]
+fn sum_f32(a: &[u8], b: &[u8], term: impl Fn(f32, f32) -> f32) -> f32 {
+    let term = |x: &[u8; 4], y: &[u8; 4]| term(f32::from_le_bytes(*x), f32::from_le_bytes(*y));
+    let (a_blocks, a_rest) = a.as_chunks::<4>().0.as_chunks::<LANES>();
+    let (b_blocks, b_rest) = b.as_chunks::<4>().0.as_chunks::<LANES>();
+    let rest = a_rest.iter().zip(b_rest).fold(0.0, |sum, (x, y)| sum + term(x, y));
+    if a_blocks.is_empty() {
+        return rest;
+    }
+    let mut sums = [0.0; LANES];
+    for (x, y) in a_blocks.iter().zip(b_blocks) {
+        for lane in 0..LANES {
+            sums[lane] += term(&x[lane], &y[lane]);
+        }
+    }
+    let folded: [f32; 8] = std::array::from_fn(|i| (sums[i] + sums[i + 8]) + (sums[i + 16] + sums[i + 24]));
+    folded.iter().fold(rest, |total, sum| total + sum)
+}
+
+#[cfg(target_arch = "x86_64")]
+mod avx2 {
+    use std::arch::x86_64::*;
+    use std::mem::transmute;
+
+    #[inline(always)]
+    pub(super) fn is_available() -> bool {
+        is_x86_feature_detected!("avx2") && is_x86_feature_detected!("popcnt")
+    }
+
+    #[inline]
+    #[target_feature(enable = "avx2,popcnt")]
+    pub(super) fn run<T>(kernel: impl FnOnce() -> T) -> T {
+        kernel()
+    }
+
+    #[inline]
+    #[target_feature(enable = "avx2")]
+    pub(super) fn dot_i8(a: &[u8], b: &[u8]) -> i32 {
+        let (a_blocks, a_rest) = a.as_chunks::<32>();
+        let (b_blocks, b_rest) = b.as_chunks::<32>();
+        let mut sums = _mm256_setzero_si256();
+        for (x, y) in a_blocks.iter().zip(b_blocks) {
+            // SAFETY: both types have 64 bytes, and every bit pattern is valid for them.
+            let [x, y] = unsafe { transmute::<[[u8; 32]; 2], [__m256i; 2]>([*x, *y]) };
+            // The multiplication needs one unsigned operand, so the sign of `x` moves to `y`.
+            let pairs = _mm256_maddubs_epi16(_mm256_abs_epi8(x), _mm256_sign_epi8(y, x));
+            sums = _mm256_add_epi32(sums, _mm256_madd_epi16(pairs, _mm256_set1_epi16(1)));
+        }
+        // SAFETY: both types have 32 bytes, and every bit pattern is valid for them.
+        let sums = unsafe { transmute::<__m256i, [i32; 8]>(sums) };
+        sums.into_iter().fold(super::portable_dot_i8(a_rest, b_rest), i32::wrapping_add)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::rng::{Rng, test_seed};
+
+    #[test]
+    fn kernels_match_their_definitions_at_every_length() {
+        let mut rng = Rng::from_seed(test_seed());
+        for len in 0..100 {
+            let mut numbers = || (0..len).map(|_| rng.below(255) as i32 - 127).collect::<Vec<_>>();
+            let (a, b) = (numbers(), numbers());
+            let sum = |term: fn(i32, i32) -> i32| a.iter().zip(&b).map(|(x, y)| term(*x, *y)).sum::<i32>();
+            let bytes = |v: &[i32]| v.iter().map(|x| *x as u8).collect::<Vec<_>>();
+            let floats = |v: &[i32]| v.iter().flat_map(|x| (*x as f32).to_le_bytes()).collect::<Vec<_>>();
+            let words =
+                |v: &[i32]| v.iter().flat_map(|x| u64::from(*x as u32).to_le_bytes()).collect::<Vec<_>>();
+            assert_eq!(dot_i8(&bytes(&a), &bytes(&b)), sum(|x, y| x * y));
+            assert_eq!(dot_f32(&floats(&a), &floats(&b)), sum(|x, y| x * y) as f32);
+            assert_eq!(squared_distance_f32(&floats(&a), &floats(&b)), sum(|x, y| (x - y).pow(2)) as f32);
+            assert_eq!(
+                hamming_distance(&words(&a), &words(&b)) as i32,
+                sum(|x, y| (x ^ y).count_ones() as i32)
+            );
+        }
+    }
+
+    #[test]
+    fn dot_i8_does_not_saturate() {
+        assert_eq!(dot_i8(&[127; 65_536], &[-127i8 as u8; 65_536]), -127 * 127 * 65_536);
+    }
+}

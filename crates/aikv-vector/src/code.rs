@@ -1,0 +1,316 @@
+//! Codes, which are the stored form of vectors, and the distances between them.
+
+use crate::rows::Rows;
+use crate::{Neighbor, NodeId};
+use aikv_sys::prefetch::{prefetch, prefetch_bytes};
+use aikv_sys::simd;
+
+/// The magnitude of the largest component of an 8-bit code.
+const INT8_MAX: f32 = 127.0;
+/// Below this dimension, floats are cheap and rounding errors do not average out.
+const MIN_QUANTIZED_DIMENSIONS: usize = 32;
+/// Relative allowance in error bounds for the rounding of `f32` arithmetic.
+const ROUNDING: f32 = 1e-5;
+/// The hardware prefetcher follows a longer code by itself.
+const PREFETCHED_BYTES: usize = 512;
+
+/// A distance function. Smaller distances mean more similar vectors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Metric {
+    /// The squared Euclidean distance.
+    L2,
+    /// One minus the dot product.
+    InnerProduct,
+    /// One minus the cosine. The zero vector has a distance of 1 from every vector.
+    Cosine,
+}
+
+impl Metric {
+    /// Returns the exact distance, which is never NaN.
+    pub fn distance(self, a: &[f32], b: &[f32]) -> f32 {
+        let dot = |a, b| sum(a, b, |x, y| x * y);
+        let distance = match self {
+            Metric::L2 => sum(a, b, |x, y| (x - y) * (x - y)),
+            Metric::InnerProduct => 1.0 - dot(a, b),
+            Metric::Cosine => {
+                let norms = (dot(a, a) * dot(b, b)).sqrt();
+                if norms == 0.0 { 1.0 } else { (1.0 - dot(a, b) / norms).clamp(0.0, 2.0) }
+            }
+        };
+        without_nan(distance as f32)
+    }
+}
+
+/// Adds a term per component. The independent sums let the compiler vectorize the loop.
+fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
+    let mut sums = [0.0; 8];
+    let mut add = |a: &[f32], b: &[f32]| {
+        for ((sum, x), y) in sums.iter_mut().zip(a).zip(b) {
+            *sum += term(f64::from(*x), f64::from(*y));
+        }
+    };
+    let ((a_blocks, a_rest), (b_blocks, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
+    a_blocks.iter().zip(b_blocks).for_each(|(a, b)| add(a, b));
+    add(a_rest, b_rest);
+    sums.iter().sum()
+}
+
+#[inline]
+fn without_nan(distance: f32) -> f32 {
+    if distance.is_nan() { f32::INFINITY } else { distance }
+}
+
+/// How the components of a vector are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Quantization {
+    /// Little-endian `f32`.
+    Float,
+    /// Signed bytes, scaled so that the largest magnitude is 127.
+    Int8,
+    /// One bit that is set for a positive component, in little-endian 64-bit words. Approximates only the
+    /// cosine distance.
+    Binary,
+}
+
+impl Quantization {
+    /// Returns the quantization for an index whose owner keeps the exact vectors.
+    pub fn for_dimension(dim: usize) -> Quantization {
+        if dim < MIN_QUANTIZED_DIMENSIONS { Quantization::Float } else { Quantization::Int8 }
+    }
+
+    pub fn code_bytes(self, dim: usize) -> usize {
+        match self {
+            Quantization::Float => 4 * dim,
+            Quantization::Int8 => dim,
+            Quantization::Binary => 8 * dim.div_ceil(64),
+        }
+    }
+}
+
+/// The numbers that accompany the components of a code.
+#[derive(Clone, Copy, Default)]
+struct Scale {
+    range: f32,
+    norm: f32,
+    /// The Euclidean distance between the vector and its 8-bit code.
+    error: f32,
+}
+
+/// A stored vector. With [`Metric::Cosine`], the components are those of the unit vector.
+#[derive(Clone, Copy)]
+pub struct Code<'a> {
+    bytes: &'a [u8],
+    scale: Scale,
+}
+
+impl<'a> Code<'a> {
+    /// Reassembles a code from the results of its accessors.
+    pub fn new(bytes: &'a [u8], range: f32, norm: f32) -> Self {
+        Code { bytes, scale: Scale { range, norm, error: 0.0 } }
+    }
+
+    pub fn bytes(self) -> &'a [u8] {
+        self.bytes
+    }
+
+    /// Returns the value that 127 stands for in an 8-bit code, and 0 for other codes.
+    pub fn range(self) -> f32 {
+        self.scale.range
+    }
+
+    /// Returns the length of the vector before it was normalized.
+    pub fn norm(self) -> f32 {
+        self.scale.norm
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct OwnedCode {
+    bytes: Vec<u8>,
+    scale: Scale,
+}
+
+impl OwnedCode {
+    #[inline]
+    pub(crate) fn as_code(&self) -> Code<'_> {
+        Code { bytes: &self.bytes, scale: self.scale }
+    }
+}
+
+/// Scales a vector to unit length and returns its former length, or 1 for the zero vector. The result has
+/// the same bits as in Redis, unless the sum of squares is out of the range of `f32`.
+fn normalize(vector: &mut [f32]) -> f32 {
+    let squares = vector.iter().fold(0.0f32, |sum, x| sum + x * x);
+    let norm = if squares.is_normal() { f64::from(squares.sqrt()) } else { length(vector) };
+    if norm == 0.0 {
+        return 1.0;
+    }
+    vector.iter_mut().for_each(|x| *x = (f64::from(*x) / norm) as f32);
+    (norm as f32).min(f32::MAX)
+}
+
+fn length(vector: &[f32]) -> f64 {
+    sum(vector, vector, |x, y| x * y).sqrt()
+}
+
+/// The codes of an index.
+#[derive(Clone)]
+pub(crate) struct Codes {
+    dim: usize,
+    metric: Metric,
+    quantization: Quantization,
+    components: Rows<u8>,
+    scales: Rows<Scale>,
+}
+
+impl Codes {
+    pub(crate) fn new(dim: usize, metric: Metric, quantization: Quantization) -> Codes {
+        let components = Rows::new(quantization.code_bytes(dim));
+        Codes { dim, metric, quantization, components, scales: Rows::new(1) }
+    }
+
+    pub(crate) fn encode(&self, vector: &[f32]) -> OwnedCode {
+        let mut vector = vector.to_vec();
+        vector.resize(self.dim, 0.0);
+        let norm =
+            if self.metric == Metric::Cosine { normalize(&mut vector) } else { length(&vector) as f32 };
+        let mut scale = Scale { range: 0.0, norm, error: 0.0 };
+        let bytes = match self.quantization {
+            Quantization::Float => vector.iter().flat_map(|x| x.to_le_bytes()).collect(),
+            Quantization::Int8 => self.quantize(&vector, &mut scale),
+            Quantization::Binary => {
+                let mut bytes = vec![0; self.quantization.code_bytes(self.dim)];
+                for (i, x) in vector.iter().enumerate() {
+                    bytes[i / 8] |= u8::from(*x > 0.0) << (i % 8);
+                }
+                bytes
+            }
+        };
+        OwnedCode { bytes, scale }
+    }
+
+    fn quantize(&self, vector: &[f32], scale: &mut Scale) -> Vec<u8> {
+        scale.range = vector.iter().fold(0.0, |range, x| x.abs().max(range));
+        let factor = INT8_MAX / scale.range;
+        // For the zero vector, the product is NaN, which the cast turns into 0.
+        let bytes: Vec<u8> = vector.iter().map(|x| ((x * factor).round() as i8).max(-127) as u8).collect();
+        let rounded: Vec<f32> = dequantize(&bytes, scale.range).collect();
+        scale.error = sum(vector, &rounded, |x, y| (x - y) * (x - y)).sqrt() as f32;
+        if self.metric == Metric::L2 {
+            // The distance between the two rounded vectors has the smallest error for close vectors.
+            scale.norm = length(&rounded) as f32;
+        }
+        bytes
+    }
+
+    /// Returns an approximation of the original vector. A binary code gives 1 and -1.
+    pub(crate) fn decode(&self, code: Code<'_>) -> Vec<f32> {
+        let norm = if self.metric == Metric::Cosine { code.scale.norm } else { 1.0 };
+        match self.quantization {
+            Quantization::Float => {
+                code.bytes.as_chunks().0.iter().map(|x| f32::from_le_bytes(*x) * norm).collect()
+            }
+            Quantization::Int8 => dequantize(code.bytes, code.scale.range).map(|x| x * norm).collect(),
+            Quantization::Binary => (0..self.dim)
+                .map(|i| if (code.bytes[i / 8] >> (i % 8)) & 1 == 1 { 1.0 } else { -1.0 })
+                .collect(),
+        }
+    }
+
+    /// Returns the number of rows, including those of removed nodes.
+    #[inline]
+    pub(crate) fn rows(&self) -> usize {
+        self.scales.len()
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, id: NodeId) -> Code<'_> {
+        Code { bytes: self.components.row(id), scale: self.scales.row(id)[0] }
+    }
+
+    /// Overwrites a row, or appends one if `id` is the next ID.
+    pub(crate) fn set(&mut self, id: NodeId, code: Code<'_>) {
+        if id.index() == self.rows() {
+            self.components.push();
+            self.scales.push();
+        }
+        self.components.row_mut(id).copy_from_slice(code.bytes);
+        self.scales.row_mut(id)[0] = code.scale;
+    }
+
+    pub(crate) fn swap_remove(&mut self, id: NodeId) {
+        self.components.swap_remove(id);
+        self.scales.swap_remove(id);
+    }
+
+    #[inline]
+    pub(crate) fn prefetch(&self, id: NodeId) {
+        let bytes = self.components.row(id);
+        prefetch_bytes(&bytes[..bytes.len().min(PREFETCHED_BYTES)]);
+        prefetch(self.scales.row(id).as_ptr());
+    }
+
+    /// Estimates the distance between the vectors that two codes stand for.
+    #[inline]
+    pub(crate) fn distance(&self, a: Code<'_>, b: Code<'_>) -> f32 {
+        without_nan(match (self.quantization, self.metric) {
+            (Quantization::Float, Metric::L2) => simd::squared_distance_f32(a.bytes, b.bytes),
+            (Quantization::Float, _) => 1.0 - simd::dot_f32(a.bytes, b.bytes),
+            (Quantization::Binary, _) => {
+                simd::hamming_distance(a.bytes, b.bytes) as f32 * 2.0 / self.dim as f32
+            }
+            (Quantization::Int8, metric) => {
+                let unit = (a.scale.range / INT8_MAX) * (b.scale.range / INT8_MAX);
+                let dot = simd::dot_i8(a.bytes, b.bytes) as f32 * unit;
+                if metric == Metric::L2 { squared_norms(a, b) - 2.0 * dot } else { 1.0 - dot }
+            }
+        })
+    }
+
+    #[inline]
+    pub(crate) fn neighbor(&self, query: Code<'_>, id: NodeId) -> Neighbor {
+        Neighbor { id, distance: self.distance(query, self.get(id)) }
+    }
+
+    pub(crate) fn between(&self, a: NodeId, b: NodeId) -> f32 {
+        self.distance(self.get(a), self.get(b))
+    }
+
+    /// Returns a number that the exact distance cannot be below, given the estimate for these codes.
+    #[inline]
+    pub(crate) fn lower_bound(&self, a: Code<'_>, b: Code<'_>, estimate: f32) -> f32 {
+        if self.quantization != Quantization::Int8 {
+            return estimate;
+        }
+        if !estimate.is_finite() {
+            return f32::NEG_INFINITY;
+        }
+        let (a_error, b_error) = (a.scale.error, b.scale.error);
+        // |a.b - a'.b'| <= |a - a'| |b| + |a'| |b - b'|
+        let dot_error = |a_norm: f32, b_norm: f32| {
+            a_error * b_norm + (a_norm + a_error) * b_error + ROUNDING * (1.0 + a_norm * b_norm)
+        };
+        match self.metric {
+            Metric::Cosine => estimate - dot_error(1.0, 1.0),
+            Metric::InnerProduct => estimate - dot_error(a.scale.norm, b.scale.norm),
+            Metric::L2 => {
+                // The triangle inequality applies to the distance before it is squared.
+                let between_codes = (estimate - ROUNDING * squared_norms(a, b)).max(0.0).sqrt();
+                (between_codes - a_error - b_error).max(0.0).powi(2)
+            }
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.components.memory_bytes() + self.scales.memory_bytes()
+    }
+}
+
+#[inline]
+fn squared_norms(a: Code<'_>, b: Code<'_>) -> f32 {
+    a.scale.norm * a.scale.norm + b.scale.norm * b.scale.norm
+}
+
+fn dequantize(bytes: &[u8], range: f32) -> impl Iterator<Item = f32> {
+    bytes.iter().map(move |byte| f32::from(*byte as i8) * range / INT8_MAX)
+}

@@ -1,0 +1,193 @@
+//! Chooses the links of a new node, and repairs the graph after a removal.
+
+use super::Graph;
+use crate::code::{Code, Codes};
+use crate::traversal::{Nearest, Traversal};
+use crate::{Neighbor, NodeId};
+
+/// Links are chosen from at most this many candidates, which bounds the cost of a very large EF.
+const MAX_CANDIDATES: usize = 2_048;
+/// A repair compares all pairs of nodes, so it handles the neighbors of a removed node in groups.
+const REPAIR_GROUP: usize = 64;
+
+/// Two members of a repair group, by their positions in it.
+struct Pair {
+    distance: f32,
+    a: usize,
+    b: usize,
+}
+
+impl Graph {
+    /// Moves greedily from the entry node down to `level`, and returns the nearest node that it found.
+    pub(crate) fn descend(&self, codes: &Codes, query: Code<'_>, level: usize) -> Option<Neighbor> {
+        let mut nearest = codes.neighbor(query, self.entry()?);
+        for level in (level + 1..self.levels(nearest.id)).rev() {
+            while let Some(next) =
+                self.links(nearest.id, level).iter().map(|id| codes.neighbor(query, *id)).min()
+                && next.distance < nearest.distance
+            {
+                nearest = next;
+            }
+        }
+        Some(nearest)
+    }
+
+    /// Returns up to `ef` nodes that are close to `id`, nearest first and without `id` itself.
+    fn candidates(
+        &self,
+        codes: &Codes,
+        id: NodeId,
+        starts: &[NodeId],
+        level: usize,
+        ef: usize,
+    ) -> Vec<Neighbor> {
+        let query = codes.get(id);
+        let mut traversal = Traversal::new(codes, level);
+        traversal.mark(id);
+        starts.iter().for_each(|start| traversal.start_at(codes.neighbor(query, *start)));
+        let mut nearest = Nearest::new(ef.clamp(self.m, MAX_CANDIDATES));
+        while let Some(next) = traversal.next_within(nearest.threshold()) {
+            nearest.offer(next);
+            traversal.expand(self, codes, query, next.id, nearest.threshold());
+        }
+        nearest.take_sorted()
+    }
+
+    /// Adds a node to the graph. `seed` determines its level.
+    pub(crate) fn insert(&mut self, codes: &Codes, id: NodeId, seed: u64, ef: usize) {
+        let levels = self.levels_for(seed);
+        let shared_levels = self.entry().map_or(0, |entry| self.levels(entry).min(levels));
+        let start = self.descend(codes, codes.get(id), levels - 1);
+        self.add_node(id, levels);
+        let Some(Neighbor { id: mut start, .. }) = start else { return };
+        for level in (0..shared_levels).rev() {
+            let candidates = self.candidates(codes, id, &[start], level, ef);
+            self.choose_links(codes, id, &candidates, level);
+            start = candidates.first().map_or(start, |nearest| nearest.id);
+        }
+    }
+
+    /// A node with this many links or fewer does not lose one to make room for another node.
+    fn min_degree(&self) -> usize {
+        (self.m / 2).max(2)
+    }
+
+    fn choose_links(&mut self, codes: &Codes, id: NodeId, candidates: &[Neighbor], level: usize) {
+        // Prefer links that point in different directions (algorithm 4 of the paper).
+        for candidate in candidates {
+            let links = self.links(id, level);
+            if links.len() >= self.m {
+                break;
+            }
+            let is_covered = links.contains(&candidate.id)
+                || links.iter().any(|link| codes.between(*link, candidate.id) < candidate.distance);
+            if !is_covered && self.make_room(codes, *candidate, id, level) {
+                self.connect(id, candidate.id, level);
+            }
+        }
+        for candidate in candidates {
+            let links = self.links(id, level);
+            if links.len() >= self.min_degree() {
+                return;
+            }
+            if !links.contains(&candidate.id) && self.has_room(candidate.id, level) {
+                self.connect(id, candidate.id, level);
+            }
+        }
+        for candidate in candidates {
+            if self.links(id, level).len() >= self.min_degree() {
+                return;
+            }
+            self.splice(codes, id, candidate.id, level);
+        }
+    }
+
+    /// Returns true if `candidate` can take a link to `id`. A full candidate gives up its longest link whose
+    /// target is closer to `id`, because a search can reach that target by way of `id`.
+    fn make_room(&mut self, codes: &Codes, candidate: Neighbor, id: NodeId, level: usize) -> bool {
+        if self.has_room(candidate.id, level) {
+            return true;
+        }
+        let code = codes.get(candidate.id);
+        let links = self.links(candidate.id, level).iter().map(|link| codes.neighbor(code, *link));
+        let mut longer: Vec<Neighbor> = links.filter(|link| link.distance > candidate.distance).collect();
+        longer.sort_unstable();
+        let redundant = longer.iter().rev().find(|link| {
+            self.links(link.id, level).len() > self.min_degree() && codes.between(id, link.id) < link.distance
+        });
+        let Some(redundant) = redundant else { return false };
+        self.disconnect(candidate.id, redundant.id, level);
+        true
+    }
+
+    /// Puts `id` in the middle of a link of `full`. This needs no room in other nodes, and every node stays
+    /// reachable.
+    fn splice(&mut self, codes: &Codes, id: NodeId, full: NodeId, level: usize) {
+        let links = self.links(id, level);
+        if links.contains(&full) || links.len() + 2 > self.capacity(level) {
+            return;
+        }
+        let others = self.links(full, level).iter().filter(|other| !links.contains(other));
+        let Some(other) = others.map(|other| codes.neighbor(codes.get(id), *other)).min() else { return };
+        self.disconnect(full, other.id, level);
+        self.connect(id, full, level);
+        self.connect(id, other.id, level);
+    }
+
+    /// Removes a node from the graph, and links its neighbors to each other.
+    pub(crate) fn remove(&mut self, codes: &Codes, id: NodeId) {
+        for level in 0..self.levels(id) {
+            let neighbors = self.links(id, level).to_vec();
+            neighbors.iter().for_each(|neighbor| self.disconnect(id, *neighbor, level));
+            // Consecutive groups share a node, which keeps them connected.
+            for start in (0..neighbors.len()).step_by(REPAIR_GROUP - 1) {
+                self.repair(codes, &neighbors[start..neighbors.len().min(start + REPAIR_GROUP)], level);
+            }
+            neighbors.iter().for_each(|neighbor| self.replenish(codes, *neighbor, &neighbors, level));
+        }
+        self.remove_node(id);
+    }
+
+    /// Adds the shortest links that connect the group again (Kruskal's algorithm), and pairs up the members
+    /// that got no replacement for their lost link in this way.
+    fn repair(&mut self, codes: &Codes, group: &[NodeId], level: usize) {
+        let mut components: Vec<usize> = (0..group.len()).collect();
+        let mut pairs = Vec::new();
+        for (a, id) in group.iter().enumerate() {
+            let links = self.links(*id, level);
+            for (b, other) in group[..a].iter().enumerate() {
+                if links.contains(other) {
+                    merge(&mut components, a, b);
+                } else {
+                    pairs.push(Pair { distance: codes.between(*id, *other), a, b });
+                }
+            }
+        }
+        pairs.sort_by(|x, y| x.distance.total_cmp(&y.distance));
+        let mut has_replacement = vec![false; group.len()];
+        for Pair { a, b, .. } in pairs {
+            let is_needed = components[a] != components[b] || !(has_replacement[a] || has_replacement[b]);
+            if is_needed && self.has_room(group[a], level) && self.has_room(group[b], level) {
+                self.connect(group[a], group[b], level);
+                merge(&mut components, a, b);
+                (has_replacement[a], has_replacement[b]) = (true, true);
+            }
+        }
+    }
+
+    /// Finds more links for a node that has very few left, by a search from `starts`.
+    pub(crate) fn replenish(&mut self, codes: &Codes, id: NodeId, starts: &[NodeId], level: usize) {
+        if self.links(id, level).len() <= self.min_degree() / 2 {
+            let candidates = self.candidates(codes, id, starts, level, 2 * self.m);
+            self.choose_links(codes, id, &candidates, level);
+        }
+    }
+}
+
+/// Gives the component of member `b` the label of the component of member `a`.
+fn merge(components: &mut [usize], a: usize, b: usize) {
+    let (kept, replaced) = (components[a], components[b]);
+    if kept != replaced {
+        components.iter_mut().filter(|label| **label == replaced).for_each(|label| *label = kept);
+    }
+}

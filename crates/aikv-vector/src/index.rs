@@ -1,0 +1,249 @@
+//! [`VectorIndex`], which owns the codes, the graph and the node IDs.
+
+use crate::code::{Code, Codes, Metric, Quantization};
+use crate::graph::{Graph, GraphOptions};
+use crate::saved::{self, InvalidGraph, SavedNode};
+use crate::{MAX_DIMENSIONS, NodeId};
+use std::collections::BTreeSet;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexOptions {
+    /// The number of components, from 1 to [`MAX_DIMENSIONS`].
+    pub dim: usize,
+    pub metric: Metric,
+    pub quantization: Quantization,
+    /// With `None`, the index is flat, and every search is a scan.
+    pub graph: Option<GraphOptions>,
+}
+
+/// A collection of vectors that can be searched by distance.
+///
+/// A new vector is *unlinked*: it is not part of the graph yet, and every search compares it with the query.
+/// Linking costs about as much as a thorough search, so the owner decides when it happens.
+#[derive(Clone)]
+pub struct VectorIndex {
+    options: IndexOptions,
+    codes: Codes,
+    graph: Option<Graph>,
+    /// A bitmap of the rows that hold a vector.
+    live: Vec<u64>,
+    free: Vec<NodeId>,
+    unlinked: BTreeSet<NodeId>,
+    /// The number of calls of [`VectorIndex::link_next`], which is the seed for the next level.
+    link_count: u64,
+}
+
+impl VectorIndex {
+    /// # Panics
+    /// Panics if the dimension is out of range.
+    pub fn new(options: IndexOptions) -> Self {
+        assert!((1..=MAX_DIMENSIONS).contains(&options.dim), "invalid dimension");
+        VectorIndex {
+            options,
+            codes: Codes::new(options.dim, options.metric, options.quantization),
+            graph: options.graph.map(|graph| Graph::new(graph.m)),
+            live: Vec::new(),
+            free: Vec::new(),
+            unlinked: BTreeSet::new(),
+            link_count: 0,
+        }
+    }
+
+    pub fn options(&self) -> IndexOptions {
+        self.options
+    }
+
+    pub fn len(&self) -> usize {
+        self.codes.rows() - self.free.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    #[inline]
+    pub fn contains(&self, id: NodeId) -> bool {
+        self.live.get(id.index() / 64).is_some_and(|word| (word >> (id.index() % 64)) & 1 == 1)
+    }
+
+    /// Returns the IDs of all vectors in ascending order.
+    pub fn ids(&self) -> impl Iterator<Item = NodeId> {
+        (0..self.codes.rows() as u32).map(NodeId).filter(|id| self.contains(*id))
+    }
+
+    fn toggle_live(&mut self, id: NodeId) {
+        if id.index() / 64 == self.live.len() {
+            self.live.push(0);
+        }
+        self.live[id.index() / 64] ^= 1 << (id.index() % 64);
+    }
+
+    /// Adds an unlinked vector.
+    pub fn insert(&mut self, vector: &[f32]) -> NodeId {
+        let code = self.codes.encode(vector);
+        self.insert_code(code.as_code())
+    }
+
+    /// Adds an unlinked vector that is already encoded.
+    ///
+    /// # Panics
+    /// Panics if the length of the code is not [`Quantization::code_bytes`].
+    pub fn insert_code(&mut self, code: Code<'_>) -> NodeId {
+        let next = NodeId(u32::try_from(self.codes.rows()).expect("an index has fewer than 2^32 vectors"));
+        let id = self.free.pop().unwrap_or(next);
+        self.codes.set(id, code);
+        self.toggle_live(id);
+        if let Some(graph) = &mut self.graph {
+            if id == next {
+                graph.push();
+            }
+            self.unlinked.insert(id);
+        }
+        id
+    }
+
+    /// Replaces the vector of an existing node, which becomes unlinked.
+    pub fn replace(&mut self, id: NodeId, vector: &[f32]) {
+        if let Some(graph) = &mut self.graph {
+            graph.remove(&self.codes, id);
+            self.unlinked.insert(id);
+        }
+        let code = self.codes.encode(vector);
+        self.codes.set(id, code.as_code());
+    }
+
+    pub fn unlinked_len(&self) -> usize {
+        self.unlinked.len()
+    }
+
+    /// Links one vector into the graph. Returns false if all vectors were linked already.
+    pub fn link_next(&mut self) -> bool {
+        let (Some(&id), Some(graph)) = (self.unlinked.first(), self.options.graph) else { return false };
+        self.link_count += 1;
+        self.link(id, self.link_count, graph.ef_construction);
+        true
+    }
+
+    /// Links a vector if it is unlinked. `seed` determines its level, and `ef` is the number of candidates.
+    pub fn link(&mut self, id: NodeId, seed: u64, ef: usize) {
+        if let Some(graph) = &mut self.graph
+            && self.unlinked.remove(&id)
+        {
+            graph.insert(&self.codes, id, seed, ef);
+        }
+    }
+
+    /// Removes a vector if it exists. The next insertion reuses its ID and its memory.
+    pub fn remove(&mut self, id: NodeId) {
+        if !self.contains(id) {
+            return;
+        }
+        if self.len() == 1 {
+            *self = VectorIndex::new(self.options);
+            return;
+        }
+        if let Some(graph) = &mut self.graph {
+            graph.remove(&self.codes, id);
+        }
+        self.unlinked.remove(&id);
+        self.toggle_live(id);
+        self.free.push(id);
+    }
+
+    /// Removes a vector and gives its ID to the vector with the highest ID, like [`Vec::swap_remove`]. Unlike
+    /// [`VectorIndex::remove`], this releases memory.
+    ///
+    /// # Panics
+    /// Panics if the vector does not exist, another vector is unlinked, or the IDs have gaps.
+    pub fn swap_remove(&mut self, id: NodeId) {
+        self.unlinked.remove(&id);
+        assert!(self.contains(id) && self.free.is_empty() && self.unlinked.is_empty());
+        if let Some(graph) = &mut self.graph {
+            graph.remove(&self.codes, id);
+            graph.swap_remove(id);
+        }
+        self.codes.swap_remove(id);
+        self.toggle_live(NodeId(self.codes.rows() as u32));
+    }
+
+    pub fn code(&self, id: NodeId) -> Code<'_> {
+        self.codes.get(id)
+    }
+
+    /// Returns an approximation of the vector that was inserted. A binary code gives 1 and -1.
+    pub fn vector(&self, id: NodeId) -> Vec<f32> {
+        self.codes.decode(self.code(id))
+    }
+
+    /// Returns the distance between the codes of two nodes.
+    pub fn distance(&self, a: NodeId, b: NodeId) -> f32 {
+        self.codes.between(a, b)
+    }
+
+    /// Returns the number of levels that a node is part of, which is 0 if it is unlinked.
+    pub fn levels(&self, id: NodeId) -> usize {
+        self.graph.as_ref().map_or(0, |graph| graph.levels(id))
+    }
+
+    pub fn max_level(&self) -> usize {
+        self.graph.as_ref().and_then(Graph::entry).map_or(0, |entry| self.levels(entry) - 1)
+    }
+
+    pub fn links(&self, id: NodeId, level: usize) -> &[NodeId] {
+        self.graph.as_ref().map_or(&[], |graph| graph.links(id, level))
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        let id_bytes = (self.free.capacity() + 2 * self.unlinked.len()) * size_of::<NodeId>();
+        let graph_bytes = self.graph.as_ref().map_or(0, Graph::memory_bytes);
+        self.codes.memory_bytes() + graph_bytes + self.live.capacity() * size_of::<u64>() + id_bytes
+    }
+
+    /// Serializes the links. Nodes are numbered by their position in [`VectorIndex::ids`].
+    pub fn export_graph(&self) -> Vec<u8> {
+        saved::encode(self)
+    }
+
+    /// Restores the links from the output of [`VectorIndex::export_graph`]. See
+    /// [`VectorIndex::restore_links`] for `nodes` and the errors.
+    pub fn import_graph(&mut self, saved: &[u8], nodes: &[Option<NodeId>]) -> Result<(), InvalidGraph> {
+        self.restore_links(&saved::decode(saved)?, nodes)
+    }
+
+    /// Restores saved links. `nodes` has the present ID of each saved node, or `None` if its vector is gone.
+    /// Vectors that `nodes` does not list stay unlinked.
+    ///
+    /// # Errors
+    /// Fails without a change if the links are inconsistent, or if a vector is linked already.
+    pub fn restore_links(
+        &mut self,
+        saved: &[SavedNode],
+        nodes: &[Option<NodeId>],
+    ) -> Result<(), InvalidGraph> {
+        let mut present: Vec<NodeId> = nodes.iter().flatten().copied().collect();
+        present.sort_unstable();
+        let is_valid = self.unlinked.len() == self.len()
+            && saved.len() == nodes.len()
+            && present.is_sorted_by(|a, b| a < b)
+            && present.iter().all(|id| self.contains(*id))
+            && saved::is_consistent(saved);
+        let graph = self.graph.as_mut().filter(|_| is_valid).ok_or(InvalidGraph)?;
+        saved::restore(graph, &self.codes, saved, nodes);
+        self.unlinked.retain(|id| graph.levels(*id) == 0);
+        self.link_count = saved.len() as u64;
+        Ok(())
+    }
+
+    #[inline]
+    pub(crate) fn codes(&self) -> &Codes {
+        &self.codes
+    }
+
+    pub(crate) fn graph(&self) -> Option<&Graph> {
+        self.graph.as_ref()
+    }
+
+    pub(crate) fn unlinked(&self) -> &BTreeSet<NodeId> {
+        &self.unlinked
+    }
+}

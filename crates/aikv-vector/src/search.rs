@@ -1,0 +1,279 @@
+//! [`Search`], a resumable search for the nearest vectors.
+//!
+//! A search selects candidates by their codes, and asks its [`Source`] for the exact distance of each one
+//! that the error bound of the codes cannot exclude. A scan is therefore exact.
+
+use crate::code::OwnedCode;
+use crate::traversal::{Nearest, Traversal};
+use crate::{Metric, Neighbor, NodeId, Quantization, VectorIndex};
+
+/// Scanning up to this many known matches of a filter is faster than traversing the graph.
+pub const SCAN_LIMIT: usize = 5_000;
+/// Comparing two codes of this size is one unit of work.
+const BYTES_PER_WORK_UNIT: usize = 384;
+/// The cost of an exact distance, in comparisons of codes.
+const RESCORE_COST: usize = 20;
+/// Expanding a node costs about as much as scanning this many. A traversal whose filter has rejected this
+/// fraction of the index gives way to a scan.
+const EXPANSION_COST: usize = 64;
+/// How many nodes ahead of a list the codes are prefetched.
+const PREFETCH_DISTANCE: usize = 4;
+/// A traversal is discarded if an estimate is off by this fraction of the distance that it covered. That
+/// happens if the vectors differ by less than the codes can resolve.
+const MAX_RELATIVE_ERROR: f32 = 0.25;
+/// A range search also follows nodes that are this much beyond the radius, as a fraction of it.
+const RADIUS_MARGIN: f32 = 0.05;
+
+/// The owner of the vectors.
+pub trait Source {
+    /// Returns true if the node passes the filter. Only nodes that could become results are tested.
+    fn accepts(&mut self, id: NodeId) -> bool;
+    /// Returns the exact distance of a node, or `None` to drop it. Not called for [`Quantization::Float`].
+    fn rescore(&mut self, id: NodeId, estimate: f32) -> Option<f32>;
+}
+
+pub enum Strategy {
+    /// An exact scan of all nodes.
+    Scan,
+    /// An exact scan of these distinct nodes.
+    Among(Vec<NodeId>),
+    /// A traversal that keeps at least `ef` candidates. A scan replaces it if the index has no graph, the
+    /// filter rejects too many nodes, or there are too few results.
+    Graph { ef: usize },
+}
+
+pub struct SearchOptions {
+    /// The maximum number of results. With a radius, `usize::MAX` requests all nodes within it.
+    pub limit: usize,
+    /// The largest distance of a result.
+    pub radius: Option<f32>,
+    pub strategy: Strategy,
+}
+
+enum Phase {
+    /// Scans the IDs from `next` on.
+    Scan {
+        next: u32,
+    },
+    /// Scans the remaining IDs, from the back.
+    Among(Vec<NodeId>),
+    Traverse(Box<GraphWalk>),
+    /// Rescores the remaining candidates of a traversal, from the back. `reach` is the largest estimate.
+    Rescore {
+        candidates: Vec<Neighbor>,
+        reach: f32,
+    },
+    Done,
+}
+
+struct GraphWalk {
+    traversal: Traversal,
+    beam: Nearest,
+    /// Accepted nodes within the radius of an unlimited search. They do not take up room in the beam.
+    in_range: Vec<Neighbor>,
+    rejected: usize,
+}
+
+/// A search in progress. The index may change between its steps.
+pub struct Search {
+    query: OwnedCode,
+    radius: f32,
+    is_range: bool,
+    phase: Phase,
+    /// The nodes to scan after a traversal, because they were not in the graph.
+    unlinked: Vec<NodeId>,
+    /// The number of nodes that a traversal may still visit, if the caller has limited it.
+    visits_left: Option<usize>,
+    results: Nearest,
+}
+
+impl Search {
+    pub fn new(index: &VectorIndex, query: &[f32], options: SearchOptions) -> Search {
+        let mut search = Search {
+            query: index.codes().encode(query),
+            radius: options.radius.unwrap_or(f32::INFINITY),
+            is_range: options.radius.is_some() && options.limit >= index.len(),
+            phase: Phase::Scan { next: 0 },
+            unlinked: Vec::new(),
+            visits_left: None,
+            results: Nearest::new(options.limit),
+        };
+        match options.strategy {
+            _ if options.limit == 0 => search.phase = Phase::Done,
+            Strategy::Scan => {}
+            Strategy::Among(mut ids) => {
+                ids.reverse();
+                search.phase = Phase::Among(ids);
+            }
+            Strategy::Graph { ef } => {
+                search.start_traversal(index, ef.max(if search.is_range { 1 } else { options.limit }));
+            }
+        }
+        search
+    }
+
+    fn start_traversal(&mut self, index: &VectorIndex, ef: usize) {
+        let graph = index.graph().filter(|_| ef < index.len());
+        let Some(start) = graph.and_then(|graph| graph.descend(index.codes(), self.query.as_code(), 0))
+        else {
+            return;
+        };
+        let mut traversal = Traversal::new(index.codes(), 0);
+        traversal.start_at(start);
+        // These nodes may be linked before the traversal ends, and must not be found twice.
+        self.unlinked = index.unlinked().iter().copied().filter(|id| traversal.mark(*id)).collect();
+        let walk = GraphWalk { traversal, beam: Nearest::new(ef), in_range: Vec::new(), rejected: 0 };
+        self.phase = Phase::Traverse(Box::new(walk));
+    }
+
+    /// Ends a traversal after this many nodes and keeps it from becoming a scan, so results may be missing.
+    pub fn limit_visits(&mut self, visits: usize) {
+        self.visits_left = Some(visits);
+    }
+
+    /// Continues the search until it is finished or `work` is used up, and returns true if it is finished.
+    /// Each call makes progress. A unit of work is about 25 ns.
+    pub fn step(&mut self, index: &VectorIndex, source: &mut dyn Source, work: &mut usize) -> bool {
+        let options = index.options();
+        let unit = options.quantization.code_bytes(options.dim).div_ceil(BYTES_PER_WORK_UNIT);
+        loop {
+            let comparisons = match &mut self.phase {
+                Phase::Done => return true,
+                Phase::Scan { next } if (*next as usize) < index.codes().rows() => {
+                    let id = NodeId(*next);
+                    *next += 1;
+                    self.examine(index, source, id)
+                }
+                Phase::Among(ids) if !ids.is_empty() => {
+                    let id = ids.swap_remove(ids.len() - 1);
+                    if let Some(later) =
+                        ids.iter().nth_back(PREFETCH_DISTANCE).filter(|id| index.contains(**id))
+                    {
+                        index.codes().prefetch(*later);
+                    }
+                    self.examine(index, source, id)
+                }
+                Phase::Scan { .. } | Phase::Among(_) => {
+                    self.phase = Phase::Done;
+                    return true;
+                }
+                Phase::Traverse(_) => self.visit_next(index, source),
+                Phase::Rescore { .. } => self.rescore_next(index, source),
+            };
+            *work = work.saturating_sub(comparisons * unit);
+            if *work == 0 {
+                return false;
+            }
+        }
+    }
+
+    /// Returns the results, nearest first.
+    pub fn into_neighbors(mut self) -> Vec<Neighbor> {
+        self.results.take_sorted()
+    }
+
+    /// Returns true unless the error bound proves that a node is not among the results.
+    #[inline]
+    fn is_contender(&self, index: &VectorIndex, estimate: Neighbor) -> bool {
+        let bound =
+            index.codes().lower_bound(self.query.as_code(), index.code(estimate.id), estimate.distance);
+        bound <= self.results.threshold().min(self.radius)
+    }
+
+    /// Scans one node and returns the cost.
+    #[inline]
+    fn examine(&mut self, index: &VectorIndex, source: &mut dyn Source, id: NodeId) -> usize {
+        if !index.contains(id) {
+            return 1;
+        }
+        let estimate = index.codes().neighbor(self.query.as_code(), id);
+        if !self.is_contender(index, estimate) || !source.accepts(id) {
+            return 1;
+        }
+        self.add_result(index, source, estimate);
+        RESCORE_COST
+    }
+
+    /// Offers a node to the results, and returns its exact distance.
+    fn add_result(
+        &mut self,
+        index: &VectorIndex,
+        source: &mut dyn Source,
+        estimate: Neighbor,
+    ) -> Option<f32> {
+        let distance = match index.options().quantization {
+            Quantization::Float => estimate.distance,
+            _ => source.rescore(estimate.id, estimate.distance)?,
+        };
+        if distance <= self.radius {
+            self.results.offer(Neighbor { id: estimate.id, distance });
+        }
+        Some(distance)
+    }
+
+    /// Visits the nearest node of the frontier and returns the cost.
+    fn visit_next(&mut self, index: &VectorIndex, source: &mut dyn Source) -> usize {
+        let (Phase::Traverse(walk), Some(graph)) = (&mut self.phase, index.graph()) else {
+            return self.restart_as_scan();
+        };
+        let next = walk.traversal.next_within(walk.beam.threshold()).filter(|_| self.visits_left != Some(0));
+        let Some(next) = next else { return self.finish_traversal() };
+        self.visits_left = self.visits_left.map(|visits| visits - 1);
+        if !index.contains(next.id) || !source.accepts(next.id) {
+            walk.rejected += 1;
+            if walk.rejected > index.len() / EXPANSION_COST && self.visits_left.is_none() {
+                return self.restart_as_scan();
+            }
+        } else if self.is_range && next.distance <= self.radius + RADIUS_MARGIN * self.radius.abs() {
+            walk.in_range.push(next);
+        } else {
+            walk.beam.offer(next);
+        }
+        1 + walk.traversal.expand(graph, index.codes(), self.query.as_code(), next.id, walk.beam.threshold())
+    }
+
+    fn finish_traversal(&mut self) -> usize {
+        // A beam with room means that the traversal ran out of nodes, and others may be unreachable.
+        let walk = match &mut self.phase {
+            Phase::Traverse(walk) if walk.beam.is_full() || self.visits_left.is_some() => walk,
+            _ => return self.restart_as_scan(),
+        };
+        let mut candidates = walk.beam.take_sorted();
+        let reach = candidates.last().map_or(f32::INFINITY, |farthest| farthest.distance);
+        candidates.reverse();
+        candidates.append(&mut walk.in_range);
+        self.phase = Phase::Rescore { candidates, reach };
+        1
+    }
+
+    /// Rescores the nearest remaining candidate of a traversal and returns the cost.
+    fn rescore_next(&mut self, index: &VectorIndex, source: &mut dyn Source) -> usize {
+        let Phase::Rescore { candidates, reach } = &mut self.phase else { return 1 };
+        let reach = *reach;
+        let Some(candidate) = candidates.pop() else {
+            let is_short = !self.results.is_full() && self.radius == f32::INFINITY;
+            if is_short && self.visits_left.is_none() {
+                return self.restart_as_scan();
+            }
+            self.phase = Phase::Among(std::mem::take(&mut self.unlinked));
+            return 1;
+        };
+        if !index.contains(candidate.id) || !self.is_contender(index, candidate) {
+            return 1;
+        }
+        let exact = self.add_result(index, source, candidate);
+        let error = exact.map_or(0.0, |exact| (exact - candidate.distance).abs());
+        // An inner product has no natural zero, so its relative error has no meaning.
+        if error > MAX_RELATIVE_ERROR * reach.abs() && index.options().metric != Metric::InnerProduct {
+            return self.restart_as_scan();
+        }
+        RESCORE_COST
+    }
+
+    /// Discards the results so far and returns the cost of doing so.
+    fn restart_as_scan(&mut self) -> usize {
+        self.results.take_sorted();
+        self.phase = Phase::Scan { next: 0 };
+        1
+    }
+}

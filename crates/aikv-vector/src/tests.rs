@@ -1,0 +1,319 @@
+//! Compares searches with brute force, and checks the graph under random changes.
+
+use crate::*;
+use aikv_sys::util::rng::{Rng, test_seed};
+use std::collections::{BTreeMap, BTreeSet};
+
+const METRICS: [Metric; 3] = [Metric::L2, Metric::InnerProduct, Metric::Cosine];
+
+/// An index together with its exact vectors.
+struct Model {
+    index: VectorIndex,
+    vectors: BTreeMap<NodeId, Vec<f32>>,
+    rng: Rng,
+    /// Added to every component.
+    offset: f32,
+}
+
+/// Accepts the nodes whose ID is a multiple of `divisor`.
+struct Exact<'a> {
+    model: &'a Model,
+    query: &'a [f32],
+    divisor: u32,
+}
+
+impl Source for Exact<'_> {
+    fn accepts(&mut self, id: NodeId) -> bool {
+        id.get().is_multiple_of(self.divisor)
+    }
+
+    fn rescore(&mut self, id: NodeId, _: f32) -> Option<f32> {
+        Some(self.model.index.options().metric.distance(self.query, &self.model.vectors[&id]))
+    }
+}
+
+fn nearest(limit: usize, strategy: Strategy) -> SearchOptions {
+    SearchOptions { limit, radius: None, strategy }
+}
+
+impl Model {
+    fn new(metric: Metric, m: usize, len: usize) -> Model {
+        let graph = Some(GraphOptions { m, ef_construction: 64 });
+        let index =
+            VectorIndex::new(IndexOptions { dim: 32, metric, quantization: Quantization::Int8, graph });
+        let mut model =
+            Model { index, vectors: BTreeMap::new(), rng: Rng::from_seed(test_seed()), offset: 0.0 };
+        model.add_linked(len);
+        model
+    }
+
+    /// Returns a vector from one of 20 overlapping clusters.
+    fn random_vector(&mut self) -> Vec<f32> {
+        let mut center = Rng::from_seed(self.rng.below(20));
+        (0..32).map(|_| (center.next_f64() + self.rng.next_f64() - 1.0) as f32 + self.offset).collect()
+    }
+
+    fn random_id(&mut self) -> NodeId {
+        let start = NodeId::new(self.rng.below(self.index.codes().rows() as u64) as u32);
+        *self.vectors.range(start..).chain(&self.vectors).next().unwrap().0
+    }
+
+    fn add(&mut self) {
+        let vector = self.random_vector();
+        assert!(self.vectors.insert(self.index.insert(&vector), vector).is_none());
+    }
+
+    fn add_linked(&mut self, count: usize) {
+        (0..count).for_each(|_| self.add());
+        while self.index.link_next() {}
+    }
+
+    fn remove(&mut self, id: NodeId) {
+        self.index.remove(id);
+        self.vectors.remove(&id);
+    }
+
+    /// Runs a search in the smallest possible steps, and returns the results and the number of steps.
+    fn search(&self, query: &[f32], options: SearchOptions, divisor: u32) -> (Vec<Neighbor>, usize) {
+        let mut search = Search::new(&self.index, query, options);
+        let mut source = Exact { model: self, query, divisor };
+        let steps = (0..).find(|_| search.step(&self.index, &mut source, &mut 0)).unwrap();
+        (search.into_neighbors(), steps)
+    }
+
+    fn brute_force(&self, query: &[f32], limit: usize, divisor: u32) -> Vec<Neighbor> {
+        let metric = self.index.options().metric;
+        let accepted = self.vectors.iter().filter(|(id, _)| id.get().is_multiple_of(divisor));
+        let mut all: Vec<_> =
+            accepted.map(|(id, v)| Neighbor { id: *id, distance: metric.distance(query, v) }).collect();
+        all.sort();
+        all.truncate(limit);
+        all
+    }
+
+    fn recall(&mut self, ef: usize, divisor: u32) -> f64 {
+        const QUERIES: usize = 200;
+        let mut hits = 0;
+        for _ in 0..QUERIES {
+            let query = self.random_vector();
+            let (found, _) = self.search(&query, nearest(10, Strategy::Graph { ef }), divisor);
+            assert_eq!(found.len(), 10);
+            hits += self.brute_force(&query, 10, divisor).iter().filter(|hit| found.contains(hit)).count();
+        }
+        hits as f64 / (10 * QUERIES) as f64
+    }
+}
+
+/// Checks the links, and returns the number of linked nodes that level 0 does not connect to the entry.
+fn check_graph(index: &VectorIndex) -> usize {
+    let graph = index.graph().unwrap();
+    for id in index.ids() {
+        assert_eq!(index.levels(id) == 0, index.unlinked().contains(&id));
+        assert!(index.levels(id) <= index.max_level() + 1);
+        for level in 0..index.levels(id) {
+            let links = index.links(id, level);
+            assert!(links.len() <= graph.capacity(level));
+            assert_eq!(links.iter().collect::<BTreeSet<_>>().len(), links.len());
+            for link in links {
+                assert!(*link != id && index.contains(*link) && index.links(*link, level).contains(&id));
+            }
+        }
+    }
+    let (mut reached, mut pending) = (BTreeSet::new(), Vec::from_iter(graph.entry()));
+    while let Some(id) = pending.pop() {
+        if reached.insert(id) {
+            pending.extend(index.links(id, 0));
+        }
+    }
+    index.len() - index.unlinked_len() - reached.len()
+}
+
+#[test]
+fn exact_distances_follow_their_definitions() {
+    let (a, b) = ([3.0, 4.0], [4.0, -3.0]);
+    assert_eq!(METRICS.map(|metric| metric.distance(&a, &b)), [50.0, 1.0, 1.0]);
+    assert_eq!(METRICS.map(|metric| metric.distance(&a, &a)), [0.0, -24.0, 0.0]);
+    assert_eq!(Metric::Cosine.distance(&a, &[0.0, 0.0]), 1.0);
+    assert_eq!(Metric::L2.distance(&a, &[f32::NAN, 0.0]), f32::INFINITY);
+}
+
+#[test]
+fn scans_are_exact_and_rescore_few_vectors() {
+    for metric in METRICS {
+        let mut model = Model::new(metric, 8, 0);
+        (0..1_000).for_each(|_| model.add());
+        for divisor in [1, 7, 300] {
+            let query = model.random_vector();
+            let expected = model.brute_force(&query, 10, divisor);
+            let among = Strategy::Among(model.index.ids().chain([NodeId::new(9_999)]).collect());
+            for strategy in [Strategy::Scan, among, Strategy::Graph { ef: 10 }] {
+                assert_eq!(model.search(&query, nearest(10, strategy), divisor).0, expected);
+            }
+            let mut work = 4_000;
+            let mut search = Search::new(&model.index, &query, nearest(10, Strategy::Scan));
+            assert!(search.step(
+                &model.index,
+                &mut Exact { model: &model, query: &query, divisor },
+                &mut work
+            ));
+        }
+    }
+}
+
+#[test]
+fn traversals_have_high_recall_with_any_filter() {
+    for metric in METRICS {
+        let mut model = Model::new(metric, 16, 2_000);
+        for divisor in [1, 2, 100] {
+            let recall = model.recall(40, divisor);
+            assert!(recall >= 0.97, "{metric:?}, one in {divisor}: {recall}");
+        }
+        let query = model.random_vector();
+        assert!(model.search(&query, nearest(10, Strategy::Graph { ef: 40 }), 1).1 < 200);
+    }
+}
+
+#[test]
+fn range_searches_include_the_radius_and_unlinked_vectors() {
+    let mut model = Model::new(Metric::L2, 16, 1_000);
+    (0..200).for_each(|_| model.add());
+    let query = model.random_vector();
+    let expected = model.brute_force(&query, 40, 1);
+    for strategy in [Strategy::Scan, Strategy::Graph { ef: 10 }] {
+        let options = SearchOptions { limit: usize::MAX, radius: Some(expected[39].distance), strategy };
+        assert_eq!(model.search(&query, options, 1).0, expected);
+    }
+}
+
+#[test]
+fn vectors_far_from_the_origin_are_found() {
+    for metric in [Metric::L2, Metric::Cosine] {
+        let mut model = Model::new(metric, 8, 0);
+        model.offset = 300.0;
+        model.add_linked(300);
+        assert!(model.recall(20, 1) >= 0.97);
+    }
+}
+
+#[test]
+fn recall_and_memory_are_stable_under_churn() {
+    const LEN: usize = 2_000;
+    let mut model = Model::new(Metric::Cosine, 16, LEN);
+    for _ in 0..5 {
+        for id in model.index.ids().collect::<Vec<_>>() {
+            model.remove(id);
+            model.add_linked(1);
+        }
+    }
+    assert_eq!(check_graph(&model.index), 0);
+    let mut fresh = Model::new(Metric::Cosine, 16, 0);
+    fresh.vectors =
+        model.vectors.values().map(|vector| (fresh.index.insert(vector), vector.clone())).collect();
+    fresh.add_linked(0);
+    fresh.rng = model.rng.clone();
+    let (churned_recall, fresh_recall) = (model.recall(16, 1), fresh.recall(16, 1));
+    let (churned_bytes, fresh_bytes) = (model.index.memory_bytes(), fresh.index.memory_bytes());
+    println!("recall {churned_recall} and {fresh_recall}, bytes {churned_bytes} and {fresh_bytes}");
+    assert!(churned_recall >= fresh_recall - 0.01);
+    assert!(churned_bytes <= fresh_bytes + fresh_bytes / 10);
+}
+
+#[test]
+fn random_changes_keep_the_graph_valid_during_a_search() {
+    for m in [2, 4, 40] {
+        let mut model = Model::new(Metric::L2, m, 150);
+        let query = model.random_vector();
+        let start = |model: &Model| Search::new(&model.index, &query, nearest(5, Strategy::Graph { ef: 8 }));
+        let mut search = start(&model);
+        for round in 0..1_500 {
+            match model.rng.below(4) {
+                0 => model.add(),
+                1 => drop(model.index.link_next()),
+                _ if model.vectors.is_empty() => {}
+                _ => {
+                    let id = model.random_id();
+                    model.remove(id);
+                }
+            }
+            if search.step(&model.index, &mut Exact { model: &model, query: &query, divisor: 1 }, &mut 0) {
+                search = start(&model);
+            }
+            if round % 25 == 0 {
+                check_graph(&model.index);
+                assert!(model.index.ids().eq(model.vectors.keys().copied()));
+                let (found, _) = model.search(&query, nearest(20, Strategy::Graph { ef: 1 }), 1);
+                assert_eq!(found.len(), model.vectors.len().min(20));
+            }
+        }
+    }
+}
+
+#[test]
+fn swap_remove_keeps_the_graph_connected_and_releases_memory() {
+    let mut model = Model::new(Metric::Cosine, 16, 3_000);
+    let full_bytes = model.index.memory_bytes();
+    while model.index.len() > 1 {
+        let (id, last) = (model.random_id(), model.vectors.pop_last().unwrap().0);
+        let moved = model.index.vector(last);
+        model.index.swap_remove(id);
+        assert!(id == last || model.index.vector(id) == moved);
+        if model.index.len().is_multiple_of(250) {
+            assert_eq!(check_graph(&model.index), 0);
+        }
+    }
+    assert!(model.index.memory_bytes() < full_bytes / 2 + (64 << 10));
+}
+
+#[test]
+fn identical_and_extreme_vectors_stay_connected() {
+    for quantization in [Quantization::Float, Quantization::Int8, Quantization::Binary] {
+        for metric in METRICS {
+            let graph = Some(GraphOptions { m: 4, ef_construction: 10 });
+            let mut index = VectorIndex::new(IndexOptions { dim: 2, metric, quantization, graph });
+            for x in [1.0, 0.0, f32::MAX, 1e-44, f32::NAN] {
+                for _ in 0..60 {
+                    index.insert(&[x, -x]);
+                    index.link_next();
+                }
+                let unreachable = check_graph(&index);
+                assert!(unreachable == 0 || x != 1.0);
+            }
+        }
+    }
+}
+
+fn unlinked_copy(model: &Model, keeps: impl Fn(NodeId) -> bool) -> (VectorIndex, Vec<Option<NodeId>>) {
+    let mut copy = VectorIndex::new(model.index.options());
+    let nodes = model.vectors.iter().map(|(id, vector)| keeps(*id).then(|| copy.insert(vector))).collect();
+    (copy, nodes)
+}
+
+#[test]
+fn imported_graph_equals_the_exported_one_or_is_repaired() {
+    let mut model = Model::new(Metric::Cosine, 8, 500);
+    model.add();
+    model.remove(NodeId::new(7));
+    let saved = model.index.export_graph();
+    let (mut copy, nodes) = unlinked_copy(&model, |_| true);
+    copy.import_graph(&saved, &nodes).unwrap();
+    assert_eq!((copy.export_graph(), copy.unlinked_len()), (saved.clone(), 1));
+    assert_eq!(copy.import_graph(&saved, &nodes), Err(InvalidGraph));
+
+    let (mut half, nodes) = unlinked_copy(&model, |id| id.get().is_multiple_of(2));
+    half.import_graph(&saved, &nodes).unwrap();
+    assert_eq!(check_graph(&half), 0);
+}
+
+#[test]
+fn corrupt_graphs_are_rejected() {
+    let mut model = Model::new(Metric::L2, 4, 30);
+    let saved = model.index.export_graph();
+    let (empty, nodes) = unlinked_copy(&model, |_| true);
+    for at in 0..saved.len() {
+        let (mut copy, mut corrupt) = (empty.clone(), saved.clone());
+        corrupt[at] ^= 1 << model.rng.below(8);
+        assert_eq!(copy.import_graph(&corrupt, &nodes), Err(InvalidGraph));
+        assert_eq!(copy.import_graph(&saved[..at], &nodes), Err(InvalidGraph));
+        assert_eq!(copy.unlinked_len(), 30);
+    }
+}
