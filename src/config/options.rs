@@ -487,7 +487,7 @@ options_with_ignored! {
         "search-max-aggregate-groups" search_max_aggregate_groups: usize = 1_000_000, int(1, LONG_MAX),
             MODIFIABLE;
         /// Maximum nesting depth of a query.
-        "search-max-query-depth" search_max_query_depth: usize = 128, int(1, 256), MODIFIABLE;
+        "search-max-query-depth" search_max_query_depth: usize = 128, int(1, 128), MODIFIABLE;
         /// Maximum number of dimensions of a new VECTOR field.
         "search-max-dimensions" search_max_dimensions: usize = 32_768, int(1, 32_768), MODIFIABLE;
         /// Maximum number of open cursors per index.

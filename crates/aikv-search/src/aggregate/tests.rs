@@ -1,4 +1,4 @@
-//! Tests of planning, the pipeline, fusion and the row format. Every pipeline runs one unit of work at a time.
+//! Tests of planning, the pipeline, fusion and the row format. Pipelines run in the smallest steps.
 
 use super::*;
 use crate::query::{Dialect, NodeKind, Params, ParseOptions, lossy};
@@ -203,7 +203,8 @@ fn rankings_are_fused_by_rank_or_by_score() {
     let cases = [
         (
             "",
-            "3; __key=b __score=0.032522474881; __key=a __score=0.016393442623; __key=c __score=0.0161290322581",
+            "3; __key=b __score=0.032522474881; __key=a __score=0.016393442623; \
+                __key=c __score=0.0161290322581",
         ),
         ("COMBINE RRF 4 WINDOW 1 CONSTANT 1", "2; __key=a __score=0.5; __key=b __score=0.5"),
         (
@@ -251,10 +252,11 @@ fn rows_survive_encoding_and_damage_never_panics() {
 
 #[test]
 fn random_arguments_never_panic() {
-    let pieces = "LOAD 1 g|LOAD *|APPLY split(@g) AS n|APPLY @n+1|FILTER @n|GROUPBY 1 @g|GROUPBY 0|GROUPBY 2 @n @g|\
-                  REDUCE TOLIST 1 @n AS n|REDUCE QUANTILE 2 @n 1|REDUCE RANDOM_SAMPLE 2 @g 0|REDUCE COLLECT 2 FIELDS *|\
-                  REDUCE FIRST_VALUE 3 @g BY|SORTBY 1 @n|MAX 1|LIMIT 1e30 1|LIMIT 1 0|AS g|SORTBY|LOAD|2|1e30|@g|\
-                  KNN 2 K 1|KNN 1 K|RANGE 0|FILTER 1|COMBINE RRF|COMBINE LINEAR 2 WINDOW 1e30|YIELD_SCORE_AS g";
+    let pieces = "LOAD 1 g|LOAD *|APPLY split(@g) AS n|APPLY @n+1|FILTER @n|GROUPBY 1 @g|GROUPBY 0|\
+        GROUPBY 2 @n @g|REDUCE TOLIST 1 @n AS n|REDUCE QUANTILE 2 @n 1|REDUCE RANDOM_SAMPLE 2 @g 0|\
+        REDUCE COLLECT 2 FIELDS *|REDUCE FIRST_VALUE 3 @g BY|SORTBY 1 @n|MAX 1|LIMIT 1e30 1|LIMIT 1 0|AS g|\
+        SORTBY|LOAD|2|1e30|@g|KNN 2 K 1|KNN 1 K|RANGE 0|FILTER 1|COMBINE RRF|COMBINE LINEAR 2 WINDOW 1e30|\
+        YIELD_SCORE_AS g";
     let pieces: Vec<&str> = pieces.split('|').collect();
     let mut rng = Rng::from_seed(test_seed());
     let mut successes = 0;

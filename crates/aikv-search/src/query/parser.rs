@@ -12,7 +12,7 @@ use super::{
 use crate::analysis;
 
 /// The upper bound of [`ParseOptions::max_depth`]. All code that walks a query is recursive.
-const MAX_DEPTH: usize = 256;
+const MAX_DEPTH: usize = 128;
 /// A query can refer to one large parameter many times, and each reference makes a copy.
 const MAX_SUBSTITUTED_BYTES: usize = 64 << 20;
 const MAX_FUZZY_DISTANCE: u8 = 3;

@@ -151,7 +151,8 @@ fn deep_nesting_is_rejected_without_exhausting_the_stack() {
 
 #[test]
 fn random_queries_never_panic() {
-    let pieces = "aa the 1 -1.5 1e .5 inf ( ) ( ) { } [ ] | - ~ : ; % * \" ' w' \\ $ $b $k @ @t: @n @g:{ @n:[ => =>{ \
+    let pieces = "aa the 1 -1.5 1e .5 inf ( ) ( ) { } [ ] | - ~ : ; % * \" ' w' \\ $ $b $k @ @t: \
+                  @n @g:{ @n:[ => =>{ \
                   =>[KNN $weight: $slop: VECTOR_RANGE within ismissing( km AS == < é ，";
     let pieces: Vec<&str> = pieces.split(' ').collect();
     let mut rng = Rng::from_seed(test_seed());
