@@ -161,6 +161,15 @@ impl Budget {
         result
     }
 
+    /// Runs work whose allocations belong to the dataset and not to the request, such as building an index.
+    pub(crate) fn without_counting_memory<T>(&self, work: impl FnOnce() -> T) -> T {
+        let before = used_memory();
+        let result = work();
+        let baseline = self.baseline_bytes.get();
+        self.baseline_bytes.set(baseline.map(|bytes| (bytes + used_memory()).saturating_sub(before)));
+        result
+    }
+
     /// Matches a glob pattern and charges for excessive backtracking. Returns false once the budget is
     /// exceeded.
     pub(crate) fn matches_glob(&self, pattern: &[u8], text: &[u8]) -> bool {

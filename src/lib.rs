@@ -25,6 +25,7 @@ mod rdb;
 mod replication;
 mod resp;
 mod scripting;
+mod search;
 mod server;
 mod startup;
 mod stats;

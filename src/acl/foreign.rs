@@ -4,7 +4,7 @@
 //! rule is kept, so that a saved file still works on the original server. Any other unknown name is an error,
 //! because a misspelled `-flushal` must not leave FLUSHALL allowed.
 
-const CATEGORIES: &str = "array bloom cms cuckoo search tdigest timeseries topk";
+const CATEGORIES: &str = "array bloom cms cuckoo tdigest timeseries topk";
 
 const COMMANDS: &str = "\
     arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext \

@@ -2,9 +2,9 @@
 //! invalid rule changes nothing.
 
 use super::catalog::{CommandCatalog, CommandId};
-use super::selector::{ChannelMatch, Selector};
+use super::selector::{ChannelMatch, READ, Selector, WRITE};
 use super::{Denial, RuleError};
-use crate::command::spec::Spec;
+use crate::command::spec::{Flags, Spec};
 use crate::pubsub::{SubscriptionKind, Subscriptions};
 use crate::resp::Args;
 use aikv_sys::util::digest::sha256_hex;
@@ -113,6 +113,20 @@ impl User {
     /// other clients only to such a user.
     pub(crate) fn can_read_all_keys(&self) -> bool {
         self.selectors.iter().any(Selector::can_read_all_keys)
+    }
+
+    /// Returns true if one selector allows both the command and its access to all keys of a search index with
+    /// these prefixes.
+    pub(crate) fn can_use_index(
+        &self,
+        id: CommandId,
+        spec: &Spec,
+        args: &Args<'_>,
+        prefixes: &[Vec<u8>],
+    ) -> bool {
+        let permissions = if spec.flags.has(Flags::DELETES_DOCUMENTS) { READ | WRITE } else { READ };
+        let covers = |s: &Selector| prefixes.iter().all(|prefix| s.covers_prefix(prefix, permissions));
+        self.selectors.iter().any(|s| covers(s) && s.check(id, spec, args).is_ok())
     }
 
     /// Returns true if a selector allows every channel.

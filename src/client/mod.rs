@@ -27,6 +27,7 @@ use crate::client_id::{ClientId, ClientIndex};
 use crate::command::BlockOn;
 use crate::command::spec::Flags;
 use crate::command::table::Command;
+use crate::command::task::TaskRun;
 use crate::config::{BufferLimit, BufferLimits};
 use crate::propagation::{Durability, ReplOffset};
 use crate::pubsub::Subscriptions;
@@ -170,6 +171,8 @@ pub enum BlockReason {
     Shutdown,
     /// WAIT or WAITAOF is waiting for acknowledgments.
     Acks(AckWait),
+    /// The command runs in time slices, and continues in the next event-loop iteration.
+    Task(Box<BlockedTask>),
 }
 
 impl BlockReason {
@@ -222,6 +225,13 @@ pub struct BlockedOnKeys {
     pub retry_at: Option<MonoMs>,
     /// Position in the FIFO order, assigned by `BlockedClients`.
     pub seq: BlockSeq,
+}
+
+/// A command that has used up a time slice.
+pub struct BlockedTask {
+    pub command: &'static Command,
+    pub args: OwnedArgs,
+    pub run: TaskRun,
 }
 
 /// The condition that WAIT or WAITAOF blocks on.

@@ -9,6 +9,7 @@ use crate::config::Config;
 use crate::keyspace::change_log::Subscribers;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
+use crate::search::Catalog;
 use crate::value::{self, list};
 use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_collections::hash::hash_key;
@@ -41,6 +42,8 @@ pub enum Propagate {
 /// The execution context of a data command: everything that its handler may access.
 pub struct Ctx<'a> {
     pub ks: &'a mut Keyspace,
+    /// The search indexes.
+    pub search: &'a mut Catalog,
     /// Index of the selected database.
     pub db: usize,
     /// The arguments, including the command name at index 0.
@@ -72,8 +75,10 @@ pub struct KeyHashHint {
 }
 
 impl<'a> Ctx<'a> {
+    #[expect(clippy::too_many_arguments, reason = "each argument borrows another part of the server")]
     pub fn new(
         ks: &'a mut Keyspace,
+        search: &'a mut Catalog,
         db: usize,
         args: Args<'a>,
         reply: &'a mut Reply,
@@ -84,6 +89,7 @@ impl<'a> Ctx<'a> {
         let propagate = Propagate::Verbatim;
         Ctx {
             ks,
+            search,
             db,
             args,
             reply,
@@ -100,8 +106,14 @@ impl<'a> Ctx<'a> {
 
     /// Runs a handler with rearranged arguments, in which the keys must have kept their positions.
     pub(crate) fn with_args(&mut self, args: Args<'_>, handler: super::DataFn) -> super::CmdResult {
-        let mut inner =
-            Ctx { ks: &mut *self.ks, reply: &mut *self.reply, args, propagate: Propagate::Verbatim, ..*self };
+        let mut inner = Ctx {
+            ks: &mut *self.ks,
+            search: &mut *self.search,
+            reply: &mut *self.reply,
+            args,
+            propagate: Propagate::Verbatim,
+            ..*self
+        };
         let result = handler(&mut inner);
         self.propagate = inner.propagate;
         result

@@ -17,11 +17,13 @@ pub(crate) mod key_specs;
 pub(crate) mod list;
 pub(crate) mod redact;
 pub(crate) mod script_flags;
+pub(crate) mod search;
 pub(crate) mod set;
 pub(crate) mod spec;
 pub(crate) mod stream;
 pub(crate) mod string;
 pub(crate) mod table;
+pub(crate) mod task;
 pub(crate) mod usage;
 pub(crate) mod zset;
 
@@ -47,6 +49,8 @@ pub enum Outcome {
     /// The command finished, and the server replies `+OK` once the value is freed. A background thread frees
     /// it while the client blocks. Inside MULTI and scripts, the main thread frees it.
     FreeThenReply(Box<Garbage>),
+    /// The task does the rest of the work in time slices, and writes the reply. See [`task::continue_with`].
+    Continue(Box<Box<dyn task::Task>>),
 }
 
 /// A value that is expensive to drop, such as a flushed database.
@@ -115,6 +119,9 @@ pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     list::lmovem::COMMANDS,
     generic::sort::COMMANDS,
     json::COMMANDS,
+    search::manage::COMMANDS,
+    search::info::COMMANDS,
+    search::query::COMMANDS,
 ];
 
 /// Checks the type of an entry that was looked up. A missing entry passes the check.

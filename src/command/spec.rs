@@ -216,6 +216,10 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     MOVES_KEYS = 46, "";
     /// The reply depends on the dataset, although the command has neither `READONLY` nor `WRITE`.
     REVEALS_DATA = 47, "";
+    /// The first argument names a search index. The user must be allowed to read all keys that it can cover.
+    NAMES_INDEX = 50, "";
+    /// With `NAMES_INDEX`: the user must also be allowed to delete those keys.
+    DELETES_DOCUMENTS = 51, "";
     /// Provided by a module in Redis, and therefore in neither `@fast` nor `@slow`.
     MODULE = 45, "module";
 }

@@ -1,7 +1,8 @@
 //! The change log of an execution unit. Every write is recorded once through
 //! [`Keyspace::record_write`](super::Keyspace::record_write). At the end of the unit, the log is read once on
-//! behalf of all subscribers: WATCH, tracking, keyspace notifications, blocked clients and propagation.
-//! Changes without a subscriber are not stored, so an ordinary write only increments a counter.
+//! behalf of all subscribers: WATCH, tracking, keyspace notifications, blocked clients, search indexes and
+//! propagation. Changes without a subscriber are not stored, so an ordinary write only increments a
+//! counter.
 
 use crate::config::NotifyFlags;
 use crate::resp::{Args, OwnedArgs};
@@ -102,12 +103,15 @@ bitflags::bitflags! {
         const WRITABLE_REPLICA = 1 << 25;
         /// Notifications for hash fields are enabled.
         const FIELDS = 1 << 26;
+        /// A search index exists.
+        const SEARCH = 1 << 27;
         /// All subscribers that need to know which keys were modified.
         const MODIFIED = Self::WATCH.bits()
             | Self::TRACKING.bits()
             | Self::BLOCKED_CLIENTS.bits()
             | Self::DURABILITY.bits()
-            | Self::WRITABLE_REPLICA.bits();
+            | Self::WRITABLE_REPLICA.bits()
+            | Self::SEARCH.bits();
     }
 }
 
@@ -164,6 +168,8 @@ pub struct ChangeLog {
     /// Changes since the last RDB save (`rdb_changes_since_last_save` in INFO).
     pub dirty: u64,
     entries: Vec<KeyspaceChange>,
+    /// Number of entries that the search indexes have already applied.
+    indexed: usize,
     /// Deletions caused by expiry or eviction. They must be propagated before the command that triggered
     /// them.
     implicit_deletes: Vec<(usize, OwnedArgs)>,
@@ -245,8 +251,19 @@ impl ChangeLog {
         }
     }
 
-    /// Removes and returns the recorded changes, oldest first.
+    /// Returns the changes that the search indexes have not applied yet.
+    pub(crate) fn unindexed(&self) -> &[KeyspaceChange] {
+        &self.entries[self.indexed..]
+    }
+
+    /// Records that the search indexes need none of the changes so far.
+    pub(crate) fn mark_indexed(&mut self) {
+        self.indexed = self.entries.len();
+    }
+
+    /// Removes and returns the recorded changes, oldest first. The search indexes must have applied them.
     pub fn take(&mut self) -> Vec<KeyspaceChange> {
+        self.indexed = 0;
         std::mem::take(&mut self.entries)
     }
 
@@ -257,6 +274,7 @@ impl ChangeLog {
     /// Panics if a change was recorded in between.
     pub(crate) fn put_back(&mut self, changes: Vec<KeyspaceChange>) {
         assert!(self.entries.is_empty(), "change recorded while the change log was taken");
+        self.indexed = changes.len();
         self.entries = changes;
     }
 

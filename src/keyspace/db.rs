@@ -252,7 +252,7 @@ impl Db {
 
     /// Visits about `count` entries from `cursor` onward and returns the next cursor; 0 is both the start and
     /// the end.
-    pub(super) fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
+    pub(crate) fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
         self.tables.scan(cursor, count, visit)
     }
 

@@ -35,6 +35,7 @@ const JOBS: &[CronJob] = &[
     (1000, Server::service_cron),
     (100, Server::big_keys_cron),
     (100, Server::compact_tables),
+    (100, Server::search_cron),
     (1000, |server| server.time.clock.recalibrate()),
     (1000, Server::maybe_reload_certificates),
     (10_000, Server::log_long_operations),
@@ -112,6 +113,12 @@ impl Server {
         self.step_load();
         self.handle_blocked_timeouts();
         self.end_expired_pauses();
+        if !self.tasks.is_empty() {
+            self.resume_next_task();
+        }
+        if self.has_index_work() {
+            self.run_index_slice();
+        }
         if self.memory.eviction.is_evicting() {
             self.perform_evictions();
         }

@@ -137,6 +137,7 @@ impl Server {
         observe(self.is_writable_replica(), Subscribers::WRITABLE_REPLICA);
         observe(self.repl_stream.is_holding_replies(), Subscribers::DURABILITY);
         observe(!self.tracking.is_empty(), Subscribers::TRACKING);
+        observe(!self.search.is_empty(), Subscribers::SEARCH);
         // Keyspace events are not recorded while they have no subscriber.
         let published = EventClass::published(self.config.notify_keyspace_events);
         observe(!self.pubsub.has_no_event_subscribers(), Subscribers::of_events(published));

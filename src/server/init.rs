@@ -43,6 +43,7 @@ impl Server {
         let mut server = Server {
             config,
             keyspace,
+            search: Default::default(),
             background,
             clients: Clients::default(),
             table,
@@ -50,6 +51,7 @@ impl Server {
             unit: ExecutionUnit::default(),
             budget,
             blocked: BlockedClients::default(),
+            tasks: Default::default(),
             lifecycle: Lifecycle::default(),
             acl,
             pubsub: Pubsub::default(),

@@ -20,6 +20,7 @@ mod process;
 mod readiness;
 pub(crate) mod replication;
 pub(crate) mod scripting;
+pub(crate) mod search;
 mod shutdown;
 #[cfg(test)]
 mod tests;
@@ -39,6 +40,7 @@ use crate::propagation::ReplStream;
 use crate::pubsub::Pubsub;
 use crate::replication::Replication;
 use crate::resp::Args;
+use crate::search::Catalog;
 use crate::server::cluster::state::ClusterState;
 use crate::stats::Stats;
 use crate::tracking::Tracking;
@@ -83,6 +85,8 @@ pub(crate) struct ServerCtx<'a> {
 pub struct Server {
     pub config: Config,
     pub keyspace: Keyspace,
+    /// The search indexes.
+    pub search: Catalog,
     /// The lazy-free and fsync threads, shared only with `keyspace`. Dropping them waits for their queued
     /// jobs, so this field must precede `persistence`, which holds the files and locks that the jobs rely on.
     pub background: Arc<Background>,
@@ -98,6 +102,8 @@ pub struct Server {
     pub budget: Budget,
     /// Blocked clients and watched keys.
     pub blocked: BlockedClients,
+    /// The clients whose commands run in time slices.
+    tasks: exec::tasks::TaskQueue,
     /// Loading, pause, replica and shutdown state.
     pub lifecycle: Lifecycle,
     pub acl: Acl,
@@ -182,6 +188,8 @@ impl Server {
             || self.persistence.aof.is_delaying_batch()
             || self.clients.has_work()
             || self.slot_migrations.has_work()
+            || !self.tasks.is_empty()
+            || self.has_index_work()
             || (!self.replication.replicas.is_empty() && self.has_pending_replica_output())
     }
 

@@ -64,7 +64,10 @@ const CORE_TYPES: &[ValueType] = &[
 pub(crate) const MODULE_TYPES: &[&ModuleType] = &[&json::TYPE];
 
 /// The modules that `MODULE LIST` reports.
-pub(crate) const MODULES: &[Module] = &[Module { name: "ReJSON", version: 20803, command_groups: &["json"] }];
+pub(crate) const MODULES: &[Module] = &[
+    Module { name: "ReJSON", version: 20803, command_groups: &["json"] },
+    Module { name: "search", version: 21005, command_groups: &["search"] },
+];
 
 /// Returns all types.
 pub fn value_types() -> impl Iterator<Item = ValueType> {

@@ -16,6 +16,7 @@ const LAYERS: &[&str] = &[
     "tls",
     "value",
     "keyspace",
+    "search",
     "rdb",
     "aof",
     "command",

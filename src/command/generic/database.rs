@@ -69,6 +69,8 @@ fn swapdb(ctx: &mut Ctx<'_>) -> CmdResult {
     let a = db_index(ctx.args.get(1), ctx.ks.databases())?;
     let b = db_index(ctx.args.get(2), ctx.ks.databases())?;
     if a != b {
+        // The pending changes name their keys by the database numbers from before the swap.
+        ctx.search.sync(ctx.ks);
         ctx.ks.swap(a, b);
     }
     ctx.ks.changes.dirty += 1;

@@ -57,15 +57,8 @@ impl<'a> PathArg<'a> {
 
     pub(super) fn new(bytes: &'a [u8]) -> Result<PathArg<'a>, CmdError> {
         let raw = text(bytes)?;
-        let path = match raw.as_bytes() {
-            [b'$'] | [b'$', b'.' | b'[', ..] => {
-                return Ok(PathArg { raw, path: Cow::Borrowed(raw), legacy: false });
-            }
-            [b'.'] => Cow::Borrowed("$"),
-            [b'.', ..] => Cow::Owned(format!("${raw}")),
-            _ => Cow::Owned(format!("$.{raw}")),
-        };
-        Ok(PathArg { raw, path, legacy: true })
+        let path = json::path::from_any_syntax(raw);
+        Ok(PathArg { raw, legacy: path != raw, path })
     }
 
     /// Parses an optional path argument, defaulting to the root.

@@ -8,7 +8,8 @@ mod write;
 
 use super::DataFn;
 use super::spec::{Acl, Flags, KeySpec, READS_KEY, SPEC, Spec, access, key, keyword, range};
-use crate::resp::Args;
+use crate::resp::{Args, Reply};
+use crate::value::json::{Node, PrintOptions};
 
 const JSON: Spec = Spec {
     flags: Flags::MODULE,
@@ -321,4 +322,9 @@ fn delete_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
 fn mset_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
     out.extend((1..args.len()).step_by(3).map(|at| key_before_path(args, at, SET_ACCESS)));
     true
+}
+
+/// Writes a value as native RESP3 types at every level, as `FORMAT EXPAND` requests.
+pub(super) fn write_expanded(node: &Node, reply: &mut Reply) {
+    read::expand(node, common::ReplyFormat::Expand, &PrintOptions::default(), reply);
 }

@@ -110,7 +110,16 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let replaced = server.keyspace.remove(db, key, DeleteReason::Server);
     let (keyspace, reply) = (&mut server.keyspace, &mut client.reply);
-    set_fields(&mut Ctx::new(keyspace, db, hset.as_args(), reply, &server.config, &server.budget, "hset"))?;
+    set_fields(&mut Ctx::new(
+        keyspace,
+        &mut server.search,
+        db,
+        hset.as_args(),
+        reply,
+        &server.config,
+        &server.budget,
+        "hset",
+    ))?;
     let removal = replaced.then(|| OwnedArgs::from_slices(&[b"DEL", key.bytes]));
     ctx.propagate = Propagate::As(removal.into_iter().chain([hset]).collect());
     client.reply.ok();

@@ -6,6 +6,7 @@ use crate::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
 use crate::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
 use crate::client::{Client, ClientRole, CloseMode};
 use crate::command::error::{self, CmdError};
+use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::resp::{Args, OwnedArgs};
 use crate::server::Server;
@@ -116,7 +117,12 @@ impl Server {
         context: DenialContext,
     ) -> Option<Denial> {
         let user = client.user()?;
-        let denied = user.check(command.id, command.spec, args).err()?;
+        if command.has_flag(Flags::NAMES_INDEX) {
+            // An earlier command of the transaction may have swapped or flushed databases.
+            self.search.sync(&mut self.keyspace);
+        }
+        let denied = user.check(command.id, command.spec, args).err();
+        let denied = denied.or_else(|| self.find_index_denial(user, client.db, command, args))?;
         let object = match denied.reason {
             DenialReason::Key | DenialReason::Channel => args.get(denied.index),
             DenialReason::Command | DenialReason::Auth => command.spec.name.as_bytes(),

@@ -196,7 +196,7 @@ impl Server {
                     true
                 }
                 Outcome::Done => false,
-                Outcome::FreeThenReply(_) | Outcome::Suspend => {
+                Outcome::FreeThenReply(_) | Outcome::Suspend | Outcome::Continue(_) => {
                     unreachable!("a key-blocking command only completes or blocks")
                 }
             },

@@ -69,8 +69,8 @@ impl Server {
         outcome
     }
 
-    /// Counts a completed call and writes its error reply, if any. A blocked command or suspended script is
-    /// counted when it completes.
+    /// Counts a completed call and writes its error reply, if any. A blocked command, a task or a suspended
+    /// script is counted when it completes.
     #[inline(always)]
     pub(crate) fn finish_call(
         &mut self,
@@ -84,7 +84,7 @@ impl Server {
         let ns = self.time.now.mono_ns - start_ns;
         self.unit.command_ns += ns;
         match &result {
-            Ok(Outcome::Block(_)) => {}
+            Ok(Outcome::Block(_) | Outcome::Continue(_)) => {}
             Ok(Outcome::Suspend) => self.push_suspended_call(command, args, mark, start_ns),
             _ => self.count_call(client, command, args, mark, ns),
         }
@@ -127,6 +127,7 @@ impl Server {
                 let reads_all_keys = !restricted || self.can_read_any_key(client, command, &args);
                 let mut ctx = Ctx::new(
                     &mut self.keyspace,
+                    &mut self.search,
                     client.db,
                     args,
                     &mut client.reply,
@@ -169,6 +170,7 @@ impl Server {
             Outcome::Block(on) => self.block_on_keys(client, command, args.to_owned(), *on),
             Outcome::Suspend => self.suspend(client),
             Outcome::FreeThenReply(garbage) => self.free_then_reply(client, *garbage),
+            Outcome::Continue(task) => self.start_task(client, command, args, *task),
         }
         if self.clients.has_monitors() {
             self.feed_monitors(client, command, args);
@@ -210,6 +212,7 @@ impl Server {
                 drop(garbage);
                 client.reply.ok();
             }
+            Outcome::Continue(task) => self.complete_task(client, command, args, *task, max_reply_bytes),
             Outcome::Suspend => return NestedOutcome::Suspended,
         }
         self.maybe_drain_changes();

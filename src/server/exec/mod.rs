@@ -6,6 +6,7 @@
 //!   or `call_non_blocking`. Transactions use `exec_queue`, and scripts `admit_in_script`.
 //! - Blocking: `wait_for_acks`, `unblock`, `unblock_with_reply`, `serve_ready_keys` and
 //!   `handle_blocked_timeouts`.
+//! - Commands that run in time slices: `resume_next_task`.
 //! - Users: `authenticate`, `change_user`, `change_all_users` and `remove_user`.
 
 pub(crate) mod admission;
@@ -18,4 +19,5 @@ pub(crate) mod prefetch;
 pub(crate) mod reject;
 pub(crate) mod request;
 pub(crate) mod state;
+pub(crate) mod tasks;
 pub(crate) mod unit;

@@ -47,7 +47,7 @@ impl Server {
     fn end_of_unit(&mut self) {
         let atomicity = if self.unit.atomic { Atomicity::Transaction } else { Atomicity::Individual };
         self.repl_stream.flush_pending(&mut self.keyspace.changes, atomicity);
-        let mut changes = self.keyspace.changes.take();
+        let mut changes = self.take_changes();
         self.process_changes(changes.drain(..));
         if changes.capacity() <= CHANGE_LOG_CAPACITY {
             self.keyspace.changes.put_back(changes);
@@ -73,11 +73,20 @@ impl Server {
     /// the unit changed something.
     #[cold]
     fn drain_all_but_last_change(&mut self) {
-        let mut changes = self.keyspace.changes.take();
+        let mut changes = self.take_changes();
         let (last, notified) = (changes.len() - 1, self.unit.notified_changes);
         self.process_changes(changes.drain(..last));
         self.unit.notified_changes = notified.saturating_sub(last);
         self.keyspace.changes.put_back(changes);
+    }
+
+    /// Updates the search indexes, and then removes and returns the changes of the unit.
+    #[inline]
+    fn take_changes(&mut self) -> Vec<KeyspaceChange> {
+        if !self.search.is_empty() {
+            self.search.sync(&mut self.keyspace);
+        }
+        self.keyspace.changes.take()
     }
 
     fn process_changes(&mut self, changes: impl Iterator<Item = KeyspaceChange>) {
@@ -106,7 +115,7 @@ impl Server {
     /// Sends the invalidations and keyspace events for the unit's changes so far. Called before a PUBLISH or
     /// a tracked read, which must not overtake these notifications.
     pub(crate) fn notify_pending_changes(&mut self) {
-        let changes = self.keyspace.changes.take();
+        let changes = self.take_changes();
         changes[self.unit.notified_changes..].iter().for_each(|change| self.notify_change(change));
         self.unit.notified_changes = changes.len();
         self.keyspace.changes.put_back(changes);

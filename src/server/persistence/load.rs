@@ -243,6 +243,7 @@ impl Server {
     fn finish_loading(&mut self, load: LoadJob) {
         signals::set_mode(SignalMode::Normal);
         self.lifecycle.finish_loading();
+        self.search.rescan_all();
         let LoadJob { mut input, requester } = load;
         let (repl_position, expired_keys, db) = match &mut input {
             LoadInput::Rdb(rdb_load) => {

@@ -7,6 +7,7 @@ use super::text::JsonString;
 use super::{JsonError, JsonView, Node, path_parser};
 use super::{NodeExt, ObjectExt};
 use crate::budget::{BYTES_PER_STEP, Budget, Exceeded};
+use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::cmp::Ordering;
 
@@ -176,6 +177,16 @@ impl NodeLocation {
     /// Returns the number of containers above the node.
     pub(crate) fn depth(&self) -> usize {
         self.0.len()
+    }
+}
+
+/// Returns the JSONPath for a path that may be in the legacy syntax, which has no leading `$`.
+pub(crate) fn from_any_syntax(path: &str) -> Cow<'_, str> {
+    match path.as_bytes() {
+        [b'$'] | [b'$', b'.' | b'[', ..] => Cow::Borrowed(path),
+        [b'.'] => Cow::Borrowed("$"),
+        [b'.', ..] => Cow::Owned(format!("${path}")),
+        _ => Cow::Owned(format!("$.{path}")),
     }
 }
 

@@ -129,6 +129,7 @@ impl Server {
     /// Deletes all keys in `slots` without propagating. For client tracking and WATCH, this counts as a flush
     /// of the database.
     pub(crate) fn delete_slot_keys(&mut self, slots: &[u16]) {
+        self.search.sync(&mut self.keyspace);
         for slot in slots {
             let key_count = self.keyspace.db(0).slot_len(*slot);
             self.keyspace.drop_slot(0, *slot);
@@ -136,5 +137,8 @@ impl Server {
         }
         self.slot_migrations.is_trimming = true;
         self.keyspace.changes.record_db_change(KeyspaceChange::Flush(Some(0)));
+        // The search indexes keep the documents of all other slots.
+        self.keyspace.changes.mark_indexed();
+        self.search.sweep_all();
     }
 }

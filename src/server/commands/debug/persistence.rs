@@ -56,6 +56,7 @@ pub(crate) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
         log::error!("DEBUG RELOAD: {error}");
         return Err(LOAD_FAILED);
     }
+    server.search.rescan_all();
     log::warn!("DB reloaded by DEBUG RELOAD");
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -127,6 +127,8 @@ impl Server {
         match self.call(client, command, args, resolved.hash_hint) {
             Outcome::FreeThenReply(garbage) => self.background.drop_later(garbage.value, garbage.free_effort),
             Outcome::Block(on) => drop(on),
+            // A task only produces the reply, which is discarded.
+            Outcome::Continue(task) => drop(task),
             Outcome::Done | Outcome::Suspend => {}
         }
         if self.clients.has_monitors() {

@@ -1,0 +1,83 @@
+//! The commands of the query engine (FT.*). Replies and errors follow RediSearch 2.10.
+//!
+//! A query has three parts: a request is parsed, a [`Task`](super::task::Task) runs it on the local index and
+//! produces plain data, and a reply is written from that data. A query waits for an index that is still
+//! scanning the existing keys, so its result is never silently incomplete.
+
+pub(crate) mod info;
+pub(crate) mod manage;
+pub(crate) mod options;
+pub(crate) mod query;
+pub(crate) mod reply;
+pub(crate) mod request;
+
+use super::spec::{Acl, Flags, SPEC, Spec};
+use super::task::TIMED_OUT;
+use super::{CmdError, Ctx};
+use crate::config::{Config, OnTimeout};
+use crate::search::{CatalogEntry, IndexId, Readiness, SearchError, quoted};
+
+/// Spec defaults for all search commands.
+pub(crate) const SEARCH: Spec = Spec { flags: Flags::MODULE, acl: Acl::SEARCH, group: "search", ..SPEC };
+pub(crate) const READS: Spec = Spec { flags: SEARCH.flags.with(Flags::READONLY), ..SEARCH };
+pub(crate) const WRITES: Spec = Spec { flags: SEARCH.flags.with(Flags::WRITE), ..SEARCH };
+/// Spec defaults for commands whose first argument is an index or an alias.
+pub(crate) const READS_INDEX: Spec = Spec { flags: READS.flags.with(Flags::NAMES_INDEX), ..SEARCH };
+pub(crate) const WRITES_INDEX: Spec = Spec { flags: WRITES.flags.with(Flags::NAMES_INDEX), ..SEARCH };
+
+/// The RESP3 warning of a partial result.
+pub(crate) const TIMEOUT_WARNING: &str = "Timeout limit was reached";
+/// The error of the commands that are not queries.
+pub(crate) const UNKNOWN_INDEX: CmdError = CmdError::new("Unknown index name");
+const INDEX_DROPPED: CmdError = CmdError::new("The index was dropped while the query was running");
+
+impl From<SearchError> for CmdError {
+    fn from(error: SearchError) -> CmdError {
+        CmdError::text(error.0.into_owned())
+    }
+}
+
+/// Finds an index of the selected database by its name or an alias, and counts the use.
+///
+/// # Errors
+/// Returns the error of FT.SEARCH if there is no such index.
+pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdError> {
+    ctx.search.sync(ctx.ks);
+    let Some(entry) = ctx.search.find(ctx.db, name).and_then(|id| ctx.search.get_mut(id)) else {
+        return Err(CmdError::text(format!("{}: no such index", quoted(name))));
+    };
+    entry.record_use();
+    Ok(entry.id())
+}
+
+/// Brings an index up to date. Each step of a query must start with this call, and must return at once if the
+/// index is still building.
+///
+/// # Errors
+/// Fails if the index has been dropped.
+pub(crate) fn prepare_index(ctx: &mut Ctx<'_>, id: IndexId) -> Result<Readiness, CmdError> {
+    ctx.budget.without_counting_memory(|| ctx.search.prepare(ctx.ks, id)).ok_or(INDEX_DROPPED)
+}
+
+/// # Errors
+/// Fails if the index has been dropped.
+pub(crate) fn index_entry<'c>(ctx: &'c Ctx<'_>, id: IndexId) -> Result<&'c CatalogEntry, CmdError> {
+    ctx.search.get(id).ok_or(INDEX_DROPPED)
+}
+
+/// Returns the time limit of a query whose TIMEOUT argument is `explicit`. 0 sets no limit.
+pub(crate) fn timeout_ms(config: &Config, explicit: Option<u64>) -> Option<u64> {
+    Some(explicit.unwrap_or(config.search_timeout)).filter(|ms| *ms > 0)
+}
+
+/// Counts a query that has run out of time.
+///
+/// # Errors
+/// Fails if `search-on-timeout` forbids partial results.
+pub(crate) fn allow_partial_result(ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+    ctx.search.stats.timeouts += 1;
+    match ctx.config.search_on_timeout {
+        OnTimeout::Return => Ok(()),
+        OnTimeout::Fail => Err(TIMED_OUT),
+    }
+}

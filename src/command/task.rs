@@ -1,0 +1,63 @@
+//! [`Task`], a command that runs in time slices so that other clients are served in between.
+//!
+//! A handler parses its arguments and returns [`Outcome::Continue`]. The server runs the first slice at once.
+//! If the task is not finished by then, the client blocks and the task continues in the following event-loop
+//! iterations. Inside MULTI and scripts, the task runs to completion.
+
+use super::{CmdError, CmdResult, Ctx, Outcome};
+use aikv_sys::clock::MonoMs;
+
+pub(crate) use aikv_search::work::Progress;
+
+/// The remaining work of a command.
+///
+/// The dataset can change between two steps, so a task holds names and IDs but no references. The server
+/// drops a task without notice if its client disconnects. A task must not change the dataset, because its
+/// steps are not propagated.
+pub trait Task {
+    /// Does about `ctx.search.step_work()` units of work. Only the step that returns `Done` writes a reply.
+    /// `ctx.args` holds the original arguments.
+    ///
+    /// # Errors
+    /// An error ends the task and becomes the reply.
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError>;
+
+    /// Returns the time after which [`Task::on_timeout`] replaces the next step. `None` sets no limit.
+    fn timeout_ms(&self) -> Option<u64> {
+        None
+    }
+
+    /// Writes the reply of a task that has run out of time.
+    ///
+    /// # Errors
+    /// An error becomes the reply.
+    fn on_timeout(&mut self, _ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+        Err(TIMED_OUT)
+    }
+}
+
+pub(crate) const TIMED_OUT: CmdError = CmdError::new("Timeout limit was reached");
+
+/// Returns the result with which a handler passes the rest of its work to the server.
+pub(crate) fn continue_with(task: impl Task + 'static) -> CmdResult {
+    // The second box keeps `Outcome` at two machine words, which every command returns.
+    Ok(Outcome::Continue(Box::new(Box::new(task))))
+}
+
+/// A task together with the time and memory that its slices have used.
+pub struct TaskRun {
+    pub(crate) task: Box<dyn Task>,
+    /// When the task runs out of time. `None` sets no limit.
+    pub(crate) deadline: Option<MonoMs>,
+    /// The duration of the earlier slices, which the statistics and the slow log attribute to the command.
+    pub(crate) busy_ns: u64,
+    /// The memory that the earlier slices have allocated, which counts toward the request budget.
+    pub(crate) allocated_bytes: usize,
+}
+
+impl TaskRun {
+    pub(crate) fn new(task: Box<dyn Task>, now: MonoMs) -> TaskRun {
+        let deadline = task.timeout_ms().map(|ms| now.plus_ms(ms));
+        TaskRun { task, deadline, busy_ns: 0, allocated_bytes: 0 }
+    }
+}

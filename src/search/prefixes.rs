@@ -1,0 +1,45 @@
+//! Finds the indexes whose prefixes cover a key. The cost depends on the number of distinct prefix lengths
+//! and not on the number of indexes, which can be one per tenant.
+
+use super::IndexId;
+use foldhash::HashMap;
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub(super) struct PrefixTable {
+    indexes: HashMap<Vec<u8>, Vec<IndexId>>,
+    /// The number of keys of `indexes` that have each length.
+    lengths: BTreeMap<usize, usize>,
+}
+
+impl PrefixTable {
+    pub(super) fn insert(&mut self, prefixes: &[Vec<u8>], id: IndexId) {
+        for prefix in prefixes {
+            let ids = self.indexes.entry(prefix.clone()).or_default();
+            if ids.is_empty() {
+                *self.lengths.entry(prefix.len()).or_default() += 1;
+            }
+            if ids.last() != Some(&id) {
+                ids.push(id);
+            }
+        }
+    }
+
+    pub(super) fn remove(&mut self, prefixes: &[Vec<u8>], id: IndexId) {
+        for prefix in prefixes {
+            let Some(ids) = self.indexes.get_mut(prefix) else { continue };
+            ids.retain(|other| *other != id);
+            if ids.is_empty() {
+                self.indexes.remove(prefix);
+                self.lengths.entry(prefix.len()).and_modify(|count| *count -= 1);
+            }
+        }
+        self.lengths.retain(|_, count| *count > 0);
+    }
+
+    /// Returns an index once for each of its prefixes that `key` starts with.
+    pub(super) fn matches<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = IndexId> + 'a {
+        let prefixes = self.lengths.keys().map_while(|length| key.get(..*length));
+        prefixes.filter_map(|prefix| self.indexes.get(prefix)).flatten().copied()
+    }
+}

@@ -1,0 +1,188 @@
+//! Runs commands that work in time slices; see [`crate::command::task`]. The task of a blocked client is
+//! stored in its [`BlockReason`], so it ends with the client. One task runs per event-loop iteration, in
+//! round-robin order, so the latency of other clients does not grow with the number of tasks.
+
+use crate::client::{BlockReason, BlockedTask, Client, ClientRole};
+use crate::client_id::ClientId;
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::command::task::{Progress, Task, TaskRun};
+use crate::command::{CmdError, Ctx, Outcome};
+use crate::resp::Args;
+use crate::server::Server;
+use std::collections::VecDeque;
+
+const DEFAULT_SLICE_NS: u64 = 1_000_000;
+
+/// The clients that are blocked on a task, in the order in which their tasks continue.
+pub(crate) struct TaskQueue {
+    /// May contain clients that have disconnected.
+    clients: VecDeque<ClientId>,
+    slice_ns: u64,
+}
+
+impl Default for TaskQueue {
+    fn default() -> TaskQueue {
+        TaskQueue { clients: VecDeque::new(), slice_ns: DEFAULT_SLICE_NS }
+    }
+}
+
+impl TaskQueue {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.clients.is_empty()
+    }
+
+    /// Returns the time for which a task runs before other clients are served.
+    pub(crate) fn slice_ns(&self) -> u64 {
+        self.slice_ns
+    }
+}
+
+/// The limits of one time slice.
+#[derive(Clone, Copy)]
+struct Slice {
+    /// `None` inside a transaction or script, where the request budget limits the work instead.
+    duration_ns: Option<u64>,
+    max_reply_bytes: usize,
+}
+
+impl Server {
+    /// Makes every time slice a single step of `step_work` units, so that tests can put writes between steps.
+    pub fn use_single_step_slices(&mut self, step_work: usize) {
+        self.tasks.slice_ns = 0;
+        self.search.set_step_work(step_work);
+    }
+
+    /// Runs the first slice of a top-level command, and blocks the client if the task needs more.
+    #[inline(never)]
+    pub(super) fn start_task(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        task: Box<dyn Task>,
+    ) {
+        let mut run = TaskRun::new(task, self.time.now.mono());
+        run.busy_ns = self.time.now.mono_ns - self.unit.time_ns;
+        let slice = self.begin_timed_slice(client, command);
+        if self.run_slice(client, command, args, &mut run, slice) == Progress::Pending {
+            let blocked = BlockedTask { command, args: args.to_owned(), run };
+            self.blocked.block(client, BlockReason::Task(Box::new(blocked)));
+            self.tasks.clients.push_back(client.id);
+        }
+    }
+
+    /// Runs the task of a command inside a transaction or script to completion.
+    #[inline(never)]
+    pub(super) fn complete_task(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        task: Box<dyn Task>,
+        max_reply_bytes: usize,
+    ) {
+        let mut run = TaskRun::new(task, self.time.now.mono());
+        let slice = Slice { duration_ns: None, max_reply_bytes };
+        let progress = self.run_slice(client, command, args, &mut run, slice);
+        debug_assert_eq!(progress, Progress::Done);
+    }
+
+    /// Runs one slice of the task that has waited longest.
+    pub(crate) fn resume_next_task(&mut self) {
+        // The dataset is incomplete during a load.
+        if self.is_loading() {
+            return;
+        }
+        let Some(id) = self.tasks.clients.pop_front() else { return };
+        let Some(mut client) = self.clients.check_out_by_id(id) else { return };
+        match client.blocked.take().map(|reason| *reason) {
+            Some(BlockReason::Task(blocked)) => self.resume_task(&mut client, blocked),
+            reason => client.blocked = reason.map(Box::new),
+        }
+        self.clients.check_in(client);
+    }
+
+    fn resume_task(&mut self, client: &mut Client, mut blocked: Box<BlockedTask>) {
+        let command = blocked.command;
+        self.time.refresh();
+        let call_start = self.begin_command(client);
+        let output_start = call_start.output_offset;
+        let slice = self.begin_timed_slice(client, command);
+        let progress = self.run_slice(client, command, blocked.args.as_args(), &mut blocked.run, slice);
+        client.blocked = Some(Box::new(BlockReason::Task(blocked)));
+        if progress == Progress::Pending {
+            self.tasks.clients.push_back(client.id);
+            return self.finish_command(client, command, None, call_start);
+        }
+        let Some(BlockReason::Task(blocked)) = self.clear_blocked_state(client) else {
+            unreachable!("blocked on a task")
+        };
+        self.finish_command(client, command, Some(&blocked.args.as_args()), call_start);
+        self.hold_reply_without_lease(client, output_start, std::iter::once(command));
+    }
+
+    fn begin_timed_slice(&mut self, client: &mut Client, command: &Command) -> Slice {
+        let max_reply_bytes = self.begin_top_level_command(client, command);
+        Slice { duration_ns: Some(self.tasks.slice_ns), max_reply_bytes }
+    }
+
+    /// Runs a task until it ends or the slice is over. A task that ends is counted as one call.
+    fn run_slice(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        run: &mut TaskRun,
+        slice: Slice,
+    ) -> Progress {
+        let (mark, start_ns) = (client.reply.mark(), self.time.now.mono_ns);
+        client.reply.set_limit(slice.max_reply_bytes.min(client.output_max(&self.clients.limits.output)));
+        let progress = self.run_steps(client, command, args, run, slice);
+        let is_pending = progress == Ok(Progress::Pending);
+        let mut result = progress.map(|_| Outcome::Done);
+        self.enforce_budget(client, command, mark, slice.max_reply_bytes, &mut result);
+        self.time.refresh();
+        if is_pending && result.is_ok() {
+            run.busy_ns += self.time.now.mono_ns - start_ns;
+            run.allocated_bytes += self.budget.allocated_bytes();
+            return Progress::Pending;
+        }
+        self.finish_call(client, command, args, mark, start_ns.saturating_sub(run.busy_ns), result);
+        Progress::Done
+    }
+
+    fn run_steps(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        run: &mut TaskRun,
+        slice: Slice,
+    ) -> Result<Progress, CmdError> {
+        let (ks, search, reply) = (&mut self.keyspace, &mut self.search, &mut client.reply);
+        let mut ctx =
+            Ctx::new(ks, search, client.db, args, reply, &self.config, &self.budget, command.spec.name);
+        ctx.in_script = client.role == ClientRole::Script;
+        ctx.is_applying = self.budget.is_exempt();
+        let start_ns = self.time.now.mono_ns;
+        loop {
+            self.budget.reserve(run.allocated_bytes)?;
+            if run.task.step(&mut ctx)? == Progress::Done {
+                return Ok(Progress::Done);
+            }
+            self.time.refresh();
+            if run.deadline.is_some_and(|deadline| deadline <= self.time.now.mono()) {
+                return run.task.on_timeout(&mut ctx).map(|()| Progress::Done);
+            }
+            match slice.duration_ns {
+                Some(ns) if self.time.now.mono_ns - start_ns >= ns => return Ok(Progress::Pending),
+                Some(_) => {}
+                // The effect of a write has already happened, so its reply must not become an error.
+                None if command.has_flag(Flags::WRITE) => {}
+                None => self.budget.charge(ctx.search.step_work())?,
+            }
+        }
+    }
+}

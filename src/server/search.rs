@@ -1,0 +1,83 @@
+//! Connects the search indexes, which the `search` module implements, to the rest of the server: background
+//! work, the expiry of TEMPORARY indexes, and the ACL check on the prefixes of an index.
+
+use super::Server;
+use crate::acl::{Denial, DenialReason, User};
+use crate::command::search::manage::drop_commands;
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::resp::Args;
+use crate::search::IndexId;
+
+impl Server {
+    /// Returns true if an index has background work that can run now. Keys that are being loaded bypass the
+    /// change log, so the indexes scan them after the load.
+    #[inline]
+    pub(super) fn has_index_work(&self) -> bool {
+        self.search.has_background_work() && !self.is_loading()
+    }
+
+    /// Scans keys, links vectors and purges deleted documents for half a time slice. A query can use a whole
+    /// slice in the same event-loop iteration.
+    #[inline(never)]
+    pub(super) fn run_index_slice(&mut self) {
+        self.enter_unit();
+        let mut now_ns = self.time.clock.mono_ns();
+        let end_ns = now_ns + self.tasks.slice_ns() / 2;
+        while let Some(entry) = self.search.step_background_work(&mut self.keyspace) {
+            let start_ns = std::mem::replace(&mut now_ns, self.time.clock.mono_ns());
+            entry.record_background_time(now_ns - start_ns);
+            if now_ns >= end_ns {
+                break;
+            }
+        }
+        self.leave_unit();
+    }
+
+    pub(super) fn search_cron(&mut self) {
+        if self.search.is_empty() {
+            return;
+        }
+        self.search.schedule_maintenance();
+        // As with keys, only a primary that accepts writes decides what expires. One shard of a cluster does
+        // not know whether the others are using an index.
+        if self.keyspace.expire_policy.deletes_on_access() && !self.is_loading() && !self.is_sharded() {
+            for id in self.search.idle_indexes(self.time.now.mono()) {
+                self.drop_idle_index(id);
+            }
+        }
+    }
+
+    /// Drops a TEMPORARY index. As in Redis, its documents are deleted too.
+    fn drop_idle_index(&mut self, id: IndexId) {
+        let Some((db, name)) = self.search.get(id).map(|entry| (entry.db(), entry.name().to_vec())) else {
+            return;
+        };
+        self.enter_unit();
+        let keys = self.search.remove_with_documents(&mut self.keyspace, id);
+        self.keyspace.changes.dirty += 1;
+        if self.is_propagating() {
+            for command in drop_commands(&name, &keys) {
+                self.repl_stream.also_propagate(db, command);
+            }
+        }
+        self.leave_unit();
+    }
+
+    /// Returns a denial if the command names an index that can cover keys which `user` may not access.
+    pub(crate) fn find_index_denial(
+        &self,
+        user: &User,
+        db: usize,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Option<Denial> {
+        if !command.has_flag(Flags::NAMES_INDEX) {
+            return None;
+        }
+        let position = 1 + usize::from(command.spec.container().is_some());
+        let entry = self.search.get(self.search.find(db, args.try_get(position)?)?)?;
+        let is_allowed = user.can_use_index(command.id, command.spec, args, &entry.schema().prefixes);
+        (!is_allowed).then_some(Denial { reason: DenialReason::Key, index: position })
+    }
+}
