@@ -261,7 +261,7 @@ pub struct KeyDocuments<'a> {
 
 impl<'a> KeyDocuments<'a> {
     /// Returns the document even if the key has expired. The index compares expire times itself.
-    pub(crate) fn get_stored(&self, key: &[u8]) -> Option<KeyDocument<'a>> {
+    pub(super) fn get_stored(&self, key: &[u8]) -> Option<KeyDocument<'a>> {
         let entry = self.ks.db(self.db).get(HashedKey::new(key))?;
         let value_type = match self.key_type {
             KeyType::Hash => ValueType::Hash,

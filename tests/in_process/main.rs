@@ -10,6 +10,7 @@ mod conformance;
 mod docs;
 #[path = "../common/plot.rs"]
 mod plot;
+mod search;
 mod source_checks;
 mod transcripts;
 

@@ -90,6 +90,10 @@ impl QueryOptions {
         self.dialect.unwrap_or(config.search_default_dialect)
     }
 
+    fn syntax(&self, config: &Config) -> Dialect {
+        Dialect::from_number(self.dialect_number(config).into()).expect("the dialect was validated")
+    }
+
     pub(crate) fn json_format(&self, config: &Config) -> JsonFormat {
         let has_all = self.dialect_number(config) >= 3 || self.format == ValueFormat::Expand;
         if has_all { JsonFormat::AllValues } else { JsonFormat::FirstValue }
@@ -99,7 +103,7 @@ impl QueryOptions {
     pub(crate) fn parse_query(&self, text: &[u8], index: &Index, config: &Config) -> Result<Query, CmdError> {
         let no_params = Params::default();
         let options = ParseOptions {
-            dialect: Dialect::from_number(self.dialect_number(config).into()).ok_or(INVALID_DIALECT)?,
+            dialect: self.syntax(config),
             params: self.params.as_ref().unwrap_or(&no_params),
             is_stop_word: &|word| !self.keeps_stop_words && index.stop_words().contains(word.as_bytes()),
             max_depth: config.search_max_query_depth,
@@ -112,6 +116,7 @@ impl QueryOptions {
         Request {
             scorer: self.scorer.unwrap_or_else(|| default_scorer(ctx.config)),
             tanh_factor: ctx.config.search_bm25std_tanh_factor.into(),
+            dialect: self.syntax(ctx.config),
             verbatim: self.verbatim,
             language: self.language,
             slop: self.slop,

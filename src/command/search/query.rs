@@ -122,6 +122,7 @@ impl LocalSearch {
             Some(execution) => execution,
             None => Execution::new(entry.index(), self.engine_request(ctx, entry)?).map_err(engine_error)?,
         };
+        execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
         let progress = execution.step(entry.index(), &entry.documents(ctx.ks), &mut ctx.search.work());
         if progress.map_err(engine_error)? == Progress::Pending {
             self.execution = Some(execution);
@@ -264,8 +265,7 @@ impl RowLoader<'_> {
             return Ok(fields);
         }
         let key = self.entry.index().key(hit.id);
-        // The result reflects the start of the query, so a key that has expired since then is still read.
-        let document = self.entry.documents(self.ctx.ks).get_stored(key).map(|it| it.with_budget(budget));
+        let document = self.entry.document(self.ctx.ks, key).map(|it| it.with_budget(budget));
         for column in columns {
             let loaded = fields.len();
             let field =

@@ -57,6 +57,16 @@ const JSON_PATHS: &str = "$ $.a $.a $.b $.c $.b.a $.b.c $.d $..a $.* | . .a .c .
     $.a[0,0] $.a[1:] $[0] $.a[?(@>1)] $[0,0]..*";
 const JSON_VALUES: &str = r#"1 2 "s" [1,[2]] {"a":[1],"b":null} true | null -0.0 0.1 1e308 5e-324 [] {} "\u0000\ud83d\ude00"
     9223372036854775807 -9223372036854775808 18446744073709551615 {"":1,"":2} ["#;
+const INDEX_OPTIONS: [&str; 3] = ["SCHEMA", "PREFIX 1 hash: STOPWORDS 0 SCHEMA", "ON JSON NOOFFSETS SCHEMA"];
+/// Field definitions, in which `%` is the name.
+const INDEX_FIELDS: &[&str] = &[
+    "a AS % NUMERIC SORTABLE",
+    "b AS % TAG SEPARATOR .",
+    "c AS % TEXT WEIGHT 2 INDEXMISSING",
+    "$..* AS % TAG",
+    "a AS % GEO",
+    "a AS % VECTOR HNSW 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2",
+];
 /// Nesting depth of the deepest JSON argument. Two of them exceed the limit for an argument.
 const JSON_DEPTH: usize = 127;
 
@@ -171,6 +181,13 @@ impl Generator {
             draft.args.extend([self.value(&name, "string", &draft), b"0".to_vec()]);
             let inner = self.choose_command(&self.script_commands.clone());
             draft.args.extend(self.request(inner, Timeouts::Short));
+        } else if spec.usage.ends_with("[definition ...]") {
+            // A schema with random words would almost never be valid.
+            let start =
+                if spec.usage.contains("SCHEMA ADD") { "SCHEMA ADD" } else { INDEX_OPTIONS[self.below(3)] };
+            let (name, field) = (self.below(1000), INDEX_FIELDS[self.below(INDEX_FIELDS.len())]);
+            draft.args.push(self.value("index", "string", &draft));
+            draft.args.extend(words(&format!("{start} {}", field.replace('%', &format!("f{name}")))));
         } else {
             arguments(spec).iter().for_each(|arg| self.push_arg(arg, &mut draft));
         }
@@ -270,6 +287,8 @@ impl Generator {
             ("json", "format") => "JSON",
             ("json", "subcommand") => "MEMORY",
             ("hyperloglog", "subcommand") => "TODENSE GETREG DECODE ENCODING",
+            ("search", "index") => "i j | x",
+            ("search", "alias") => "x y | i",
             (_, "host") => "127.0.0.1",
             ("generic", "timeout") => "60000",
             (_, "timeout") => {

@@ -1,0 +1,204 @@
+//! Tests of search commands that run in several time slices, with other clients acting between the slices.
+
+use aikv::testing::client::{CloseMode, ConnInfo};
+use aikv::testing::client_id::ClientIndex;
+use aikv::testing::config::Config;
+use aikv::testing::server::Server;
+
+const START_MS: i64 = 1_767_225_600_000;
+const DOCUMENTS: usize = 300;
+const CREATE: &str = "FT.CREATE i PREFIX 1 d: SCHEMA t TEXT n NUMERIC";
+const COUNT: &str = "FT.SEARCH i word LIMIT 0 0";
+const LOWEST: &str = "FT.SEARCH i word SORTBY n LIMIT 0 2 RETURN 1 n";
+
+/// A server with some hashes but no index, on which every time slice is one small step.
+struct Fixture {
+    server: Server,
+    /// The client whose commands stay in progress.
+    slow: ClientIndex,
+    other: ClientIndex,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let mut server = crate::new_server(Config::default(), START_MS).unwrap();
+        server.use_single_step_slices(1);
+        let [slow, other] =
+            [(); 2].map(|()| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap());
+        let mut fixture = Fixture { server, slow, other };
+        for n in 0..DOCUMENTS {
+            fixture.call(&format!("HSET d:{n} t word n {n}"));
+        }
+        fixture
+    }
+
+    fn with_index() -> Fixture {
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.call(CREATE), "+OK");
+        fixture
+    }
+
+    fn send(&mut self, client: ClientIndex, requests: &str) {
+        self.server.begin_iteration();
+        self.server.clients.get_mut(client).unwrap().query_buf.feed(format!("{requests}\r\n").as_bytes());
+        self.server.process_input(client);
+    }
+
+    /// Runs event-loop iterations until the client has a reply. Returns the lines without the bulk lengths.
+    fn receive(&mut self, client: ClientIndex) -> String {
+        for _ in 0..100_000 {
+            let output = self.server.clients.get_mut(client).unwrap().reply.take();
+            if !output.is_empty() {
+                let text = String::from_utf8(output).unwrap();
+                return text.lines().filter(|line| !line.starts_with('$')).collect::<Vec<_>>().join(" ");
+            }
+            assert!(self.server.has_urgent_work(), "the event loop would sleep");
+            self.server.begin_iteration();
+            self.server.before_sleep();
+        }
+        panic!("the command does not finish");
+    }
+
+    fn call(&mut self, requests: &str) -> String {
+        self.send(self.other, requests);
+        self.receive(self.other)
+    }
+
+    /// Starts a command that must need more than one slice.
+    fn start(&mut self, request: &str) {
+        self.send(self.slow, request);
+        assert!(self.server.clients.get(self.slow).unwrap().reply.is_empty(), "{request} did not yield");
+    }
+
+    fn finish(&mut self) -> String {
+        self.receive(self.slow)
+    }
+
+    fn advance_ms(&mut self, ms: u64) {
+        self.server.time.clock.advance(ms * 1_000_000);
+    }
+}
+
+#[test]
+fn long_query_lets_other_clients_run_and_counts_as_one_call() {
+    let mut fixture = Fixture::with_index();
+    fixture.start(&format!("{LOWEST}\r\nECHO next"));
+    assert_eq!(fixture.call("PING"), "+PONG");
+    assert_eq!(fixture.finish(), "*5 :300 d:0 *2 n 0 d:1 *2 n 1");
+    fixture.server.process_input(fixture.slow);
+    assert_eq!(fixture.finish(), "next");
+    assert!(fixture.call("INFO commandstats").contains("cmdstat_ft.search:calls=1,"));
+}
+
+#[test]
+fn documents_that_disappear_during_a_query_are_replaced() {
+    let mut fixture = Fixture::with_index();
+    fixture.call("PEXPIRE d:2 5\r\nDEBUG SET-ACTIVE-EXPIRE 0");
+    fixture.start(LOWEST);
+    (0..20).for_each(|_| _ = fixture.server.before_sleep());
+    fixture.call("DEL d:0\r\nSET d:1 string");
+    fixture.advance_ms(10);
+    let reply = fixture.finish();
+    assert!(reply.starts_with("*5 ") && reply.ends_with(" d:3 *2 n 3 d:4 *2 n 4"), "{reply}");
+}
+
+#[test]
+fn query_waits_for_the_initial_scan() {
+    let mut fixture = Fixture::new();
+    fixture.start(CREATE);
+    fixture.advance_ms(11);
+    assert_eq!(fixture.finish(), "+OK");
+    assert!(fixture.call("FT.INFO i").contains("+indexing :1 "));
+    fixture.call("DEL d:7\r\nHSET d:new t word\r\nHSET d:8 t other");
+    assert_eq!(fixture.call(COUNT), "*1 :299");
+    assert!(fixture.call("FT.INFO i").contains("+indexing :0 +percent_indexed 1 "));
+}
+
+#[test]
+fn dropping_the_documents_during_the_initial_scan_deletes_all() {
+    let mut fixture = Fixture::new();
+    fixture.start(CREATE);
+    assert_eq!(fixture.call("FT.DROPINDEX i DD\r\nDBSIZE"), "+OK :0");
+    assert_eq!(fixture.finish(), "+OK");
+}
+
+#[test]
+fn transactions_and_scripts_run_queries_to_completion() {
+    let mut fixture = Fixture::with_index();
+    let reply = fixture.call(&format!("MULTI\r\nDEL d:0\r\n{COUNT}\r\nEXEC"));
+    assert!(reply.ends_with("*2 :1 *1 :299"), "{reply}");
+    let script = "for i = 1, 2000 do redis.call('hset', 'd:new' .. i, 't', 'word') end \
+        return redis.call('ft.search', 'i', 'word', 'limit', 0, 0)";
+    assert_eq!(fixture.call(&format!("EVAL \"{script}\" 0")), "*1 :2299");
+    fixture.call("CONFIG SET request-work-limit 1");
+    assert!(fixture.call(&format!("MULTI\r\n{LOWEST}\r\nEXEC")).contains("request-work-limit"));
+}
+
+#[test]
+fn timeout_returns_a_marked_result_or_fails() {
+    let mut fixture = Fixture::with_index();
+    fixture.send(fixture.slow, "HELLO 3");
+    fixture.finish();
+    for (policy, end) in
+        [("return", "+warning *1 +Timeout limit was reached"), ("fail", "-Timeout limit was reached")]
+    {
+        fixture.call(&format!("CONFIG SET search-on-timeout {policy}"));
+        fixture.start(&format!("{LOWEST} TIMEOUT 5"));
+        fixture.advance_ms(6);
+        let reply = fixture.finish();
+        assert!(reply.ends_with(end), "{reply}");
+    }
+    fixture.start(LOWEST);
+    fixture.advance_ms(60_000);
+    assert!(fixture.finish().ends_with("+warning *0"), "there is no default timeout");
+}
+
+#[test]
+fn query_fails_if_its_index_is_replaced() {
+    for drop in ["FT.DROPINDEX i", "FLUSHALL"] {
+        let mut fixture = Fixture::with_index();
+        fixture.start(LOWEST);
+        fixture.call(drop);
+        fixture.call(CREATE);
+        assert_eq!(fixture.finish(), "-The index was dropped while the query was running");
+    }
+}
+
+#[test]
+fn disconnect_ends_the_query() {
+    let mut fixture = Fixture::with_index();
+    fixture.start(LOWEST);
+    fixture.server.close_client(fixture.slow, CloseMode::Now);
+    fixture.server.on_connection_closed(fixture.slow);
+    assert_eq!(fixture.call(COUNT), "*1 :300");
+    assert!(fixture.call("INFO commandstats").contains("cmdstat_ft.search:calls=1,"));
+}
+
+#[test]
+fn user_needs_access_to_every_key_that_an_index_can_cover() {
+    let mut fixture = Fixture::with_index();
+    fixture.call("FT.ALIASADD alias i");
+    for (rules, is_allowed) in [
+        ("~*", true),
+        ("%R~d*", true),
+        ("~[a-d]:*", true),
+        ("~d:", false),
+        ("~d:1*", false),
+        ("~*:", false),
+        ("~d[:*", false),
+        ("%W~d:*", false),
+        ("-@all ~* (+@all ~other:*)", false),
+    ] {
+        assert_eq!(fixture.call(&format!("ACL SETUSER u reset on nopass +@all {rules}")), "+OK");
+        fixture.send(fixture.slow, "AUTH u x");
+        fixture.finish();
+        let script = "EVAL \"return redis.call('ft.search', 'i', 'word')\" 0";
+        for request in [COUNT, "FT.SEARCH alias word", "FT.INFO i", script] {
+            fixture.send(fixture.slow, request);
+            assert_eq!(!fixture.finish().starts_with('-'), is_allowed, "{rules}: {request}");
+        }
+    }
+    fixture.call("ACL SETUSER u reset on nopass +@all %R~*");
+    fixture.send(fixture.slow, "FT.DROPINDEX i DD");
+    assert_eq!(fixture.finish(), "-NOPERM No permissions to access a key");
+}

@@ -1,0 +1,233 @@
+//! Compares search results with a model that reads every key, after random writes, expiry and eviction, on a
+//! replica, and after a restart. The seed is printed; set `AIKV_SEED` to repeat a run.
+//!
+//! The queries and the model's reads share one transaction, so both see the same time.
+
+use crate::common::{Client, Reply, ServerProcess, wait_until};
+use aikv_sys::util::rng::{Rng, test_seed};
+use std::collections::BTreeSet;
+
+const ROUNDS: usize = 40;
+const WRITES_PER_ROUND: usize = 25;
+const KEYS: u64 = 12;
+/// The indexes do not cover the last prefix.
+const PREFIXES: [&str; 3] = ["a:", "b:", "other:"];
+const TAGS: [&str; 3] = ["red", "green", "blue"];
+const WORDS: [&str; 3] = ["alpha", "beta", "gamma"];
+const OPTIONS: &[&str] = &[
+    "--enable-debug-command",
+    "yes",
+    "--appendonly",
+    "yes",
+    "--save",
+    "",
+    "--repl-diskless-sync-delay",
+    "0",
+];
+
+/// Reads a key of any type as its kind, `tag`, `num` and `word`, with empty strings for what is missing.
+const READ_KEYS: &str = "\
+    local rows = {} \
+    for i, key in ipairs(KEYS) do \
+        local kind, doc = redis.call('type', key).ok, {} \
+        if kind == 'hash' then \
+            for _, field in ipairs({'tag', 'num', 'word'}) do doc[field] = redis.call('hget', key, field) end \
+            if not (doc.tag or doc.num or doc.word) then kind = 'none' end \
+        elseif kind == 'ReJSON-RL' then \
+            doc = cjson.decode(redis.call('json.get', key)) \
+        end \
+        rows[i] = {kind, doc.tag or '', tostring(doc.num or ''), doc.word or ''} \
+    end \
+    return rows";
+
+/// An index on each type of key.
+struct IndexSpec {
+    name: &'static str,
+    /// The reply to TYPE.
+    kind: &'static str,
+    definition: &'static str,
+}
+
+const INDEXES: [IndexSpec; 2] = [
+    IndexSpec { name: "h", kind: "hash", definition: "PREFIX 2 a: b: SCHEMA tag TAG num NUMERIC word TEXT" },
+    IndexSpec {
+        name: "j",
+        kind: "ReJSON-RL",
+        definition: "ON JSON PREFIX 2 a: b: SCHEMA $.tag AS tag TAG $.num AS num NUMERIC $.word AS word TEXT",
+    },
+];
+
+struct Document {
+    key: String,
+    kind: String,
+    tag: String,
+    num: String,
+    word: String,
+}
+
+struct Query {
+    text: &'static str,
+    matches: fn(&Document) -> bool,
+}
+
+const QUERIES: [Query; 5] = [
+    Query { text: "*", matches: |_| true },
+    Query { text: "@tag:{red}", matches: |doc| doc.tag == "red" },
+    Query { text: "@num:[3 6]", matches: |doc| doc.num.parse().is_ok_and(|num: i64| (3..=6).contains(&num)) },
+    Query { text: "alpha|beta", matches: |doc| doc.word == "alpha" || doc.word == "beta" },
+    Query { text: "gamma -@tag:{blue}", matches: |doc| doc.word == "gamma" && doc.tag != "blue" },
+];
+
+fn items(reply: &Reply) -> &[Reply] {
+    let Reply::Array(items) = reply else { panic!("not an array: {reply:?}") };
+    items
+}
+
+fn text(reply: &Reply) -> String {
+    let Reply::Text(text) = reply else { panic!("not a string: {reply:?}") };
+    text.clone()
+}
+
+fn call(client: &mut Client, args: &[&str]) -> Reply {
+    client.call(&args.iter().map(|arg| arg.as_bytes()).collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn run_ok(client: &mut Client, line: &str) {
+    let reply = client.line(line);
+    assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
+}
+
+fn random_key(rng: &mut Rng) -> String {
+    format!("{}{}", PREFIXES[rng.below(3) as usize], rng.below(KEYS))
+}
+
+/// Returns a write, which may fail because the key has another type.
+fn random_write(rng: &mut Rng) -> String {
+    let (key, other, num) = (random_key(rng), random_key(rng), rng.below(10));
+    let (tag, word) = (TAGS[rng.below(3) as usize], WORDS[rng.below(3) as usize]);
+    let field = ["tag", "num", "word"][rng.below(3) as usize];
+    match rng.below(26) {
+        0..=4 => format!("HSET {key} tag {tag} num {num} word {word}"),
+        5..=8 => format!(r#"JSON.SET {key} $ {{"tag":"{tag}","num":{num},"word":"{word}"}}"#),
+        9 => format!("HSET {key} word {word}"),
+        10 => format!("HINCRBY {key} num 1"),
+        11 => format!("HSET {key} num invalid"),
+        12 => format!("HDEL {key} {field}"),
+        13 => format!("HPEXPIRE {key} {} FIELDS 1 {field}", 1 + num),
+        14 => format!("JSON.DEL {key} $.{field}"),
+        15 => format!("JSON.NUMINCRBY {key} $.num 1"),
+        16 => format!("PEXPIRE {key} {}", 1 + num),
+        17 => format!("PERSIST {key}"),
+        18 => format!("UNLINK {key}"),
+        19 => format!("SET {key} string PX 5"),
+        20 => format!("RENAME {key} {other}"),
+        21 => format!("COPY {key} {other} DB {} REPLACE", num % 2),
+        22 => format!("MOVE {key} {}", num % 2),
+        23 => format!("SELECT {}", num % 2),
+        24 => format!("DEBUG SET-ACTIVE-EXPIRE {}", num % 2),
+        _ => "SWAPDB 0 1".to_owned(),
+    }
+}
+
+/// Returns the number of documents that the queries have found.
+fn compare_database(client: &mut Client, db: usize, when: &str) -> usize {
+    let keys: Vec<String> =
+        PREFIXES[..2].iter().flat_map(|prefix| (0..KEYS).map(move |n| format!("{prefix}{n}"))).collect();
+    let cases = || INDEXES.iter().flat_map(|index| QUERIES.iter().map(move |query| (index, query)));
+    run_ok(client, &format!("SELECT {db}"));
+    run_ok(client, "MULTI");
+    for (index, query) in cases() {
+        call(client, &["FT.SEARCH", index.name, query.text, "NOCONTENT", "LIMIT", "0", "99", "DIALECT", "2"]);
+    }
+    let count = keys.len().to_string();
+    let read = ["EVAL_RO", READ_KEYS, &count].into_iter().chain(keys.iter().map(String::as_str));
+    call(client, &read.collect::<Vec<_>>());
+    let replies = client.line("EXEC");
+    let (rows, results) = items(&replies).split_last().unwrap();
+    let document = |(key, row): (&String, &Reply)| {
+        let [kind, tag, num, word] = [0, 1, 2, 3].map(|column| text(&items(row)[column]));
+        Document { key: key.clone(), kind, tag, num, word }
+    };
+    let documents: Vec<Document> = keys.iter().zip(items(rows)).map(document).collect();
+    let mut total_found = 0;
+    for ((index, query), result) in cases().zip(results) {
+        let is_match =
+            |doc: &&Document| doc.kind == index.kind && doc.num != "invalid" && (query.matches)(doc);
+        let expected: BTreeSet<String> =
+            documents.iter().filter(is_match).map(|doc| doc.key.clone()).collect();
+        let (total, found) = items(result).split_first().unwrap();
+        let context = format!("{when}: database {db}, index {}, query {}", index.name, query.text);
+        assert_eq!(found.iter().map(text).collect::<BTreeSet<_>>(), expected, "{context}");
+        assert_eq!(*total, Reply::Int(expected.len() as i64), "{context}");
+        total_found += found.len();
+    }
+    total_found
+}
+
+fn compare(client: &mut Client, when: &str) -> usize {
+    compare_database(client, 0, when) + compare_database(client, 1, when)
+}
+
+fn write_randomly(client: &mut Client, rng: &mut Rng) {
+    let in_transaction = rng.below(2) == 0;
+    if in_transaction {
+        run_ok(client, "MULTI");
+    }
+    for _ in 0..WRITES_PER_ROUND {
+        client.line(&random_write(rng));
+    }
+    if in_transaction {
+        run_ok(client, "EXEC");
+    }
+}
+
+fn evict_some_keys(client: &mut Client) {
+    for db in 0..2 {
+        run_ok(client, &format!("SELECT {db}"));
+        for n in 0..KEYS / 2 {
+            run_ok(client, &format!("EXPIRE a:{n} 1000"));
+        }
+    }
+    run_ok(client, "DEL a:0");
+    run_ok(client, "HSET a:0 tag red");
+    run_ok(client, "EXPIRE a:0 1000");
+    run_ok(client, "CONFIG SET maxmemory-policy volatile-random maxmemory 1");
+    wait_until("an eviction", || client.info("evicted_keys") != "0");
+    run_ok(client, "CONFIG SET maxmemory 0");
+}
+
+#[test]
+fn indexes_agree_with_the_keys() {
+    let mut rng = Rng::from_seed(test_seed());
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut primary = ServerProcess::aikv(dirs[0].path(), OPTIONS);
+    let replica = ServerProcess::aikv(dirs[1].path(), OPTIONS);
+    let (mut client, mut reader) = (primary.connect(), replica.connect());
+    run_ok(&mut reader, &format!("REPLICAOF 127.0.0.1 {}", primary.port));
+    wait_until("the replica to connect", || reader.info("master_link_status") == "up");
+    write_randomly(&mut client, &mut rng);
+    for db in 0..2 {
+        run_ok(&mut client, &format!("SELECT {db}"));
+        for index in &INDEXES {
+            run_ok(&mut client, &format!("FT.CREATE {} {}", index.name, index.definition));
+        }
+    }
+    assert_eq!(client.line("WAIT 1 0"), Reply::Int(1));
+    let mut found = 0;
+    for round in 0..ROUNDS {
+        write_randomly(&mut client, &mut rng);
+        if round == ROUNDS / 2 {
+            evict_some_keys(&mut client);
+        }
+        compare(&mut reader, &format!("round {round} on the replica"));
+        found += compare(&mut client, &format!("round {round}"));
+    }
+    assert!(found > ROUNDS, "the workload must produce matches");
+    primary.shut_down(b"NOSAVE");
+    let restarted = ServerProcess::aikv(dirs[0].path(), OPTIONS);
+    compare(&mut restarted.connect(), "after a restart");
+    run_ok(&mut reader, "REPLICAOF NO ONE");
+    write_randomly(&mut reader, &mut rng);
+    compare(&mut reader, "after a promotion");
+}
