@@ -22,11 +22,11 @@ const UNKNOWN_INDEX: SearchError = SearchError::new("Unknown index name");
 
 /// Identifies an index for as long as it exists. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct IndexId(u64);
+pub(crate) struct IndexId(u64);
 
 /// Whether an index can answer a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Readiness {
+pub(crate) enum Readiness {
     /// The index agrees with the keyspace.
     Ready,
     /// Some keys have not been indexed yet.

@@ -20,7 +20,7 @@ const PATH_LIMITS: BudgetLimits = BudgetLimits { memory_bytes: usize::MAX, steps
 
 /// How a reply shows the matches of a JSON path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JsonFormat {
+pub(crate) enum JsonFormat {
     /// The first match, without quotes if it is a string (dialects 1 and 2).
     FirstValue,
     /// A JSON array of all matches.
@@ -29,7 +29,7 @@ pub enum JsonFormat {
 
 /// A field of a document in a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReturnedField {
+pub(crate) struct ReturnedField {
     pub name: Vec<u8>,
     /// `None` is the JSON value `null`.
     pub value: Option<Vec<u8>>,
@@ -80,7 +80,7 @@ enum Content<'a> {
 
 /// The current value of a key that has the type of an index.
 #[derive(Clone, Copy)]
-pub struct KeyDocument<'a> {
+pub(crate) struct KeyDocument<'a> {
     entry: DictRef<'a, Entry>,
     /// Hash fields that expire at or before this time are hidden.
     cutoff_ms: i64,
@@ -252,7 +252,7 @@ impl Document for KeyDocument<'_> {
 
 /// The keys of the database that an index belongs to.
 #[derive(Clone, Copy)]
-pub struct KeyDocuments<'a> {
+pub(crate) struct KeyDocuments<'a> {
     pub(super) ks: &'a Keyspace,
     pub(super) db: usize,
     pub(super) key_type: KeyType,

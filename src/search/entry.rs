@@ -42,7 +42,7 @@ struct DocumentSweep {
 }
 
 /// An index with its name, its definition and its database.
-pub struct CatalogEntry {
+pub(crate) struct CatalogEntry {
     pub(super) id: IndexId,
     name: Vec<u8>,
     pub(super) db: usize,
