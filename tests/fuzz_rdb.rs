@@ -43,6 +43,7 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
     let count = 1 + rng.below(max_len);
     match kind {
         ValueType::Json => return random_json(rng, key, limits),
+        ValueType::VectorSet => return random_vector_set(rng, key, count.min(6), limits),
         ValueType::String => {
             let text = text(rng);
             return Entry::new(key, kind as u8, string::payload(&text, None), None);
@@ -102,6 +103,36 @@ fn json_payload(rng: &mut Rng) -> Vec<u8> {
 fn random_json(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
     let restored = dump::restore(&json_payload(rng), key, None, limits).expect("the payload is valid");
     restored.expect("a document is never empty")
+}
+
+/// Returns a vector set whose elements are all linked to each other, loaded from the encoding of Redis 8.8.
+fn random_vector_set(rng: &mut Rng, key: &[u8], count: u64, limits: &EncodingLimits) -> Entry {
+    const HEADER: &[u8] = b"\x07\x81\xbd\xe7\x2d\xa2\xbb\x1e\xb4\x00";
+    let numbers = |all: &[u64]| {
+        all.iter().flat_map(|n| [&[2, 0x81][..], &n.to_be_bytes()].concat()).collect::<Vec<u8>>()
+    };
+    let string = |bytes: &[u8]| [&[5, bytes.len() as u8][..], bytes].concat();
+    let (quantization, flags, top_level) = (rng.below(3), rng.below(4), rng.below(2));
+    let mut payload = [HEADER, &numbers(&[2, count, quantization | (4 << 8), flags])].concat();
+    if flags & 1 != 0 {
+        payload.extend([numbers(&[3]), string(&[0x3f; 24])].concat());
+    }
+    for id in 0..count {
+        payload.extend(string(id.to_string().as_bytes()));
+        if flags & 2 != 0 {
+            payload.extend(string(br#"{"a":[1,"x"],"b":null}"#));
+        }
+        payload.extend(string(&rng.next_u64().to_le_bytes()[..if quantization == 1 { 2 } else { 8 }]));
+        let mut params = vec![id, top_level | (1 << 24)];
+        for _ in 0..=top_level {
+            params
+                .extend([count - 1, 8].into_iter().chain((0..count).filter(|other| *other != id)).chain([0]));
+        }
+        params.push(rng.next_u64());
+        payload.extend([numbers(&[params.len() as u64]), numbers(&params)].concat());
+    }
+    payload.extend([0, 10, 0].into_iter().chain([0; 8]));
+    dump::restore(&payload, key, None, limits).expect("the payload is valid").expect("the set is not empty")
 }
 
 fn random_stream(rng: &mut Rng, count: u64) -> Stream {

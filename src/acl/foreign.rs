@@ -8,8 +8,7 @@ const CATEGORIES: &str = "array bloom cms cuckoo tdigest timeseries topk";
 
 const COMMANDS: &str = "\
     arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext \
-    arop arring arscan arseek arset cluster|flushslot cluster|syncslots clusterscan trimslots vadd vcard \
-    vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim";
+    arop arring arscan arseek arset cluster|flushslot cluster|syncslots clusterscan trimslots";
 
 /// The parts of module command names before the dot.
 const MODULE_PREFIXES: &str = "_ft bf cf cms ft search tdigest timeseries topk ts";

@@ -62,7 +62,6 @@ fn newer_features_table<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
 /// Features of Redis 8.12 and Valkey 9.2 that AiKv does not support, each with a reason or an alternative.
 const UNSUPPORTED: &[(&str, &str)] = &[
     ("AR* (arrays; Redis 8.8)", "A separate data type, in preview in Redis. Not implemented yet."),
-    ("V* (vector sets; Redis 8.0)", "A separate data type. Not implemented yet."),
     ("FT.*, TS.*, BF.*, CF.*, CMS.*, TOPK.*, TDIGEST.*", "JSON is the only Redis module that is built in."),
     ("PH* (path hashes; Valkey 9.2)", "A separate data type."),
     (

@@ -25,6 +25,7 @@ pub(crate) mod string;
 pub(crate) mod table;
 pub(crate) mod task;
 pub(crate) mod usage;
+pub(crate) mod vectorset;
 pub(crate) mod zset;
 
 pub(crate) use ctx::{Ctx, KeyHashHint, Propagate};
@@ -118,6 +119,7 @@ pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     list::blocking::COMMANDS,
     list::lmovem::COMMANDS,
     generic::sort::COMMANDS,
+    vectorset::COMMANDS,
     json::COMMANDS,
     search::manage::COMMANDS,
     search::info::COMMANDS,

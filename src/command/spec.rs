@@ -212,6 +212,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     SENSITIVE_OPTIONS = 43, "";
     /// Serves as a health check, and therefore returns an error while writes to disk are failing.
     HEALTH_CHECK = 44, "";
+    /// Often takes a large fraction of a millisecond, so a pipeline of such commands yields to other clients.
+    YIELDS = 55, "";
     /// Moves keys of a migrating slot, and therefore runs locally instead of being redirected.
     MOVES_KEYS = 46, "";
     /// The reply depends on the dataset, although the command has neither `READONLY` nor `WRITE`.

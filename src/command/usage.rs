@@ -106,7 +106,7 @@ fn apply_spec(arg: &mut UsageArg, spec: &Spec, keys: &mut usize) {
 /// The type of an argument, by argument name. Unlisted names are strings.
 const TYPES: &[(&str, &str)] = &[
     ("key", "destination destkey dst key key1 key2 newkey source sourcekey src"),
-    ("double", "height latitude longitude radius score width"),
+    ("double", "component delta height latitude longitude radius score width"),
     ("pattern", "pattern"),
     ("unix-time", "unix-time-milliseconds unix-time-seconds"),
     (
@@ -129,6 +129,12 @@ const SPECIAL_TYPES: &[(&str, &str, &str)] = &[
     ("end", "xpending xrange xrevrange", "string"),
     ("min-idle-time", "xpending", "integer"),
     ("value", "setbit bitfield", "integer"),
+    ("num", "vadd vsim", "integer"),
+    ("dim", "vadd", "integer"),
+    ("numlinks", "vadd", "integer"),
+    ("build-exploration-factor", "vadd", "integer"),
+    ("search-exploration-factor", "vsim", "integer"),
+    ("max-filtering-effort", "vsim", "integer"),
     ("key", "cluster|keyslot", "string"),
 ];
 

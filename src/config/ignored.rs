@@ -130,7 +130,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
     Types {
         /// Run vector set commands on the main thread.
         "vset-force-single-threaded-execution" vset_force_single_threaded_execution: bool = false, YesNo,
-            MODIFIABLE, note: Some("AiKv has no vector sets");
+            MODIFIABLE, note: Some("vector set commands always run on the main thread");
         /// Number of elements in each slice of an array.
         "array-slice-size" array_slice_size: u32 = 4096, int(256, 65_536), MODIFIABLE, note: NO_ARRAYS;
         /// Number of elements above which an array slice becomes dense.

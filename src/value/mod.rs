@@ -15,6 +15,7 @@ pub(crate) mod stream;
 pub(crate) mod string;
 #[cfg(test)]
 mod tests;
+pub(crate) mod vectorset;
 pub(crate) mod zset;
 
 pub(crate) use aikv_collections::listpack::DigitBuffer;
@@ -45,6 +46,7 @@ pub enum ValueType {
     Hash = 4,
     Stream = 5,
     Json = MODULE_TAG,
+    VectorSet,
 }
 
 /// The tag of all module types. Their variants of [`ValueType`] start at this number.
@@ -61,12 +63,13 @@ const CORE_TYPES: &[ValueType] = &[
 ];
 
 /// The built-in types that Redis ships as modules.
-pub(crate) const MODULE_TYPES: &[&ModuleType] = &[&json::TYPE];
+pub(crate) const MODULE_TYPES: &[&ModuleType] = &[&json::TYPE, &vectorset::TYPE];
 
 /// The modules that `MODULE LIST` reports.
 pub(crate) const MODULES: &[Module] = &[
     Module { name: "ReJSON", version: 20803, command_groups: &["json"] },
     Module { name: "search", version: 21005, command_groups: &["search"] },
+    Module { name: "vectorset", version: 1, command_groups: &["vector-set"] },
 ];
 
 /// Returns all types.

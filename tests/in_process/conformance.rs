@@ -82,6 +82,7 @@ const GROUPS: &[&str] = &[
     "stream",
     "string",
     "transactions",
+    "vector-set",
 ];
 
 fn file(name: &str) -> PathBuf {
@@ -112,7 +113,20 @@ fn fixtures() -> BTreeMap<String, BTreeMap<String, String>> {
         assert!(sorted(fixture) != sorted(value), "{name}: {column} equals the fixture; remove the override");
         *fixture = value.to_string();
     }
+    let is_vector_set =
+        |fields: &BTreeMap<String, String>| fields["group"] == "module" && fields["name"].starts_with('V');
+    fixtures.values_mut().filter(|fields| is_vector_set(fields)).for_each(override_vector_set_command);
     fixtures
+}
+
+/// In Redis, vector set commands have no ACL category, and all of them require write access to their key.
+fn override_vector_set_command(fields: &mut BTreeMap<String, String>) {
+    let is_write = fields["flags"].contains("write");
+    fields.insert("group".into(), "vector-set".into());
+    fields.insert("acl".into(), if is_write { "write" } else { "read" }.into());
+    if !is_write {
+        fields.insert("key_specs".into(), fields["key_specs"].replace("RW+access+update", "RO+access"));
+    }
 }
 
 /// Splits a comma-separated list and sorts it. Key specs are returned unchanged.

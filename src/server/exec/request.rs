@@ -32,6 +32,9 @@ pub(crate) enum RequestResult {
     Postponed,
 }
 
+/// How long a batch may run before a command with [`Flags::YIELDS`] ends it.
+const BATCH_TIME_SLICE_NS: u64 = 1_000_000;
+
 const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a transaction");
 
 impl Server {
@@ -78,6 +81,7 @@ impl Server {
     /// Runs the parsed requests. On return, `batch` holds the resolved commands of at least those that ran.
     fn run_batch(&mut self, client: &mut Client, input: &mut QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
         self.keyspace.touch_on_access = !client.flags.no_touch;
+        let slice_end_ns = self.time.now.mono_ns + BATCH_TIME_SLICE_NS;
         for at in 0.. {
             let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
             let args = input.args(request);
@@ -93,7 +97,9 @@ impl Server {
             // After SCRIPT DEBUG, an I/O thread must release the socket before a script can use it.
             let must_yield =
                 client.close.is_some() || client.blocked.is_some() || client.debug != DebugMode::Off;
-            if must_yield || self.clients.is_over_output_limit(client) {
+            let is_slice_over = self.time.now.mono_ns >= slice_end_ns
+                && resolved.command.is_some_and(|command| command.has_flag(Flags::YIELDS));
+            if must_yield || is_slice_over || self.clients.is_over_output_limit(client) {
                 break;
             }
         }

@@ -142,9 +142,9 @@ fn truncated_replica_aof_restores_matching_offset() {
 #[test]
 fn unknown_commands_from_primary_do_not_fail_aof_load() {
     let (mut env, index) = replica(&[]);
-    feed_from_primary(&mut env.server, index, &encode(&["VADD v VALUES 1 1 x", "GET", "SET a 1", "VADD"]));
+    feed_from_primary(&mut env.server, index, &encode(&["OTHER.ADD v x", "GET", "SET a 1", "OTHER.ADD"]));
     // Promote in the same event-loop iteration as the last replicated command.
-    env.server.clients.get_mut(index).unwrap().query_buf.feed(&encode(&["VREM v x"]));
+    env.server.clients.get_mut(index).unwrap().query_buf.feed(&encode(&["OTHER.REM v x"]));
     env.server.process_input(index);
     query(&mut env.server, "REPLICAOF NO ONE");
     query(&mut env.server, "SET b 1");

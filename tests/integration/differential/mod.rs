@@ -12,6 +12,7 @@ mod multi_script;
 mod newer;
 mod replicas;
 mod stream;
+mod vectorset;
 mod zset;
 
 use crate::common::{AIKV, Client, Readiness, ServerProcess, must_have_redis};

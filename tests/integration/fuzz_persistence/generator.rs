@@ -21,6 +21,10 @@ const DATA_TYPES: &[(&str, &[&str])] = &[
     ("hash", &["HSET % a 1 b 2.5 c x", "HEXPIRE % 9999999 FIELDS 1 b"]),
     ("json", &[r#"JSON.SET % $ {"a":[1,2.5,[3]],"b":{"a":true,"c":"x"},"c":7}"#]),
     (
+        "vector-set",
+        &["VADD % VALUES 2 1 2 a", r#"VADD % VALUES 2 2 1 b SETATTR {"a":1}"#, "VADD % VALUES 2 -1 1 c"],
+    ),
+    (
         "stream",
         &[
             "XADD % 1 a 1",
@@ -218,7 +222,7 @@ impl Generator {
                     self.push_arg(&parts[choice], draft);
                 }
                 ArgKind::Block(parts) => parts.iter().for_each(|part| self.push_arg(part, draft)),
-                ArgKind::Value(_) if arg.name.starts_with("num") => {
+                ArgKind::Value(_) if arg.name.starts_with("num") && arg.name != "numlinks" => {
                     let count = 1 + self.below(3);
                     draft.count = Some(count);
                     draft.args.push(count.to_string().into_bytes());
@@ -289,6 +293,10 @@ impl Generator {
             ("hyperloglog", "subcommand") => "TODENSE GETREG DECODE ENCODING",
             ("search", "index") => "i j | x",
             ("search", "alias") => "x y | i",
+            ("vector-set", "vector") => "abcdefgh | abcd abc",
+            ("vector-set", "numlinks") => "16 | 4 4096 3",
+            ("vector-set", "attributes") => JSON_VALUES,
+            ("vector-set", "expression") => ".a==1 | .a>",
             (_, "host") => "127.0.0.1",
             ("generic", "timeout") => "60000",
             (_, "timeout") => {

@@ -175,6 +175,7 @@ impl Inspector {
             b"zset" => read("ZRANGE", "0 -1 WITHSCORES"),
             b"hash" => self.read_hash(client, key)?,
             b"ReJSON-RL" => read("JSON.GET", ""),
+            b"vectorset" => read_vector_set(client, key),
             b"stream" => {
                 let mut info = read("XINFO STREAM", "FULL COUNT 0");
                 info.remove_fields(&["radix-tree-keys", "radix-tree-nodes"]);
@@ -202,6 +203,19 @@ impl Inspector {
             .collect();
         (!fields.is_empty()).then(|| Value::Array(fields).sorted())
     }
+}
+
+/// Includes the links, because a replica and a reloaded server must have the same graph.
+fn read_vector_set(client: &mut Client, key: &[u8]) -> Value {
+    let names = call(client, &[&b"VRANGE"[..], key, b"-", b"+"]);
+    let mut contents = Vec::new();
+    for name in names.items() {
+        contents.push(name.clone());
+        for command in [&b"VEMB"[..], b"VGETATTR", b"VLINKS"] {
+            contents.push(call(client, &[command, key, name.bytes()]));
+        }
+    }
+    Value::Array(contents)
 }
 
 /// Panics at the first difference, and shows the latest requests that name its key.

@@ -1,0 +1,135 @@
+//! VSIM.
+
+use super::{
+    EF_RANGE, INVALID_EF, dimension_mismatch, input_dimension_mismatch, parse_in, parse_vector, set_of,
+};
+use crate::budget::Budget;
+use crate::command::args::ArgCursor;
+use crate::command::{CmdError, CmdResult, Ctx, Outcome, error};
+use crate::resp::{Proto, Reply};
+use crate::value::vectorset::filter::Filter;
+use crate::value::vectorset::{Query, VectorSet, score};
+use aikv_sys::util::num::parse_f64;
+use aikv_vector::Neighbor;
+
+const DEFAULT_COUNT: usize = 10;
+const DEFAULT_EF: usize = 100;
+
+const SYNTAX: CmdError = CmdError::new("ERR syntax error in VSIM command");
+const INVALID_COUNT: CmdError = CmdError::new("ERR invalid COUNT");
+const INVALID_EPSILON: CmdError = CmdError::new("ERR invalid EPSILON");
+const INVALID_FILTER_EF: CmdError = CmdError::new("ERR invalid FILTER-EF");
+
+/// The values that the reply has for each element, in addition to its name.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Details {
+    pub with_scores: bool,
+    pub with_attributes: bool,
+}
+
+pub(super) fn vsim(ctx: &mut Ctx<'_>) -> CmdResult {
+    let entry = ctx.ks.read(ctx.db, ctx.key(1));
+    let Some(set) = set_of(entry.as_deref())? else {
+        ctx.reply.array(0);
+        return Ok(Outcome::Done);
+    };
+    let mut cursor = ArgCursor::new(ctx.args, 2);
+    let vector = parse_target(&mut cursor, set)?;
+    let mut query = Query {
+        vector,
+        count: DEFAULT_COUNT,
+        ef: Some(DEFAULT_EF),
+        epsilon: None,
+        filter: None,
+        filter_effort: None,
+    };
+    let details = parse_options(&mut cursor, &mut query, ctx.budget)?;
+    let neighbors = set.search(&query, ctx.budget);
+    ctx.budget.status()?;
+    reply_neighbors(ctx.reply, set, &neighbors, details);
+    Ok(Outcome::Done)
+}
+
+/// Consumes the element or vector to search for. If the set has a projection, a vector can have the
+/// dimension before or after it.
+fn parse_target(cursor: &mut ArgCursor<'_>, set: &VectorSet) -> Result<Vec<f32>, CmdError> {
+    if cursor.take_keyword("ELE") {
+        let id = set.find(cursor.take()?).ok_or(CmdError::new("ERR element not found in set"))?;
+        return Ok(set.index().vector(id));
+    }
+    let vector = parse_vector(cursor)?;
+    match set.projection() {
+        Some(projection) if vector.len() == projection.input_dim() => Ok(projection.apply(&vector)),
+        _ if vector.len() == set.shape().dim => Ok(vector),
+        Some(projection) => Err(input_dimension_mismatch(vector.len(), projection.input_dim())),
+        None => Err(dimension_mismatch(vector.len(), set)),
+    }
+}
+
+fn parse_options(
+    cursor: &mut ArgCursor<'_>,
+    query: &mut Query,
+    budget: &Budget,
+) -> Result<Details, CmdError> {
+    let mut details = Details::default();
+    while let Ok(option) = cursor.take() {
+        let mut value = || cursor.take().map_err(|_| SYNTAX);
+        match &option.to_ascii_uppercase()[..] {
+            b"WITHSCORES" => details.with_scores = true,
+            b"WITHATTRIBS" => details.with_attributes = true,
+            b"TRUTH" => query.ef = None,
+            b"NOTHREAD" => {}
+            b"COUNT" => query.count = parse_in(value()?, 1..=usize::MAX).ok_or(INVALID_COUNT)?,
+            // TRUTH applies wherever it appears.
+            b"EF" => query.ef = query.ef.and(Some(parse_in(value()?, EF_RANGE).ok_or(INVALID_EF)?)),
+            b"EPSILON" => {
+                query.epsilon =
+                    Some(parse_f64(value()?).filter(|delta| *delta > 0.0).ok_or(INVALID_EPSILON)?);
+            }
+            b"FILTER" => query.filter = Some(parse_filter(value()?, budget)?),
+            b"FILTER-EF" => {
+                query.filter_effort = Some(parse_in(value()?, 1..=usize::MAX).ok_or(INVALID_FILTER_EF)?);
+            }
+            _ => return Err(SYNTAX),
+        }
+    }
+    Ok(details)
+}
+
+fn parse_filter(text: &[u8], budget: &Budget) -> Result<Filter, CmdError> {
+    budget.reserve(text.len().saturating_mul(Filter::BYTES_PER_TEXT_BYTE))?;
+    Filter::parse(text).map_err(|invalid| {
+        let near = error::clip(invalid.near, error::MAX_QUOTED_BYTES);
+        CmdError::text([&b"ERR syntax error in FILTER expression near: "[..], near].concat())
+    })
+}
+
+/// Writes an array of names or, with details, a map. RESP2 has a flat array instead of the map.
+pub(super) fn reply_neighbors(reply: &mut Reply, set: &VectorSet, neighbors: &[Neighbor], details: Details) {
+    let detail_count = usize::from(details.with_scores) + usize::from(details.with_attributes);
+    let is_map = reply.proto == Proto::Resp3 && detail_count > 0;
+    if is_map {
+        reply.map(neighbors.len());
+    } else {
+        reply.array(neighbors.len() * (1 + detail_count));
+    }
+    for neighbor in neighbors {
+        reply.bulk(set.name(neighbor.id));
+        if is_map && detail_count > 1 {
+            reply.array(detail_count);
+        }
+        if details.with_scores {
+            reply.double(score(neighbor.distance));
+        }
+        if details.with_attributes {
+            reply_optional(reply, set.attributes(neighbor.id));
+        }
+    }
+}
+
+pub(super) fn reply_optional(reply: &mut Reply, bytes: Option<&[u8]>) {
+    match bytes {
+        Some(bytes) => reply.bulk(bytes),
+        None => reply.null(),
+    }
+}

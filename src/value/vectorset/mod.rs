@@ -1,0 +1,271 @@
+//! The vector set type of Redis 8: named vectors with optional JSON attributes, searchable by cosine
+//! similarity. The vectors and their graph are in a [`VectorIndex`].
+//!
+//! - `attributes`, `filter`: the attributes of an element, and the `FILTER` expressions that select by them.
+//! - `projection`: the matrix of `REDUCE`.
+//! - `module_type`: RDB encoding, memory usage, copying and defragmentation.
+
+mod attributes;
+pub(crate) mod filter;
+mod module_type;
+pub(crate) mod projection;
+
+pub(crate) use module_type::TYPE;
+
+use crate::budget::Budget;
+use aikv_collections::size_class;
+use aikv_vector::{
+    GraphOptions, IndexOptions, Metric, Neighbor, NodeId, Quantization, Search, SearchOptions, Source,
+    Strategy, VectorIndex,
+};
+use attributes::Attributes;
+use filter::{Evaluator, Filter};
+use projection::Projection;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use xxhash_rust::xxh3::xxh3_64;
+
+pub(crate) const DEFAULT_M: usize = 16;
+pub(crate) const MAX_M: usize = 4_096;
+/// The number of candidates for the links of a new element, unless `VADD` has the option `EF`.
+pub(crate) const DEFAULT_BUILD_EF: usize = 200;
+/// The average size of an entry of [`VectorSet::ids`], including spare room in the nodes of the tree.
+const NAME_ENTRY_BYTES: usize = 36;
+
+/// The properties of a set that its first `VADD` determines.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
+    /// The dimension after any projection.
+    pub dim: usize,
+    pub quantization: Quantization,
+    pub m: usize,
+}
+
+#[derive(Clone)]
+struct Element {
+    name: Arc<[u8]>,
+    attributes: Option<Box<Attributes>>,
+}
+
+/// A set of named vectors. Node IDs have no gaps, and every vector is linked between commands.
+#[derive(Clone)]
+pub(crate) struct VectorSet {
+    shape: Shape,
+    projection: Option<Projection>,
+    index: VectorIndex,
+    /// The elements by node ID.
+    elements: Vec<Element>,
+    ids: BTreeMap<Arc<[u8]>, NodeId>,
+    attributes_count: usize,
+    /// The memory of all names and attributes.
+    element_bytes: usize,
+    uid: u64,
+    /// The number of vectors that were stored since the set was created or loaded, including updates.
+    insertions: u64,
+}
+
+/// A similarity search.
+pub(crate) struct Query {
+    /// A vector with the dimension of the set.
+    pub vector: Vec<f32>,
+    pub count: usize,
+    /// The number of candidates in the graph search. `None` requests an exact scan.
+    pub ef: Option<usize>,
+    /// Results have a score of at least one minus this value.
+    pub epsilon: Option<f64>,
+    pub filter: Option<Filter>,
+    /// Limits a filtered search to the neighbors of about this many elements.
+    pub filter_effort: Option<usize>,
+}
+
+fn next_uid() -> u64 {
+    static NEXT_UID: AtomicU64 = AtomicU64::new(0);
+    NEXT_UID.fetch_add(1, Ordering::Relaxed)
+}
+
+fn name_bytes(name: &[u8]) -> usize {
+    // An `Arc` starts with two reference counts.
+    size_class(2 * size_of::<usize>() + name.len()) + NAME_ENTRY_BYTES
+}
+
+/// Converts a cosine distance to a score from 0 (opposite) to 1 (same direction).
+pub(crate) fn score(distance: f32) -> f64 {
+    1.0 - f64::from(distance.clamp(0.0, 2.0)) / 2.0
+}
+
+impl VectorSet {
+    pub(crate) fn new(shape: Shape, projection: Option<Projection>) -> VectorSet {
+        let Shape { dim, quantization, m } = shape;
+        let graph = Some(GraphOptions { m, ef_construction: DEFAULT_BUILD_EF });
+        VectorSet {
+            shape,
+            projection,
+            index: VectorIndex::new(IndexOptions { dim, metric: Metric::Cosine, quantization, graph }),
+            elements: Vec::new(),
+            ids: BTreeMap::new(),
+            attributes_count: 0,
+            element_bytes: 0,
+            uid: next_uid(),
+            insertions: 0,
+        }
+    }
+
+    pub(crate) fn shape(&self) -> Shape {
+        self.shape
+    }
+
+    pub(crate) fn projection(&self) -> Option<&Projection> {
+        self.projection.as_ref()
+    }
+
+    pub(crate) fn index(&self) -> &VectorIndex {
+        &self.index
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.elements.len()
+    }
+
+    pub(crate) fn attributes_count(&self) -> usize {
+        self.attributes_count
+    }
+
+    /// Returns a number that no other set in this process has.
+    pub(crate) fn uid(&self) -> u64 {
+        self.uid
+    }
+
+    pub(crate) fn insertions(&self) -> u64 {
+        self.insertions
+    }
+
+    pub(crate) fn find(&self, name: &[u8]) -> Option<NodeId> {
+        self.ids.get(name).copied()
+    }
+
+    pub(crate) fn name(&self, id: NodeId) -> &[u8] {
+        &self.elements[id.index()].name
+    }
+
+    pub(crate) fn attributes(&self, id: NodeId) -> Option<&[u8]> {
+        self.elements[id.index()].attributes.as_deref().map(Attributes::text)
+    }
+
+    /// Returns the names between two bounds in lexicographic order.
+    pub(crate) fn range<'a>(
+        &'a self,
+        start: Bound<&[u8]>,
+        end: Bound<&'a [u8]>,
+    ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        // `BTreeMap::range` panics if the end is before the start.
+        let names = self.ids.range::<[u8], _>((start, Bound::Unbounded)).map(|(name, _)| &**name);
+        names.take_while(move |name| match end {
+            Bound::Included(end) => *name <= end,
+            Bound::Excluded(end) => *name < end,
+            Bound::Unbounded => true,
+        })
+    }
+
+    /// Adds an element, or replaces its vector and keeps its attributes.
+    pub(crate) fn put(&mut self, name: &[u8], vector: &[f32], ef: usize) -> NodeId {
+        let id = match self.find(name) {
+            Some(id) => {
+                self.index.replace(id, vector);
+                id
+            }
+            None => {
+                let id = self.index.insert(vector);
+                self.push_element(name, id);
+                id
+            }
+        };
+        // The RDB format has no room for a counter. With a level that depends only on the name, a replica
+        // still builds the same graph as its primary after a full resync.
+        self.index.link(id, xxh3_64(name), ef);
+        self.insertions += 1;
+        id
+    }
+
+    fn push_element(&mut self, name: &[u8], id: NodeId) {
+        self.element_bytes += name_bytes(name);
+        let name: Arc<[u8]> = name.into();
+        self.ids.insert(name.clone(), id);
+        self.elements.push(Element { name, attributes: None });
+    }
+
+    /// Replaces the attributes of an element. Empty text removes them.
+    pub(crate) fn set_attributes(&mut self, id: NodeId, text: &[u8]) {
+        let slot = &mut self.elements[id.index()].attributes;
+        if let Some(old) = slot.take() {
+            self.attributes_count -= 1;
+            self.element_bytes -= old.memory_bytes();
+        }
+        if !text.is_empty() {
+            self.attributes_count += 1;
+            self.element_bytes += slot.insert(Box::new(Attributes::parse(text))).memory_bytes();
+        }
+    }
+
+    /// Removes an element, and returns true if it existed. The last element takes over its ID.
+    pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
+        let Some(id) = self.ids.remove(name) else { return false };
+        self.set_attributes(id, b"");
+        self.element_bytes -= name_bytes(name);
+        self.index.swap_remove(id);
+        self.elements.swap_remove(id.index());
+        if let Some(moved) = self.elements.get(id.index()) {
+            self.ids.insert(moved.name.clone(), id);
+        }
+        if self.elements.len() < self.elements.capacity() / 4 {
+            self.elements.shrink_to(2 * self.elements.len());
+        }
+        true
+    }
+
+    /// Returns the most similar elements, best first. If the filter exceeds the budget, results are missing.
+    pub(crate) fn search(&self, query: &Query, budget: &Budget) -> Vec<Neighbor> {
+        let effort = query.filter_effort.filter(|_| query.filter.is_some());
+        let visits = effort.map(|effort| effort.saturating_mul(2 * self.shape.m));
+        let visits = visits.filter(|visits| *visits < self.len());
+        let strategy = match query.ef {
+            Some(ef) => Strategy::Graph { ef: ef.min(visits.unwrap_or(ef)) },
+            None => Strategy::Scan,
+        };
+        let options = SearchOptions { limit: query.count, radius: None, strategy };
+        let mut search = Search::new(&self.index, &query.vector, options);
+        if let Some(visits) = visits {
+            search.limit_visits(visits);
+        }
+        let evaluator = query.filter.as_ref().map(|filter| Evaluator::new(filter, budget));
+        let mut source = Matches { elements: &self.elements, evaluator };
+        let mut unlimited_work = usize::MAX;
+        search.step(&self.index, &mut source, &mut unlimited_work);
+        let mut neighbors = search.into_neighbors();
+        neighbors
+            .retain(|neighbor| query.epsilon.is_none_or(|epsilon| score(neighbor.distance) >= 1.0 - epsilon));
+        neighbors
+    }
+}
+
+/// Applies the filter of a query.
+struct Matches<'a> {
+    elements: &'a [Element],
+    evaluator: Option<Evaluator<'a>>,
+}
+
+impl Source for Matches<'_> {
+    fn accepts(&mut self, id: NodeId) -> bool {
+        let Some(evaluator) = &mut self.evaluator else { return true };
+        self.elements[id.index()]
+            .attributes
+            .as_deref()
+            .is_some_and(|attributes| evaluator.matches(attributes))
+    }
+
+    /// A vector set keeps nothing more exact than its codes.
+    fn rescore(&mut self, _: NodeId, estimate: f32) -> Option<f32> {
+        Some(estimate)
+    }
+}
