@@ -1,0 +1,250 @@
+//! HIGHLIGHT and SUMMARIZE, which mark the matching words of a result and shorten its text around them.
+//!
+//! The index stores no byte offsets. The returned text is tokenized again instead, so that only the queries
+//! that use these options pay for them.
+
+mod matcher;
+mod render;
+#[cfg(test)]
+mod tests;
+
+use crate::index::Index;
+use crate::query::Query;
+use crate::schema::{Field, FieldId, FieldKind, IndexFlags, Language, Schema};
+use crate::text_clauses::{TextClause, text_clauses};
+use matcher::Matcher;
+use std::iter::Peekable;
+
+/// The HIGHLIGHT and SUMMARIZE options of a query.
+#[derive(Clone, Debug, Default)]
+pub struct Markup {
+    highlights: Vec<Scoped<Tags>>,
+    summaries: Vec<Scoped<Summary>>,
+}
+
+/// Settings with the names of their fields. An empty list means all fields.
+#[derive(Clone, Debug)]
+struct Scoped<T> {
+    fields: Vec<Vec<u8>>,
+    settings: T,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Tags {
+    open: Vec<u8>,
+    close: Vec<u8>,
+}
+
+#[derive(Clone, Debug)]
+struct Summary {
+    fragments: usize,
+    /// The approximate number of words in a fragment, without the matches.
+    context_words: usize,
+    separator: Vec<u8>,
+}
+
+/// `Display` gives the error reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MarkupError {
+    #[error("Bad arguments for HIGHLIGHT")]
+    Highlight,
+    #[error("Bad arguments for SUMMARIZE")]
+    Summarize,
+    #[error("No such property `{0}`")]
+    UnknownField(String),
+    #[error("Cannot use highlight/summarize because NOOFSETS was specified at index level")]
+    Disabled,
+    #[error("The highlighted text exceeds the request budget")]
+    TooExpensive,
+}
+
+impl Markup {
+    pub fn is_active(&self) -> bool {
+        !self.highlights.is_empty() || !self.summaries.is_empty()
+    }
+
+    /// Returns the number of clauses and of the field names in them.
+    fn size(&self) -> usize {
+        let highlights = self.highlights.iter().map(|clause| 1 + clause.fields.len());
+        highlights.chain(self.summaries.iter().map(|clause| 1 + clause.fields.len())).sum()
+    }
+
+    /// Returns true if `arg` starts a clause for [`Markup::parse_option`].
+    pub fn is_keyword(arg: &[u8]) -> bool {
+        arg.eq_ignore_ascii_case(b"HIGHLIGHT") || arg.eq_ignore_ascii_case(b"SUMMARIZE")
+    }
+
+    /// Consumes a HIGHLIGHT or SUMMARIZE clause, including its keyword. Does nothing for other arguments.
+    ///
+    /// # Errors
+    /// Fails if the clause is malformed.
+    pub fn parse_option<'a>(
+        &mut self,
+        args: &mut Peekable<impl Iterator<Item = &'a [u8]>>,
+    ) -> Result<(), MarkupError> {
+        let mut args = Arguments(args);
+        if args.take_keyword("HIGHLIGHT") {
+            self.highlights.push(args.highlight().ok_or(MarkupError::Highlight)?);
+        } else if args.take_keyword("SUMMARIZE") {
+            self.summaries.push(args.summary().ok_or(MarkupError::Summarize)?);
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// Fails if the index forbids highlighting or lacks one of the named fields.
+    pub fn validate(&self, schema: &Schema) -> Result<(), MarkupError> {
+        if self.is_active() && schema.flags.intersects(IndexFlags::NO_OFFSETS | IndexFlags::NO_HIGHLIGHT) {
+            return Err(MarkupError::Disabled);
+        }
+        let highlighted = self.highlights.iter().flat_map(|clause| &clause.fields);
+        let mut names = highlighted.chain(self.summaries.iter().flat_map(|clause| &clause.fields));
+        match names.find(|name| !schema.fields.iter().any(|field| has_name(field, name))) {
+            Some(name) => Err(MarkupError::UnknownField(String::from_utf8_lossy(name).into_owned())),
+            None => Ok(()),
+        }
+    }
+}
+
+fn has_name(field: &Field, name: &[u8]) -> bool {
+    field.name == name || field.path == name
+}
+
+/// Returns the settings of the last clause that applies to `field`.
+fn settings_for<'a, T>(clauses: &'a [Scoped<T>], field: &Field) -> Option<&'a T> {
+    let applies = |names: &[Vec<u8>]| names.is_empty() || names.iter().any(|name| has_name(field, name));
+    clauses.iter().rfind(|clause| applies(&clause.fields)).map(|clause| &clause.settings)
+}
+
+/// The arguments that remain to be parsed. The methods return `None` for a malformed clause.
+struct Arguments<'r, I: Iterator>(&'r mut Peekable<I>);
+
+impl<'a, I: Iterator<Item = &'a [u8]>> Arguments<'_, I> {
+    fn take(&mut self) -> Option<&'a [u8]> {
+        self.0.next()
+    }
+
+    fn take_keyword(&mut self, keyword: &str) -> bool {
+        self.0.next_if(|arg| arg.eq_ignore_ascii_case(keyword.as_bytes())).is_some()
+    }
+
+    fn number(&mut self) -> Option<usize> {
+        str::from_utf8(self.take()?).ok()?.parse::<u32>().ok().map(|number| number as usize)
+    }
+
+    fn fields(&mut self) -> Option<Vec<Vec<u8>>> {
+        let count = if self.take_keyword("FIELDS") { self.number()? } else { 0 };
+        (0..count).map(|_| self.take().map(<[u8]>::to_vec)).collect()
+    }
+
+    fn highlight(&mut self) -> Option<Scoped<Tags>> {
+        let fields = self.fields()?;
+        let mut settings = Tags { open: b"<b>".to_vec(), close: b"</b>".to_vec() };
+        if self.take_keyword("TAGS") {
+            settings = Tags { open: self.take()?.to_vec(), close: self.take()?.to_vec() };
+        }
+        Some(Scoped { fields, settings })
+    }
+
+    fn summary(&mut self) -> Option<Scoped<Summary>> {
+        let fields = self.fields()?;
+        let mut settings = Summary { fragments: 3, context_words: 20, separator: b"... ".to_vec() };
+        loop {
+            if self.take_keyword("FRAGS") {
+                settings.fragments = self.number()?;
+            } else if self.take_keyword("LEN") {
+                settings.context_words = self.number()?;
+            } else if self.take_keyword("SEPARATOR") {
+                settings.separator = self.take()?.to_vec();
+            } else {
+                return Some(Scoped { fields, settings });
+            }
+        }
+    }
+}
+
+/// The work and the output that a [`Highlighter`] may still cause. Both can be a product of the sizes of the
+/// request and of the documents.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    pub work: usize,
+    pub bytes: usize,
+}
+
+impl Allowance {
+    fn charge(&mut self, work: usize, bytes: usize) -> Result<(), MarkupError> {
+        self.work = self.work.checked_sub(work).ok_or(MarkupError::TooExpensive)?;
+        self.bytes = self.bytes.checked_sub(bytes).ok_or(MarkupError::TooExpensive)?;
+        Ok(())
+    }
+}
+
+/// Applies a [`Markup`] to the results of one query.
+pub struct Highlighter<'a> {
+    markup: &'a Markup,
+    index: &'a Index,
+    clauses: Vec<TextClause<'a>>,
+    /// The language for stemming. `None` under VERBATIM, which also disables the other expansions.
+    language: Option<Language>,
+    /// The matchers of the fields that have occurred so far, by field ID.
+    matchers: Vec<Option<Matcher<'a>>>,
+    allowance: Allowance,
+}
+
+impl<'a> Highlighter<'a> {
+    /// `language` is `None` for a VERBATIM query.
+    pub fn new(
+        markup: &'a Markup,
+        index: &'a Index,
+        query: &'a Query,
+        language: Option<Language>,
+        allowance: Allowance,
+    ) -> Highlighter<'a> {
+        let mut clauses = text_clauses(query, index.schema());
+        clauses.retain(|clause| !clause.is_negated);
+        let matchers = index.schema().fields.iter().map(|_| None).collect();
+        Highlighter { markup, index, clauses, language, matchers, allowance }
+    }
+
+    /// Returns what remains of the allowance.
+    pub fn allowance(&self) -> Allowance {
+        self.allowance
+    }
+
+    /// Rewrites the value of a returned field if that field is a TEXT field that the markup covers.
+    ///
+    /// # Errors
+    /// Fails if the allowance is used up.
+    pub fn apply(&mut self, name: &[u8], text: &mut Vec<u8>) -> Result<(), MarkupError> {
+        let fields = &self.index.schema().fields;
+        self.allowance.charge(fields.len() + self.markup.size(), 0)?;
+        let found = fields.iter().enumerate().find_map(|(id, field)| match field.kind {
+            FieldKind::Text(options) if has_name(field, name) => Some((FieldId(id), field, options)),
+            _ => None,
+        });
+        let Some((id, field, options)) = found else { return Ok(()) };
+        let tags = settings_for(&self.markup.highlights, field);
+        let summary = settings_for(&self.markup.summaries, field);
+        if tags.is_none() && summary.is_none() {
+            return Ok(());
+        }
+        let matcher = self.matchers[id.0].get_or_insert_with(|| {
+            let applies =
+                |clause: &&TextClause<'_>| clause.fields.as_ref().is_none_or(|ids| ids.contains(&id));
+            let clauses = self.clauses.iter().filter(applies).map(|clause| clause.kind);
+            Matcher::new(self.index, options, self.language, clauses)
+        });
+        self.allowance.charge(matcher.work(text), 0)?;
+        let matches = matcher.find(text);
+        let no_tags = Tags::default();
+        let tags = tags.unwrap_or(&no_tags);
+        let separator_bytes = summary.map_or(0, |summary| summary.separator.len());
+        let bytes_per_match = tags.open.len() + tags.close.len() + separator_bytes;
+        self.allowance.charge(0, matches.len().saturating_mul(bytes_per_match))?;
+        *text = match summary {
+            Some(summary) => render::summarize(text, &matches, tags, summary),
+            None => render::highlight(text, 0..text.len(), &matches, tags),
+        };
+        Ok(())
+    }
+}

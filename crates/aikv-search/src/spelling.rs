@@ -1,0 +1,183 @@
+//! Spelling correction for FT.SPELLCHECK, and the custom dictionaries of FT.DICTADD.
+
+use crate::analysis::is_within_distance;
+use crate::index::Index;
+use crate::query::Query;
+use crate::schema::FieldId;
+use crate::text_clauses::{TextClause, text_clauses};
+use crate::work::{Progress, Work};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+/// The work of comparing two words, per byte of the misspelled one.
+const COMPARISON_WORK_PER_BYTE: usize = 2;
+
+/// The named word lists that FT.SPELLCHECK can include or exclude. No dictionary is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Dictionaries {
+    by_name: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
+}
+
+impl Dictionaries {
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    /// Returns each name with its words.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&[u8], &BTreeSet<Vec<u8>>)> {
+        self.by_name.iter().map(|(name, words)| (name.as_slice(), words))
+    }
+
+    pub fn get(&self, name: &[u8]) -> Option<&BTreeSet<Vec<u8>>> {
+        self.by_name.get(name)
+    }
+
+    /// Adds words and returns how many were new. Empty words are ignored.
+    pub fn add<'a>(&mut self, name: &[u8], words: impl IntoIterator<Item = &'a [u8]>) -> usize {
+        let mut words = words.into_iter().filter(|word| !word.is_empty()).peekable();
+        if words.peek().is_none() {
+            return 0;
+        }
+        let dictionary = self.by_name.entry(name.to_vec()).or_default();
+        words.filter(|word| dictionary.insert(word.to_vec())).count()
+    }
+
+    /// Removes words and returns how many existed.
+    pub fn remove<'a>(&mut self, name: &[u8], words: impl IntoIterator<Item = &'a [u8]>) -> usize {
+        let Some(dictionary) = self.by_name.get_mut(name) else { return 0 };
+        let removed = words.into_iter().filter(|word| dictionary.remove(*word)).count();
+        if dictionary.is_empty() {
+            self.by_name.remove(name);
+        }
+        removed
+    }
+}
+
+/// The options of FT.SPELLCHECK.
+#[derive(Clone, Debug)]
+pub struct SpellCheckOptions {
+    /// The maximum Levenshtein distance of a correction.
+    pub distance: usize,
+    /// The names of dictionaries with additional corrections.
+    pub include: Vec<Vec<u8>>,
+    /// The names of dictionaries with words that need no correction.
+    pub exclude: Vec<Vec<u8>>,
+}
+
+/// A word of the query that occurs in no document.
+#[derive(Debug)]
+pub struct Misspelling {
+    word: Vec<u8>,
+    /// The fields in which the query looks for the word. `None` means all.
+    fields: Option<Vec<FieldId>>,
+    /// The score of each correction.
+    scores: BTreeMap<Vec<u8>, f64>,
+}
+
+/// A replacement for a misspelled word.
+#[derive(Debug, PartialEq)]
+pub struct Correction<'a> {
+    pub word: &'a [u8],
+    /// The fraction of documents that contain the word.
+    pub score: f64,
+}
+
+impl Misspelling {
+    pub fn word(&self) -> &[u8] {
+        &self.word
+    }
+
+    /// Returns the corrections, best first.
+    pub fn corrections(&self) -> Vec<Correction<'_>> {
+        let mut corrections: Vec<_> =
+            self.scores.iter().map(|(word, score)| Correction { word, score: *score }).collect();
+        corrections.sort_by(|a, b| b.score.total_cmp(&a.score));
+        corrections
+    }
+
+    fn score(&self, index: &Index, correction: &[u8], work: &mut Work) -> f64 {
+        let count_in = |field| index.term_document_count(correction, field);
+        let documents = match &self.fields {
+            None => count_in(None),
+            Some(fields) => fields.iter().map(|field| count_in(Some(*field))).max().unwrap_or(0),
+        };
+        work.charge(documents as usize);
+        documents as f64 / index.len().max(1) as f64
+    }
+}
+
+/// A resumable search for corrections. It scans the words of the index and then those of each included
+/// dictionary, once for each misspelling.
+pub struct SpellCheck {
+    options: SpellCheckOptions,
+    misspellings: Vec<Misspelling>,
+    /// The number of finished scans.
+    scans: usize,
+    /// The last word that the current scan has compared.
+    last_word: Option<Vec<u8>>,
+}
+
+impl SpellCheck {
+    pub fn new(
+        index: &Index,
+        dictionaries: &Dictionaries,
+        query: &Query,
+        options: SpellCheckOptions,
+    ) -> Self {
+        let excluded: Vec<_> = options.exclude.iter().filter_map(|name| dictionaries.get(name)).collect();
+        let is_known = |word: &[u8]| {
+            excluded.iter().any(|words| words.contains(word)) || index.term_document_count(word, None) > 0
+        };
+        let mut misspellings = Vec::new();
+        for TextClause { kind, fields, .. } in text_clauses(query, index.schema()) {
+            let unknown = kind.words().iter().filter(|word| !word.is_empty() && !is_known(word.as_bytes()));
+            misspellings.extend(unknown.map(|word| Misspelling {
+                word: word.clone().into_bytes(),
+                fields: fields.clone(),
+                scores: BTreeMap::new(),
+            }));
+        }
+        SpellCheck { options, misspellings, scans: 0, last_word: None }
+    }
+
+    /// Returns the misspellings in query order. Their corrections are complete once `step` is done.
+    pub fn misspellings(&self) -> &[Misspelling] {
+        &self.misspellings
+    }
+
+    pub fn step(&mut self, index: &Index, dictionaries: &Dictionaries, work: &mut Work) -> Progress {
+        let scans_per_word = 1 + self.options.include.len();
+        while let Some(misspelling) = self.misspellings.get_mut(self.scans / scans_per_word) {
+            let resume_after = self.last_word.take();
+            let from = resume_after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let dictionary = (self.scans % scans_per_word).checked_sub(1).map(|i| &self.options.include[i]);
+            let candidates: Box<dyn Iterator<Item = &[u8]>> = match dictionary {
+                None => Box::new(index.terms(from)),
+                Some(name) => {
+                    let words =
+                        dictionaries.get(name).map(|all| all.range::<[u8], _>((from, Bound::Unbounded)));
+                    Box::new(words.into_iter().flatten().map(Vec::as_slice))
+                }
+            };
+            for candidate in candidates {
+                work.charge(COMPARISON_WORK_PER_BYTE * misspelling.word.len());
+                if is_within_distance(&misspelling.word, candidate, self.options.distance) {
+                    let score = misspelling.score(index, candidate, work);
+                    if score > 0.0 || dictionary.is_some() {
+                        misspelling.scores.insert(candidate.to_vec(), score);
+                    }
+                }
+                if work.is_exhausted() {
+                    self.last_word = Some(candidate.to_vec());
+                    return Progress::Pending;
+                }
+            }
+            self.scans += 1;
+            work.charge(1);
+            if work.is_exhausted() {
+                return Progress::Pending;
+            }
+        }
+        Progress::Done
+    }
+}
