@@ -124,6 +124,9 @@ pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     search::manage::COMMANDS,
     search::info::COMMANDS,
     search::query::COMMANDS,
+    search::aggregate::COMMANDS,
+    search::hybrid::COMMANDS,
+    search::explain::COMMANDS,
 ];
 
 /// Checks the type of an entry that was looked up. A missing entry passes the check.

@@ -5,6 +5,7 @@
 //! Two kinds of change bypass the log: loading keys ([`Catalog::rescan_all`]) and dropping hash slots
 //! ([`Catalog::sweep_all`]).
 
+use super::cursors::Cursors;
 use super::prefixes::PrefixTable;
 use super::{CatalogEntry, Definition, SearchError, definition};
 use crate::config::Config;
@@ -83,6 +84,7 @@ pub struct Catalog {
     flush_policy: FlushPolicy,
     step_work: usize,
     pub stats: CatalogStats,
+    pub(crate) cursors: Cursors,
 }
 
 impl Default for Catalog {
@@ -98,6 +100,7 @@ impl Default for Catalog {
             flush_policy: FlushPolicy::default(),
             step_work: Work::QUANTUM as usize,
             stats: CatalogStats::default(),
+            cursors: Cursors::default(),
         }
     }
 }
@@ -208,6 +211,7 @@ impl Catalog {
         entry.aliases.iter().for_each(|alias| self.aliases.remove(alias, id));
         self.prefixes.remove(&entry.schema().prefixes, id);
         self.busy.remove(&id);
+        self.cursors.close_all_of(id);
         Some(entry)
     }
 

@@ -7,7 +7,9 @@
 //!
 //! This layer has no clock. Long work is done in steps, which the server repeats until a time slice ends.
 
+pub(crate) mod aggregation;
 mod catalog;
+pub(crate) mod cursors;
 pub(crate) mod definition;
 mod document;
 mod entry;

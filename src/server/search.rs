@@ -38,6 +38,7 @@ impl Server {
         if self.search.is_empty() {
             return;
         }
+        self.search.cursors.expire(self.keyspace.now_ms());
         self.search.schedule_maintenance();
         // As with keys, only a primary that accepts writes decides what expires. One shard of a cluster does
         // not know whether the others are using an index.

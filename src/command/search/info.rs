@@ -238,8 +238,8 @@ fn describe_sweeps(stats: &IndexStats) -> Item {
     Item::Map(pairs(items.map(|(name, value)| (name, Item::Double(value as f64)))))
 }
 
-fn describe_cursors(ctx: &Ctx<'_>, _entry: &CatalogEntry) -> Item {
-    let (all, of_index) = (0, 0);
+fn describe_cursors(ctx: &Ctx<'_>, entry: &CatalogEntry) -> Item {
+    let (all, of_index) = (ctx.search.cursors.len(), ctx.search.cursors.count_of(entry.id()));
     let items = [
         ("global_idle", all),
         ("global_total", all),

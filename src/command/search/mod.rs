@@ -4,9 +4,13 @@
 //! produces plain data, and a reply is written from that data. A query waits for an index that is still
 //! scanning the existing keys, so its result is never silently incomplete.
 
+pub(crate) mod aggregate;
+pub(crate) mod explain;
+pub(crate) mod hybrid;
 pub(crate) mod info;
 pub(crate) mod manage;
 pub(crate) mod options;
+mod pipeline;
 pub(crate) mod query;
 pub(crate) mod reply;
 pub(crate) mod request;

@@ -101,6 +101,15 @@ impl QueryOptions {
 
     /// Parses the text of a query with the stop words of an index.
     pub(crate) fn parse_query(&self, text: &[u8], index: &Index, config: &Config) -> Result<Query, CmdError> {
+        self.with_parse_options(index, config, |options| query::parse(text, options))
+    }
+
+    pub(super) fn with_parse_options<E: Display>(
+        &self,
+        index: &Index,
+        config: &Config,
+        parse: impl FnOnce(&ParseOptions<'_>) -> Result<Query, E>,
+    ) -> Result<Query, CmdError> {
         let no_params = Params::default();
         let options = ParseOptions {
             dialect: self.syntax(config),
@@ -108,7 +117,7 @@ impl QueryOptions {
             is_stop_word: &|word| !self.keeps_stop_words && index.stop_words().contains(word.as_bytes()),
             max_depth: config.search_max_query_depth,
         };
-        query::parse(text, &options).map_err(engine_error)
+        parse(&options).map_err(engine_error)
     }
 
     /// Returns a request with these options, the limits of the server and the current time.

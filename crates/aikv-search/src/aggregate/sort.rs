@@ -64,11 +64,10 @@ impl Window {
     }
 }
 
-/// Rows without a value come last in both directions.
+/// Rows without a value come last in both directions. Null, the key of their group, is the least value.
 fn compare_rows(keys: &[SortKey<usize>], left: &[Option<Value>], right: &[Option<Value>]) -> Ordering {
     let mut orderings = keys.iter().map(|key| {
-        let [left, right] =
-            [left, right].map(|row| cell(row, key.property).filter(|it| !matches!(it, Value::Null)));
+        let (left, right) = (cell(left, key.property), cell(right, key.property));
         match (left, right, key.direction) {
             (Some(left), Some(right), Direction::Ascending) => left.cmp(right),
             (Some(left), Some(right), Direction::Descending) => right.cmp(left),

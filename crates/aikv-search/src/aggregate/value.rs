@@ -12,7 +12,7 @@ const SIGNIFICANT_DIGITS: i32 = 12;
 /// The values of one document or group, by column. `None` is a property that the row does not have.
 pub type Row = Vec<Option<Value>>;
 
-/// A value that is cheap to clone. Its order is total: numbers, strings, arrays, maps, and then null.
+/// A value that is cheap to clone. Its order is total: null, numbers, strings, arrays and then maps.
 #[derive(Clone, Debug)]
 pub enum Value {
     Null,
@@ -85,11 +85,11 @@ impl Value {
 
     fn rank(&self) -> u8 {
         match self {
-            Value::Number(_) => 0,
-            Value::String(_) => 1,
-            Value::Array(_) => 2,
-            Value::Map(_) => 3,
-            Value::Null => 4,
+            Value::Null => 0,
+            Value::Number(_) => 1,
+            Value::String(_) => 2,
+            Value::Array(_) => 3,
+            Value::Map(_) => 4,
         }
     }
 }

@@ -99,7 +99,7 @@ fn compare(left: &Value, right: &Value) -> Result<Option<Ordering>, ExprError> {
         value.to_number().ok_or_else(|| ExprError::Incomparable(lossy(value.as_bytes().unwrap_or_default())))
     };
     Ok(match (left, right) {
-        (Value::Null, _) | (_, Value::Null) => Some(right.cmp(left)),
+        (Value::Null, _) | (_, Value::Null) => Some(left.cmp(right)),
         (Value::Number(_), _) | (_, Value::Number(_)) => number(left)?.partial_cmp(&number(right)?),
         _ => Some(left.cmp(right)),
     })

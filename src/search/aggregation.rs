@@ -1,0 +1,251 @@
+//! A running aggregation: reads the documents that a query has matched, and passes them through a pipeline.
+//!
+//! Documents are read when the pipeline asks for them. A document that has been deleted by then is skipped,
+//! and one that has been changed has its new values.
+
+use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
+use crate::budget::Budget;
+use crate::keyspace::Keyspace;
+use aikv_search::aggregate::{
+    AggregateError, Limits, MapEntry, Output, Pipeline, Plan, Row, RowSource, Source, Value,
+};
+use aikv_search::analysis;
+use aikv_search::exec::{Hit, Results};
+use aikv_search::index::{ColumnValue, DocId};
+use aikv_search::schema::{FieldId, FieldKind, KeyType};
+use aikv_search::work::Work;
+use aikv_sys::util::num::parse_f64;
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashSet};
+
+/// The work of reading one value.
+const VALUE_WORK: usize = 8;
+
+/// The state of the server that is needed to read the documents of an index.
+#[derive(Clone, Copy)]
+pub(crate) struct Dataset<'a> {
+    pub entry: &'a CatalogEntry,
+    pub ks: &'a Keyspace,
+    pub budget: &'a Budget,
+    pub expiry_cutoff_ms: i64,
+}
+
+/// The matches of a query that have not been read yet.
+pub(crate) struct Hits {
+    results: Results,
+    position: usize,
+    format: JsonFormat,
+    /// For each distance of the query, its position in the results.
+    distances: Vec<Option<usize>>,
+    /// The words and stems of the query. The set is built when `matched_terms()` first needs it.
+    terms: OnceCell<HashSet<Vec<u8>>>,
+}
+
+/// The input row of one match.
+pub(crate) struct HitRow<'a> {
+    pub row: Row,
+    pub key: &'a [u8],
+    pub score: f64,
+    /// The first distance that the query yields, which is that of its KNN clause if it has one.
+    pub distance: Option<f64>,
+}
+
+impl Hits {
+    /// [`Source::Yielded`] is a position in `distance_names`.
+    pub(crate) fn new(results: Results, distance_names: &[String], format: JsonFormat) -> Hits {
+        let position = |name: &String| results.distance_names().iter().position(|it| it == name.as_bytes());
+        let distances = distance_names.iter().map(position).collect();
+        Hits { results, position: 0, format, distances, terms: OnceCell::new() }
+    }
+
+    fn distance(&self, position: usize, id: DocId) -> Option<f64> {
+        self.results.distance((*self.distances.get(position)?)?, id)
+    }
+
+    pub(crate) fn remaining(&self) -> usize {
+        self.results.hits().len() - self.position
+    }
+
+    /// Reads the next match. Returns `None` if its document no longer exists.
+    pub(crate) fn read<'a>(
+        &mut self,
+        plan: &Plan,
+        dataset: Dataset<'a>,
+        work: &mut Work,
+    ) -> Option<HitRow<'a>> {
+        let hit = *self.results.hits().get(self.position)?;
+        self.position += 1;
+        work.charge(VALUE_WORK * (1 + plan.inputs().len()));
+        let index = dataset.entry.index();
+        let key = index.key(hit.id);
+        let id = if index.is_live(hit.id) { hit.id } else { index.doc_id(key)? };
+        if !index.is_visible(id, dataset.expiry_cutoff_ms) {
+            return None;
+        }
+        let reader = DocumentReader { hits: self, dataset, hit, id, key, document: OnceCell::new() };
+        let row = plan.read_row(|source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
+        Some(HitRow { row, key, score: hit.score, distance: self.distance(0, hit.id) })
+    }
+}
+
+struct DocumentReader<'a> {
+    hits: &'a Hits,
+    dataset: Dataset<'a>,
+    hit: Hit,
+    /// The current ID of the document, which differs from that of `hit` after some updates.
+    id: DocId,
+    key: &'a [u8],
+    /// The key is opened only for values that have no column in the index.
+    document: OnceCell<Option<KeyDocument<'a>>>,
+}
+
+impl<'a> DocumentReader<'a> {
+    fn read(&self, source: &Source) -> Option<Value> {
+        match source {
+            Source::Key => Some(Value::string(self.key)),
+            Source::Score => Some(Value::Number(self.hit.score)),
+            Source::Yielded(position) => self.hits.distance(*position, self.hit.id).map(Value::Number),
+            Source::MatchedTerms => Some(self.matched_terms()),
+            Source::Field(field) | Source::SortValue(field) if self.uses_column(source, *field) => {
+                self.dataset.entry.index().value(self.id, *field).map(|value| match value {
+                    ColumnValue::Number(number) => Value::Number(number),
+                    ColumnValue::String(bytes) => Value::string(bytes),
+                })
+            }
+            Source::Field(field) | Source::SortValue(field) => {
+                self.load(&self.dataset.entry.schema().field(*field).path)
+            }
+            Source::Path(path) => self.load(path.as_bytes()),
+            Source::AllFields => {
+                let entry = |field: ReturnedField| MapEntry {
+                    name: field.name.into(),
+                    value: field.value.map_or(Value::Null, Value::string),
+                };
+                Some(Value::Map(self.document()?.load_all(self.hits.format).into_iter().map(entry).collect()))
+            }
+        }
+    }
+
+    fn is_json(&self) -> bool {
+        self.dataset.entry.schema().key_type == KeyType::Json
+    }
+
+    fn uses_column(&self, source: &Source, id: FieldId) -> bool {
+        let field = self.dataset.entry.schema().field(id);
+        let is_implicit = matches!(source, Source::SortValue(_));
+        let is_single = !self.is_json() || matches!(self.hits.format, JsonFormat::FirstValue);
+        let is_equivalent = is_single && (is_implicit || field.kind == FieldKind::Numeric);
+        self.dataset.entry.index().has_column(id) && (is_equivalent || (is_implicit && field.is_sortable()))
+    }
+
+    fn document(&self) -> Option<&KeyDocument<'a>> {
+        let Dataset { entry, ks, budget, .. } = self.dataset;
+        self.document.get_or_init(|| Some(entry.document(ks, self.key)?.with_budget(budget))).as_ref()
+    }
+
+    fn load(&self, identifier: &[u8]) -> Option<Value> {
+        let document = self.document()?;
+        let Some(text) = document.load_as(identifier, b"", self.hits.format)?.value else {
+            return Some(Value::Null);
+        };
+        self.dataset.budget.reserve(text.len()).ok()?;
+        // A JSON number must sort as a number, but a JSON string of digits must not.
+        let is_quoted =
+            || document.load(identifier, JsonFormat::AllValues).is_some_and(|it| it.starts_with(b"[\""));
+        let number = self.is_json().then(|| parse_f64(&text)).flatten().filter(|_| !is_quoted());
+        Some(number.map_or_else(|| Value::string(text), Value::Number))
+    }
+
+    fn matched_terms(&self) -> Value {
+        let terms =
+            self.hits.terms.get_or_init(|| self.hits.results.matched_terms().iter().cloned().collect());
+        let index = self.dataset.entry.index();
+        let fields = index.schema().fields.iter().filter(|it| matches!(it.kind, FieldKind::Text(_)));
+        let texts = fields.filter_map(|field| self.document()?.load(&field.path, JsonFormat::AllValues));
+        let mut matched = BTreeSet::new();
+        for text in texts {
+            for word in analysis::tokenize(&text).map(|token| token.text) {
+                let stem = analysis::stem(&word, index.language(self.id));
+                let stem = [b"+", stem.as_deref().unwrap_or(&word)].concat();
+                matched.extend(terms.get(&*word).or_else(|| terms.get(&stem)));
+            }
+        }
+        Value::Array(matched.into_iter().map(Value::string).collect())
+    }
+}
+
+struct HitSource<'a> {
+    hits: &'a mut Hits,
+    plan: &'a Plan,
+    dataset: Dataset<'a>,
+}
+
+impl RowSource for HitSource<'_> {
+    fn remaining(&self) -> usize {
+        self.hits.remaining()
+    }
+
+    fn next_row(&mut self, work: &mut Work) -> Option<Row> {
+        self.hits.read(self.plan, self.dataset, work).map(|hit| hit.row)
+    }
+}
+
+/// The rows that enter a pipeline.
+pub(crate) enum PipelineInput {
+    Hits(Box<Hits>),
+    /// Rows that have been read already, by other shards or for a fusion.
+    Rows(std::vec::IntoIter<Row>),
+}
+
+impl From<Vec<Row>> for PipelineInput {
+    fn from(rows: Vec<Row>) -> PipelineInput {
+        PipelineInput::Rows(rows.into_iter())
+    }
+}
+
+pub(crate) struct Aggregation {
+    index: IndexId,
+    plan: Plan,
+    pipeline: Pipeline,
+    input: PipelineInput,
+}
+
+impl Aggregation {
+    /// Returns an aggregation without input rows.
+    ///
+    /// # Errors
+    /// Fails if the plan exceeds `limits`.
+    pub(crate) fn new(index: IndexId, plan: Plan, limits: &Limits) -> Result<Aggregation, AggregateError> {
+        Ok(Aggregation { index, pipeline: Pipeline::new(&plan, limits)?, plan, input: Vec::new().into() })
+    }
+
+    /// Supplies the input rows. This must precede the first [`Aggregation::poll`].
+    pub(crate) fn set_input(&mut self, input: PipelineInput) {
+        self.input = input;
+    }
+
+    pub(crate) fn index(&self) -> IndexId {
+        self.index
+    }
+
+    pub(crate) fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    pub(crate) fn total(&self) -> usize {
+        self.pipeline.total()
+    }
+
+    /// Works until there is a result or the allowance runs out.
+    ///
+    /// # Errors
+    /// Fails if an expression fails or a limit is exceeded.
+    pub(crate) fn poll(&mut self, dataset: Dataset<'_>, work: &mut Work) -> Result<Output, AggregateError> {
+        match &mut self.input {
+            PipelineInput::Hits(hits) => {
+                self.pipeline.poll(&mut HitSource { hits, plan: &self.plan, dataset }, work)
+            }
+            PipelineInput::Rows(rows) => self.pipeline.poll(rows, work),
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The cursors of FT.AGGREGATE and FT.HYBRID. A cursor is an aggregation that waits for FT.CURSOR READ.
+//!
+//! Cursors belong to one node, and are neither saved nor replicated. A cursor leaves the table while a
+//! client reads from it.
+
+use super::IndexId;
+use super::aggregation::Aggregation;
+use std::collections::BTreeMap;
+
+/// The ID that clients see. It is never 0, which marks the end of a result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CursorId(pub i64);
+
+/// The options of WITHCURSOR.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CursorOptions {
+    /// The number of rows in one reply.
+    pub page_rows: usize,
+    pub max_idle_ms: u64,
+    /// The time limit of each read. `None` sets no limit.
+    pub timeout_ms: Option<u64>,
+}
+
+pub(crate) struct Cursor {
+    pub aggregation: Aggregation,
+    pub options: CursorOptions,
+}
+
+struct IdleCursor {
+    cursor: Cursor,
+    expiry_unix_ms: i64,
+}
+
+#[derive(Default)]
+pub(crate) struct Cursors {
+    idle: BTreeMap<CursorId, IdleCursor>,
+    last_id: CursorId,
+}
+
+impl Cursors {
+    /// IDs follow the clock, so that an ID from before a restart or from another node finds no cursor.
+    pub(crate) fn allocate_id(&mut self, now_unix_ms: i64) -> CursorId {
+        self.last_id = CursorId(now_unix_ms.max(self.last_id.0 + 1));
+        self.last_id
+    }
+
+    pub(crate) fn insert(&mut self, id: CursorId, cursor: Cursor, now_unix_ms: i64) {
+        let expiry_unix_ms = now_unix_ms.saturating_add_unsigned(cursor.options.max_idle_ms);
+        self.idle.insert(id, IdleCursor { cursor, expiry_unix_ms });
+    }
+
+    /// Removes a cursor of `index`. The ACL check of a command covers only the index that it names.
+    pub(crate) fn take(&mut self, id: CursorId, index: IndexId, now_unix_ms: i64) -> Option<Cursor> {
+        self.idle
+            .get(&id)
+            .filter(|idle| idle.cursor.aggregation.index() == index && idle.expiry_unix_ms > now_unix_ms)?;
+        self.idle.remove(&id).map(|idle| idle.cursor)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.idle.len()
+    }
+
+    pub(crate) fn count_of(&self, index: IndexId) -> usize {
+        self.idle.values().filter(|idle| idle.cursor.aggregation.index() == index).count()
+    }
+
+    /// Closes the cursors that have been idle for too long, and returns their number.
+    pub(crate) fn expire(&mut self, now_unix_ms: i64) -> usize {
+        let before = self.idle.len();
+        self.idle.retain(|_, idle| idle.expiry_unix_ms > now_unix_ms);
+        before - self.idle.len()
+    }
+
+    pub(super) fn close_all_of(&mut self, index: IndexId) {
+        self.idle.retain(|_, idle| idle.cursor.aggregation.index() != index);
+    }
+}
