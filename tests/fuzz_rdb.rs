@@ -229,6 +229,7 @@ fn snapshot(rng: &mut Rng, limits: &EncodingLimits) -> Vec<u8> {
         created_s: 1,
         used_memory: 1,
         aux_fields: Vec::new(),
+        search: Default::default(),
     };
     let sink = std::io::Cursor::new(Vec::new());
     rdb::write(sink, &ks, &[b"library"], &options, &mut ()).expect("writing to a Vec succeeds").0.into_inner()

@@ -268,6 +268,7 @@ fn rdb_round_trips_between_table_layouts() {
             created_s: 1,
             used_memory: 1,
             aux_fields: Vec::new(),
+            search: Default::default(),
         };
         let file = std::io::Cursor::new(Vec::new());
         let file = rdb::write(file, &from, &[], &options, &mut ()).expect("write RDB to memory").0;

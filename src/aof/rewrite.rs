@@ -6,6 +6,7 @@ use super::writer::Annotator;
 use crate::keyspace::dataset::Dataset;
 use crate::rdb::{Compression, SaveObserver, dump};
 use crate::resp::{push_arg, push_header, push_request};
+use crate::search::saved::SavedCatalog;
 use crate::value::stream::{ConsumerGroup, Stream, StreamId};
 use crate::value::{
     self, DigitBuffer, Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, string,
@@ -21,7 +22,7 @@ const CHECKSUM_INTERVAL_BYTES: u64 = 64 * 1024;
 /// Buffer size at which the output is written.
 const WRITE_CHUNK_BYTES: usize = 256 * 1024;
 
-/// Selects the annotations of a base file in command format.
+/// The annotations and search indexes of a base file in command format.
 #[derive(Clone, Debug)]
 pub(crate) struct RewriteOptions {
     /// The replication ID and offset that the data corresponds to.
@@ -30,9 +31,10 @@ pub(crate) struct RewriteOptions {
     pub unix_seconds: Option<i64>,
     /// True to write `#CRC` annotations.
     pub checksums: bool,
+    pub search: SavedCatalog,
 }
 
-/// Writes all function libraries and keys as commands and returns the number of bytes written.
+/// Writes all function libraries, keys and search indexes as commands. Returns the number of bytes written.
 ///
 /// # Errors
 /// Returns write errors, and `Interrupted` if the observer cancels.
@@ -68,6 +70,13 @@ pub(crate) fn write(
         }
         Ok(())
     })?;
+    // Indexes follow the keys, so that they are built in the background after the load.
+    for (db, command) in options.search.commands() {
+        if selected.replace(db) != Some(db) {
+            out.command(&[b"SELECT", db.to_string().as_bytes()]);
+        }
+        out.command(&command.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    }
     out.flush_pending(&options);
     out.buffer.extend(out.annotator.custom_line(options.repl_position.encode()).unwrap_or_default());
     if options.checksums {

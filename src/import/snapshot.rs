@@ -1,4 +1,4 @@
-//! Reads an RDB from a file or a primary, and writes its keys and function libraries to the target.
+//! Reads an RDB from a file or a primary, and writes its keys, libraries and search indexes to the target.
 
 use super::connection::{Connection, Value};
 use super::options::ImportMode;
@@ -9,6 +9,8 @@ use crate::config::Config;
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, Compression, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor, dump};
 use crate::replication::handshake::VALKEY_VERSION;
+use crate::search::dictionary_rdb;
+use crate::search::saved::{SavedCatalog, SavedIndex};
 use crate::value::hash::{self, HashView};
 use crate::value::{self, DigitBuffer, EncodingLimits, Entry};
 use aikv_sys::clock::Clock;
@@ -28,7 +30,8 @@ pub(super) enum Item<'a> {
         entry: &'a Entry,
     },
     Library(&'a [u8]),
-    /// Data of a module that belongs to no key, such as an index definition.
+    Search(&'a SavedCatalog),
+    /// Data of an unknown module that belongs to no key.
     ModuleData(&'a str),
 }
 
@@ -53,6 +56,10 @@ impl RdbVisitor for Visitor<'_> {
 
     fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason> {
         (self.consume)(Item::Library(source))
+    }
+
+    fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
+        (self.consume)(Item::Search(&catalog))
     }
 
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
@@ -160,6 +167,7 @@ impl<'a> SnapshotWriter<'a> {
         match item {
             Item::Key { db, entry } => self.write_key(db, entry),
             Item::Library(source) => self.write_library(source),
+            Item::Search(catalog) => self.write_search_catalog(catalog),
             Item::ModuleData(module) => {
                 report(&format!(
                     "Warning: data of the module {module} that belongs to no key is not copied."
@@ -232,6 +240,33 @@ impl<'a> SnapshotWriter<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Creates the indexes and dictionaries through one node, because a cluster shares them among its shards.
+    fn write_search_catalog(&mut self, catalog: &SavedCatalog) -> ImportResult<()> {
+        catalog.indexes.iter().try_for_each(|index| self.write_index(index))?;
+        let commands = dictionary_rdb::rewrite_commands(&catalog.dictionaries);
+        commands.iter().try_for_each(|command| self.write_definition(command))
+    }
+
+    /// An index that the target already has is kept, because every shard of a source has the same indexes.
+    fn write_index(&mut self, index: &SavedIndex) -> ImportResult<()> {
+        self.target.select(index.db as u64)?;
+        let created = self.write_definition(&index.create_command());
+        let name = show(&index.name);
+        if let Err(error) = created {
+            let names = self.target.call(b"", &[b"FT._LIST"]).map(Value::into_strings);
+            if !names.is_ok_and(|names| names.contains(&index.name)) {
+                report(&format!("Warning: the search index '{name}' is not copied: {error}"));
+                return Ok(());
+            }
+            report(&format!("The target already has the search index '{name}', and keeps its schema."));
+        }
+        index.follow_up_commands().iter().try_for_each(|command| self.write_definition(command))
+    }
+
+    fn write_definition(&mut self, command: &[Vec<u8>]) -> ImportResult<()> {
+        self.target.call(b"", &command.iter().map(Vec::as_slice).collect::<Vec<_>>()).map(drop)
     }
 
     /// Waits until the target has acknowledged everything.

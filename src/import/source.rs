@@ -168,6 +168,9 @@ impl Source {
                 report(&format!("Checking {self}"));
                 snapshot::read_file(path, &mut |item| match item {
                     Item::Key { db, .. } => target.select(db),
+                    Item::Search(catalog) => {
+                        catalog.indexes.iter().try_for_each(|index| target.select(index.db as u64))
+                    }
                     _ => Ok(()),
                 })
             }

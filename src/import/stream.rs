@@ -9,7 +9,7 @@ use super::source::START_AGAIN;
 use super::target::{Target, show};
 use crate::command::args::is_keyword;
 use crate::command::key_specs::{KeyRef, find_keys};
-use crate::command::spec::{FindKeys, Flags, Spec, access};
+use crate::command::spec::{Acl, FindKeys, Flags, Spec, access};
 use crate::command::table::CommandTable;
 use crate::resp::OwnedArgs;
 use crate::server::commands::registry::command_table;
@@ -193,6 +193,10 @@ impl<'a> StreamApplier<'a> {
             (Kind::FlushDb, _) if self.is_source_cluster => self.delete_source_slots(),
             (Kind::FlushAll, _) if self.is_source_cluster => self.delete_source_slots_in_all_dbs(),
             (_, None) => Err(format!("The source ran {}, which AiKv does not support", show(args[0]))),
+            // The shards of a cluster share their index definitions.
+            (_, Some(spec)) if command.keys.is_empty() && spec.acl.has(Acl::SEARCH) => {
+                self.target.push(0, &args)
+            }
             _ if command.keys.is_empty() => self.target.broadcast(&args),
             (_, Some(spec)) => match spec.keys {
                 [only]

@@ -31,6 +31,7 @@ use crate::keyspace::Keyspace;
 use crate::keyspace::snapshot::Barrier;
 use crate::propagation::{ReplOffset, ReplStream};
 use crate::scripting::functions::Functions;
+use crate::search::Catalog;
 use crate::stats::Stats;
 use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, Now};
@@ -49,6 +50,8 @@ pub struct PersistCtx<'a> {
     pub background: &'a Background,
     /// Function libraries, which are persisted along with the keys.
     pub functions: &'a mut Functions,
+    /// The search indexes, whose definitions and vector graphs are persisted too.
+    pub search: &'a mut Catalog,
     pub repl_stream: &'a mut ReplStream,
     pub stats: &'a mut Stats,
     pub config: &'a Config,

@@ -5,6 +5,7 @@ use super::PersistCtx;
 use crate::aof::rewrite::{self, RewriteOptions};
 use crate::keyspace::dataset::Dataset;
 use crate::rdb::{self, RdbPurpose, RdbWriteOptions, SaveObserver};
+use crate::search::saved::SavedCatalog;
 use aikv_sys::file::{SequentialFile, WritebackMode};
 use std::io::{self, Seek, Write};
 use std::path::Path;
@@ -15,7 +16,7 @@ pub(super) enum SnapshotFormat {
     Commands(RewriteOptions),
 }
 
-/// The options and function libraries of a file, fixed at the time of the snapshot.
+/// The options, function libraries and search indexes of a file, fixed at the time of the snapshot.
 pub(super) struct SnapshotFile {
     format: SnapshotFormat,
     libraries: Vec<Vec<u8>>,
@@ -23,7 +24,11 @@ pub(super) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    pub(super) fn new(ctx: &PersistCtx<'_>, format: SnapshotFormat) -> SnapshotFile {
+    pub(super) fn new(ctx: &PersistCtx<'_>, mut format: SnapshotFormat) -> SnapshotFile {
+        match &mut format {
+            SnapshotFormat::Rdb(options) => options.search = SavedCatalog::with_graphs_of(ctx.search),
+            SnapshotFormat::Commands(options) => options.search = SavedCatalog::definitions_of(ctx.search),
+        }
         let is_incremental = match &format {
             SnapshotFormat::Rdb(options) if options.purpose == RdbPurpose::Snapshot => {
                 ctx.config.rdb_save_incremental_fsync

@@ -3,6 +3,7 @@
 
 use super::format::{RdbFormat, RdbType};
 use super::read::{AccessInfo, ChecksumMode, RdbLoadStatus, RdbLoader, RdbVisitor, RejectReason};
+use crate::search::saved::SavedCatalog;
 use crate::value::{EncodingLimits, Entry};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -139,6 +140,17 @@ impl RdbVisitor for Checker<'_> {
     fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
         self.libraries += 1;
         Ok(())
+    }
+
+    fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
+        for index in &catalog.indexes {
+            self.report_at_offset(&format!(
+                "SEARCH INDEX '{}' in DB {}",
+                index.name.escape_ascii(),
+                index.db
+            ));
+        }
+        catalog.validate(usize::MAX)
     }
 
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {

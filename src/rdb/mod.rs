@@ -4,7 +4,7 @@
 //!
 //! - `format`: opcodes, type numbers and versions. `output`, `input`: lengths and strings.
 //! - `encode`, `decode`: values. `stream`: stream values. `module_value`: values of module types. `legacy`:
-//!   ziplists and zipmaps.
+//!   ziplists and zipmaps. `search_data`: the definitions of search indexes.
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
 
@@ -20,6 +20,7 @@ mod legacy_tests;
 mod module_value;
 mod output;
 pub(crate) mod read;
+mod search_data;
 mod stream;
 pub(crate) mod streaming_loader;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! start with an opcode. The opcodes make it possible to skip values of unknown types.
 
 use super::RdbErrorKind;
-use super::format::module;
+use super::format::{module, opcode};
 use super::input::{RdbInput, RdbResult};
 use super::output::RdbOutput;
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
@@ -17,7 +17,33 @@ const VERSION_BITS: u32 = 10;
 pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry) {
     let value = module_type::module_value(entry).expect("a type without its own RDB type is a module type");
     out.length(module_id(value.module_type().name, value.encoding_version()));
-    value.save(entry.key(), &mut |field| match field {
+    write_fields(out, |emit| value.save(entry.key(), emit));
+}
+
+/// The place of module data that belongs to no key.
+#[derive(Clone, Copy)]
+pub(super) enum AuxPosition {
+    BeforeKeys = 1,
+    AfterKeys = 2,
+}
+
+/// Writes module data that belongs to no key.
+pub(super) fn write_aux<W: Write>(
+    out: &mut RdbOutput<W>,
+    id: u64,
+    position: AuxPosition,
+    save: impl FnOnce(&mut dyn FnMut(ModuleField<'_>)),
+) {
+    out.byte(opcode::MODULE_AUX);
+    out.length(id);
+    out.length(module::UNSIGNED);
+    out.length(position as u64);
+    write_fields(out, save);
+}
+
+/// Writes the fields that `save` emits, and the end marker.
+fn write_fields<W: Write>(out: &mut RdbOutput<W>, save: impl FnOnce(&mut dyn FnMut(ModuleField<'_>))) {
+    save(&mut |field| match field {
         ModuleField::Signed(n) => {
             out.length(module::SIGNED);
             out.length(n as u64);
@@ -54,7 +80,7 @@ pub(super) fn read<R: Read>(input: &mut RdbInput<R>, id: u64, new_key: NewKey<'_
         let text = format!("Unknown module type '{}'", module_name(id));
         return Err(input.error(RdbErrorKind::Rejected(text)));
     };
-    let version = id as u16 & ((1 << VERSION_BITS) - 1);
+    let version = encoding_version(id);
     let mut fields = FieldInput { input, end: None };
     let value = (module_type.load)(version, &mut fields).filter(|_| fields.next_field().is_none());
     fields.end.transpose()?;
@@ -65,6 +91,23 @@ pub(super) fn read<R: Read>(input: &mut RdbInput<R>, id: u64, new_key: NewKey<'_
         ))
     })?;
     Ok(new_key.entry(module_type.kind, NewPayload::Object(Box::new(value))))
+}
+
+/// Reads module data up to and including the end marker. Returns `None` if `load` rejects the fields or
+/// leaves some of them unread.
+pub(super) fn read_aux<R: Read, T>(
+    input: &mut RdbInput<R>,
+    load: impl FnOnce(&mut dyn FieldReader) -> Option<T>,
+) -> RdbResult<Option<T>> {
+    let mut fields = FieldInput { input, end: None };
+    let value = load(&mut fields);
+    let unread = std::iter::from_fn(|| fields.next_field()).count();
+    fields.end.transpose()?;
+    Ok(value.filter(|_| unread == 0))
+}
+
+pub(super) fn encoding_version(id: u64) -> u16 {
+    id as u16 & ((1 << VERSION_BITS) - 1)
 }
 
 /// Passes the fields of one value to its loader.
@@ -123,7 +166,7 @@ pub(super) fn module_name(id: u64) -> String {
 }
 
 /// Encodes a type name and an encoding version as a module type ID.
-fn module_id(name: &str, version: u16) -> u64 {
+pub(super) fn module_id(name: &str, version: u16) -> u64 {
     let index_of = |ch| NAME_CHARSET.iter().position(|other| *other == ch).unwrap_or(0) as u64;
     name.bytes().fold(0, |id, ch| id << 6 | index_of(ch)) << VERSION_BITS | u64::from(version)
 }

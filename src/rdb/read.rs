@@ -8,6 +8,9 @@ use super::format::{
 };
 use super::input::{RdbInput, RdbResult};
 use super::module_value::{self, module_name};
+use super::search_data::SearchData;
+use crate::search::saved::SavedCatalog;
+use crate::search::saved::codec::AuxField;
 use crate::value::{EncodingLimits, Entry, NewKey, is_empty};
 use std::io::Read;
 
@@ -50,6 +53,11 @@ pub trait RdbVisitor {
     /// Receives the source code of a function library.
     fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason>;
 
+    /// Receives the search indexes and dictionaries at the end of the RDB, if it has any.
+    fn on_search_catalog(&mut self, _catalog: SavedCatalog) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
     /// Called for skipped module data that is not attached to a key.
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason>;
 
@@ -85,6 +93,7 @@ pub struct RdbLoader<R: Read> {
     partial: Option<PartialValue>,
     key: Vec<u8>,
     has_checksum: bool,
+    search: SearchData,
 }
 
 impl<R: Read> RdbLoader<R> {
@@ -103,6 +112,7 @@ impl<R: Read> RdbLoader<R> {
             partial: None,
             key: Vec::new(),
             has_checksum: false,
+            search: SearchData::default(),
         }
     }
 
@@ -177,11 +187,7 @@ impl<R: Read> RdbLoader<R> {
                     input.length()?;
                 }
             }
-            opcode::AUX => {
-                input.string_into(&mut self.key)?;
-                let value = input.string()?;
-                visitor.on_aux_field(&self.key, &value.bytes());
-            }
+            opcode::AUX => self.read_aux_field(visitor)?,
             opcode::FUNCTION => {
                 let result = visitor.on_function_library(&input.string()?.bytes());
                 result.map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))?;
@@ -198,6 +204,11 @@ impl<R: Read> RdbLoader<R> {
             }
             opcode::EOF => {
                 self.read_footer()?;
+                let catalog = std::mem::take(&mut self.search).finish();
+                if !catalog.is_empty() {
+                    let result = visitor.on_search_catalog(catalog);
+                    result.map_err(|reason| self.input.error(RdbErrorKind::Rejected(reason)))?;
+                }
                 return Ok(RdbLoadStatus::Done);
             }
             rdb_type => self.start_key(visitor, rdb_type, until)?,
@@ -237,15 +248,28 @@ impl<R: Read> RdbLoader<R> {
         (self.expiry.take(), std::mem::take(&mut self.access))
     }
 
+    fn read_aux_field(&mut self, visitor: &mut impl RdbVisitor) -> RdbResult<()> {
+        self.input.string_into(&mut self.key)?;
+        let value = self.input.string()?.bytes().into_owned();
+        match self.search.catalog.read_aux_field(&self.key, &value) {
+            AuxField::Consumed => {}
+            AuxField::Other => visitor.on_aux_field(&self.key, &value),
+            AuxField::Corrupt => return Err(self.input.corrupt("Invalid definition of a search index")),
+        }
+        Ok(())
+    }
+
     fn read_module_aux(&mut self, visitor: &mut impl RdbVisitor) -> RdbResult<()> {
         let input = &mut self.input;
-        let name = module_name(input.length()?);
+        let id = input.length()?;
         if input.length()? != module::UNSIGNED {
             return Err(input.corrupt("Module aux data has an invalid 'when' opcode"));
         }
-        input.length()?;
-        module_value::skip(input)?;
-        visitor.on_module_aux(&name).map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))
+        let position = input.length()?;
+        if self.search.read_module_aux(input, id, position)? {
+            return Ok(());
+        }
+        visitor.on_module_aux(&module_name(id)).map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))
     }
 
     fn read_module_value(&mut self, visitor: &mut impl RdbVisitor, rdb_type: u8) -> RdbResult<()> {

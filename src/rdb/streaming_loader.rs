@@ -5,6 +5,7 @@
 use super::format::{RdbFormat, RdbType};
 use super::read::{ChecksumMode, RdbLoader, RejectReason};
 use super::{AccessInfo, RdbError, RdbErrorKind, RdbLoadStatus, RdbVisitor};
+use crate::search::saved::SavedCatalog;
 use crate::value::{EncodingLimits, Entry};
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 use std::cell::RefCell;
@@ -24,6 +25,7 @@ enum Item {
     Entry(Entry, AccessInfo),
     Empty(Vec<u8>),
     Library(Vec<u8>),
+    SearchCatalog(SavedCatalog),
     ModuleAux(String),
     ModuleValue(String, Vec<u8>),
 }
@@ -38,6 +40,7 @@ impl Item {
             Item::Entry(entry, age) => return visitor.on_entry(entry, age),
             Item::Empty(key) => visitor.on_empty_key(&key),
             Item::Library(source) => return visitor.on_function_library(&source),
+            Item::SearchCatalog(catalog) => return visitor.on_search_catalog(catalog),
             Item::ModuleAux(module) => return visitor.on_module_aux(&module),
             Item::ModuleValue(module, key) => return visitor.on_unknown_module_value(&module, &key),
         }
@@ -254,6 +257,11 @@ impl RdbVisitor for Collector<'_> {
 
     fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason> {
         self.enqueue(Item::Library(source.to_vec()));
+        Ok(())
+    }
+
+    fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
+        self.enqueue(Item::SearchCatalog(catalog));
         Ok(())
     }
 

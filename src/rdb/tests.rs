@@ -145,6 +145,7 @@ pub(super) fn options() -> RdbWriteOptions {
         created_s: START_MS / 1000,
         used_memory: 1 << 20,
         aux_fields: Vec::new(),
+        search: Default::default(),
     }
 }
 

@@ -4,7 +4,9 @@
 use super::encode::{rdb_type_for, write_value};
 use super::format::{HEADER_BYTES, MAGIC, VERSION_DEFAULT, VERSION_MAX, kind, opcode};
 use super::output::{Compression, RdbOutput};
+use super::search_data;
 use crate::keyspace::dataset::{Dataset, DatasetKey, DbSize};
+use crate::search::saved::SavedCatalog;
 use aikv_sys::util::checksum::{self, crc64};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
@@ -87,6 +89,8 @@ pub struct RdbWriteOptions {
     pub used_memory: u64,
     /// Additional aux fields, as name and value.
     pub aux_fields: Vec<(&'static str, String)>,
+    /// The search indexes, which are written only together with the keys.
+    pub search: SavedCatalog,
 }
 
 /// Receives progress while an RDB is written, and can abort the write.
@@ -140,7 +144,10 @@ pub fn write<W: Write + Seek>(
         writer.out.string(library);
     }
     if options.content.keys {
+        options.search.write_aux_fields(&mut |name, value| writer.write_aux_field(name, value));
+        search_data::write_before_keys(&mut writer.out, &options.search);
         writer.write_keys(dataset, observer)?;
+        search_data::write_after_keys(&mut writer.out, &options.search);
     }
     writer.out.byte(opcode::EOF);
     let Writer { out, version, keys, .. } = writer;

@@ -2,6 +2,7 @@
 //! writer.
 
 pub(crate) mod args;
+pub(crate) mod byte_list;
 pub(crate) mod encode;
 pub(crate) mod reply;
 pub(crate) mod request;

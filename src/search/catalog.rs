@@ -12,6 +12,7 @@ use crate::config::Config;
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers, event};
 use crate::keyspace::{DeleteReason, HashedKey, Keyspace};
 use aikv_search::index::{Index, IndexSettings};
+use aikv_search::spelling::Dictionaries;
 use aikv_search::work::{Progress, Work};
 use aikv_sys::clock::MonoMs;
 use foldhash::HashMap;
@@ -85,6 +86,7 @@ pub struct Catalog {
     step_work: usize,
     pub stats: CatalogStats,
     pub(crate) cursors: Cursors,
+    pub dictionaries: Dictionaries,
 }
 
 impl Default for Catalog {
@@ -101,6 +103,7 @@ impl Default for Catalog {
             step_work: Work::QUANTUM as usize,
             stats: CatalogStats::default(),
             cursors: Cursors::default(),
+            dictionaries: Dictionaries::default(),
         }
     }
 }

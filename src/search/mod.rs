@@ -4,6 +4,7 @@
 //! - `entry`: one index, with its scan of the existing keys.
 //! - `definition`: the arguments of FT.CREATE.
 //! - `document`: hashes and JSON values as the engine and the replies read them.
+//! - `saved`: definitions and graphs in files.
 //!
 //! This layer has no clock. Long work is done in steps, which the server repeats until a time slice ends.
 
@@ -11,10 +12,12 @@ pub(crate) mod aggregation;
 mod catalog;
 pub(crate) mod cursors;
 pub(crate) mod definition;
+pub(crate) mod dictionary_rdb;
 mod document;
 mod entry;
 mod field_expiry;
 mod prefixes;
+pub(crate) mod saved;
 
 pub(crate) use catalog::{Catalog, IndexId, Readiness};
 pub(crate) use document::{JsonFormat, KeyDocument, ReturnedField};

@@ -86,6 +86,17 @@ pub trait FieldReader {
     }
 }
 
+/// Reads a string that RediSearch saved with a terminating NUL byte.
+pub(crate) fn read_terminated(input: &mut dyn FieldReader) -> Option<Vec<u8>> {
+    let mut bytes = input.string()?;
+    (bytes.pop()? == 0).then_some(bytes)
+}
+
+/// Returns the field that [`read_terminated`] reads.
+pub(crate) fn terminated(bytes: &[u8]) -> ModuleField<'static> {
+    ModuleField::String([bytes, b"\0"].concat().into())
+}
+
 /// Describes a module type.
 pub struct ModuleType {
     pub kind: ValueType,

@@ -27,6 +27,7 @@ mod migrate;
 mod rdb;
 mod rdb_compat;
 mod replication;
+mod search_files;
 mod search_model;
 mod server;
 mod snapshot;

@@ -328,6 +328,7 @@ pub(super) fn base_file(ctx: &PersistCtx<'_>, format: BaseFormat) -> SnapshotFil
             },
             unix_seconds: ctx.config.aof_timestamp_enabled.then_some(ctx.now.wall_ms / 1000),
             checksums: ctx.config.aof_checksum,
+            search: Default::default(),
         }),
     };
     SnapshotFile::new(ctx, format)

@@ -8,6 +8,7 @@ use crate::rdb::format::RdbFormat;
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbError, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor, StreamingLoader};
 use crate::scripting::functions::{self, Functions};
+use crate::search::saved::{SavedCatalog, redisearch};
 use crate::value::{EncodingLimits, Entry};
 use aikv_collections::hash::hash_key;
 use aikv_sys::log;
@@ -111,6 +112,12 @@ impl RdbLoad {
         self.stats.deferred_libraries.take().unwrap_or_default()
     }
 
+    /// Creates the search indexes of the RDB. A diskless load leaves this to its caller, because the old
+    /// dataset may still be in use when the load ends.
+    pub(crate) fn install_search_indexes(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), RejectReason> {
+        std::mem::take(&mut self.stats.search).install(ctx.search, ctx.keyspace, ctx.config)
+    }
+
     /// Returns true if the entire RDB has been loaded.
     pub(crate) fn is_done(&self) -> bool {
         self.done
@@ -154,7 +161,10 @@ impl RdbLoad {
                 loader.step(&mut visitor, || clock.mono_ns() >= until_ns)?
             }
         };
-        let inserted = visitor.insert_batch();
+        let mut inserted = visitor.insert_batch();
+        if progress == RdbLoadStatus::Done && matches!(self.input, RdbSource::File(_)) {
+            inserted = inserted.and_then(|()| self.install_search_indexes(ctx));
+        }
         inserted
             .map_err(|reason| RdbError { offset: self.position(), kind: RdbErrorKind::Rejected(reason) })?;
         self.done = progress == RdbLoadStatus::Done;
@@ -217,6 +227,7 @@ struct LoadStats {
     expired_keys: Vec<(usize, Box<[u8]>)>,
     /// If set, function libraries are collected here instead of being loaded immediately.
     deferred_libraries: Option<Vec<Vec<u8>>>,
+    search: SavedCatalog,
 }
 
 /// The action to take when a loaded key already exists.
@@ -369,8 +380,21 @@ impl RdbVisitor for KeyspaceInserter<'_> {
         loaded.map(|_| ()).map_err(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
     }
 
+    fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
+        catalog.validate(self.keyspace.databases())?;
+        self.stats.search = catalog;
+        Ok(())
+    }
+
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
-        log::warn!("Ignoring RDB aux data of module '{module}': modules are not supported");
+        if module == redisearch::TYPE_NAME {
+            log::error!(
+                "The search indexes of this RDB were NOT loaded, because their format is unknown. The keys \
+                 are not affected. Create the indexes again with FT.CREATE"
+            );
+        } else {
+            log::warn!("Ignoring RDB aux data of module '{module}': modules are not supported");
+        }
         Ok(())
     }
 

@@ -16,6 +16,7 @@ use crate::rdb::{
     AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, SaveObserver, Unseekable,
     VersionPolicy,
 };
+use crate::search::saved::SavedCatalog;
 use aikv_sys::file::{self, remove_stale_temp_files, rename_durably};
 use aikv_sys::fork::{self, ChildExit, Pid};
 use aikv_sys::log;
@@ -127,6 +128,7 @@ pub(crate) fn rdb_options(ctx: &PersistCtx<'_>, purpose: RdbPurpose) -> RdbWrite
         created_s: ctx.clock.wall_ms() / 1000,
         used_memory: alloc::used_memory() as u64,
         aux_fields: Vec::new(),
+        search: SavedCatalog::default(),
     }
 }
 

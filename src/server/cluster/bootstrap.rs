@@ -201,10 +201,10 @@ impl Server {
         Ok((NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: os_random_u64() }, integrity))
     }
 
-    /// Saves the functions of a server that becomes a new node. They would be lost otherwise, because a node
-    /// has only the data in its Raft snapshot and log.
+    /// Saves the functions and search indexes of a server that becomes a new node. They would be lost
+    /// otherwise, because a node has only the data in its Raft snapshot and log.
     fn save_initial_snapshot(&mut self, dir: &Path) -> io::Result<()> {
-        if self.scripting.scripts.functions.is_empty() {
+        if self.scripting.scripts.functions.is_empty() && !self.search.has_definitions() {
             return Ok(());
         }
         self.with_persistence(|_, ctx| {

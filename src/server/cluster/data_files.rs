@@ -6,6 +6,7 @@ use crate::aof::manifest::Manifest;
 use crate::persistence::aof_dir_in;
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+use crate::search::saved::SavedCatalog;
 use crate::server::Server;
 use crate::value::{EncodingLimits, Entry};
 use aikv_cluster::node_file;
@@ -14,7 +15,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-/// A visitor that fails at the first key or function library.
+/// A visitor that fails at the first key, function library or search index.
 struct RejectData;
 
 impl RdbVisitor for RejectData {
@@ -32,6 +33,10 @@ impl RdbVisitor for RejectData {
         Err(String::new())
     }
 
+    fn on_search_catalog(&mut self, _: SavedCatalog) -> Result<(), RejectReason> {
+        Err(String::new())
+    }
+
     fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
         Ok(())
     }
@@ -41,7 +46,7 @@ impl RdbVisitor for RejectData {
     }
 }
 
-/// Returns false only if the file is missing, is empty, or is an RDB without keys and functions.
+/// Returns false only if the file is missing, is empty, or is an RDB without keys, functions and indexes.
 fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
     let file = match File::open(path) {
         Ok(file) if file.metadata().is_ok_and(|metadata| metadata.len() == 0) => return false,

@@ -35,10 +35,15 @@ impl Server {
     ) -> R {
         let (before, in_execution_unit) =
             (self.repl_stream_status(), self.unit.deny_blocking || self.scripting.is_suspended());
+        if self.unit.depth > 0 {
+            // A snapshot must not contain an index that a flush in this unit has dropped.
+            self.search.sync(&mut self.keyspace);
+        }
         let mut ctx = PersistCtx {
             keyspace: &mut self.keyspace,
             background: &self.background,
             functions: &mut self.scripting.scripts.functions,
+            search: &mut self.search,
             repl_stream: &mut self.repl_stream,
             stats: &mut self.stats,
             config: &self.config,

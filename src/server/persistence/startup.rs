@@ -40,7 +40,9 @@ impl Server {
 
     /// Returns true if there are neither keys nor function libraries.
     pub(crate) fn is_dataset_empty(&self) -> bool {
-        self.total_keys() == 0 && self.scripting.scripts.functions.sources().is_empty()
+        self.total_keys() == 0
+            && self.scripting.scripts.functions.is_empty()
+            && !self.search.has_definitions()
     }
 
     /// Decides between the AOF that was just loaded and the other data files in the directory.

@@ -5,6 +5,7 @@
 
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+use crate::search::saved::SavedCatalog;
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
 use crate::value::{EncodingLimits, Entry};
@@ -41,6 +42,10 @@ impl RdbVisitor for InitialDataCheck {
 
     fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
         Ok(())
+    }
+
+    fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
+        catalog.validate(self.databases as usize)
     }
 
     fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {

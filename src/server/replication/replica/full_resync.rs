@@ -290,6 +290,7 @@ impl Server {
         let flushed = self.keyspace.flush(None);
         self.drop_databases(flushed);
         drop(self.scripting.scripts.functions.flush());
+        self.search.dictionaries = Default::default();
         self.leave_unit();
         // Until loading completes, the dataset matches no replication history. Change the ID, so that no
         // partial resync can start from it in either direction.
@@ -385,9 +386,12 @@ impl Server {
                 }
                 rdb_load.stream_db()
             }
-            LoadInput::Diskless(DisklessLoadState { rdb_load, temp_keyspace }) => {
+            LoadInput::Diskless(DisklessLoadState { mut rdb_load, temp_keyspace }) => {
                 if let Some(temp_keyspace) = temp_keyspace {
                     self.swap_in_temp_keyspace(*temp_keyspace);
+                }
+                if let Err(error) = self.with_persistence(|_, ctx| rdb_load.install_search_indexes(ctx)) {
+                    log::error!("MASTER <-> REPLICA sync: {error}");
                 }
                 rdb_load.stream_db()
             }

@@ -1,0 +1,24 @@
+//! A binary encoding for a list of byte strings: each follows its 32-bit little-endian length. Lists can
+//! nest. Unlike RESP, a list is decoded in one call and without copies. The encoding appears in files and in
+//! messages between nodes, so it must not change.
+
+pub(crate) fn encode_list<T: AsRef<[u8]>>(items: impl IntoIterator<Item = T>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for item in items {
+        bytes.extend((item.as_ref().len() as u32).to_le_bytes());
+        bytes.extend_from_slice(item.as_ref());
+    }
+    bytes
+}
+
+/// Returns `None` if the last item is truncated.
+pub(crate) fn decode_list(mut bytes: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut items = Vec::new();
+    while !bytes.is_empty() {
+        let (length, rest) = bytes.split_first_chunk()?;
+        let (item, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        items.push(item);
+        bytes = rest;
+    }
+    Some(items)
+}

@@ -1,0 +1,94 @@
+//! The module data `ft_index0`, in which RediSearch saves the definitions of its indexes before the keys.
+//! Indexes exist only in database 0 there. This file has the numbers that `read` and `write` share.
+
+mod read;
+mod write;
+
+use aikv_search::schema::{CoordinateSystem, DistanceMetric, FieldFlags, VectorType};
+pub(crate) use read::load;
+pub(crate) use write::save;
+
+pub(crate) const TYPE_NAME: &str = "ft_index0";
+/// The version that AiKv writes, which is that of Redis Stack 7.4. It is also the oldest that AiKv reads.
+pub(crate) const VERSION: u16 = 23;
+/// Adds the option INDEXALL.
+const VERSION_INDEX_ALL: u16 = 24;
+/// Adds SVS-VAMANA and EPSILON, and drops INITIAL_CAP and BLOCK_SIZE.
+const VERSION_SVS: u16 = 25;
+/// Adds one number to HNSW fields. This is the newest version that AiKv reads.
+const VERSION_RERANK: u16 = 27;
+
+/// The bits of an index.
+mod index_bit {
+    pub(super) const OFFSETS: u64 = 0x1;
+    pub(super) const FIELDS: u64 = 0x2;
+    pub(super) const STOP_WORDS: u64 = 0x8;
+    pub(super) const FREQUENCIES: u64 = 0x10;
+    pub(super) const HIGHLIGHT: u64 = 0x40;
+    pub(super) const MAX_TEXT_FIELDS: u64 = 0x80;
+    pub(super) const SYNONYMS: u64 = 0x100;
+    pub(super) const TEMPORARY: u64 = 0x200;
+    pub(super) const HAS_PHONETIC: u64 = 0x400;
+    pub(super) const HAS_FIELD_ALIAS: u64 = 0x4000;
+    pub(super) const HAS_VECTOR: u64 = 0x8000;
+    pub(super) const HAS_SUFFIX_TRIE: u64 = 0x1_0000;
+    pub(super) const HAS_SHAPE: u64 = 0x4_0000;
+    /// A text or tag field does not have INDEXEMPTY.
+    pub(super) const HAS_NON_EMPTY: u64 = 0x8_0000;
+}
+
+/// The types of fields.
+mod field_type {
+    pub(super) const TEXT: u64 = 1;
+    pub(super) const NUMERIC: u64 = 2;
+    pub(super) const GEO: u64 = 4;
+    pub(super) const TAG: u64 = 8;
+    pub(super) const VECTOR: u64 = 16;
+    pub(super) const SHAPE: u64 = 32;
+}
+
+/// The vector algorithms. A graph is saved as `TIERED`, followed by its own number.
+mod algorithm {
+    pub(super) const FLAT: u64 = 0;
+    pub(super) const HNSW: u64 = 1;
+    pub(super) const TIERED: u64 = 2;
+    pub(super) const SVS: u64 = 3;
+}
+
+/// An option of a field that has no argument.
+struct FieldOption {
+    bit: u64,
+    flag: FieldFlags,
+    keyword: &'static str,
+}
+
+/// In the order that FT.CREATE requires.
+const FIELD_OPTIONS: [FieldOption; 6] = [
+    FieldOption { bit: 0x40, flag: FieldFlags::WITH_SUFFIX_TRIE, keyword: "WITHSUFFIXTRIE" },
+    FieldOption { bit: 0x100, flag: FieldFlags::INDEX_EMPTY, keyword: "INDEXEMPTY" },
+    FieldOption { bit: 0x200, flag: FieldFlags::INDEX_MISSING, keyword: "INDEXMISSING" },
+    FieldOption { bit: 0x1, flag: FieldFlags::SORTABLE, keyword: "SORTABLE" },
+    FieldOption { bit: 0x20, flag: FieldFlags::UNNORMALIZED, keyword: "UNF" },
+    FieldOption { bit: 0x4, flag: FieldFlags::NO_INDEX, keyword: "NOINDEX" },
+];
+const TEXT_NO_STEM: u64 = 0x2;
+const TEXT_PHONETIC: u64 = 0x8;
+const TAG_CASE_SENSITIVE: u64 = 0x1;
+const DEFAULT_EF_RUNTIME: u64 = 10;
+
+// The file has the position in each of the following lists.
+
+const COORDINATE_SYSTEMS: [CoordinateSystem; 2] = [CoordinateSystem::Flat, CoordinateSystem::Spherical];
+const METRICS: [DistanceMetric; 3] =
+    [DistanceMetric::L2, DistanceMetric::InnerProduct, DistanceMetric::Cosine];
+const VECTOR_TYPES: [VectorType; 6] = [
+    VectorType::Float32,
+    VectorType::Float64,
+    VectorType::BFloat16,
+    VectorType::Float16,
+    VectorType::Int8,
+    VectorType::Uint8,
+];
+const LANGUAGES: &str = "english arabic basque catalan chinese danish dutch finnish french german greek \
+    hindi hungarian italian indonesian irish lithuanian nepali norwegian portuguese romanian russian \
+    spanish swedish tamil turkish armenian serbian yiddish";
