@@ -3,6 +3,7 @@
 //! A handler has no access to clients, sockets or the AOF. The handler records its changes by calling the
 //! keyspace, and sets [`Propagate`] to control what the AOF and replicas receive.
 
+use super::cluster_scope::KeyFilter;
 use super::error::CmdError;
 use crate::budget::{Budget, COPIES_OF_A_WRITE};
 use crate::config::Config;
@@ -64,6 +65,8 @@ pub struct Ctx<'a> {
     pub budget: &'a Budget,
     /// The key hash computed during prefetching.
     pub hash_hint: KeyHashHint,
+    /// Restricts one shard's part of a result, if the shard also has keys that another part covers.
+    pub key_filter: Option<&'a KeyFilter>,
 }
 
 /// The hash of one key argument, computed during prefetching so that the command need not compute it again.
@@ -101,6 +104,7 @@ impl<'a> Ctx<'a> {
             is_applying: false,
             budget,
             hash_hint: KeyHashHint::default(),
+            key_filter: None,
         }
     }
 

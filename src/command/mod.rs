@@ -5,6 +5,7 @@
 
 pub(crate) mod args;
 pub(crate) mod bitmap;
+pub(crate) mod cluster_scope;
 pub(crate) mod ctx;
 pub(crate) mod docs;
 pub(crate) mod error;

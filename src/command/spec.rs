@@ -4,6 +4,8 @@
 //! code needs to compare command names. Flags, ACL categories and key specs have the same names and meanings
 //! as in the COMMAND INFO reply of Redis.
 
+use super::cluster_scope::ClusterScope;
+
 /// The static metadata of a command. Each subcommand has its own spec, with a name like `config|get`.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
@@ -39,6 +41,8 @@ pub struct Spec {
     pub on_timeout: OnTimeout,
     /// Finds the keys if the key specs cannot describe them, as for the STORE option of SORT.
     pub get_keys: Option<GetKeys>,
+    /// Any scope other than `Node` needs a data command without keys that has the flag `MODULE`.
+    pub cluster_scope: ClusterScope,
 }
 
 /// Default values for struct update syntax: `Spec { name: "get", ..SPEC }`.
@@ -60,6 +64,7 @@ pub(crate) const SPEC: Spec = Spec {
     history: &[],
     on_timeout: OnTimeout::Null,
     get_keys: None,
+    cluster_scope: ClusterScope::Node,
 };
 
 /// The arguments of a command that ACL checks treat as channel names.

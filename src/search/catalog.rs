@@ -238,20 +238,22 @@ impl Catalog {
     }
 
     /// Drops an index and deletes the keys of its documents. Returns those keys, whose deletion the caller
-    /// must propagate. An unfinished scan is completed first, so that no document remains.
+    /// must propagate.
     pub(crate) fn remove_with_documents(&mut self, ks: &mut Keyspace, id: IndexId) -> Vec<Vec<u8>> {
+        let keys = self.document_keys(ks, id);
+        let Some(db) = self.get(id).map(CatalogEntry::db) else { return Vec::new() };
+        self.remove(ks, id);
+        delete_keys(ks, db, keys)
+    }
+
+    /// Returns the keys of all documents. An unfinished scan is completed first.
+    pub(crate) fn document_keys(&mut self, ks: &mut Keyspace, id: IndexId) -> Vec<Vec<u8>> {
         self.sync(ks);
         let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
         while entry.build(ks, &mut Work::unlimited()) == Progress::Pending {}
-        let (db, index) = (entry.db, entry.index());
+        let index = entry.index();
         let ids = std::iter::successors(index.next_document(None), |last| index.next_document(Some(*last)));
-        let mut keys: Vec<Vec<u8>> = ids.map(|id| index.key(id).to_vec()).collect();
-        self.remove(ks, id);
-        keys.retain(|key| {
-            !ks.is_key_invisible(key) && ks.remove(db, HashedKey::new(key), DeleteReason::Server)
-        });
-        keys.iter().for_each(|key| ks.record_write(db, key, event::DEL));
-        keys
+        ids.map(|id| index.key(id).to_vec()).collect()
     }
 
     fn update_subscription(&self, ks: &mut Keyspace) {
@@ -411,6 +413,13 @@ impl Catalog {
             .filter_map(|entry| entry.check_idle_timeout(now).then_some(entry.id))
             .collect()
     }
+}
+
+/// Deletes keys and returns those that existed.
+pub(crate) fn delete_keys(ks: &mut Keyspace, db: usize, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    keys.retain(|key| !ks.is_key_invisible(key) && ks.remove(db, HashedKey::new(key), DeleteReason::Server));
+    keys.iter().for_each(|key| ks.record_write(db, key, event::DEL));
+    keys
 }
 
 fn free_later(ks: &Keyspace, index: Index) {

@@ -19,7 +19,7 @@ mod field_expiry;
 mod prefixes;
 pub(crate) mod saved;
 
-pub(crate) use catalog::{Catalog, IndexId, Readiness};
+pub(crate) use catalog::{Catalog, FlushPolicy, IndexId, Readiness, delete_keys};
 pub(crate) use document::{JsonFormat, KeyDocument, ReturnedField};
 pub(crate) use entry::CatalogEntry;
 

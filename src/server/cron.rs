@@ -116,6 +116,9 @@ impl Server {
         if !self.tasks.is_empty() {
             self.resume_next_task();
         }
+        if !self.fan_out.is_idle() {
+            self.advance_fan_out();
+        }
         if self.has_index_work() {
             self.run_index_slice();
         }
@@ -127,8 +130,11 @@ impl Server {
 
     /// Returns how long the event loop may sleep before the next timer, in milliseconds.
     pub fn sleep_ms(&self) -> u64 {
-        let deadlines =
-            [self.blocked.next_deadline(), self.lifecycle.current_pause().map(|pause| pause.until)];
+        let deadlines = [
+            self.blocked.next_deadline(),
+            self.lifecycle.current_pause().map(|pause| pause.until),
+            self.fan_out.next_deadline(),
+        ];
         let until_deadline =
             deadlines.into_iter().flatten().min().map(|at| at.ms_since(self.time.now.mono()));
         let until_expiry =

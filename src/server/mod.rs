@@ -132,6 +132,8 @@ pub struct Server {
     formation: cluster::formation::Formation,
     /// Atomic slot migrations to and from this shard.
     pub slot_migrations: SlotMigrationState,
+    /// The commands that involve all shards.
+    fan_out: cluster::fan_out::FanOutState,
     /// The dataset load in progress. Temporarily taken out while one of its steps runs.
     pub load: Option<LoadJob>,
     /// Process information and the interface to the network layer.
@@ -188,6 +190,7 @@ impl Server {
             || self.persistence.aof.is_delaying_batch()
             || self.clients.has_work()
             || self.slot_migrations.has_work()
+            || self.fan_out.has_urgent_work()
             || !self.tasks.is_empty()
             || self.has_index_work()
             || (!self.replication.replicas.is_empty() && self.has_pending_replica_output())

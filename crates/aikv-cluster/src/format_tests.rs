@@ -1,6 +1,9 @@
 //! Pins the encodings that are stored on disk or sent to other nodes. A change that fails these tests breaks
 //! compatibility with existing node directories and with older nodes.
 
+use crate::byte_string::ByteString;
+use crate::fan_out::{Body, FanOutMessage, OpenSlot, Pacing, Refusal, Request, RequestId, Scope};
+use crate::ids::{GatherId, Revision};
 use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, SlotRange, Term};
 use crate::message::{ClusterMessage, MetaPosition};
 use crate::raft_group::{LogId, MessageBody, RaftMessage, SenderStatus};
@@ -345,4 +348,35 @@ fn cluster_message_encodings_are_stable() {
             &[b"d", &u64s(&[1, 2, number])],
         );
     }
+}
+
+#[test]
+fn fan_out_message_encodings_are_stable() {
+    let assert_body = |body, text: &str| {
+        let (id, payload) = (RequestId { gather: GatherId(7), seq: 2 }, Bytes::from_static(b"data"));
+        let header = format!(r#"{{"id":{{"gather":7,"seq":2}},"body":{text}}}"#);
+        let parts: [&[u8]; 4] = [b"f", &u64s(&[header.len() as u64]), header.as_bytes(), b"data"];
+        assert_message(ClusterMessage::FanOut(FanOutMessage { id, body, payload }), &parts);
+    };
+    let (slot, covered) = (SlotRange::new(5, 5), vec![ByteString(b"k".to_vec())]);
+    let scopes = [
+        (Scope::Node, r#""node""#),
+        (Scope::Owned(vec![slot]), r#"{"owned":[[5,5]]}"#),
+        (
+            Scope::Imported { slot, covered: covered.clone() },
+            r#"{"imported":{"slot":[5,5],"covered":["k"]}}"#,
+        ),
+    ];
+    for (scope, text) in scopes {
+        let request = Request { scope, revision: Revision(3), pacing: Pacing::Sliced };
+        let text = format!(r#"{{"request":{{"scope":{text},"revision":3,"pacing":"sliced"}}}}"#);
+        assert_body(Body::Request(request), &text);
+    }
+    assert_body(Body::Progress, r#""progress""#);
+    assert_body(Body::Refused(Refusal::SlotsMoved), r#"{"refused":"slots_moved"}"#);
+    assert_body(Body::Failed, r#""failed""#);
+    assert_body(
+        Body::Part { open_slots: vec![OpenSlot { slot, target: node("b"), covered }] },
+        r#"{"part":{"open_slots":[{"slot":[5,5],"target":"b","covered":["k"]}]}}"#,
+    );
 }

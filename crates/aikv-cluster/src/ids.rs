@@ -90,6 +90,17 @@ integer_newtype! {
     ClusterId(pub u64)
 }
 
+integer_newtype! {
+    /// Counts the changes of the definitions in the topology.
+    #[derive(Default)]
+    Revision(pub u64)
+}
+
+integer_newtype! {
+    /// Identifies a request to all shards. Random, so that a response cannot match after a restart.
+    GatherId(pub u64)
+}
+
 impl LogIndex {
     /// The position before the first entry, which is the last index of an empty log.
     pub const ZERO: LogIndex = LogIndex(0);

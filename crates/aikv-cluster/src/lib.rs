@@ -11,13 +11,16 @@
 //! - `meet`: the `CLUSTER MEET` protocol.
 //! - `formation`: creating and joining a cluster through `cluster-seeds`.
 //! - `address_book`: finds nodes whose address has changed.
-//! - `message`: the node-to-node wire format.
+//! - `fan_out`: requests that cover the keys of all shards.
+//! - `message`: the node-to-node wire format. `byte_string`: binary data in JSON.
 //! - `wal`, `node_file`: the persistent state.
 //! - `version`: the protocol and format versions.
 //! - `sim`: a deterministic simulator for `raft_group`, built only for tests.
 #![forbid(unsafe_code)]
 
 pub mod address_book;
+pub mod byte_string;
+pub mod fan_out;
 #[cfg(test)]
 mod format_tests;
 pub mod formation;

@@ -1,6 +1,7 @@
 //! Wire format of node-to-node messages. The transport authenticates the sender and frames each message.
 //! Decoding still treats the bytes as untrusted and rejects malformed input.
 
+use crate::fan_out::FanOutMessage;
 use crate::health::NodeReport;
 use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, Term};
 use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
@@ -63,6 +64,8 @@ pub enum ClusterMessage {
     MigrationChunk(MigrationChunk),
     /// The target primary's response to a chunk of migration data.
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
+    /// A request to all shards, or a response. Needs [`crate::version::SEARCH_VERSION`].
+    FanOut(FanOutMessage),
 }
 
 /// The end of a metadata log. A greater position has the newer topology. A later group ranks above an earlier
@@ -122,7 +125,9 @@ impl ClusterMessage {
     pub fn is_bulk(&self) -> bool {
         match self {
             ClusterMessage::Raft { envelope, .. } => envelope.has_log_data(),
-            ClusterMessage::Publish { .. } | ClusterMessage::MigrationChunk(_) => true,
+            ClusterMessage::Publish { .. }
+            | ClusterMessage::MigrationChunk(_)
+            | ClusterMessage::FanOut(_) => true,
             ClusterMessage::Propose(_)
             | ClusterMessage::LeaderProbe { .. }
             | ClusterMessage::TransferLeadership { .. } => false,
@@ -287,6 +292,7 @@ impl ClusterMessage {
                 bytes.push(b'd');
                 push_u64s(bytes, &[migration_id.0, *stream_id, offset]);
             }
+            ClusterMessage::FanOut(message) => encode_fan_out(message, &mut encoded),
         }
         encoded
     }
@@ -355,10 +361,22 @@ impl ClusterMessage {
                     offset => ImportStatus::Received(offset),
                 },
             },
+            b'f' => ClusterMessage::FanOut(decode_fan_out(&mut reader, bytes)?),
             _ => return None,
         };
         Some(message)
     }
+}
+
+fn encode_fan_out(message: &FanOutMessage, encoded: &mut EncodedMessage) {
+    encoded.bytes.push(b'f');
+    push_bytes(&mut encoded.bytes, &serde_json::to_vec(message).expect("the message has no maps"));
+    encoded.push_payload(&message.payload);
+}
+
+fn decode_fan_out(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<FanOutMessage> {
+    let message = serde_json::from_slice(reader.read_bytes()?).ok()?;
+    Some(FanOutMessage { payload: buffer.slice_ref(reader.0), ..message })
 }
 
 fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {

@@ -12,7 +12,9 @@ use std::path::Path;
 use std::{fs, io};
 
 /// The newest protocol version that this release supports.
-pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(1);
+pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(2);
+/// The protocol version that added the definitions in the topology and the requests to all shards.
+pub const SEARCH_VERSION: ProtocolVersion = ProtocolVersion(2);
 /// The oldest protocol version that this release supports.
 const MIN_PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(1);
 
@@ -53,7 +55,7 @@ pub fn check_greeting(greeting: &str) -> io::Result<()> {
 /// Checks that this release can read the node directory, and marks the directory with the current format.
 ///
 /// # Errors
-/// Fails without changing anything if the directory has another format.
+/// Fails without changing anything if the directory has an unknown format.
 pub(crate) fn claim_node_dir(dir: &Path) -> io::Result<()> {
     let path = dir.join(FORMAT_FILE);
     let text = match fs::read_to_string(&path) {
@@ -71,11 +73,12 @@ pub(crate) fn claim_node_dir(dir: &Path) -> io::Result<()> {
     };
     match text.trim().parse::<u32>() {
         Ok(FORMAT_VERSION) => Ok(()),
+        Ok(1..FORMAT_VERSION) => write_format(&path),
         Ok(format) => Err(corruption_error(
             &path,
             &format!(
-                "the directory has format {format}, and this release reads format {FORMAT_VERSION}; start \
-                 the AiKv release that last ran on it"
+                "the directory has format {format}, and this release reads formats 1 to {FORMAT_VERSION}; \
+                 start the AiKv release that last ran on it"
             ),
         )),
         Err(_) => Err(corruption_error(&path, "invalid format version; restore the directory from a backup")),
@@ -107,6 +110,9 @@ mod tests {
         claim_node_dir(dir).expect("empty directory");
         fs::write(dir.join("node"), "").expect("write");
         claim_node_dir(dir).expect("current format");
+        fs::write(&format, "1\n").expect("write");
+        claim_node_dir(dir).expect("older format");
+        assert_eq!(fs::read_to_string(&format).expect("read"), format!("{FORMAT_VERSION}\n"));
         fs::write(&format, "99\n").expect("write");
         assert!(error().contains("has format 99"));
         fs::remove_file(&format).expect("remove");

@@ -2,8 +2,10 @@
 //! RediSearch, and it has no fields of our own.
 
 use super::{READS_INDEX, UNKNOWN_INDEX, find_index, index_entry};
+use crate::command::cluster_scope::{ClusterScope, Distributed, INVALID_PART};
 use crate::command::spec::Spec;
-use crate::command::{CmdResult, Ctx, DataFn, Outcome};
+use crate::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
+use crate::resp::byte_list::{decode_list, encode_list};
 use crate::resp::{Proto, Reply};
 use crate::search::CatalogEntry;
 use aikv_search::index::{Failures, IndexStats};
@@ -12,6 +14,7 @@ use aikv_search::schema::{
     VectorOptions,
 };
 use aikv_sys::util::num;
+use bytes::Bytes;
 use std::borrow::Cow;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
@@ -21,6 +24,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
         summary: "Returns the definition and the statistics of an index.",
         complexity: "O(N) where N is the number of fields.",
         usage: "index",
+        cluster_scope: ClusterScope::Shards(&Distributed { part, merge }),
         ..READS_INDEX
     },
     info,
@@ -87,10 +91,58 @@ fn write_pairs(pairs: &Pairs, reply: &mut Reply) {
 }
 
 fn info(ctx: &mut Ctx<'_>) -> CmdResult {
+    Item::Map(describe_index(ctx)?).write(ctx.reply);
+    Ok(Outcome::Done)
+}
+
+/// Writes the numbers of one shard, in the order of the reply.
+fn part(ctx: &mut Ctx<'_>) -> CmdResult {
+    let numbers = describe_index(ctx)?.into_iter().filter_map(|(_, item)| match item {
+        Item::Int(number) => Some(number as f64),
+        Item::Double(number) => Some(number),
+        _ => None,
+    });
+    ctx.reply.raw(&encode_list(numbers.map(f64::to_le_bytes)));
+    Ok(Outcome::Done)
+}
+
+/// Replies with this node's description, in which the top-level numbers cover all shards.
+fn merge(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
+    let shards: Vec<_> =
+        parts.iter().map(|part| decode_list(part)).collect::<Option<_>>().ok_or(INVALID_PART)?;
+    let mut items = describe_index(ctx)?;
+    let numbers = items.iter_mut().filter(|(_, item)| matches!(item, Item::Int(_) | Item::Double(_)));
+    for (position, (name, item)) in numbers.enumerate() {
+        let decode = |shard: &Vec<&[u8]>| Some(f64::from_le_bytes((*shard.get(position)?).try_into().ok()?));
+        let values: Vec<f64> = shards.iter().map(decode).collect::<Option<_>>().ok_or(INVALID_PART)?;
+        let combined = combine(name, values);
+        *item = if let Item::Int(_) = item { Item::Int(combined as u64) } else { Item::Double(combined) };
+    }
+    Item::Map(items).write(ctx.reply);
+    Ok(Outcome::Done)
+}
+
+/// Combines the values that the shards have for one field of the reply.
+fn combine(name: &str, mut values: Vec<f64>) -> f64 {
+    // An empty shard has no averages.
+    values.retain(|value| !value.is_nan());
+    let sum: f64 = values.iter().sum();
+    match name {
+        "indexing" | "number_of_uses" | "max_doc_id" => values.into_iter().fold(0.0, f64::max),
+        _ if name == "percent_indexed" || name.ends_with("_avg") => sum / values.len() as f64,
+        _ => sum,
+    }
+}
+
+fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
     let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
     let entry = index_entry(ctx, id)?;
     let (schema, index) = (entry.schema(), entry.index());
-    let stats = index.stats();
+    let mut stats = index.stats();
+    if let Some(is_in_scope) = ctx.key_filter {
+        let ids = std::iter::successors(index.next_document(None), |last| index.next_document(Some(*last)));
+        stats.documents = ids.filter(|id| is_in_scope(index.key(*id))).count() as u64;
+    }
     let mut items = vec![
         ("index_name", status(entry.name())),
         ("index_options", describe_options(schema.flags)),
@@ -117,8 +169,7 @@ fn info(ctx: &mut Ctx<'_>) -> CmdResult {
         ("Index Errors", describe_failures(index.failures())),
         ("field statistics", describe_field_failures(entry)),
     ]);
-    Item::Map(pairs(items)).write(ctx.reply);
-    Ok(Outcome::Done)
+    Ok(pairs(items))
 }
 
 fn describe_options(flags: IndexFlags) -> Item {

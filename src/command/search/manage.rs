@@ -7,12 +7,13 @@ use super::{
     READS, READS_INDEX, UNKNOWN_INDEX, WRITES, WRITES_INDEX, find_index, index_entry, prepare_index,
 };
 use crate::command::args::{ArgCursor, is_keyword};
+use crate::command::cluster_scope::ClusterScope;
 use crate::command::error::wrong_arity;
 use crate::command::spec::{Acl, Deprecated, Flags, Spec};
 use crate::command::task::{Progress, Task, continue_with};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, Propagate};
-use crate::resp::OwnedArgs;
-use crate::search::{Definition, IndexId, Readiness, definition, quoted};
+use crate::resp::{Args, OwnedArgs};
+use crate::search::{Definition, IndexId, Readiness, definition, delete_keys, quoted};
 use aikv_search::schema::{Field, FieldKind, IndexFlags};
 
 const CREATE: Spec = Spec {
@@ -44,6 +45,7 @@ const DROP_INDEX: Spec = Spec {
     summary: "Drops an index and, with DD, deletes its documents.",
     complexity: "O(1), or O(N) with DD, where N is the number of documents.",
     usage: "index [DD]",
+    cluster_scope: ClusterScope::Definitions { prepare: |args| drop_index_option(args).shard_handler() },
     ..WRITES
 };
 const DROP: Spec = Spec {
@@ -53,6 +55,7 @@ const DROP: Spec = Spec {
     complexity: "O(N) where N is the number of documents, or O(1) with KEEPDOCS.",
     usage: "index [KEEPDOCS]",
     deprecated: Some(Deprecated { since: "2.0.0", replaced_by: "FT.DROPINDEX" }),
+    cluster_scope: ClusterScope::Definitions { prepare: |args| legacy_drop_option(args).shard_handler() },
     ..DROP_INDEX
 };
 const ALIAS_ADD: Spec = Spec {
@@ -85,6 +88,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Returns the aliases of an index.",
             complexity: "O(N) where N is the number of aliases.",
             usage: "index",
+            cluster_scope: ClusterScope::Node,
             ..READS_INDEX
         },
         alias_list,
@@ -255,18 +259,39 @@ enum Documents {
     Delete,
 }
 
+impl Documents {
+    /// Returns the work for each shard of a cluster before the index is dropped.
+    fn shard_handler(self) -> Option<DataFn> {
+        matches!(self, Documents::Delete).then_some(delete_documents)
+    }
+}
+
 /// As in Redis, an unknown option is ignored. Clients send an empty string instead of omitting it.
+fn drop_index_option(args: &Args<'_>) -> Documents {
+    let deletes = args.try_get(2).is_some_and(|option| is_keyword(option, "DD"));
+    if deletes { Documents::Delete } else { Documents::Keep }
+}
+
+fn legacy_drop_option(args: &Args<'_>) -> Documents {
+    let keeps = |option: &[u8]| is_keyword(option, "KEEPDOCS") || is_keyword(option, "_FORCEKEEPDOCS");
+    if args.try_get(2).is_some_and(keeps) { Documents::Keep } else { Documents::Delete }
+}
+
 fn drop_index(ctx: &mut Ctx<'_>) -> CmdResult {
-    let deletes = ctx.args.try_get(2).is_some_and(|option| is_keyword(option, "DD"));
-    remove_index(ctx, if deletes { Documents::Delete } else { Documents::Keep })
+    remove_index(ctx, drop_index_option(&ctx.args))
 }
 
 fn legacy_drop(ctx: &mut Ctx<'_>) -> CmdResult {
-    let keeps = |option: &[u8]| is_keyword(option, "KEEPDOCS") || is_keyword(option, "_FORCEKEEPDOCS");
-    remove_index(
-        ctx,
-        if ctx.args.try_get(2).is_some_and(keeps) { Documents::Keep } else { Documents::Delete },
-    )
+    remove_index(ctx, legacy_drop_option(&ctx.args))
+}
+
+/// Deletes the documents of an index on one shard, and keeps the index.
+fn delete_documents(ctx: &mut Ctx<'_>) -> CmdResult {
+    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_TO_DROP)?;
+    let mut keys = ctx.search.document_keys(ctx.ks, id);
+    keys.retain(|key| ctx.key_filter.is_none_or(|is_in_scope| is_in_scope(key)));
+    ctx.propagate = Propagate::As(del_commands(&delete_keys(ctx.ks, ctx.db, keys)).collect());
+    Ok(Outcome::Done)
 }
 
 fn remove_index(ctx: &mut Ctx<'_>, documents: Documents) -> CmdResult {
@@ -291,13 +316,16 @@ fn remove_index(ctx: &mut Ctx<'_>, documents: Documents) -> CmdResult {
 /// Returns the commands that propagate dropping an index and deleting `keys`. They name the keys, because the
 /// index of a replica may still be scanning.
 pub(crate) fn drop_commands(name: &[u8], keys: &[Vec<u8>]) -> Vec<OwnedArgs> {
-    let mut commands = vec![OwnedArgs::from_slices(&[b"FT._DROPINDEXIFX", name, b"_FORCEKEEPDOCS"])];
-    for chunk in keys.chunks(KEYS_PER_DEL) {
+    let drop = OwnedArgs::from_slices(&[b"FT._DROPINDEXIFX", name, b"_FORCEKEEPDOCS"]);
+    std::iter::once(drop).chain(del_commands(keys)).collect()
+}
+
+fn del_commands(keys: &[Vec<u8>]) -> impl Iterator<Item = OwnedArgs> {
+    keys.chunks(KEYS_PER_DEL).map(|chunk| {
         let mut del = OwnedArgs::from_slices(&[b"DEL"]);
         chunk.iter().for_each(|key| del.push(key));
-        commands.push(del);
-    }
-    commands
+        del
+    })
 }
 
 fn alias_target(ctx: &mut Ctx<'_>) -> Result<IndexId, CmdError> {

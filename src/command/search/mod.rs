@@ -5,6 +5,7 @@
 //! scanning the existing keys, so its result is never silently incomplete.
 
 pub(crate) mod aggregate;
+mod distributed;
 pub(crate) mod explain;
 pub(crate) mod hybrid;
 pub(crate) mod info;
@@ -15,6 +16,7 @@ pub(crate) mod query;
 pub(crate) mod reply;
 pub(crate) mod request;
 
+use super::cluster_scope::ClusterScope;
 use super::spec::{Acl, Flags, SPEC, Spec};
 use super::task::TIMED_OUT;
 use super::{CmdError, Ctx};
@@ -24,10 +26,17 @@ use crate::search::{CatalogEntry, IndexId, Readiness, SearchError, quoted};
 /// Spec defaults for all search commands.
 pub(crate) const SEARCH: Spec = Spec { flags: Flags::MODULE, acl: Acl::SEARCH, group: "search", ..SPEC };
 pub(crate) const READS: Spec = Spec { flags: SEARCH.flags.with(Flags::READONLY), ..SEARCH };
-pub(crate) const WRITES: Spec = Spec { flags: SEARCH.flags.with(Flags::WRITE), ..SEARCH };
-/// Spec defaults for commands whose first argument is an index or an alias.
-pub(crate) const READS_INDEX: Spec = Spec { flags: READS.flags.with(Flags::NAMES_INDEX), ..SEARCH };
-pub(crate) const WRITES_INDEX: Spec = Spec { flags: WRITES.flags.with(Flags::NAMES_INDEX), ..SEARCH };
+/// Spec defaults for commands that change definitions.
+pub(crate) const WRITES: Spec = Spec {
+    flags: SEARCH.flags.with(Flags::WRITE),
+    cluster_scope: ClusterScope::Definitions { prepare: |_| None },
+    ..SEARCH
+};
+/// Spec defaults for commands whose first argument is an index or an alias. A read is rejected in a sharded
+/// cluster unless it declares another scope, so that it cannot return the result of one shard by mistake.
+pub(crate) const READS_INDEX: Spec =
+    Spec { flags: READS.flags.with(Flags::NAMES_INDEX), cluster_scope: ClusterScope::Unsupported, ..SEARCH };
+pub(crate) const WRITES_INDEX: Spec = Spec { flags: WRITES.flags.with(Flags::NAMES_INDEX), ..WRITES };
 
 /// The RESP3 warning of a partial result.
 pub(crate) const TIMEOUT_WARNING: &str = "Timeout limit was reached";

@@ -5,10 +5,11 @@ use super::options::{ValueFormat, engine_error};
 use super::request::{Content, SearchRequest};
 use super::{READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, reply, timeout_ms};
 use crate::budget::BYTES_PER_STEP;
+use crate::command::cluster_scope::ClusterScope;
 use crate::command::spec::Spec;
 use crate::command::task::{Progress, Task, continue_with};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn};
-use crate::resp::Proto;
+use crate::resp::{Proto, Reply};
 use crate::search::{CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness, ReturnedField, quoted};
 use aikv_search::aggregate::format_number;
 use aikv_search::exec::{Execution, Explanation, Hit, Order, Request, Results, SortKey};
@@ -27,6 +28,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
             [SLOP slop] [TIMEOUT milliseconds] [INORDER] [LANGUAGE language] [SCORER scorer] [EXPLAINSCORE] \
             [PAYLOAD payload] [SORTBY field [ASC | DESC]] [LIMIT offset count] \
             [PARAMS count name value [name value ...]] [DIALECT dialect] [FORMAT <STRING | EXPAND>]",
+        cluster_scope: ClusterScope::Shards(&super::distributed::SEARCH),
         ..READS_INDEX
     },
     search,
@@ -50,13 +52,23 @@ pub(crate) struct SearchPage {
 pub(crate) struct SearchRow {
     pub key: Vec<u8>,
     pub score: f64,
+    /// The distance in the KNN clause. Meaningless if the query has none.
+    pub knn_distance: f64,
     pub explanation: Option<Explanation>,
     pub payload: Option<Vec<u8>>,
     pub sort_key: Option<SortKey>,
     pub fields: Vec<ReturnedField>,
 }
 
+/// Writes a page for the client, or for the coordinator of a cluster.
+type PageWriter = fn(&mut Reply, &SearchRequest, &SearchPage);
+
 pub(super) fn search(ctx: &mut Ctx<'_>) -> CmdResult {
+    let (id, request) = parse_search(ctx)?;
+    start_search(ctx, id, request, reply::write_page)
+}
+
+pub(super) fn parse_search(ctx: &mut Ctx<'_>) -> Result<(IndexId, SearchRequest), CmdError> {
     let id = find_index(ctx, ctx.args.get(1))?;
     let request = SearchRequest::parse(ctx.args.skip(2), ctx.config)?;
     if request.options.format == ValueFormat::Expand {
@@ -67,23 +79,33 @@ pub(super) fn search(ctx: &mut Ctx<'_>) -> CmdResult {
             return Err(CmdError::new("EXPAND format is only supported with JSON"));
         }
     }
+    Ok((id, request))
+}
+
+pub(super) fn start_search(
+    ctx: &mut Ctx<'_>,
+    id: IndexId,
+    request: SearchRequest,
+    write: PageWriter,
+) -> CmdResult {
     ctx.search.stats.queries += 1;
     if let Some(entry) = ctx.search.get_mut(id) {
         entry.record_dialect(request.options.dialect_number(ctx.config));
     }
     let timeout_ms = timeout_ms(ctx.config, request.options.timeout_ms);
-    continue_with(SearchTask { search: LocalSearch::new(id, request), timeout_ms })
+    continue_with(SearchTask { search: LocalSearch::new(id, request), timeout_ms, write })
 }
 
 struct SearchTask {
     search: LocalSearch,
     timeout_ms: Option<u64>,
+    write: PageWriter,
 }
 
 impl Task for SearchTask {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         let Some(page) = self.search.step(ctx)? else { return Ok(Progress::Pending) };
-        reply::write_page(ctx.reply, &self.search.request, &page);
+        (self.write)(ctx.reply, &self.search.request, &page);
         Ok(Progress::Done)
     }
 
@@ -94,7 +116,7 @@ impl Task for SearchTask {
     fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
         allow_partial_result(ctx)?;
         let page = self.search.partial(ctx)?;
-        reply::write_page(ctx.reply, &self.search.request, &page);
+        (self.write)(ctx.reply, &self.search.request, &page);
         Ok(())
     }
 }
@@ -183,11 +205,14 @@ impl LocalSearch {
         let (request, index) = (&self.request, entry.index());
         let columns = plan_columns(request, entry.schema(), results.distance_names());
         let loader = RowLoader { ctx, entry, results, format: request.options.json_format(ctx.config) };
+        // The KNN clause has the first name.
+        let knn_position = (!results.distance_names().is_empty()).then_some(0);
         let mut rows = Vec::new();
         for (position, hit) in results.hits().iter().enumerate().skip(request.offset) {
             rows.push(SearchRow {
                 key: index.key(hit.id).to_vec(),
                 score: hit.score,
+                knn_distance: knn_position.and_then(|at| results.distance(at, hit.id)).unwrap_or_default(),
                 explanation: request.explains_scores.then(|| results.explain(index, hit.id)),
                 payload: index.payload(hit.id).filter(|_| request.with_payloads).map(<[u8]>::to_vec),
                 sort_key: results.sort_key(position).cloned(),

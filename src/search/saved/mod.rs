@@ -3,9 +3,11 @@
 //!
 //! - `codec`: AiKv's own encoding, in RDB aux fields.
 //! - `redisearch`: the module data `ft_index0`, for exchanging files with Redis.
+//! - `shared`: the entries in the topology of a sharded cluster.
 
 pub(crate) mod codec;
 pub(crate) mod redisearch;
+mod shared;
 
 use super::{Catalog, CatalogEntry, Definition, IndexId, SearchError, definition, dictionary_rdb};
 use crate::config::Config;

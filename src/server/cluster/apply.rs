@@ -245,11 +245,16 @@ impl Server {
         if !commands.any(reveals_data) {
             return;
         }
+        self.append_lease_probe();
+        let repl_offset = self.repl_stream.end_offset();
+        self.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });
+    }
+
+    /// Ensures that the stream ends with an uncommitted command, whose commit can replace the lease.
+    pub(super) fn append_lease_probe(&mut self) {
         if self.repl_stream.durable_offset() >= self.repl_stream.end_offset() {
             self.repl_stream.append_control_command(&[b"PING"]);
         }
-        let repl_offset = self.repl_stream.end_offset();
-        self.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });
     }
 
     // ---- replica ----
@@ -279,6 +284,7 @@ impl Server {
         self.with_cluster(|cluster| cluster.shard.record_applied(snapshot.last_included.index));
         if snapshot.data.is_empty() {
             self.restore_replicated_users(ReplicatedUsers::default());
+            self.impose_definitions();
             self.restart_aof_if_stopped();
             return self.send_apply_result(ApplyResult::SnapshotLoaded);
         }
@@ -308,6 +314,7 @@ impl Server {
         let db = snapshot.stream_db();
         self.repl_stream.forward(&[], if db < self.keyspace.databases() { db } else { 0 });
         self.restore_replicated_users(ReplicatedUsers::decode(snapshot.replicated_users()));
+        self.impose_definitions();
         self.with_cluster(|cluster| cluster.stats.snapshots_loaded += 1);
         self.repl_stream.mark_shared();
         self.restart_aof_if_stopped();

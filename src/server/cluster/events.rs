@@ -33,6 +33,7 @@ impl Server {
             ClusterEvent::MigrationAck { migration_id, stream_id, status } => {
                 self.handle_import_ack(migration_id, stream_id, status)
             }
+            ClusterEvent::FanOut { from, message } => self.fan_out.receive(from, message),
             ClusterEvent::FollowersAdvanced => self.process_replica_waits(),
             ClusterEvent::WalFsynced(offsets) => self.on_wal_fsynced(offsets),
             ClusterEvent::WriteStall(true) => {
@@ -55,6 +56,8 @@ impl Server {
         self.update_waiting_for_topology();
         self.reconcile_slot_migrations();
         self.record_failed_migrations();
+        self.follow_definitions();
+        self.recheck_shard_jobs();
         self.announce();
         self.end_moved_subscriptions();
         self.redirect_blocked_clients();
@@ -70,6 +73,7 @@ impl Server {
         }
         self.trim_migrated_slots(proposal_id, result.is_ok());
         self.on_migration_proposal_result(proposal_id, result);
+        self.on_definition_result(proposal_id, result);
         if !self.complete_transaction(proposal_id, result) {
             self.complete_proposal(proposal_id, &result.clone().map_err(|error| error.to_string()));
         }

@@ -13,6 +13,7 @@
 //! - `mode_switch`: `try_enable_cluster_mode` turns a standalone server into a node, and `begin_reset` resets
 //!   one.
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
+//! - `fan_out`: `call_cluster_wide` starts a command that involves all shards, such as a search.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
 //! - `service`: the service port of `cluster-mode single`. `replicated_acl`: ACL changes on that port.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
@@ -25,6 +26,7 @@ mod apply;
 mod bootstrap;
 mod data_files;
 mod events;
+pub(crate) mod fan_out;
 pub(crate) mod formation;
 mod health;
 pub(crate) mod meet;

@@ -4,6 +4,7 @@ use crate::client::blocked::WatchedKeys;
 use crate::client::{Client, CloseMode};
 use crate::client_id::ClientIndex;
 use crate::memory::big_keys::BigKeys;
+use crate::search::FlushPolicy;
 use crate::server::Server;
 use crate::server::cluster::ClusterModeSource;
 use crate::server::environment::NetOp;
@@ -41,7 +42,7 @@ impl Server {
             return Ok(());
         }
         let has_keys = self.keyspace.has_keys();
-        let reasons: [(bool, &str); 4] = [
+        let reasons: [(bool, &str); 5] = [
             (self.unit.deny_blocking, "ERR Cannot switch to cluster mode inside a transaction"),
             (self.config.replicaof.is_some(), "ERR This server is a replica; run REPLICAOF NO ONE first"),
             (self.replication.failover.is_some(), "ERR FAILOVER in progress."),
@@ -49,6 +50,11 @@ impl Server {
                 has_keys,
                 "ERR Cannot switch to cluster mode: this server has keys. Start an empty server with \
                 'cluster-enabled yes' and move the keys with 'aikv --import'",
+            ),
+            (
+                !self.config.is_single_mode() && self.search.has_definitions(),
+                "ERR Cannot switch to cluster mode: this server has search indexes or dictionaries. Drop \
+                them, and create them again in the cluster",
             ),
         ];
         if let Some((_, reason)) = reasons.iter().find(|(applies, _)| *applies) {
@@ -101,6 +107,7 @@ impl Server {
             aikv_collections::hash::enable_slot_hashes();
             self.keyspace.set_databases(1);
             self.keyspace.use_slot_tables();
+            self.search.set_flush_policy(FlushPolicy::KeepDefinitions);
         }
         self.set_process_title();
     }

@@ -23,8 +23,6 @@ pub enum RouteError<'a> {
     /// A script accessed an undeclared key that this node does not serve.
     NotLocalInScript,
     ClusterDownInScript,
-    /// A search command would see only the keys of this shard.
-    SearchNotSharded,
 }
 
 /// Where the client must send its request.
@@ -51,7 +49,6 @@ impl From<RouteError<'_>> for CmdError {
             RouteError::ClusterDown => "CLUSTERDOWN The cluster is down",
             RouteError::SlotNotServed => "CLUSTERDOWN Hash slot not served",
             RouteError::NoPrimary => "CLUSTERDOWN The shard is electing a new primary, try again shortly",
-            RouteError::SearchNotSharded => "ERR search commands are not supported in a sharded cluster",
             RouteError::CrossSlotInScript => {
                 "ERR Script attempted to access keys that do not hash to the same slot"
             }

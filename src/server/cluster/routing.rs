@@ -7,7 +7,7 @@ use crate::client::{BlockReason, Client, ClientRole};
 use crate::command::error::CmdError;
 use crate::command::key_specs::{KeyRef, find_keys, single_key_index};
 use crate::command::spec::access::NOT_KEY;
-use crate::command::spec::{Acl, Flags, Spec};
+use crate::command::spec::{Flags, Spec};
 use crate::command::table::{Command, Handler};
 use crate::config::EndpointType;
 use crate::keyspace::HashedKey;
@@ -111,10 +111,6 @@ fn is_keyless_write(command: &Command, args: Args<'_>) -> bool {
     command.has_flag(Flags::WRITE) && matches!(slot_of(once((command, args))), KeySlots::None)
 }
 
-fn is_search_command(command: &Command) -> bool {
-    command.acl.has(Acl::SEARCH)
-}
-
 /// Returns true if the command's key arguments are shard channels.
 fn has_shard_channels(spec: &Spec) -> bool {
     spec.keys.first().is_some_and(|key| key.access & NOT_KEY != 0)
@@ -130,6 +126,9 @@ pub(crate) fn route(
     if !matches!(client.role, ClientRole::Normal | ClientRole::Monitor) {
         return Ok(());
     }
+    if command.has_flag(Flags::MODULE) {
+        server.check_cluster_scope(client, command).map_err(Rejection::Error)?;
+    }
     let request = RoutedRequest { client, command, args };
     if server.config.is_single_mode() {
         return server.route_in_single_mode(request);
@@ -143,7 +142,6 @@ pub(crate) fn route(
         return server.route_slot(request, slot, access);
     }
     let slot = match slot_of(request.calls()) {
-        KeySlots::None if is_search_command(command) => return Err(reject(RouteError::SearchNotSharded)),
         KeySlots::None => None,
         KeySlots::Multiple(_) => return Err(reject(RouteError::CrossSlot)),
         KeySlots::One(slot) => Some(slot),
@@ -468,9 +466,6 @@ impl Server {
         let slot = match slot_of(request.calls()) {
             KeySlots::None if command.has_flag(Flags::WRITE) && cluster.routing.is_in_cutover() => {
                 return Err(RouteError::TryAgain);
-            }
-            KeySlots::None if is_search_command(command) && self.is_sharded() => {
-                return Err(RouteError::SearchNotSharded);
             }
             KeySlots::None => return Ok(()),
             KeySlots::Multiple(_) if self.is_sharded() => return Err(RouteError::CrossSlotInScript),

@@ -133,6 +133,9 @@ impl Server {
             auth::check_acl_in_script(self, client, command, args)?;
         }
         if self.active_checks.contains(AdmissionFlags::CLUSTER) {
+            if command.has_flag(Flags::MODULE) && !self.is_already_admitted() {
+                self.check_cluster_scope(client, command).map_err(Rejection::Error)?;
+            }
             self.route_in_script(client, command, args, wrote)
                 .map_err(|error| Rejection::Error(error.into()))?;
         }
@@ -199,7 +202,7 @@ impl Server {
 
     /// Runs the checks that apply when a blocked command is retried. The user's permissions or the server's
     /// role may have changed while it was blocked.
-    pub(super) fn admit_again(
+    pub(crate) fn admit_again(
         &mut self,
         client: &Client,
         command: &Command,

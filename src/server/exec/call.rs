@@ -165,7 +165,12 @@ impl Server {
         args: Args<'_>,
         hash_hint: KeyHashHint,
     ) {
-        match self.call(client, command, args, hash_hint) {
+        let outcome = if self.is_cluster_wide(command) {
+            self.call_cluster_wide(client, command, args)
+        } else {
+            self.call(client, command, args, hash_hint)
+        };
+        match outcome {
             Outcome::Done => {}
             Outcome::Block(on) => self.block_on_keys(client, command, args.to_owned(), *on),
             Outcome::Suspend => self.suspend(client),

@@ -56,7 +56,7 @@ impl Server {
 
     /// Runs the first slice of a top-level command, and blocks the client if the task needs more.
     #[inline(never)]
-    pub(super) fn start_task(
+    pub(crate) fn start_task(
         &mut self,
         client: &mut Client,
         command: &'static Command,

@@ -6,7 +6,7 @@
 
 use super::harness::{Cluster, text};
 use crate::common::{AIKV, Reply, wait_until};
-use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_cluster::version::{PROTOCOL_VERSION, SEARCH_VERSION};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -58,6 +58,7 @@ fn write_fixture(to: &Path) {
     client.line("EXEC");
     wait_until("a snapshot", || matches!(inspect_dir(&dir), (..100_000, true)));
     cluster.run_ok(0, "SET in-log 2");
+    cluster.run_ok(0, "FT.CREATE saved SCHEMA n NUMERIC");
     for line in ["MULTI", "CLUSTER DELSLOTS 1 2", "CLUSTER ADDSLOTS 2", "EXEC"] {
         client.line(line);
     }
@@ -84,6 +85,11 @@ fn directories_of_all_formats_are_loaded() {
         assert!(nodes.ends_with(" 0 2-16383\n"), "{nodes}");
         cluster.run_ok(0, "CLUSTER ADDSLOTS 1");
         cluster.run_ok(0, "SET new 3");
+        if format >= SEARCH_VERSION.0 {
+            assert_eq!(cluster.run(0, "FT.SEARCH saved *"), Reply::Array(vec![Reply::Int(0)]));
+        }
+        // The node has recorded its new protocol version with its proposals.
+        cluster.run_ok(0, "FT.CREATE new SCHEMA n NUMERIC");
     }
 }
 

@@ -14,6 +14,7 @@ mod health;
 mod import;
 mod membership;
 mod repair;
+mod search;
 mod seeds;
 mod shutdown;
 pub mod single;

@@ -1,6 +1,7 @@
 //! The interface between [`MultiRaft`](super::MultiRaft) and the server: requests from the main thread,
 //! events for the main thread, the work for the Raft thread, and the status that both threads share.
 
+use crate::fan_out::FanOutMessage;
 use crate::health::ClusterHealth;
 use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId};
 use crate::message::ClusterMessage;
@@ -73,6 +74,8 @@ pub enum ClusterEvent {
     MigrationChunk { from: NodeId, chunk: MigrationChunk },
     /// The target's response to a chunk of a slot migration from this shard.
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
+    /// A request to all shards, or a response to one.
+    FanOut { from: NodeId, message: FanOutMessage },
     /// [`SharedRaftStatus::followers`] changed while the main thread was watching.
     FollowersAdvanced,
     /// A member of the shard has acknowledged an fsync barrier.

@@ -315,6 +315,9 @@ impl MultiRaft {
             ClusterMessage::MigrationAck { migration_id, stream_id, status } => {
                 ready.events.push(ClusterEvent::MigrationAck { migration_id, stream_id, status })
             }
+            ClusterMessage::FanOut(message) => {
+                ready.events.push(ClusterEvent::FanOut { from: from.clone(), message })
+            }
         }
     }
 

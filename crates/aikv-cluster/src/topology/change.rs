@@ -1,9 +1,11 @@
 //! The entries of the metadata Raft log, and the reasons for which one can be rejected.
 
+use super::definitions::{DefinitionChange, MAX_DEFINITION_BYTES};
 use super::merge::{MergeRank, PendingMerge};
 use super::slot_migration::{Cutover, SlotMigration};
 use super::{Admission, JoiningNode, NodeAddress, Topology, TopologyMode, codec};
 use crate::ids::{MemberId, MergeId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
+use crate::version::SEARCH_VERSION;
 use aikv_sys::clock::UnixMs;
 use serde::{Deserialize, Serialize};
 
@@ -98,6 +100,8 @@ pub enum TopologyChange {
         #[serde(with = "codec::unix_ms")]
         time: UnixMs,
     },
+    /// Changes the definitions that all shards share, such as search indexes.
+    Define(DefinitionChange),
 }
 
 impl TopologyChange {
@@ -110,6 +114,7 @@ impl TopologyChange {
             TopologyChange::Batch(changes) => {
                 changes.iter().map(Self::required_version).fold(first, Ord::max)
             }
+            TopologyChange::Define(_) => SEARCH_VERSION,
             _ => first,
         }
     }
@@ -188,6 +193,12 @@ pub enum TopologyError {
     ChangedDuringMerge,
     #[error("TRYAGAIN The nodes of the cluster have changed since the admission was proposed")]
     OutdatedAdmission,
+    #[error("TRYAGAIN Another client has changed the index definitions at the same time")]
+    DefinitionsChanged,
+    #[error("ERR The index definitions of a cluster are limited to {} bytes", MAX_DEFINITION_BYTES)]
+    DefinitionsTooLarge,
+    #[error("ERR The two clusters define '{0}' differently; drop it from one of them first")]
+    DefinitionInBothClusters(String),
     /// A takeover was requested on a node that is already the primary.
     #[error("ERR You should send CLUSTER FAILOVER to a replica")]
     AlreadyPrimary,

@@ -86,7 +86,8 @@ impl Topology {
     /// Checks that the two clusters can merge, in either direction.
     ///
     /// # Errors
-    /// Fails if the cluster versions or modes differ, or both clusters own the same slot.
+    /// Fails if the cluster versions or modes differ, both clusters own the same slot, or their
+    /// definitions conflict.
     pub fn check_merge(&self, other: &Topology) -> Result<(), TopologyError> {
         self.merged_with(other, self.version).map(drop)
     }
@@ -150,6 +151,7 @@ impl Topology {
             shard.epoch = version;
             merged.shards.insert(shard_id, shard);
         }
+        merged.definitions.merge(incoming.definitions)?;
         if merged.origin == Origin::Manual {
             merged.origin = incoming.origin;
         }

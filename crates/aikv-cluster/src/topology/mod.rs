@@ -6,6 +6,7 @@
 mod admission;
 mod change;
 mod codec;
+pub mod definitions;
 mod failure_domain;
 pub mod merge;
 mod mode;
@@ -19,6 +20,7 @@ use crate::ids::{MemberId, MergeId, NodeId, ProtocolVersion, ShardId, SlotRange,
 pub use admission::{Admission, NodeDetails, Origin};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
+use definitions::Definitions;
 pub use failure_domain::{FailureDomain, FailureRisk};
 use merge::{NodeSecret, PendingMerge};
 pub use mode::TopologyMode;
@@ -145,6 +147,8 @@ pub struct Topology {
     pub mode: TopologyMode,
     #[serde(default)]
     pub origin: Origin,
+    #[serde(default, skip_serializing_if = "Definitions::is_initial")]
+    pub definitions: Definitions,
 }
 
 impl Default for Topology {
@@ -161,6 +165,7 @@ impl Default for Topology {
             decided_merges: Vec::new(),
             mode: TopologyMode::default(),
             origin: Origin::default(),
+            definitions: Definitions::default(),
         }
     }
 }
@@ -362,9 +367,7 @@ impl Topology {
                 self.add_witness(*shard_id, node_id, *member_id)
             }
             TopologyChange::RemoveWitness { shard_id, member_id } => {
-                if let Some(shard) = self.shards.get_mut(shard_id) {
-                    shard.witnesses.remove(member_id);
-                }
+                self.shards.entry(*shard_id).and_modify(|shard| drop(shard.witnesses.remove(member_id)));
                 Ok(())
             }
             TopologyChange::ReplaceMember { shard_id, old_member_id, new_member_id } => {
@@ -398,6 +401,7 @@ impl Topology {
                 self.cancel_migrations(migration_ids, *time);
                 Ok(())
             }
+            TopologyChange::Define(change) => self.definitions.apply(change),
         }
     }
 
@@ -618,6 +622,7 @@ pub fn slots_in(ranges: &[SlotRange]) -> impl Iterator<Item = u16> + '_ {
 #[cfg(any(test, feature = "test-util"))]
 impl JoiningNode {
     /// Creates a test node with metadata member ID `n`, shard ID `10 * n` and shard member ID `100 * n`.
+    /// The node has the first protocol version, so that the encodings in tests stay the same.
     pub fn example(name: &str, n: u64, slots: Vec<SlotRange>) -> JoiningNode {
         let address = NodeAddress {
             host: "10.0.0.1".to_owned(),
@@ -632,7 +637,7 @@ impl JoiningNode {
             shard_id: ShardId::new(n * 10),
             member_id: MemberId(n * 100),
             slots,
-            protocol_version: crate::version::PROTOCOL_VERSION,
+            protocol_version: ProtocolVersion(1),
         }
     }
 }

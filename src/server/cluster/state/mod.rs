@@ -9,6 +9,7 @@ mod slot_trim;
 mod snapshot;
 pub(super) mod transactions;
 
+use crate::server::cluster::fan_out::definitions::DefinitionState;
 use crate::server::cluster::mode_switch::PendingReset;
 use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
@@ -32,6 +33,7 @@ pub struct ClusterState {
     pub shard: ShardState,
     pub proposals: PendingProposals,
     pub(crate) transactions: Transactions,
+    pub(super) definitions: DefinitionState,
     pub(super) pending_reset: Option<PendingReset>,
     pub snapshots: SnapshotState,
     pub replica_migration: ReplicaMigrationState,
@@ -68,6 +70,7 @@ impl ClusterState {
             shard: ShardState::new(member_id),
             proposals: PendingProposals::default(),
             transactions: Transactions::default(),
+            definitions: DefinitionState::default(),
             pending_reset: None,
             snapshots: SnapshotState::default(),
             replica_migration: ReplicaMigrationState::default(),

@@ -116,7 +116,7 @@ impl Server {
         LinkStep::Continue
     }
 
-    fn new_temp_keyspace(&self) -> Box<Keyspace> {
+    pub(crate) fn new_temp_keyspace(&self) -> Box<Keyspace> {
         let access = AccessClock::new(AccessPolicy::from_config(&self.config), self.time.now.wall_ms);
         // This keyspace only receives inserts, so it needs no lazy-free thread.
         let free_thread = LazyFreeHandle::inline();

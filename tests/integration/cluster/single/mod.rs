@@ -4,6 +4,7 @@ mod acl;
 mod failover;
 mod mode;
 mod relay;
+mod search;
 
 use super::harness::{Cluster, text};
 use crate::common::port::free_port;

@@ -1,0 +1,257 @@
+//! The coordinator's side of a request to all shards. An *attempt* either collects parts that cover every key
+//! exactly once, or is discarded as a whole and repeated with the newest topology.
+
+use super::{Body, FanOutMessage, OpenSlot, Pacing, Refusal, Request, RequestId, Scope};
+use crate::ids::{GatherId, NodeId, Revision, ShardId, SlotRange};
+use crate::topology::Topology;
+use aikv_sys::clock::MonoMs;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// A request counts as lost if its receiver has sent nothing for this long.
+const SILENCE_TIMEOUT_MS: u64 = 1_500;
+/// Time after the first failed attempt during which further attempts are made. It covers several elections.
+const RETRY_PERIOD_MS: u64 = 3_000;
+/// Limit for the delay between attempts, which starts at 1 ms and doubles.
+const MAX_BACKOFF_MS: u64 = 50;
+
+/// The nodes that receive a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audience {
+    /// The primaries, which together cover all keys.
+    Shards,
+    /// All nodes that are not flagged as failed.
+    Nodes,
+}
+
+/// The reason why a request has no result. `Display` gives the RESP error text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum GatherError {
+    #[error("CLUSTERDOWN The request needs all slots, but slot {0} is not served")]
+    SlotNotServed(u16),
+    #[error("CLUSTERDOWN The request needs all shards, but node {0} does not respond")]
+    Unreachable(NodeId),
+    #[error("TRYAGAIN The request needs all shards, but node {0} {1}")]
+    Refused(NodeId, Refusal),
+    #[error("TRYAGAIN The index definitions changed during the request")]
+    DefinitionsChanged,
+    #[error("ERR The results of the shards exceed the memory limit of a request; ask for fewer results")]
+    TooLarge,
+    /// The error reply of a shard.
+    #[error("{}", String::from_utf8_lossy(.0))]
+    Failed(Bytes),
+}
+
+/// A message and its receiver, which may be the coordinator itself.
+#[derive(Clone, Debug)]
+pub struct Outgoing {
+    pub to: NodeId,
+    pub message: FanOutMessage,
+}
+
+/// A request whose part has not arrived.
+struct Pending {
+    node_id: NodeId,
+    last_message: MonoMs,
+}
+
+enum State {
+    /// The next attempt starts at this time.
+    Waiting(MonoMs),
+    /// An attempt runs under this revision.
+    Running(Revision),
+    Failed(GatherError),
+}
+
+/// Collects the parts of one client request. The owner passes responses to [`Gather::on_message`], calls
+/// [`Gather::poll`] after each of them and at [`Gather::next_poll`], and sends [`Gather::take_outgoing`].
+pub struct Gather {
+    id: GatherId,
+    audience: Audience,
+    payload: Bytes,
+    max_bytes: usize,
+    pacing: Pacing,
+    state: State,
+    last_seq: u64,
+    pending: BTreeMap<u64, Pending>,
+    /// By the number of the request, so that the order of the parts does not depend on timing.
+    parts: BTreeMap<u64, Bytes>,
+    outgoing: Vec<Outgoing>,
+    first_failure: Option<MonoMs>,
+    backoff_ms: u64,
+}
+
+impl Gather {
+    /// Creates a request whose parts may have `max_bytes` in total. The first [`Gather::poll`] starts it.
+    pub fn new(id: GatherId, audience: Audience, payload: Bytes, max_bytes: usize) -> Gather {
+        Gather {
+            id,
+            audience,
+            payload,
+            max_bytes,
+            pacing: Pacing::Sliced,
+            state: State::Waiting(MonoMs::default()),
+            last_seq: 0,
+            pending: BTreeMap::new(),
+            parts: BTreeMap::new(),
+            outgoing: Vec::new(),
+            first_failure: None,
+            backoff_ms: 1,
+        }
+    }
+
+    pub fn take_outgoing(&mut self) -> Vec<Outgoing> {
+        std::mem::take(&mut self.outgoing)
+    }
+
+    /// Returns when [`Gather::poll`] is due if no message arrives and the topology stays the same.
+    pub fn next_poll(&self) -> MonoMs {
+        match self.state {
+            State::Waiting(until) => until,
+            State::Failed(_) => MonoMs::default(),
+            State::Running(_) => {
+                let oldest = self.pending.values().map(|pending| pending.last_message).min();
+                oldest.map_or(MonoMs::default(), |at| at.plus_ms(SILENCE_TIMEOUT_MS))
+            }
+        }
+    }
+
+    /// Starts or abandons an attempt as needed. Returns the parts or the error once the request has ended.
+    /// The parts were computed under the revision of `topology`.
+    pub fn poll(&mut self, topology: &Topology, now: MonoMs) -> Option<Result<Vec<Bytes>, GatherError>> {
+        match self.state {
+            State::Waiting(until) if now >= until => {
+                if let Err(error) = self.start_attempt(topology, now) {
+                    self.state = State::Failed(error);
+                }
+            }
+            State::Running(revision) => match self.find_obstacle(topology, revision, now) {
+                Some(error) => self.retry(error, now),
+                None if self.pending.is_empty() => return Some(Ok(self.parts.values().cloned().collect())),
+                None => {}
+            },
+            State::Waiting(_) | State::Failed(_) => {}
+        }
+        if let State::Failed(error) = &self.state { Some(Err(error.clone())) } else { None }
+    }
+
+    /// Handles a response. Responses of earlier attempts and duplicates are ignored.
+    pub fn on_message(&mut self, topology: &Topology, message: FanOutMessage, now: MonoMs) {
+        let (FanOutMessage { id, body, payload }, State::Running(revision)) = (message, &self.state) else {
+            return;
+        };
+        let revision = *revision;
+        let Some(pending) = self.pending.get_mut(&id.seq) else { return };
+        pending.last_message = now;
+        match body {
+            Body::Request(_) | Body::Progress => {}
+            Body::Failed => self.state = State::Failed(GatherError::Failed(payload)),
+            Body::Refused(refusal) => {
+                let error = GatherError::Refused(pending.node_id.clone(), refusal);
+                if refusal == Refusal::SlotsMoved {
+                    // A resharding moves a slot every few milliseconds, so sliced work might never finish.
+                    self.pacing = Pacing::Atomic;
+                }
+                self.retry(error, now);
+            }
+            Body::Part { open_slots } => {
+                self.pending.remove(&id.seq);
+                self.parts.insert(id.seq, payload);
+                if self.parts.values().map(Bytes::len).sum::<usize>() > self.max_bytes {
+                    self.state = State::Failed(GatherError::TooLarge);
+                } else if let Err(error) = self.follow_keys(topology, open_slots, revision, now) {
+                    self.retry(error, now);
+                }
+            }
+        }
+    }
+
+    fn start_attempt(&mut self, topology: &Topology, now: MonoMs) -> Result<(), GatherError> {
+        let revision = topology.definitions.revision();
+        self.state = State::Running(revision);
+        let requests = match self.audience {
+            Audience::Shards => divide_slots(topology)?,
+            Audience::Nodes => {
+                let nodes = topology.nodes.iter().filter(|(_, node)| !node.failed);
+                nodes.map(|(node_id, _)| (node_id, Scope::Node)).collect()
+            }
+        };
+        for (node_id, scope) in requests {
+            self.send(node_id, Request { scope, revision, pacing: self.pacing }, now);
+        }
+        Ok(())
+    }
+
+    /// Asks the targets of key-by-key migrations for the keys that the source no longer had. Keys move only
+    /// toward the target, and the target is asked after the source has answered, so no key is missed.
+    fn follow_keys(
+        &mut self,
+        topology: &Topology,
+        open_slots: Vec<OpenSlot>,
+        revision: Revision,
+        now: MonoMs,
+    ) -> Result<(), GatherError> {
+        for OpenSlot { slot, target, covered } in open_slots {
+            let primary = topology.nodes.get(&target).and_then(|node| topology.primary_of(node.shard_id));
+            let primary = primary.ok_or(GatherError::Unreachable(target))?;
+            let scope = Scope::Imported { slot, covered };
+            self.send(primary, Request { scope, revision, pacing: self.pacing }, now);
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, to: &NodeId, request: Request, now: MonoMs) {
+        self.last_seq += 1;
+        self.pending.insert(self.last_seq, Pending { node_id: to.clone(), last_message: now });
+        let id = RequestId { gather: self.id, seq: self.last_seq };
+        let message = FanOutMessage { id, body: Body::Request(request), payload: self.payload.clone() };
+        self.outgoing.push(Outgoing { to: to.clone(), message });
+    }
+
+    /// Returns the reason why the current attempt cannot succeed, if there is one.
+    fn find_obstacle(&self, topology: &Topology, revision: Revision, now: MonoMs) -> Option<GatherError> {
+        let needs_primaries = self.audience == Audience::Shards;
+        if needs_primaries && revision != topology.definitions.revision() {
+            return Some(GatherError::DefinitionsChanged);
+        }
+        let is_lost = |pending: &&Pending| {
+            now >= pending.last_message.plus_ms(SILENCE_TIMEOUT_MS)
+                || (needs_primaries && !topology.is_primary(&pending.node_id))
+        };
+        self.pending.values().find(is_lost).map(|pending| GatherError::Unreachable(pending.node_id.clone()))
+    }
+
+    fn retry(&mut self, error: GatherError, now: MonoMs) {
+        self.pending.clear();
+        self.parts.clear();
+        let is_late = now >= self.first_failure.get_or_insert(now).plus_ms(RETRY_PERIOD_MS);
+        // Only a shard has a successor for a node that has stopped responding.
+        let is_futile = self.audience == Audience::Nodes && matches!(error, GatherError::Unreachable(_));
+        self.state = if is_late || is_futile {
+            State::Failed(error)
+        } else {
+            State::Waiting(now.plus_ms(self.backoff_ms))
+        };
+        self.backoff_ms = (2 * self.backoff_ms).min(MAX_BACKOFF_MS);
+    }
+}
+
+/// Assigns every slot to the primary of its shard.
+fn divide_slots(topology: &Topology) -> Result<Vec<(&NodeId, Scope)>, GatherError> {
+    let mut slots = BTreeMap::<ShardId, Vec<SlotRange>>::new();
+    let mut first = 0;
+    for run in topology.slot_owners.chunk_by(|a, b| a == b) {
+        let end = first + run.len() as u16;
+        let shard_id = run[0].ok_or(GatherError::SlotNotServed(first))?;
+        slots.entry(shard_id).or_default().push(SlotRange::new(first, end - 1));
+        first = end;
+    }
+    let assign = |(shard_id, ranges): (ShardId, Vec<SlotRange>)| {
+        let primary = topology.primary_of(shard_id).ok_or(GatherError::SlotNotServed(ranges[0].first))?;
+        if topology.nodes.get(primary).is_none_or(|node| node.failed) {
+            return Err(GatherError::Unreachable(primary.clone()));
+        }
+        Ok((primary, Scope::Owned(ranges)))
+    };
+    slots.into_iter().map(assign).collect()
+}

@@ -1,0 +1,145 @@
+//! Requests that cover the keys of all shards, such as a search. The node that has the client, called the
+//! coordinator, divides the slots among their primaries and collects one *part* of the result from each.
+//!
+//! Every request names its slots, and a primary answers only if it serves all of them. Each key therefore
+//! appears in exactly one part, even if the nodes have different topologies. The requests and the parts are
+//! opaque here. See "Requests to all shards" in `docs/design/cluster.md`.
+//!
+//! This file has the messages and the checks of a primary. `gather` is the coordinator's state machine.
+
+mod gather;
+#[cfg(test)]
+mod tests;
+
+use crate::byte_string::ByteString;
+use crate::ids::{GatherId, NodeId, Revision, ShardId, SlotRange};
+use crate::topology::slot_migration::ranges_contain;
+use crate::topology::{Topology, slots_in};
+use bytes::Bytes;
+pub use gather::{Audience, Gather, GatherError, Outgoing};
+use serde::{Deserialize, Serialize};
+
+/// Interval at which a node reports that it is still working on a request.
+pub const PROGRESS_INTERVAL_MS: u64 = 250;
+
+/// Matches a response to its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestId {
+    pub gather: GatherId,
+    /// Counts the requests of a [`Gather`] over all of its attempts.
+    pub seq: u64,
+}
+
+/// The keys that a request covers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Scope {
+    /// No keys. Any node responds with an empty part once it has the request's revision or a later one.
+    Node,
+    /// The keys of slots that the receiver's shard owns.
+    Owned(Vec<SlotRange>),
+    /// The keys that have moved to the receiver's shard in a key-by-key migration. These are all keys of the
+    /// slot except those that the source has already covered.
+    Imported { slot: SlotRange, covered: Vec<ByteString> },
+}
+
+/// How a node schedules the work for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Pacing {
+    /// In time slices, between which the node serves its clients.
+    Sliced,
+    /// In one step, so that no key or slot can move in the meantime.
+    Atomic,
+}
+
+/// A coordinator's request, without its payload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    pub scope: Scope,
+    /// The revision of the definitions under which all parts must be computed.
+    pub revision: Revision,
+    pub pacing: Pacing,
+}
+
+/// A slot that is migrating key by key, as its source saw it when it computed its part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenSlot {
+    pub slot: SlotRange,
+    pub target: NodeId,
+    /// The keys that the source still had.
+    pub covered: Vec<ByteString>,
+}
+
+/// The reason why a node cannot answer a request now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Refusal {
+    #[error("is not serving as a primary")]
+    NotPrimary,
+    #[error("is moving slots")]
+    SlotsMoved,
+    #[error("has other index definitions")]
+    OtherRevision,
+    #[error("has too many requests in progress")]
+    Overloaded,
+}
+
+/// The meaning of a [`FanOutMessage`] and of its payload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Body {
+    /// The payload describes the work.
+    Request(Request),
+    /// The node is still working on the request.
+    Progress,
+    /// The coordinator should start over.
+    Refused(Refusal),
+    /// The payload is an error for the client.
+    Failed,
+    /// The payload is the node's part of the result.
+    Part { open_slots: Vec<OpenSlot> },
+}
+
+/// A message between a coordinator and the main thread of another node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FanOutMessage {
+    pub id: RequestId,
+    pub body: Body,
+    /// On the wire, the payload follows the JSON encoding of the other fields.
+    #[serde(skip)]
+    pub payload: Bytes,
+}
+
+impl Scope {
+    pub fn slots(&self) -> &[SlotRange] {
+        match self {
+            Scope::Node => &[],
+            Scope::Owned(ranges) => ranges,
+            Scope::Imported { slot, .. } => std::slice::from_ref(slot),
+        }
+    }
+
+    /// Checks that the primary of `shard_id` can cover this scope. Returns the slots that are migrating away
+    /// key by key, with empty lists of keys for the caller to fill in.
+    pub fn check(&self, topology: &Topology, shard_id: ShardId) -> Result<Vec<OpenSlot>, Refusal> {
+        let is_owned = |slot: u16| topology.owner_of(slot) == Some(shard_id);
+        let is_held = |slot: u16| match self {
+            // If the slot is already moving on, its keys may have passed through this shard.
+            Scope::Imported { .. } if is_owned(slot) => !topology.migrating.contains_key(&slot),
+            Scope::Imported { .. } => topology.is_importing(slot, shard_id),
+            Scope::Node | Scope::Owned(_) => is_owned(slot),
+        };
+        if !slots_in(self.slots()).all(is_held) {
+            return Err(Refusal::SlotsMoved);
+        }
+        let is_open = |slot: u16| is_owned(slot) && ranges_contain(self.slots(), slot);
+        let open = topology.migrating.iter().filter(|(slot, _)| is_open(**slot));
+        let describe = |(slot, target): (&u16, &NodeId)| OpenSlot {
+            slot: SlotRange::new(*slot, *slot),
+            target: target.clone(),
+            covered: Vec::new(),
+        };
+        Ok(open.map(describe).collect())
+    }
+}

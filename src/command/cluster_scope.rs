@@ -1,0 +1,53 @@
+//! How a command without keys runs in a sharded cluster, where no node has all the data.
+
+use super::{CmdResult, Ctx, DataFn};
+use crate::resp::Args;
+use bytes::Bytes;
+use std::rc::Rc;
+
+/// Returns true for the keys that one shard's part of a result may cover.
+pub(crate) type KeyFilter = Rc<dyn Fn(&[u8]) -> bool>;
+
+/// The nodes that take part in a command.
+#[derive(Clone, Copy, Debug)]
+pub enum ClusterScope {
+    /// The command runs only on the node that receives it.
+    Node,
+    /// The command needs the keys of all shards but cannot combine their results, so it is rejected.
+    Unsupported,
+    /// The command runs on all shards.
+    Shards(&'static Distributed),
+    /// The command changes index definitions, which are stored in the topology. Its handler runs on a copy of
+    /// the definitions, without any keys.
+    Definitions {
+        /// Returns the work that all shards must complete before the change. Its parts are empty.
+        prepare: fn(&Args<'_>) -> Option<DataFn>,
+    },
+}
+
+/// The two halves of a command that runs on all shards. Both see the original arguments, and both may return
+/// a [task](super::task).
+#[derive(Debug)]
+pub struct Distributed {
+    /// Computes the result for the keys that pass `Ctx::key_filter`, and writes it with `Reply::raw`. The
+    /// encoding is a part of the node protocol.
+    pub part: DataFn,
+    /// Writes the reply from all parts. A shard can contribute several parts, but each key is in only one.
+    pub merge: fn(&mut Ctx<'_>, &[Bytes]) -> CmdResult,
+}
+
+impl ClusterScope {
+    /// Returns the handler that runs on each shard, if there is one.
+    pub(crate) fn shard_handler(self, args: &Args<'_>) -> Option<DataFn> {
+        match self {
+            ClusterScope::Node | ClusterScope::Unsupported => None,
+            ClusterScope::Shards(distributed) => Some(distributed.part),
+            ClusterScope::Definitions { prepare } => prepare(args),
+        }
+    }
+}
+
+/// The error for a part that [`Distributed::merge`] cannot decode.
+pub(crate) const INVALID_PART: super::CmdError = super::CmdError::new(
+    "ERR A shard sent a result that does not match the request; check that all nodes have the same options",
+);

@@ -1,0 +1,162 @@
+//! Index definitions in a sharded cluster. The topology is their only source, and each node's catalog follows
+//! it. A command that changes them takes these steps:
+//!
+//! 1. Its ordinary handler runs on a copy of the definitions, which yields the reply and the change.
+//! 2. The shards do the work that the command needs first, if any, such as deleting documents.
+//! 3. The node proposes the change. If another change has come first, the handler runs again.
+//! 4. The node waits until the other nodes have the change, so that the client can use any of them next.
+
+use super::coordinator::{ClusterCall, Completion, Continuation};
+use super::shard::step_job;
+use crate::budget::{Budget, BudgetLimits};
+use crate::command::table::Handler;
+use crate::command::task::Progress;
+use crate::command::{CmdError, Ctx};
+use crate::resp::Reply;
+use crate::search::Catalog;
+use crate::search::saved::SavedCatalog;
+use crate::server::Server;
+use crate::server::commands::cluster::DISABLED;
+use aikv_cluster::ids::ProposalId;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::topology::definitions::DefinitionChange;
+use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
+use aikv_sys::log;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Number of times that a change may lose against another one before its client gets `TRYAGAIN`.
+const MAX_CONFLICTS: u32 = 100;
+
+const INVALID_ENTRY: &str = "The topology has an index definition that this release cannot read";
+const TEMPORARY: CmdError = CmdError::new("ERR TEMPORARY indexes are not supported in a sharded cluster");
+
+/// The effect that a command would have.
+struct Draft {
+    reply: Vec<u8>,
+    /// `None` if the command changes nothing.
+    change: Option<DefinitionChange>,
+}
+
+struct ProposedChange {
+    call: ClusterCall,
+    reply: Vec<u8>,
+    conflicts: u32,
+}
+
+/// This node's changes of the definitions, and its progress in following them.
+#[derive(Default)]
+pub(crate) struct DefinitionState {
+    proposed: BTreeMap<ProposalId, ProposedChange>,
+    /// The topology whose definitions the catalog has.
+    applied: Option<Arc<Topology>>,
+}
+
+impl Server {
+    /// Starts a command that changes definitions. Returns its reply if it does not have to wait.
+    pub(super) fn start_definition_change(&mut self, call: ClusterCall) -> Option<Completion> {
+        match self.draft_change(&call) {
+            Err(error) => return Some(Completion::Error(error)),
+            Ok(Draft { reply, change: None }) => return Some(Completion::Reply(reply)),
+            Ok(_) if call.command.spec.cluster_scope.shard_handler(&call.args.as_args()).is_some() => {
+                self.start_gather(call, Continuation::Define)
+            }
+            Ok(Draft { reply, change: Some(change) }) => {
+                self.propose_definitions(ProposedChange { call, reply, conflicts: 0 }, change)
+            }
+        }
+        None
+    }
+
+    /// Proposes the change of a blocked client, based on the newest definitions.
+    pub(super) fn resume_definition_change(&mut self, call: ClusterCall, conflicts: u32) {
+        match self.draft_change(&call) {
+            Err(error) => self.complete_call(&call, Completion::Error(error)),
+            Ok(Draft { reply, change: None }) => self.complete_call(&call, Completion::Reply(reply)),
+            Ok(Draft { reply, change: Some(change) }) => {
+                self.propose_definitions(ProposedChange { call, reply, conflicts }, change)
+            }
+        }
+    }
+
+    /// Runs the handler of a command on a copy of the definitions, in an empty keyspace.
+    fn draft_change(&mut self, call: &ClusterCall) -> Result<Draft, CmdError> {
+        let (Some(cluster), Handler::Data(handler)) = (&self.cluster, call.command.handler) else {
+            return Err(DISABLED);
+        };
+        let definitions = &cluster.topology().definitions;
+        let (mut keyspace, mut catalog) = (self.new_temp_keyspace(), Catalog::default());
+        let before =
+            SavedCatalog::from_entries(definitions.entries()).ok_or_else(|| INVALID_ENTRY.to_owned());
+        before
+            .and_then(|before| before.install(&mut catalog, &mut keyspace, &self.config))
+            .map_err(|error| CmdError::text(format!("ERR {error}")))?;
+        let (args, mut reply, mut run) = (call.args.as_args(), Reply::new(call.proto), None);
+        let name = call.command.spec.name;
+        let budget = Budget::new(BudgetLimits::from_config(&self.config));
+        let mut ctx = Ctx::new(&mut keyspace, &mut catalog, 0, args, &mut reply, &self.config, &budget, name);
+        while step_job(handler, &mut run, &mut ctx, self.time.now.mono())? == Progress::Pending {}
+        if catalog.iter().any(|entry| entry.schema().idle_timeout_s.is_some()) {
+            return Err(TEMPORARY);
+        }
+        let after = SavedCatalog::definitions_of(&catalog).to_entries();
+        let change = (after != *definitions.entries()).then(|| definitions.change_to(after)).transpose()?;
+        Ok(Draft { reply: reply.take(), change })
+    }
+
+    fn propose_definitions(&mut self, proposed: ProposedChange, change: DefinitionChange) {
+        self.with_cluster(|cluster| {
+            let proposal_id = cluster.proposals.add(proposed.call.client_id);
+            cluster.definitions.proposed.insert(proposal_id, proposed);
+            let change = TopologyChange::Define(change);
+            cluster.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+        });
+    }
+
+    /// Continues the command that waits for this proposal, if it is a change of the definitions.
+    pub(in crate::server::cluster) fn on_definition_result(
+        &mut self,
+        proposal_id: ProposalId,
+        result: &Result<(), TopologyError>,
+    ) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let Some(ProposedChange { call, reply, conflicts }) =
+            cluster.definitions.proposed.remove(&proposal_id)
+        else {
+            return;
+        };
+        cluster.proposals.take(proposal_id);
+        match result {
+            Ok(()) => self.start_gather(call, Continuation::Reply(reply)),
+            Err(TopologyError::DefinitionsChanged) if conflicts < MAX_CONFLICTS => {
+                self.resume_definition_change(call, conflicts + 1)
+            }
+            Err(error) => self.complete_call(&call, Completion::Error(error.clone().into())),
+        }
+    }
+
+    /// Updates the catalog if the topology has other definitions than before.
+    pub(in crate::server::cluster) fn follow_definitions(&mut self) {
+        let Some(cluster) = &self.cluster else { return };
+        let is_current = |applied: &Arc<Topology>| applied.definitions == cluster.topology().definitions;
+        if !cluster.definitions.applied.as_ref().is_some_and(is_current) {
+            self.impose_definitions();
+        }
+    }
+
+    /// Makes the catalog match the topology, whatever a loaded file has put into it.
+    pub(crate) fn impose_definitions(&mut self) {
+        let is_sharded = self.is_sharded();
+        let Some(cluster) = self.cluster.as_mut().filter(|_| is_sharded) else { return };
+        let topology = Arc::clone(cluster.topology());
+        let wanted = SavedCatalog::from_entries(topology.definitions.entries());
+        cluster.definitions.applied = Some(topology);
+        let result = wanted
+            .ok_or_else(|| INVALID_ENTRY.to_owned())
+            .and_then(|wanted| wanted.impose_on(&mut self.search, &mut self.keyspace, &self.config));
+        if let Err(error) = result {
+            // A query fails on a shard that lacks its index, so no result is incomplete.
+            log::error!("{error}. Queries fail on this node; check that all nodes run the same release");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Commands that involve all shards; see [`ClusterScope`]. The protocol is in `aikv_cluster::fan_out`.
+//!
+//! - `coordinator`: blocks the client, collects the parts and writes the reply.
+//! - `shard`: computes this primary's part.
+//! - `definitions`: changes the index definitions in the topology, and keeps the catalog equal to them.
+//!
+//! All messages, including those to this node, pass through a queue that is processed before the event loop
+//! sleeps. No step therefore runs inside another client's command.
+
+mod coordinator;
+pub(super) mod definitions;
+mod shard;
+
+use crate::client::{Client, ClientRole};
+use crate::command::CmdError;
+use crate::command::cluster_scope::ClusterScope;
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::server::Server;
+use aikv_cluster::fan_out::{Body, FanOutMessage};
+use aikv_cluster::ids::{GatherId, NodeId};
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::version::SEARCH_VERSION;
+use aikv_sys::clock::MonoMs;
+use coordinator::Coordination;
+use shard::ShardWork;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Further messages are dropped, as if the network had lost them. The queue grows only during a busy script.
+const MAX_QUEUED_MESSAGES: usize = 1 << 16;
+
+const UNSUPPORTED: CmdError = CmdError::new(
+    "ERR This command is not supported in a sharded cluster, because it would see the keys of only one shard",
+);
+const CANNOT_WAIT: CmdError = CmdError::new(
+    "ERR This command waits for other shards, which is not possible inside a transaction or script",
+);
+
+/// The requests that this node coordinates or works on.
+#[derive(Default)]
+pub(crate) struct FanOutState {
+    inbox: VecDeque<(NodeId, FanOutMessage)>,
+    coordinations: BTreeMap<GatherId, Coordination>,
+    shard_work: ShardWork,
+}
+
+impl FanOutState {
+    #[inline]
+    pub(crate) fn is_idle(&self) -> bool {
+        self.inbox.is_empty() && self.coordinations.is_empty() && self.shard_work.is_empty()
+    }
+
+    /// Returns true if there is work that waits for neither a message nor a timer.
+    #[inline]
+    pub(crate) fn has_urgent_work(&self) -> bool {
+        !self.inbox.is_empty() || self.shard_work.has_running_jobs()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<MonoMs> {
+        self.coordinations.values().map(Coordination::next_poll).min()
+    }
+
+    pub(super) fn receive(&mut self, from: NodeId, message: FanOutMessage) {
+        if self.inbox.len() < MAX_QUEUED_MESSAGES {
+            self.inbox.push_back((from, message));
+        }
+    }
+}
+
+impl Server {
+    /// Returns true if a client's command must go through [`Server::call_cluster_wide`].
+    #[inline]
+    pub(crate) fn is_cluster_wide(&self, command: &Command) -> bool {
+        command.has_flag(Flags::MODULE)
+            && self.is_sharded()
+            && !matches!(command.spec.cluster_scope, ClusterScope::Node)
+    }
+
+    /// The admission check for a command without keys.
+    pub(crate) fn check_cluster_scope(&self, client: &Client, command: &Command) -> Result<(), CmdError> {
+        let Some(cluster) = &self.cluster else { return Ok(()) };
+        match command.spec.cluster_scope {
+            ClusterScope::Node => return Ok(()),
+            // In single mode, a change goes into the shard's log, which an older release could not apply.
+            ClusterScope::Definitions { .. } if !self.is_sharded() => {}
+            _ if !self.is_sharded() => return Ok(()),
+            ClusterScope::Unsupported => return Err(UNSUPPORTED),
+            _ if client.multi.is_some() || client.role == ClientRole::Script => return Err(CANNOT_WAIT),
+            ClusterScope::Shards(_) | ClusterScope::Definitions { .. } => {}
+        }
+        Ok(cluster.topology().check_version(SEARCH_VERSION)?)
+    }
+
+    /// Handles the queued messages and continues all requests. Called once per event loop iteration.
+    #[cold]
+    pub(crate) fn advance_fan_out(&mut self) {
+        self.continue_shard_work();
+        loop {
+            while let Some((from, message)) = self.fan_out.inbox.pop_front() {
+                match message.body {
+                    Body::Request(request) => {
+                        self.accept_shard_request(from, message.id, request, &message.payload)
+                    }
+                    _ => self.on_shard_response(message),
+                }
+            }
+            self.poll_coordinations();
+            if self.fan_out.inbox.is_empty() {
+                break;
+            }
+        }
+    }
+
+    fn send_fan_out(&mut self, to: NodeId, message: FanOutMessage) {
+        match &mut self.cluster {
+            Some(cluster) if to == *cluster.my_id() => self.fan_out.receive(to, message),
+            Some(cluster) => {
+                cluster.send(ClusterRequest::Send { to, message: ClusterMessage::FanOut(message) })
+            }
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Search in a sharded cluster. A standalone server with the same documents provides the expected replies.
+
+use super::harness::{Cluster, call, text};
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+use crate::search_files::{assert_indexes, create_indexes};
+use std::process::Command;
+
+const DOCUMENTS: usize = 60;
+const CREATE: &str = "FT.CREATE idx PREFIX 1 doc: SCHEMA n NUMERIC SORTABLE tag TAG body TEXT \
+    v VECTOR HNSW 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
+/// The slot of a third of the documents. The first shard owns it.
+const BUSY_SLOT: u16 = 5061;
+
+/// The arguments are separated by commas.
+const QUERIES: &[&str] = &[
+    "FT.SEARCH,idx,*,LIMIT,0,0",
+    "FT.SEARCH,idx,*,SORTBY,n,LIMIT,0,100,NOCONTENT",
+    "FT.SEARCH,idx,@tag:{t1} @n:[10 50],SORTBY,n,DESC,LIMIT,3,4,WITHSORTKEYS",
+    "FT.SEARCH,idx,word,SCORER,DISMAX,WITHSCORES,NOCONTENT,LIMIT,2,3",
+    "FT.SEARCH,idx,*=>[KNN 7 @v $v AS d],PARAMS,2,v,aa!A,RETURN,1,d,LIMIT,2,10,DIALECT,2",
+    "FT.SEARCH,idx,*=>[KNN 7 @v $v AS d],PARAMS,2,v,aa!A,SORTBY,d,NOCONTENT,LIMIT,0,4,DIALECT,2",
+    "FT.SEARCH,idx,*=>[KNN 7 @v $v],PARAMS,2,v,aa!A,SORTBY,n,DESC,NOCONTENT,LIMIT,0,2,DIALECT,2",
+    "FT.SEARCH,idx,@n:[oops",
+    "FT.SEARCH,missing,*",
+];
+
+fn start(shards: usize, nodes: usize) -> Cluster {
+    let cluster = Cluster::start(nodes, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(shards);
+    cluster
+}
+
+fn query(client: &mut Client, line: &str) -> Reply {
+    client.call(&line.split(',').map(str::as_bytes).collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn assert_error(reply: Reply, part: &str) {
+    assert!(matches!(&reply, Reply::Error(error) if error.contains(part)), "{reply:?} lacks {part:?}");
+}
+
+fn key(n: usize) -> String {
+    if n.is_multiple_of(3) { format!("doc:{{bar}}{n}") } else { format!("doc:{n}") }
+}
+
+/// Writes the documents, and returns a standalone server that has them too.
+fn fill(cluster: &Cluster) -> ServerProcess {
+    let reference = ServerProcess::start_in_temp_dir(AIKV, &["--save", ""], Readiness::Serving);
+    let mut standalone = reference.connect();
+    let mut clients: Vec<Client> = cluster.nodes.iter().map(ServerProcess::connect).collect();
+    standalone.line(CREATE);
+    for n in 0..DOCUMENTS {
+        // The vectors are four printable bytes, and grow with `n`. No two documents have the same score.
+        let (vector, body) = (format!("aa{}A", char::from(b'-' + n as u8)), "word ".repeat(n + 1));
+        let line = format!("HSET,{},n,{n},tag,t{},v,{vector},body,{body}", key(n), n % 4);
+        assert!(clients.iter_mut().any(|client| query(client, &line) == Reply::Int(4)), "{line}");
+        query(&mut standalone, &line);
+    }
+    reference
+}
+
+#[track_caller]
+fn assert_same_replies(node: &ServerProcess, reference: &ServerProcess) {
+    let (mut node, mut reference) = (node.connect(), reference.connect());
+    for line in QUERIES {
+        assert_eq!(query(&mut node, line), query(&mut reference, line), "{line}");
+    }
+    let Reply::Array(info) = node.line("FT.INFO idx") else { panic!("FT.INFO must return an array") };
+    let documents = info.iter().skip_while(|item| **item != Reply::Text("num_docs".into())).nth(1);
+    assert_eq!(documents, Some(&Reply::Int(DOCUMENTS as i64)));
+}
+
+fn keys_in_busy_slot(cluster: &Cluster, index: usize) -> Reply {
+    cluster.run(index, &format!("CLUSTER COUNTKEYSINSLOT {BUSY_SLOT}"))
+}
+
+#[test]
+fn every_node_answers_for_all_shards() {
+    let cluster = start(2, 3);
+    let reference = fill(&cluster);
+    cluster.run_ok(1, CREATE);
+    cluster.nodes.iter().for_each(|node| assert_same_replies(node, &reference));
+    // All documents have the same score, and the pages must still not overlap.
+    let page = |n: usize| match cluster.run(n % 3, &format!("FT.SEARCH idx * NOCONTENT LIMIT {} 7", n * 7)) {
+        Reply::Array(items) => items.into_iter().skip(1).map(text),
+        other => panic!("{other:?}"),
+    };
+    let keys: std::collections::BTreeSet<String> = (0..9).flat_map(page).collect();
+    assert_eq!(keys.len(), DOCUMENTS);
+
+    let mut client = cluster.nodes[0].connect();
+    assert_error(client.line("FT.TAGVALS idx tag"), "not supported in a sharded cluster");
+    assert_error(client.line("FT.CREATE other TEMPORARY 5 SCHEMA n NUMERIC"), "not supported");
+    let script = b"return redis.call('FT.SEARCH', 'idx', '*')";
+    assert_error(client.call(&[b"EVAL", script, b"0"]), "inside a transaction or script");
+    client.line("MULTI");
+    assert_error(client.line("FT.SEARCH idx *"), "inside a transaction or script");
+    client.line("DISCARD");
+
+    assert_eq!(cluster.run(0, "CLUSTER DELSLOTS 1"), Reply::Text("OK".into()));
+    assert_error(cluster.run(0, "FT.SEARCH idx *"), "slot 1 is not served");
+}
+
+#[test]
+fn definitions_belong_to_the_whole_cluster() {
+    let mut cluster = Cluster::start(3, &["--cluster-enabled", "yes"]);
+    let late = cluster.nodes.pop().expect("three nodes");
+    cluster.meet();
+    cluster.assign_slots(2);
+    let source =
+        ServerProcess::start_in_temp_dir(AIKV, &["--repl-diskless-sync-delay", "0"], Readiness::Serving);
+    create_indexes(&mut source.connect());
+    let [from, to] = [&source, &cluster.nodes[0]].map(|server| format!("127.0.0.1:{}", server.port));
+    let output = Command::new(AIKV).args(["--import", &from, "--to", &to]).output();
+    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
+    assert_indexes(&mut cluster.nodes[1].connect());
+    assert_error(cluster.run(1, "FT.CREATE books SCHEMA n NUMERIC"), "Index already exists");
+
+    // Concurrent changes from different nodes are all applied.
+    let mut clients = [0, 1].map(|index| cluster.nodes[index].connect());
+    clients[0].send(&[b"FT.ALTER", b"books", b"SCHEMA", b"ADD", b"a", b"NUMERIC"]);
+    clients[1].send(&[b"FT.ALTER", b"books", b"SCHEMA", b"ADD", b"b", b"NUMERIC"]);
+    clients.iter_mut().for_each(|client| assert_eq!(client.read(), Some(Reply::Text("OK".into()))));
+    let none = Reply::Array(vec![Reply::Int(0)]);
+    assert_eq!(query(&mut clients[0], "FT.SEARCH,books,@a:[1 2] @b:[1 2],DIALECT,2"), none);
+
+    cluster.run_ok(0, &format!("CLUSTER MEET 127.0.0.1 {}", late.port));
+    wait_until("the definitions", || late.connect().line("FT._LIST") != Reply::Array(Vec::new()));
+    assert_indexes(&mut late.connect());
+
+    cluster.run_ok(1, "FT.DROPINDEX books DD");
+    assert_error(late.connect().line("FT.SEARCH shelf *"), "no such index");
+    let mut keys = [0, 1].map(|index| cluster.run(index, "KEYS book:*"));
+    keys.sort_by_key(|keys| *keys == Reply::Array(Vec::new()));
+    assert_eq!(keys, [Reply::Array(vec![Reply::Text("book:3".into())]), Reply::Array(Vec::new())]);
+    (0..2).for_each(|index| cluster.run_ok(index, "FLUSHALL"));
+    assert_eq!(cluster.run(0, "FT.SEARCH notes *"), none);
+    assert_eq!(cluster.run(1, "FT.DICTDUMP words"), Reply::Array(vec![Reply::Text("alpha".into())]));
+}
+
+#[test]
+fn documents_count_once_while_slots_move() {
+    let cluster = start(2, 2);
+    cluster.run_ok(0, CREATE);
+    let reference = fill(&cluster);
+    let names = [0, 1].map(|index| text(cluster.run(index, "CLUSTER MYID")));
+    let migrate = |n: usize, option: &str| {
+        cluster.run_ok(0, &format!("MIGRATE 127.0.0.1 {} {} 0 5000 {option}", cluster.nodes[1].port, key(n)));
+    };
+    std::thread::scope(|scope| {
+        let operator = scope.spawn(|| {
+            cluster.run_ok(1, &format!("CLUSTER SETSLOT {BUSY_SLOT} IMPORTING {}", names[0]));
+            cluster.run_ok(0, &format!("CLUSTER SETSLOT {BUSY_SLOT} MIGRATING {}", names[1]));
+            // One key is on the target, one is on both shards, and the others are on the source.
+            migrate(0, "");
+            migrate(3, "COPY");
+            assert_same_replies(&cluster.nodes[0], &reference);
+            (3..DOCUMENTS).step_by(3).for_each(|n| migrate(n, "REPLACE"));
+            cluster.run_ok(1, &format!("CLUSTER SETSLOT {BUSY_SLOT} NODE {}", names[1]));
+            for (from, to) in [(1, 0), (0, 1)] {
+                let line =
+                    format!("CLUSTER MIGRATESLOTS SLOTSRANGE {BUSY_SLOT} {BUSY_SLOT} NODE {}", names[to]);
+                wait_until("the new owner", || cluster.run(from, &line) == Reply::Text("OK".into()));
+                wait_until("the migration", || keys_in_busy_slot(&cluster, from) == Reply::Int(0));
+            }
+        });
+        let mut client = cluster.nodes[1].connect();
+        let expected = query(&mut reference.connect(), QUERIES[1]);
+        while !operator.is_finished() {
+            assert_eq!(query(&mut client, QUERIES[1]), expected);
+        }
+    });
+    assert_same_replies(&cluster.nodes[0], &reference);
+}
+
+#[test]
+fn queries_survive_failover_and_restart() {
+    let mut cluster = Cluster::with_replicas(2);
+    cluster.run_ok(0, CREATE);
+    let reference = fill(&cluster);
+    assert_same_replies(&cluster.nodes[3], &reference);
+    let is_redundant = |index: usize| {
+        let info = text(cluster.run(index, "INFO raft"));
+        info.lines()
+            .filter(|line| line.starts_with("raft_group"))
+            .all(|line| line.contains("failures_tolerated=1"))
+    };
+    wait_until("three voters in all groups", || (0..4).all(is_redundant));
+    cluster.nodes[0].kill();
+    // The helper repeats a query that fails, but accepts any result.
+    let (mut port, args) =
+        (cluster.nodes[1].port, QUERIES[1].split(',').map(str::as_bytes).collect::<Vec<_>>());
+    assert_eq!(call(&[port], &mut port, &args), Some(query(&mut reference.connect(), QUERIES[1])));
+    cluster.restart(0);
+    wait_until("the restarted node", || {
+        matches!(query(&mut cluster.nodes[0].connect(), QUERIES[0]), Reply::Array(_))
+    });
+    assert_same_replies(&cluster.nodes[0], &reference);
+}
