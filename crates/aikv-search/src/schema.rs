@@ -28,7 +28,7 @@ bitflags! {
         /// Word positions are not stored, so a phrase matches wherever all its words occur.
         const NO_OFFSETS = 1;
         const NO_HIGHLIGHT = 1 << 1;
-        /// Text fields are not told apart.
+        /// A query for one text field searches all of them.
         const NO_FIELDS = 1 << 2;
         /// Every term counts as occurring once.
         const NO_FREQS = 1 << 3;

@@ -125,7 +125,7 @@ pub(crate) fn cjk_pair<'a>(text: &'a [u8], token: &Token<'_>) -> Option<&'a [u8]
     Some(&text[token.range.start..token.range.end + len])
 }
 
-/// Returns the terms at consecutive positions that a word of a query stands for. There are several only if
+/// Splits a word of a query into the terms at consecutive positions. There are several terms only if
 /// the word has CJK characters or Unicode punctuation. ASCII punctuation was escaped, so it does not split.
 pub(crate) fn split_query_word(word: &str) -> Vec<Vec<u8>> {
     if word.is_ascii() {

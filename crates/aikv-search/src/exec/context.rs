@@ -10,7 +10,7 @@ use crate::work::{Progress, Work};
 
 pub(super) type Step = Result<Progress, ExecError>;
 
-/// What remains of a query's limits.
+/// The unused part of a query's limits.
 pub(super) struct Budget {
     expansions: usize,
     memory_bytes: usize,

@@ -81,7 +81,7 @@ struct State {
     key_filter: Option<KeyFilter>,
     expiry_cutoff_ms: i64,
     phase: Phase,
-    /// The documents that the query is about. `None` stands for the whole snapshot.
+    /// The documents that can match. `None` means the whole snapshot.
     candidates: Option<RoaringBitmap>,
     /// The matches of the query without its KNN clause.
     matches: RoaringBitmap,

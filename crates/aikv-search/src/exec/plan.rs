@@ -18,6 +18,9 @@ use crate::schema::{Field, FieldFlags, FieldId, FieldKind, IndexFlags, VectorAlg
 
 /// Matching a pattern with one term takes time proportional to both lengths, and cannot be interrupted.
 const MAX_PATTERN_BYTES: usize = 1_024;
+/// Planning cannot be interrupted, and these clauses can each refer to the same large parameter.
+const MAX_COSTLY_CLAUSES: usize = 256;
+const MAX_SHAPE_POINTS: usize = 8_192;
 /// The search width without EF_RUNTIME. Redis' default of 10 misses about one neighbor in eight.
 const DEFAULT_EF: usize = 32;
 /// The estimates of clauses whose size is unknown, in the order in which they should run.
@@ -38,6 +41,14 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(index: &Index, request: &Request) -> Result<Plan, ExecError> {
+        let mut costly_clauses = 0;
+        request.query.root.visit(&mut |node| {
+            costly_clauses +=
+                usize::from(matches!(node.kind, NodeKind::Shape { .. } | NodeKind::VectorRange(_)));
+        });
+        if costly_clauses > MAX_COSTLY_CLAUSES {
+            return Err(ExecError::TooManyCostlyClauses);
+        }
         let names = request.query.distance_names();
         for (position, name) in names.iter().enumerate() {
             if index.schema().field_id(name.as_bytes()).is_some() {
@@ -47,7 +58,7 @@ impl Plan {
                 return Err(ExecError::DuplicateDistanceName(name.clone()));
             }
         }
-        let mut planner = Planner { index, request, names: &names, has_proximity: false };
+        let mut planner = Planner { index, request, names: &names, has_proximity: false, shape_points: 0 };
         let fields = request.in_fields.as_ref().map_or(FieldMask::MAX, |fields| planner.text_mask(fields));
         let mut root = planner.node(&request.query.root, Scope { fields, phonetic: None })?;
         let mut knn = None;
@@ -89,6 +100,7 @@ struct Planner<'a> {
     index: &'a Index,
     request: &'a Request,
     names: &'a [String],
+    shape_points: usize,
     has_proximity: bool,
 }
 
@@ -339,9 +351,13 @@ impl<'a> Planner<'a> {
         Ok(Node::new(Kind::Tags(Box::new(TagsLeaf::new(id, queries))), estimate))
     }
 
-    fn shape(&self, id: FieldId, relation: query::ShapeRelation, wkt: &str) -> Planned {
+    fn shape(&mut self, id: FieldId, relation: query::ShapeRelation, wkt: &str) -> Planned {
         let FieldKind::GeoShape(system) = self.field(id).kind else { return Ok(nothing()) };
         let shape = Shape::parse(wkt.as_bytes(), system)?;
+        self.shape_points += shape.point_count();
+        if self.shape_points > MAX_SHAPE_POINTS {
+            return Err(ExecError::TooManyCostlyClauses);
+        }
         shape.validate()?;
         Ok(Node::new(Kind::Shape(Box::new(ShapeLeaf::new(id, relation, shape))), COSTLY_ESTIMATE))
     }

@@ -122,7 +122,7 @@ impl Request {
     }
 }
 
-/// `Display` gives the error reply.
+/// The `Display` text is the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExecError {
     #[error("Unknown field at offset {offset} near {name}")]
@@ -154,6 +154,8 @@ pub enum ExecError {
     UnknownSortKey(String),
     #[error("A prefix, suffix or wildcard pattern is too long")]
     PatternTooLong,
+    #[error("The query has too many vector or shape clauses, or its shapes have too many points")]
+    TooManyCostlyClauses,
     #[error("The query expands to more terms than search-max-prefix-expansions allows")]
     TooManyExpansions,
     #[error("The query needs more memory than one request may use")]

@@ -21,7 +21,7 @@ const WINDOW_IDS: usize = 2_048;
 /// The work of one lookup in a B-tree.
 pub(super) const LOOKUP_WORK: usize = 30;
 
-/// Selects the terms or tags that a pattern stands for.
+/// Selects the terms or tags that match a pattern.
 pub(super) enum Matcher {
     Pattern { kind: PatternKind, text: Vec<u8> },
     Fuzzy(FuzzyMatcher),

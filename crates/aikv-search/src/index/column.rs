@@ -20,7 +20,7 @@ struct Chunk<T> {
 }
 
 impl<T: Default + PartialEq> Column<T> {
-    /// `None` stands for the default value.
+    /// `None` is equivalent to the default value.
     #[inline]
     pub(crate) fn get(&self, id: DocId) -> Option<&T> {
         self.chunks.get(id.index() / CHUNK_LEN)?.cells.get(id.index() % CHUNK_LEN)

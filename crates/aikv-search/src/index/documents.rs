@@ -2,7 +2,7 @@
 //!
 //! An ID passes through four states:
 //!
-//! 1. *Live*: the ID stands for the current version of a key.
+//! 1. *Live*: the ID identifies the current version of a key.
 //! 2. *Retired*: the key was deleted or got a new ID, but an older [`Snapshot`] can still read the document.
 //! 3. *Purged*: the columns are cleared, and only text postings mention the ID.
 //! 4. *Free*: a sweep has removed the postings, and the ID can be assigned again.

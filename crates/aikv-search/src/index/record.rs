@@ -16,7 +16,7 @@ use crate::schema::{Field, FieldFlags, FieldKind, KeyType, Schema, TagOptions, V
 /// The most bytes of a value that an error message quotes.
 const MAX_QUOTED_BYTES: usize = 128;
 
-/// The reason why a document is left out of an index. `Display` gives the text for FT.INFO.
+/// The reason why a document is left out of an index. FT.INFO reports the `Display` text.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum IndexingError {
     #[error("Invalid numeric value: '{0}'")]
@@ -132,7 +132,7 @@ fn array_to_blob(elements: &[Value<'_>], options: &VectorOptions) -> Result<Vec<
     Ok(blob)
 }
 
-/// Reads the score, language and payload. As in Redis, an invalid value stands for the default.
+/// Reads the score, language and payload. As in Redis, an invalid value selects the default.
 pub(super) fn metadata(schema: &Schema, document: &dyn Document) -> Metadata {
     let first =
         |attribute, path: &Option<Vec<u8>>| document.values(attribute, path.as_ref()?).into_iter().next();

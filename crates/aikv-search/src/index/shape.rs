@@ -11,7 +11,7 @@ use super::column::Column;
 use crate::query::ShapeRelation;
 use crate::schema::CoordinateSystem;
 
-/// Validating a polygon takes quadratic time, and cannot be interrupted.
+/// Validating a polygon can take quadratic time, and cannot be interrupted.
 const MAX_POINTS: usize = 4_096;
 /// Products of larger coordinates could overflow.
 const MAX_FLAT_COORDINATE: f64 = 1e50;
@@ -84,6 +84,10 @@ impl Shape {
             ShapeRelation::Disjoint => matrix.is_disjoint(),
         };
         (holds, 300 + 50 * (self.point_count + other.point_count))
+    }
+
+    pub(crate) fn point_count(&self) -> usize {
+        self.point_count
     }
 
     fn memory_bytes(&self) -> usize {

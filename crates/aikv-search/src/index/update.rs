@@ -120,7 +120,7 @@ impl Index {
             && self.fields.iter().zip(&record.fields).all(|(field, values)| field.has_record(id, values))
     }
 
-    /// Gives a key a new ID and indexes its text. Its vectors keep their graph nodes.
+    /// Assigns a new ID to a key and indexes its text. Its vectors keep their graph nodes.
     fn assign_id(&mut self, key: &[u8], previous: Option<DocId>, record: &Record<'_>) -> DocId {
         let unreferenced = previous.and_then(|previous| self.documents.retire(previous));
         let id = self.documents.add(key);

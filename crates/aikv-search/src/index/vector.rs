@@ -163,7 +163,7 @@ impl VectorField {
         node
     }
 
-    /// Gives the nodes of a document to its new ID.
+    /// Moves the nodes of a document to its new ID.
     pub(super) fn transfer(&mut self, from: DocId, to: DocId) {
         let nodes = self.nodes.take(from);
         for node in nodes.as_slice() {

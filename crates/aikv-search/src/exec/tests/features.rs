@@ -1,4 +1,6 @@
-//! Field options, scorers and errors. The expected scores were observed on RediSearch 2.10.
+//! Field options, scorers and errors.
+
+use aikv_sys::util::rng::{Rng, test_seed};
 
 use super::*;
 use crate::analysis::Language;
@@ -135,8 +137,36 @@ fn shapes_match_by_relation() {
     }
 }
 
+/// Points on a small grid often coincide or lie on one line, which is hard for geometric algorithms.
+fn random_shape(rng: &mut Rng) -> String {
+    let ring_count = 1 + rng.below(4) / 3;
+    let mut ring = || {
+        let points: Vec<_> =
+            (0..1 + rng.below(5)).map(|_| format!("{} {}", rng.below(4), rng.below(4))).collect();
+        format!("({})", points.join(","))
+    };
+    let rings = (0..ring_count).map(|_| ring()).collect::<Vec<_>>().join(",");
+    if rings.contains(',') { format!("POLYGON({rings})") } else { format!("POINT{rings}") }
+}
+
 #[test]
-fn every_vector_type_gives_the_same_distance() {
+fn random_shapes_are_rejected_or_contain_themselves() {
+    let mut rng = Rng::from_seed(test_seed());
+    let mut db = Db::new(vec![Field::new(b"s", FieldKind::GeoShape(CoordinateSystem::Flat))]);
+    for round in 0..1_500 {
+        let (key, shape) = (round % 5, random_shape(&mut rng));
+        if db.index.update(&[b'a' + key as u8], &&Doc::new(&[("s", &shape)])).is_ok() {
+            let keys = db.ranked(db.request_with("@s:[CONTAINS $p]", shape.as_bytes()));
+            assert!(keys.contains(char::from(b'a' + key as u8)), "{shape}");
+        }
+    }
+    assert!((100..1_400).contains(&db.index.failures().count));
+    let request = db.request_with(&"@s:[WITHIN $p] ".repeat(257), b"POINT(1 1)");
+    assert_eq!(db.error(request), ExecError::TooManyCostlyClauses);
+}
+
+#[test]
+fn all_vector_types_have_equal_distances() {
     for element_type in VectorType::ALL {
         let options =
             VectorOptions::new(VectorAlgorithm::Flat, *element_type, 2, DistanceMetric::InnerProduct);

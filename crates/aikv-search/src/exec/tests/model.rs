@@ -248,7 +248,7 @@ impl World {
         }
     }
 
-    /// Returns the scores that an index without any history gives.
+    /// Returns the scores from a new index of the same documents.
     fn fresh_scores(&self, query: &Query) -> BTreeMap<String, f64> {
         let mut db = new_db();
         for (key, doc) in &self.db.docs {
