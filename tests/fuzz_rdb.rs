@@ -36,6 +36,17 @@ fn text(rng: &mut Rng) -> Vec<u8> {
     }
 }
 
+/// Returns a suggestion dictionary, loaded from the encoding of RediSearch.
+fn random_suggestions(rng: &mut Rng, key: &[u8], count: u64, limits: &EncodingLimits) -> Entry {
+    let mut payload = [&b"\x07\x81\xb6\xb8\x9e\xb7\x2a\x5e\xd0\x01\x02"[..], &[count as u8]].concat();
+    for _ in 0..count {
+        let string = [5, 3, rng.next_u64() as u8, rng.next_u64() as u8, 0];
+        payload.extend([&string[..], &[4], &(rng.below(100) as f64).to_le_bytes(), &string].concat());
+    }
+    payload.extend([0, 10, 0].into_iter().chain([0; 8]));
+    dump::restore(&payload, key, None, limits).expect("the payload is valid").expect("the value is not empty")
+}
+
 /// Returns an entry of a random type.
 fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
     let kind = value_types().nth(rng.below(value_types().count() as u64) as usize).expect("a type");
@@ -48,6 +59,7 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
             let text = text(rng);
             return Entry::new(key, kind as u8, string::payload(&text, None), None);
         }
+        ValueType::Suggestions => return random_suggestions(rng, key, count, limits),
         ValueType::Stream => {
             let stream = random_stream(rng, count);
             return Entry::new(key, kind as u8, stream::payload(stream), None);

@@ -62,7 +62,8 @@ fn newer_features_table<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
 /// Features of Redis 8.12 and Valkey 9.2 that AiKv does not support, each with a reason or an alternative.
 const UNSUPPORTED: &[(&str, &str)] = &[
     ("AR* (arrays; Redis 8.8)", "A separate data type, in preview in Redis. Not implemented yet."),
-    ("FT.*, TS.*, BF.*, CF.*, CMS.*, TOPK.*, TDIGEST.*", "JSON is the only Redis module that is built in."),
+    ("FT.ADD, FT.GET, FT.MGET, FT.DEL, FT.DEBUG", "Obsolete or internal. Write hashes or JSON keys instead."),
+    ("TS.*, BF.*, CF.*, CMS.*, TOPK.*, TDIGEST.*", "These Redis modules are not built in."),
     ("PH* (path hashes; Valkey 9.2)", "A separate data type."),
     (
         "CLUSTER SYNCSLOTS (Redis 8.4, Valkey 9.0)",

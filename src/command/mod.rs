@@ -128,6 +128,11 @@ pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     search::aggregate::COMMANDS,
     search::hybrid::COMMANDS,
     search::explain::COMMANDS,
+    search::extras::dictionary::COMMANDS,
+    search::extras::profile::COMMANDS,
+    search::extras::spellcheck::COMMANDS,
+    search::extras::suggest::COMMANDS,
+    search::extras::vocabulary::COMMANDS,
 ];
 
 /// Checks the type of an entry that was looked up. A missing entry passes the check.

@@ -478,7 +478,7 @@ options_with_ignored! {
         /// A query that matches more terms fails. Redis silently uses only the first 200.
         "search-max-prefix-expansions" search_max_prefix_expansions: usize = 100_000, int(1, LONG_MAX),
             MODIFIABLE;
-        /// Maximum sum of the offset and the count in the LIMIT of FT.SEARCH.
+        /// Maximum offset and maximum count in the LIMIT of FT.SEARCH.
         "search-max-search-results" search_max_search_results: usize = 1_000_000, int(0, 1 << 31), MODIFIABLE;
         /// Maximum number of rows that FT.AGGREGATE may return.
         "search-max-aggregate-results" search_max_aggregate_results: usize = 1 << 31, int(0, 1 << 31),

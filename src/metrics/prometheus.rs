@@ -144,6 +144,7 @@ pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory, now_n
             "Errorstats" => add_error_stats(&mut text, name, value),
             "Threads" => add_io_thread(&mut text, name, value),
             "Keyspace" => add_database(&mut text, name, value),
+            "Indexes" => add_index(&mut text, value),
             "Cluster" | "Raft" => super::raft_metrics::add_raft_field(&mut text, name, value),
             "Server" => add_certificate_expiry(&mut text, name, value),
             _ => {}
@@ -299,6 +300,20 @@ fn add_database(text: &mut MetricsWriter, name: &str, value: &str) {
     add("redis_db_keys_expiring", "Number of keys with a TTL per database.", &get("expires"));
     let ttl_s = get("avg_ttl").parse::<f64>().unwrap_or_default() / 1000.0;
     add("redis_db_avg_ttl_seconds", "Mean remaining TTL of the keys that have one, in seconds.", &ttl_s);
+}
+
+fn add_index(text: &mut MetricsWriter, value: &str) {
+    let get = |name| info_subfield(value, name).unwrap_or("0");
+    let name = get("name").strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or_default();
+    let db = format!("db{}", get("db"));
+    let labels = [("db", db.as_str()), ("index", name)];
+    let mut gauge = |field, name, help| text.add(name, MetricType::Gauge, help, &labels, get(field));
+    gauge("docs", "aikv_index_documents", "Number of documents in a search index.");
+    gauge("bytes", "aikv_index_memory_bytes", "Memory used by a search index, in bytes.");
+    gauge("indexed", "aikv_index_scanned_ratio", "Progress of an index's initial scan, from 0 to 1.");
+    let mut counter = |field, name, help| text.add(name, MetricType::Counter, help, &labels, get(field));
+    counter("uses", "aikv_index_uses_total", "Number of commands that used a search index.");
+    counter("failures", "aikv_index_failures_total", "Number of times that a key could not be indexed.");
 }
 
 /// Adds the instance-wide metrics that redis_exporter derives from INFO.

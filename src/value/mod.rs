@@ -13,6 +13,7 @@ mod packed;
 pub(crate) mod set;
 pub(crate) mod stream;
 pub(crate) mod string;
+pub(crate) mod suggestions;
 #[cfg(test)]
 mod tests;
 pub(crate) mod vectorset;
@@ -47,6 +48,7 @@ pub enum ValueType {
     Stream = 5,
     Json = MODULE_TAG,
     VectorSet,
+    Suggestions,
 }
 
 /// The tag of all module types. Their variants of [`ValueType`] start at this number.
@@ -63,7 +65,7 @@ const CORE_TYPES: &[ValueType] = &[
 ];
 
 /// The built-in types that Redis ships as modules.
-pub(crate) const MODULE_TYPES: &[&ModuleType] = &[&json::TYPE, &vectorset::TYPE];
+pub(crate) const MODULE_TYPES: &[&ModuleType] = &[&json::TYPE, &vectorset::TYPE, &suggestions::TYPE];
 
 /// The modules that `MODULE LIST` reports.
 pub(crate) const MODULES: &[Module] = &[

@@ -265,6 +265,8 @@ fn dashboard_renders_and_recovers_after_restart() {
     page.wait_for("document.getElementById('errors').innerText.includes('PLANTED')");
     page.wait_for("rows.some(row => row.errors > 0) && !document.querySelector('main img')");
     page.wait_for("document.getElementById('persistence').innerText.includes('Last save')");
+    client.line("FT.CREATE catalog PREFIX 1 item: SCHEMA title TEXT");
+    page.wait_for("document.getElementById('indexes').innerText.includes('catalog')");
     page.wait_for("/^\\d\\d:\\d\\d/.test(document.querySelector('.plot time').textContent)");
     page.assert_fits_phone();
     fixture.server.kill();

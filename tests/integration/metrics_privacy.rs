@@ -39,6 +39,22 @@ fn dashboard_identifies_clients_only_while_it_shows_keys() {
 }
 
 #[test]
+fn metrics_name_indexes_only_while_they_show_keys() {
+    let fixture = MetricsServer::start(&[]);
+    let mut client = fixture.server.connect();
+    client.line("FT.CREATE SECRET,docs=9 SCHEMA price NUMERIC");
+    client.line("HSET valid price 1");
+    client.line("HSET invalid price x");
+    let labels = r#"{db="db0",index="SECRET\\x2cdocs\\x3d9"}"#;
+    let page = fixture.wait_for("/metrics", &format!("aikv_index_failures_total{labels} 1\n"));
+    assert!(page.contains(&format!("aikv_index_documents{labels} 1\n")), "{page}");
+    client.line("CONFIG SET requirepass x");
+    client.line("HSET other price 2");
+    let page = fixture.wait_for("/metrics", "redis_search_total_num_docs_in_indexes 2\n");
+    assert!(page.contains("redis_search_number_of_indexes 1\n") && !page.contains("SECRET"), "{page}");
+}
+
+#[test]
 fn client_text_cannot_corrupt_metrics() {
     let fixture = MetricsServer::start(&["--repl-diskless-sync-delay", "1000"]);
     let mut client = fixture.server.connect();

@@ -106,6 +106,10 @@ fn flush(ctx: &mut Ctx<'_>, db: Option<usize>) -> CmdResult {
     let range = db.map_or(0..ctx.ks.databases(), |db| db..db + 1);
     ctx.ks.changes.dirty += range.map(|db| ctx.ks.db(db).len() as u64).sum::<u64>();
     let flushed = ctx.ks.flush(db);
+    // In a sharded cluster, the dictionaries belong to the topology.
+    if db.is_none() && !ctx.config.uses_slots() {
+        ctx.search.dictionaries = Default::default();
+    }
     let key_count = flushed.iter().map(Db::len).sum();
     ctx.propagate = Propagate::Always;
     if mode == FlushMode::Sync && key_count > 0 {

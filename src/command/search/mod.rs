@@ -7,6 +7,7 @@
 pub(crate) mod aggregate;
 mod distributed;
 pub(crate) mod explain;
+pub(crate) mod extras;
 pub(crate) mod hybrid;
 pub(crate) mod info;
 pub(crate) mod manage;

@@ -13,6 +13,7 @@ use crate::resp::{Proto, Reply};
 use crate::search::{CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness, ReturnedField, quoted};
 use aikv_search::aggregate::format_number;
 use aikv_search::exec::{Execution, Explanation, Hit, Order, Request, Results, SortKey};
+use aikv_search::highlight::{Allowance, Highlighter};
 use aikv_search::query::{Node, NodeKind, Query};
 use aikv_search::schema::{KeyType, Schema};
 
@@ -25,6 +26,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
         usage: "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] [WITHSORTKEYS] \
             [FILTER field min max] [GEOFILTER field longitude latitude radius unit] \
             [INKEYS count name [name ...]] [INFIELDS count field [field ...]] [RETURN count field [field ...]] \
+            [SUMMARIZE [FIELDS count field [field ...]] [FRAGS count] [LEN count] [SEPARATOR separator]] \
+            [HIGHLIGHT [FIELDS count field [field ...]] [TAGS open close]] \
             [SLOP slop] [TIMEOUT milliseconds] [INORDER] [LANGUAGE language] [SCORER scorer] [EXPLAINSCORE] \
             [PAYLOAD payload] [SORTBY field [ASC | DESC]] [LIMIT offset count] \
             [PARAMS count name value [name value ...]] [DIALECT dialect] [FORMAT <STRING | EXPAND>]",
@@ -219,7 +222,31 @@ impl LocalSearch {
                 fields: loader.load_fields(hit, &columns)?,
             });
         }
+        if request.markup.is_active() {
+            self.apply_markup(ctx, entry, &mut rows)?;
+        }
         Ok(SearchPage { total: results.total(), rows, is_partial: false })
+    }
+
+    fn apply_markup(
+        &self,
+        ctx: &Ctx<'_>,
+        entry: &CatalogEntry,
+        rows: &mut [SearchRow],
+    ) -> Result<(), CmdError> {
+        let (request, index) = (&self.request, entry.index());
+        request.markup.validate(index.schema()).map_err(engine_error)?;
+        let query = request.options.parse_query(&request.query, index, ctx.config)?;
+        let language = request.options.language.unwrap_or(index.schema().language);
+        let language = (!request.options.verbatim).then_some(language);
+        let allowance = Allowance { work: ctx.budget.steps_left(), bytes: ctx.budget.bytes_left() };
+        let mut highlighter = Highlighter::new(&request.markup, index, &query, language, allowance);
+        for field in rows.iter_mut().flat_map(|row| &mut row.fields) {
+            if let Some(text) = &mut field.value {
+                highlighter.apply(&field.name, text).map_err(engine_error)?;
+            }
+        }
+        Ok(ctx.budget.charge(allowance.work - highlighter.allowance().work)?)
     }
 }
 

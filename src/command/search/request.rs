@@ -1,12 +1,13 @@
 //! The arguments of FT.SEARCH. Parsing needs no index; field names are resolved when the query starts.
 
-use super::options::{QueryOptions, take_list, take_value};
+use super::options::{QueryOptions, engine_error, take_list, take_value};
 use crate::command::CmdError;
 use crate::command::args::{ArgCursor, is_keyword};
 use crate::config::Config;
 use crate::resp::Args;
 use crate::search::{parse_count, parse_number, quoted};
 use aikv_search::exec::Direction;
+use aikv_search::highlight::Markup;
 use aikv_search::query::{Circle, DistanceUnit, FieldName, Node, NodeKind, NumericRange, ParseError};
 use aikv_sys::util::num;
 use std::collections::HashSet;
@@ -60,6 +61,7 @@ pub(crate) struct SearchRequest {
     pub payload: Option<Vec<u8>>,
     /// The FILTER and GEOFILTER options, which a document must match in addition to the query.
     pub filters: Vec<Node>,
+    pub markup: Markup,
 }
 
 impl SearchRequest {
@@ -69,7 +71,11 @@ impl SearchRequest {
         let query = cursor.take()?.to_vec();
         let mut request = SearchRequest { query, limit: DEFAULT_LIMIT, ..SearchRequest::default() };
         while !cursor.is_done() {
-            if !request.options.parse_option(&mut cursor)? {
+            if cursor.peek().is_some_and(Markup::is_keyword) {
+                let mut rest = (cursor.index()..args.len()).map(|i| args.get(i)).peekable();
+                request.markup.parse_option(&mut rest).map_err(engine_error)?;
+                cursor = ArgCursor::new(args, args.len() - rest.len());
+            } else if !request.options.parse_option(&mut cursor)? {
                 request.parse_option(&mut cursor, config)?;
             }
         }

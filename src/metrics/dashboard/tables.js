@@ -29,6 +29,7 @@ function updateCounters(data) {
   counters = { timestampMs: data.timestamp_ms, values: new Map([
     ...prefixed("cmdstat_").flatMap(c => [["calls " + c.name, +c.calls], ["usec " + c.name, +c.usec]]),
     ...prefixed("errorstat_").map(error => ["error " + error.name, +error.count]),
+    ...numbered("index").map(index => ["index " + index.db + index.name, +index.uses]),
     ...(data.clients || []).map(client => ["client " + client.id, client.commands]),
   ]) };
 }
@@ -64,6 +65,23 @@ function clientRow(client) {
     (client.last_command || "–").replace("|", " "),
     previousCounters.values.has(counter) ? rate(rateOf(counter)) : "–",
     uptime(client.idle_s), bytes(client.memory_bytes)];
+}
+
+function indexRows(data) {
+  if (!data.show_keys && +info.search_number_of_indexes) {
+    return [[`total of ${info.search_number_of_indexes}`, count(+info.search_total_num_docs_in_indexes), "–",
+      bytes(+info.search_used_memory_indexes)]];
+  }
+  const indexes = numbered("index").sort((a, b) => b.bytes - a.bytes);
+  return indexes.slice(0, 20).map(index => {
+    const detail = [index.indexed < 1 && `${percent(100 * index.indexed)} scanned`,
+      +index.failures && plural(+index.failures, "indexing failure")];
+    const text = keyLabel({ db: index.db, key: index.name.slice(1, -1) });
+    const counter = "index " + index.db + index.name;
+    return [{ text, detail: detail.filter(Boolean).join(" · "), share: 100 * index.bytes / indexes[0].bytes },
+      count(+index.docs), previousCounters.values.has(counter) ? rate(rateOf(counter)) : "–",
+      bytes(+index.bytes)];
+  });
 }
 
 function persistenceRows(data) {
@@ -120,6 +138,9 @@ const TABLES = [
       return keys.map(k =>
         [{ text: keyLabel(k), share: 100 * k.bytes / largest }, k.type, count(+k.len), bytes(+k.bytes)]);
     } },
+  { id: "indexes", title: "Search indexes", note: "largest first, up to 20", hiddenText: "index names",
+    columns: [["Index", "key"], ["Documents", "number"], ["Calls/s", "number wide"], ["Memory", "number"]],
+    rows: indexRows },
   { id: "clients", title: "Client list", note: "largest and most active, up to 20",
     empty: data => data.clients ? "No clients are connected." : "Collecting…",
     hiddenText: "client names and addresses",

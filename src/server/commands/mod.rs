@@ -19,6 +19,7 @@ pub(crate) mod pubsub;
 pub(crate) mod registry;
 pub(crate) mod replication;
 pub(crate) mod scripting;
+pub(crate) mod search_config;
 pub(crate) mod shutdown;
 pub(crate) mod transaction;
 
@@ -34,6 +35,7 @@ pub(crate) const GROUPS: &[&[(Spec, ServerHandler)]] = &[
     self::scripting::eval::COMMANDS,
     self::scripting::function::COMMANDS,
     config::COMMANDS,
+    search_config::COMMANDS,
     shutdown::COMMANDS,
     misc::COMMANDS,
     self::persistence::aof::COMMANDS,

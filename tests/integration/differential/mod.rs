@@ -11,6 +11,7 @@ mod multi_client;
 mod multi_script;
 mod newer;
 mod replicas;
+mod search;
 mod stream;
 mod vectorset;
 mod zset;

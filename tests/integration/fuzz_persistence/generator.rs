@@ -20,6 +20,7 @@ const DATA_TYPES: &[(&str, &[&str])] = &[
     ("geo", &["GEOADD % 1 1 a 2 2 b 1 2 c"]),
     ("hash", &["HSET % a 1 b 2.5 c x", "HEXPIRE % 9999999 FIELDS 1 b"]),
     ("json", &[r#"JSON.SET % $ {"a":[1,2.5,[3]],"b":{"a":true,"c":"x"},"c":7}"#]),
+    ("search", &["FT.SUGADD % a 1 PAYLOAD b", "FT.SUGADD % b 2.5"]),
     (
         "vector-set",
         &["VADD % VALUES 2 1 2 a", r#"VADD % VALUES 2 2 1 b SETATTR {"a":1}"#, "VADD % VALUES 2 -1 1 c"],
@@ -291,6 +292,7 @@ impl Generator {
             ("json", "format") => "JSON",
             ("json", "subcommand") => "MEMORY",
             ("hyperloglog", "subcommand") => "TODENSE GETREG DECODE ENCODING",
+            ("search", "dictionary" | "word") => "a b",
             ("search", "index") => "i j | x",
             ("search", "alias") => "x y | i",
             ("vector-set", "vector") => "abcdefgh | abcd abc",

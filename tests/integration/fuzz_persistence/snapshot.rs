@@ -176,6 +176,9 @@ impl Inspector {
             b"hash" => self.read_hash(client, key)?,
             b"ReJSON-RL" => read("JSON.GET", ""),
             b"vectorset" => read_vector_set(client, key),
+            b"trietype0" => {
+                call(client, &[&b"FT.SUGGET"[..], key, b"", b"MAX", b"99999", b"WITHSCORES", b"WITHPAYLOADS"])
+            }
             b"stream" => {
                 let mut info = read("XINFO STREAM", "FULL COUNT 0");
                 info.remove_fields(&["radix-tree-keys", "radix-tree-nodes"]);

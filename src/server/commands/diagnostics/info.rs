@@ -12,6 +12,7 @@ use crate::pubsub::SubscriptionKind;
 use crate::replication::Failover;
 use crate::replication::primary_link::LinkState;
 use crate::replication::replicas::ReplicaState;
+use crate::search::CatalogEntry;
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::{Server, ServerCtx, ServerHandler};
@@ -49,6 +50,8 @@ enum Inclusion {
     InCluster,
     /// Only with `all` and `everything`.
     WithAll,
+    /// Like `WithAll`, and also with `modules`.
+    WithModules,
     /// Never.
     WhenNamed,
 }
@@ -65,6 +68,8 @@ const SECTIONS: &[Section] = &[
     ("Replication", Inclusion::ByDefault, replication),
     ("CPU", Inclusion::ByDefault, cpu),
     ("Modules", Inclusion::ByDefault, modules),
+    ("Search", Inclusion::WithModules, search),
+    ("Indexes", Inclusion::WhenNamed, indexes),
     ("Commandstats", Inclusion::WithAll, commandstats),
     ("Errorstats", Inclusion::ByDefault, errorstats),
     ("Latencystats", Inclusion::WithAll, latencystats),
@@ -76,8 +81,8 @@ const SECTIONS: &[Section] = &[
     ("Keyspace", Inclusion::ByDefault, keyspace),
 ];
 
-/// The sections that contain key names. They are shown only to those who may read every key.
-const KEY_SECTIONS: [&str; 2] = ["hotkeys", "bigkeys"];
+/// The sections that contain key or index names. They are shown only to those who may read every key.
+const KEY_SECTIONS: [&str; 3] = ["hotkeys", "bigkeys", "indexes"];
 
 /// Builds the `name:value` lines of an INFO reply.
 struct Fields {
@@ -137,6 +142,7 @@ fn render(server: &Server, requested: &[String], is_service: bool) -> String {
             Inclusion::ByDefault => all || default,
             Inclusion::InCluster => (all || default) && server.cluster.is_some() && !is_service,
             Inclusion::WithAll => all,
+            Inclusion::WithModules => all || is_requested("modules"),
             Inclusion::WhenNamed => false,
         };
         if is_implied || is_requested(&name.to_ascii_lowercase()) {
@@ -672,6 +678,38 @@ fn modules(_: &Server, out: &mut Fields) {
     for Module { name, version, .. } in MODULES {
         let more = "api=1,filters=0,usedby=[],using=[],options=[]";
         out.add("module", format_args!("name={name},ver={version},{more}"));
+    }
+}
+
+fn search(s: &Server, f: &mut Fields) {
+    let sum = |measure: fn(&CatalogEntry) -> u64| s.search.iter().map(measure).sum::<u64>();
+    f.add("search_number_of_indexes", sum(|_| 1));
+    f.add("search_number_of_active_indexes_indexing", sum(|entry| entry.is_building().into()));
+    f.add("search_total_num_docs_in_indexes", sum(|entry| entry.index().len() as u64));
+    f.size("search_used_memory_indexes", sum(|entry| entry.index().memory_bytes() as u64));
+    f.add("search_used_memory_vector_index", sum(|entry| entry.index().stats().vector_bytes as u64));
+    f.add("search_errors_indexing_failures", sum(|entry| entry.index().failures().count));
+    f.add("search_total_queries_processed", s.search.stats.queries);
+    f.add("search_total_query_timeouts", s.search.stats.timeouts);
+    f.add("search_global_total", s.search.cursors.len());
+}
+
+fn indexes(s: &Server, f: &mut Fields) {
+    for (i, entry) in s.search.iter().enumerate() {
+        let index = entry.index();
+        f.add(
+            format_args!("index{i}"),
+            format_args!(
+                "db={},docs={},bytes={},failures={},uses={},indexed={:.3},name={}",
+                entry.db(),
+                index.len(),
+                index.memory_bytes(),
+                index.failures().count,
+                entry.uses(),
+                entry.scan_fraction(),
+                quote_key(entry.name())
+            ),
+        );
     }
 }
 

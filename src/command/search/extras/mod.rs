@@ -1,0 +1,7 @@
+//! The search commands that neither define an index nor return documents, and FT.PROFILE.
+
+pub(crate) mod dictionary;
+pub(crate) mod profile;
+pub(crate) mod spellcheck;
+pub(crate) mod suggest;
+pub(crate) mod vocabulary;

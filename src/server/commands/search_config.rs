@@ -1,0 +1,170 @@
+//! FT.CONFIG, the older interface to the `search-*` options. It uses the names of RediSearch 2, such as
+//! `ON_TIMEOUT` for `search-on-timeout`.
+
+use crate::command::Outcome;
+use crate::command::args::is_keyword;
+use crate::command::error::{CmdError, CmdResult};
+use crate::command::search::SEARCH;
+use crate::command::spec::{Deprecated, Flags, Spec};
+use crate::config::{IMMUTABLE, OPTIONS, OptionSpec, Section, TomlValue};
+use crate::resp::{Proto, Reply};
+use crate::server::{ServerCtx, ServerHandler};
+use aikv_sys::util::num::parse_i64;
+
+const ADMIN: Spec = Spec { flags: SEARCH.flags.with(Flags::ADMIN).with(Flags::NOSCRIPT), ..SEARCH };
+const USE_CONFIG_GET: Option<Deprecated> = Some(Deprecated { since: "8.0.0", replaced_by: "`CONFIG GET`" });
+
+pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
+    (
+        Spec {
+            name: "ft.config",
+            arity: -2,
+            flags: SEARCH.flags.with(Flags::CONTAINER),
+            summary: "A container for the commands that configure search.",
+            complexity: "Depends on subcommand.",
+            ..SEARCH
+        },
+        ServerHandler::Container,
+    ),
+    (
+        Spec {
+            name: "ft.config|get",
+            arity: 3,
+            summary: "Returns the value of one search option, or of all for `*`.",
+            usage: "option",
+            deprecated: USE_CONFIG_GET,
+            ..ADMIN
+        },
+        ServerHandler::Server(|ctx| list(ctx, Detail::Value)),
+    ),
+    (
+        Spec {
+            name: "ft.config|help",
+            arity: 3,
+            summary: "Returns the description and the value of one search option, or of all for `*`.",
+            usage: "option",
+            deprecated: USE_CONFIG_GET,
+            ..ADMIN
+        },
+        ServerHandler::Server(|ctx| list(ctx, Detail::Description)),
+    ),
+    (
+        Spec {
+            name: "ft.config|set",
+            arity: 4,
+            summary: "Sets a search option.",
+            usage: "option value",
+            deprecated: Some(Deprecated { since: "8.0.0", replaced_by: "`CONFIG SET`" }),
+            ..ADMIN
+        },
+        ServerHandler::Server(set),
+    ),
+];
+
+/// The old names that are not simply the rest of the option's name in upper case with underscores.
+const IRREGULAR_NAMES: &[(&str, &str)] = &[
+    ("search-fork-gc-sleep-before-exit", "FORKGC_SLEEP_BEFORE_EXIT"),
+    ("search-friso-ini", "FRISOINI"),
+    ("search-gc-scan-size", "GCSCANSIZE"),
+    ("search-max-aggregate-results", "MAXAGGREGATERESULTS"),
+    ("search-max-doctablesize", "MAXDOCTABLESIZE"),
+    ("search-max-prefix-expansions", "MAXEXPANSIONS"),
+    ("search-max-prefix-expansions", "MAXPREFIXEXPANSIONS"),
+    ("search-max-search-results", "MAXSEARCHRESULTS"),
+    ("search-min-prefix", "MINPREFIX"),
+    ("search-min-stem-len", "MINSTEMLEN"),
+    ("search-no-gc", "NOGC"),
+    ("search-threads", "SEARCH_THREADS"),
+];
+
+/// The options for which a negative value selects [`UNLIMITED`].
+const RESULT_LIMITS: [&str; 2] = ["search-max-aggregate-results", "search-max-search-results"];
+const UNLIMITED: &str = "2147483648";
+
+/// A search option under one of its old names.
+struct OldOption {
+    name: String,
+    spec: &'static OptionSpec,
+}
+
+fn old_options() -> Vec<OldOption> {
+    let mut options = Vec::new();
+    for spec in OPTIONS.iter().filter(|spec| spec.section == Section::Search) {
+        let irregular = IRREGULAR_NAMES.iter().filter(|(name, _)| *name == spec.name);
+        let mut names: Vec<String> = irregular.map(|(_, old)| (*old).to_owned()).collect();
+        if names.is_empty() {
+            names.push(spec.name.trim_start_matches("search-").replace('-', "_").to_uppercase());
+        }
+        options.extend(names.into_iter().map(|name| OldOption { name, spec }));
+    }
+    options
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    Value,
+    Description,
+}
+
+fn list(ctx: &mut ServerCtx<'_>, detail: Detail) -> CmdResult {
+    let wanted = ctx.args.get(2);
+    let mut options = old_options();
+    options.retain(|option| wanted == b"*" || is_keyword(wanted, &option.name));
+    let reply = &mut ctx.client.reply;
+    match reply.proto {
+        Proto::Resp2 => reply.array(options.len()),
+        Proto::Resp3 => reply.map(options.len()),
+    }
+    for option in options {
+        let value = match (option.spec.literal)(&ctx.server.config) {
+            TomlValue::Bool(is_set) => is_set.to_string(),
+            _ => (option.spec.format_value)(&ctx.server.config),
+        };
+        write_option(reply, &option, &value, detail);
+    }
+    Ok(Outcome::Done)
+}
+
+fn write_option(reply: &mut Reply, option: &OldOption, value: &str, detail: Detail) {
+    if reply.proto == Proto::Resp2 {
+        reply.array(if detail == Detail::Description { 5 } else { 2 });
+    }
+    reply.simple(&option.name);
+    if detail == Detail::Description {
+        if reply.proto == Proto::Resp3 {
+            reply.map(2);
+        }
+        reply.simple("Description");
+        reply.simple(option.spec.doc.concat().trim());
+        reply.simple("Value");
+    }
+    match value {
+        "" => reply.null(),
+        UNLIMITED if RESULT_LIMITS.contains(&option.spec.name) => reply.bulk_str("unlimited"),
+        _ => reply.bulk_str(value),
+    }
+}
+
+fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let found = old_options().into_iter().find(|option| is_keyword(ctx.args.get(2), &option.name));
+    let OldOption { name, spec } = found.ok_or(CmdError::new("Invalid option"))?;
+    if spec.has(IMMUTABLE) {
+        return Err(CmdError::new("Not modifiable at runtime"));
+    }
+    let number = parse_i64(ctx.args.get(3));
+    let value = match ctx.args.get(3) {
+        value if is_keyword(value, "true") => &b"yes"[..],
+        value if is_keyword(value, "false") => b"no",
+        _ if number.is_some_and(|n| n < 0) && RESULT_LIMITS.contains(&spec.name) => UNLIMITED.as_bytes(),
+        value => value,
+    };
+    let is_numeric = parse_i64((spec.format_value)(&ctx.server.config).as_bytes()).is_some();
+    // Search options are read where they are used, so there is no hook to run.
+    ctx.server.config.set(&[(spec.name.as_bytes(), value)]).map_err(|_| match number {
+        _ if !is_numeric => CmdError::text(format!("Invalid {name} value")),
+        Some(_) => CmdError::new("Value is outside acceptable bounds"),
+        None => CmdError::new("Could not convert argument to expected type"),
+    })?;
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
