@@ -274,6 +274,10 @@ fn every_command_requires_matching_read_write_permissions() {
             reads = !WRITES_ONLY.contains(&name);
             writes = keys.iter().any(|spec| spec.has("RW"));
         }
+        if name.starts_with('V') {
+            // Redis requires write access even for the vector set commands that only read.
+            writes = ["VADD", "VREM", "VSETATTR"].contains(&name.as_str());
+        }
         for request in Request::all(&name, arity, &key_specs) {
             user(&mut fixture, "R");
             assert_eq!(fixture.is_allowed(&request.argv()), !writes, "{name} with keys to be read");

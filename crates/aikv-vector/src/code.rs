@@ -140,7 +140,9 @@ impl OwnedCode {
 /// Scales a vector to unit length and returns its former length, or 1 for the zero vector. The result has
 /// the same bits as in Redis, unless the sum of squares is out of the range of `f32`.
 fn normalize(vector: &mut [f32]) -> f32 {
-    let squares = vector.iter().fold(0.0f32, |sum, x| sum + x * x);
+    let add_squares = |start: f32, part: &[f32]| part.iter().fold(start, |sum, x| sum + x * x);
+    let (blocks, rest) = vector.as_chunks::<4>();
+    let squares = add_squares(blocks.iter().fold(0.0, |sum, block| sum + add_squares(0.0, block)), rest);
     let norm = if squares.is_normal() { f64::from(squares.sqrt()) } else { length(vector) };
     if norm == 0.0 {
         return 1.0;

@@ -39,11 +39,11 @@ fn filter(rng: &mut Rng, depth: usize) -> String {
     if depth == 0 {
         return pick(rng, OPERANDS).to_owned();
     }
-    // A tab separates tokens without splitting the argument.
+    // A tab separates tokens without splitting the argument. Redis rejects `null)`.
     let text = format!("{}\t{}\t{}", filter(rng, depth - 1), pick(rng, OPERATORS), filter(rng, depth - 1));
     match rng.below(4) {
-        0 => format!("({text})"),
-        1 => format!("!({text})"),
+        0 => format!("({text}\t)"),
+        1 => format!("!({text}\t)"),
         _ => text,
     }
 }
