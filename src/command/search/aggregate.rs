@@ -184,7 +184,7 @@ impl Task for PageTask {
 }
 
 fn cursor_id(ctx: &Ctx<'_>) -> Result<CursorId, CmdError> {
-    args::int_in(ctx.args.get(3), i64::MIN, i64::MAX, CmdError::new("Bad cursor ID")).map(CursorId)
+    args::int(ctx.args.get(3)).map(CursorId).map_err(|_| CmdError::new("Bad cursor ID"))
 }
 
 fn take_cursor(ctx: &mut Ctx<'_>, id: CursorId) -> Option<Cursor> {
