@@ -1,6 +1,6 @@
 //! A running aggregation: reads the documents that a query has matched, and passes them through a pipeline.
 //!
-//! Documents are read when the pipeline asks for them. A document that has been deleted by then is skipped,
+//! Documents are read when the pipeline needs them. A document that has been deleted by then is skipped,
 //! and one that has been changed has its new values.
 
 use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};

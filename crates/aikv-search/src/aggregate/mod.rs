@@ -33,7 +33,7 @@ pub const KEY_PROPERTY: &str = "__key";
 /// The name of the property that holds a document's score.
 pub const SCORE_PROPERTY: &str = "__score";
 
-/// The reason why an aggregation was rejected or failed. `Display` gives the error reply.
+/// The reason why an aggregation was rejected or failed. `Display` writes the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AggregateError {
     #[error("Bad arguments for {option}: {problem}")]

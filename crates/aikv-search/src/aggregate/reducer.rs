@@ -122,7 +122,7 @@ impl Reducer<String> {
         }
     }
 
-    /// Replaces names with columns. `visible` lists the properties that `COLLECT FIELDS *` stands for.
+    /// Replaces names with columns. `visible` lists the properties that `COLLECT FIELDS *` selects.
     pub(super) fn bind(
         &self,
         visible: &[String],

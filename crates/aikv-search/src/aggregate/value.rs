@@ -111,7 +111,7 @@ pub(super) fn set_cell(row: &mut Row, column: usize, value: Option<Value>) {
     row[column] = value;
 }
 
-/// Gives both zeros one representation, and all NaNs another.
+/// Maps both zeros to one bit pattern, and all NaNs to another.
 fn canonical(number: f64) -> f64 {
     if number.is_nan() { f64::NAN } else { number + 0.0 }
 }

@@ -96,7 +96,7 @@ enum Operator {
     Power,
 }
 
-/// The reason why an expression could not be parsed or evaluated. `Display` gives the error reply.
+/// The reason why an expression could not be parsed or evaluated. `Display` writes the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExprError {
     #[error("Syntax error at offset {offset} near '{near}'")]

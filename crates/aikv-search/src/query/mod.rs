@@ -79,7 +79,7 @@ pub struct ParseOptions<'a> {
     pub max_depth: usize,
 }
 
-/// The reason why a query was rejected. `Display` gives the error reply.
+/// The reason why a query was rejected. `Display` writes the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     #[error("Syntax error at offset {offset} near {near}")]

@@ -28,7 +28,7 @@ fn check(dialect: Dialect, cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn dialect_1_gives_prefix_operators_a_wide_extent() {
+fn dialect_1_binds_prefix_operators_loosely() {
     let cases = [
         ("aa bb|cc dd", "|{ &{ aa bb } &{ cc dd } }"),
         ("-aa bb|cc dd", "NOT{ |{ &{ aa bb } &{ cc dd } } }"),
