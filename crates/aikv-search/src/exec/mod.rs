@@ -2,7 +2,8 @@
 //!
 //! An [`Execution`] sees the documents that were live when it started. It computes the exact set of matches,
 //! narrows it to the nearest neighbors for KNN, and selects the best hits. A hit that was deleted, changed or
-//! expired in the meantime is replaced by the next one.
+//! expired in the meantime is replaced by the next one. The last slice then runs the query again on those
+//! hits and on the documents that have changed, so that a key is never lost because it was written.
 
 mod context;
 mod node;
@@ -34,6 +35,7 @@ use crate::document::DocumentSource;
 use crate::index::documents::{Expiry, Snapshot};
 use crate::index::text::display_term;
 use crate::index::{DocId, Index};
+use crate::query::{Node, NodeKind, Query};
 use crate::work::{Progress, Work};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -77,9 +79,10 @@ struct State {
     plan: Plan,
     scoring: Scoring,
     criterion: Criterion,
-    limit: usize,
-    key_filter: Option<KeyFilter>,
-    expiry_cutoff_ms: i64,
+    request: Request,
+    has_lost_hits: bool,
+    /// The matches that an earlier pass found and that are not among the candidates of this one.
+    earlier_matches: u64,
     phase: Phase,
     /// The documents that can match. `None` means the whole snapshot.
     candidates: Option<RoaringBitmap>,
@@ -101,22 +104,28 @@ impl Execution {
         let scores = request.needs_scores();
         let needs = Needs { scores, positions: plan.has_proximity || (scores && scoring.uses_positions()) };
         let ids =
-            |keys: Vec<Vec<u8>>| keys.iter().filter_map(|key| index.doc_id(key)).map(|id| id.0).collect();
+            |keys: &Vec<Vec<u8>>| keys.iter().filter_map(|key| index.doc_id(key)).map(|id| id.0).collect();
         let state = State {
             plan,
             scoring,
             criterion,
-            limit: request.limit,
-            key_filter: request.key_filter,
-            expiry_cutoff_ms: request.expiry_cutoff_ms,
+            has_lost_hits: false,
+            earlier_matches: 0,
             phase: Phase::Expire(None),
-            candidates: request.in_keys.map(ids),
+            candidates: request.in_keys.as_ref().map(ids),
             matches: RoaringBitmap::new(),
             neighbors: RoaringBitmap::new(),
             ranking: Ranking::new(criterion, request.limit),
             ranked: Ranked::default(),
+            request,
         };
-        Ok(Execution { snapshot, needs, budget: Budget::new(request.limits), epoch: index.epoch(), state })
+        Ok(Execution {
+            snapshot,
+            needs,
+            budget: Budget::new(state.request.limits),
+            epoch: index.epoch(),
+            state,
+        })
     }
 
     /// Returns the names under which the query yields vector distances. That of a KNN clause is first.
@@ -126,7 +135,7 @@ impl Execution {
 
     /// Advances the time by which hits must not have expired.
     pub fn set_expiry_cutoff(&mut self, expiry_cutoff_ms: i64) {
-        self.state.expiry_cutoff_ms = expiry_cutoff_ms;
+        self.state.request.expiry_cutoff_ms = expiry_cutoff_ms;
     }
 
     /// Continues the query. `index` must be up to date with `source`.
@@ -149,7 +158,38 @@ impl Execution {
                 return Ok(Progress::Pending);
             }
         }
+        // A vector search drops changed documents without notice, because their nodes are gone.
+        let live = index.documents().live();
+        if self.state.has_lost_hits
+            || (self.state.plan.has_vector_search() && !self.snapshot.live.is_subset(live))
+        {
+            self.catch_up(index, source)?;
+        }
         Ok(Progress::Done)
+    }
+
+    /// Brings a finished query up to date. Every document that was written since the snapshot has a new ID,
+    /// and the hits are the best of all others, so only those two sets can contain the current hits. This
+    /// pass is not interrupted, because further writes could otherwise delay the end forever.
+    fn catch_up(&mut self, index: &Index, source: &dyn DocumentSource) -> Result<(), ExecError> {
+        let (state, live) = (&mut self.state, index.documents().live());
+        state.matches &= live;
+        let mut candidates = live - &*self.snapshot.live;
+        if candidates.is_empty() {
+            return Ok(());
+        }
+        candidates |= &state.neighbors;
+        candidates.extend(state.ranked.hits.iter().map(|hit| hit.id.0));
+        let earlier_matches =
+            if state.plan.knn.is_some() { 0 } else { state.matches.difference_len(&candidates) };
+        let placeholder = Request::new(Query { root: Node::new(NodeKind::Empty), knn: None });
+        *self = Execution::new(index, std::mem::replace(&mut state.request, placeholder))?;
+        if let Some(in_keys) = &self.state.candidates {
+            candidates &= in_keys;
+        }
+        self.state.candidates = Some(candidates);
+        self.state.earlier_matches = earlier_matches;
+        self.step(index, source, &mut Work::unlimited()).map(|_| ())
     }
 
     /// Returns the results. All hits are live if this follows the last step directly. If the query is not
@@ -161,7 +201,8 @@ impl Execution {
         }
         let total =
             if matches!(state.phase, Phase::Rank | Phase::Done) { state.result_set().len() } else { 0 };
-        let State { plan, scoring, mut ranked, limit, .. } = state;
+        let State { plan, scoring, mut ranked, request: Request { limit, .. }, earlier_matches, .. } = state;
+        let total = total + earlier_matches;
         ranked.hits.truncate(limit);
         ranked.keys.truncate(limit);
         if scoring.scorer() == Scorer::Bm25StdNorm && ranked.max_score > 0.0 {
@@ -190,11 +231,13 @@ impl State {
     /// Runs the current phase, and enters the next one if it is done.
     fn run_phase(&mut self, cx: &mut Context<'_>) -> Step {
         let progress = match &mut self.phase {
-            Phase::Expire(last) => remove_expired(cx, &mut self.candidates, last, self.expiry_cutoff_ms),
+            Phase::Expire(last) => {
+                remove_expired(cx, &mut self.candidates, last, self.request.expiry_cutoff_ms)
+            }
             Phase::Match => self.plan.root.run(cx, self.candidates.as_ref().unwrap_or(&cx.snapshot.live))?,
             Phase::FilterKeys(filter, passed) => filter.run(&self.matches, passed, cx.work, |id, work| {
                 work.charge(4);
-                self.key_filter.as_ref().is_none_or(|accepts| accepts(cx.index.key(DocId(id))))
+                self.request.key_filter.as_ref().is_none_or(|accepts| accepts(cx.index.key(DocId(id))))
             }),
             Phase::Neighbors => match &mut self.plan.knn {
                 Some(knn) => knn.run(cx, &self.matches, &mut self.neighbors)?,
@@ -217,7 +260,7 @@ impl State {
             Phase::Expire(_) => Phase::Match,
             Phase::Match => {
                 self.matches = std::mem::take(&mut self.plan.root.matches);
-                if self.key_filter.is_none() {
+                if self.request.key_filter.is_none() {
                     return Phase::Neighbors;
                 }
                 Phase::FilterKeys(Filter::default(), RoaringBitmap::new())
@@ -243,21 +286,25 @@ impl State {
     /// matches must replace them.
     fn take_ranked(&mut self, index: &Index) -> bool {
         self.ranked = self.ranking.take();
-        let has_expired =
-            index.documents().expiries(None).next().is_some_and(|it| it.at_ms <= self.expiry_cutoff_ms);
+        let has_expired = index
+            .documents()
+            .expiries(None)
+            .next()
+            .is_some_and(|it| it.at_ms <= self.request.expiry_cutoff_ms);
         if !has_expired && self.result_set().is_subset(index.documents().live()) {
             return true;
         }
-        let is_visible = |id| index.is_visible(id, self.expiry_cutoff_ms);
+        let is_visible = |id| index.is_visible(id, self.request.expiry_cutoff_ms);
         let ids = self.ranked.hits.iter().map(|hit| hit.id);
         let lost: RoaringBitmap = ids.filter(|id| !is_visible(*id)).map(|id| id.0).collect();
         if lost.is_empty() {
             return true;
         }
         self.ranked.retain(is_visible);
+        self.has_lost_hits = true;
         self.matches -= &lost;
         self.neighbors -= &lost;
-        let has_enough = self.ranked.hits.len() as u64 >= self.matches.len().min(self.limit as u64);
+        let has_enough = self.ranked.hits.len() as u64 >= self.matches.len().min(self.request.limit as u64);
         if has_enough && self.plan.knn.is_none() {
             return true;
         }

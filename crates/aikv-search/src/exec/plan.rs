@@ -77,6 +77,12 @@ impl Plan {
         })
     }
 
+    pub(super) fn has_vector_search(&self) -> bool {
+        let mut found = self.knn.is_some();
+        self.root.visit(&mut |node| found |= matches!(node.kind, Kind::Vector(_)));
+        found
+    }
+
     pub(super) fn vector_leaf(&self, name_index: usize) -> Option<&VectorLeaf> {
         let mut found = self.knn.as_ref().filter(|leaf| leaf.name_index == Some(name_index));
         if found.is_none() {

@@ -85,7 +85,7 @@ pub(crate) struct Documents {
     norms: Column<Norms>,
     metadata: Column<Metadata>,
     expire_times: Column<Option<i64>>,
-    /// The live documents that expire.
+    /// Includes retired documents, which a query that started earlier must not count if they had expired.
     expiries: BTreeSet<Expiry>,
     total_length: u64,
     heap_bytes: usize,
@@ -177,7 +177,6 @@ impl Documents {
         if let Ok(entry) = self.ids_by_key[table_number(hash)].find_entry(hash, |other| *other == id) {
             entry.remove();
         }
-        self.set_expire_ms(id, None);
         self.total_length -= u64::from(self.norms(id).length);
         self.live_mut().remove(id.0);
         if !self.has_snapshots() {
@@ -206,6 +205,7 @@ impl Documents {
         self.heap_bytes -= self.keys.take(id).heap_bytes() + self.metadata.take(id).heap_bytes();
         self.text_fingerprints.take(id);
         self.norms.take(id);
+        self.set_expire_ms(id, None);
     }
 
     pub(super) fn recycle(&mut self, ids: RoaringBitmap) {

@@ -196,3 +196,18 @@ fn results_keep_deleted_documents_readable_until_dropped() {
     db.maintain();
     assert_eq!(db.index.stats().records, 1);
 }
+
+#[test]
+fn documents_that_change_during_a_query_stay_in_its_result() {
+    let mut db = Db::new(vec![text("t"), numeric("n")]);
+    for key in 0..3 {
+        db.set(key, &[("t", "word"), ("n", "1")]);
+    }
+    let mut execution = Execution::new(&db.index, db.request("word @n:[0 5]")).unwrap();
+    assert_eq!(execution.step(&db.index, &db, &mut Work::new(1)), Ok(Progress::Pending));
+    db.set(0, &[("t", "word"), ("n", "2")]);
+    db.set(1, &[("t", "word"), ("n", "9")]);
+    assert_eq!(execution.step(&db.index, &db, &mut Work::unlimited()), Ok(Progress::Done));
+    let results = execution.finish(&db.index);
+    assert_eq!((results.total(), db.keys(&results).join(" ").as_str()), (2, "2 0"));
+}

@@ -1,5 +1,5 @@
 //! Compares random queries with a scan of all documents. Each time slice has one step, and random writes and
-//! maintenance run between the slices.
+//! maintenance run between the slices. A result must be exact for the start or for the end of its query.
 
 use aikv_sys::util::geohash::{self, Point};
 use aikv_sys::util::rng::{Rng, test_seed};
@@ -199,13 +199,6 @@ struct World {
     models: BTreeMap<String, Model>,
 }
 
-/// A document that matched when a query started.
-struct Expected {
-    key: String,
-    id: DocId,
-    model: Model,
-}
-
 impl World {
     fn write(&mut self) {
         let key = self.rng.below(KEYS).to_string();
@@ -221,14 +214,27 @@ impl World {
         self.models.insert(key, model);
     }
 
-    fn expected(&self, query: &Query) -> Vec<Expected> {
+    /// Scans all documents, and returns the rank of each one that matches now.
+    fn expected(&self, case: &Case) -> BTreeMap<DocId, f64> {
+        let scores = case.is_by_score().then(|| self.fresh_scores(&case.query));
         let matching = self.models.iter().filter(|(_, model)| {
-            model.expire_ms.is_none_or(|at_ms| at_ms > CUTOFF_MS) && model.matches(&query.root, &model.texts)
+            model.expire_ms.is_none_or(|at_ms| at_ms > CUTOFF_MS)
+                && model.matches(&case.query.root, &model.texts)
         });
-        let id = |key: &String| self.db.index.doc_id(key.as_bytes()).unwrap();
-        matching
-            .map(|(key, model)| Expected { key: key.clone(), id: id(key), model: model.clone() })
-            .collect()
+        let ranked = matching.filter_map(|(key, model)| {
+            let id = self.db.index.doc_id(key.as_bytes()).unwrap();
+            let rank = match (&case.query.knn, &case.order, &scores) {
+                (Some(knn), _, _) => model.distance(&knn.search)?,
+                (_, _, Some(scores)) => -scores[key],
+                (_, Order::Field { direction, .. }, _) => {
+                    let sign = if *direction == Direction::Ascending { 1.0 } else { -1.0 };
+                    model.numbers.first().map_or(1e9, |number| sign * number)
+                }
+                _ => f64::from(id.0),
+            };
+            Some((id, rank))
+        });
+        ranked.collect()
     }
 
     /// Returns the results and the number of writes during the query.
@@ -271,36 +277,47 @@ impl World {
         };
         let with_scores = order == Order::Score || rng.below(2) == 0;
         let scorer = if order == Order::Score { Scorer::Bm25Std } else { pick(rng, Scorer::ALL) };
-        let scores = (order == Order::Score && query.knn.is_none()).then(|| self.fresh_scores(&query));
-        let mut expected = self.expected(&query);
         let request =
             Request { limit, scorer, with_scores, order: order.clone(), ..Request::new(query.clone()) };
+        let case = Case { query, order, limit };
+        let before = self.expected(&case);
         let (results, writes) = self.run_in_steps(Request { expiry_cutoff_ms: CUTOFF_MS, ..request });
-
-        expected.retain(|it| self.db.index.is_live(it.id));
-        let sign = if direction == Direction::Ascending { 1.0 } else { -1.0 };
-        let rank = |it: &Expected| match (&query.knn, &order, &scores) {
-            (Some(knn), _, _) => it.model.distance(&knn.search).unwrap_or(f64::INFINITY),
-            (_, _, Some(scores)) => -scores[&it.key],
-            (_, Order::Field { .. }, _) => it.model.numbers.first().map_or(1e9, |number| sign * number),
-            _ => f64::from(it.id.0),
-        };
-        let mut ranks: Vec<f64> = expected.iter().map(rank).filter(|rank| rank.is_finite()).collect();
-        ranks.sort_by(f64::total_cmp);
-        ranks.truncate(query.knn.as_ref().map_or(usize::MAX, |knn| knn.k));
-        assert!((0..=writes).contains(&(results.total() - ranks.len() as u64)), "{query:?}");
-        assert_eq!(results.hits().len(), ranks.len().min(limit), "{query:?}");
-        for (hit, wanted) in results.hits().iter().zip(ranks) {
-            let position = expected.iter().position(|it| it.id == hit.id);
-            let found = expected.swap_remove(position.unwrap_or_else(|| panic!("wrong hit for {query:?}")));
-            assert_eq!(
-                (self.db.index.key(hit.id), &self.models[&found.key]),
-                (found.key.as_bytes(), &found.model)
-            );
-            assert!((rank(&found) - wanted).abs() < 1e-9, "{query:?}");
-            assert!(scores.is_none() || (hit.score + wanted).abs() < 1e-9, "{query:?}");
-            assert!(query.knn.is_none() || results.distance(0, hit.id) == Some(wanted), "{query:?}");
+        assert!(results.hits().iter().all(|hit| self.db.index.is_live(hit.id)), "{case:?}");
+        if case.agrees(&results, &before, true) {
+            return;
         }
+        // Writes change the statistics, so the order by score is exact only for the original documents.
+        assert!(writes > 0 && case.agrees(&results, &self.expected(&case), !case.is_by_score()), "{case:?}");
+    }
+}
+
+#[derive(Debug)]
+struct Case {
+    query: Query,
+    order: Order,
+    limit: usize,
+}
+
+impl Case {
+    fn is_by_score(&self) -> bool {
+        self.order == Order::Score && self.query.knn.is_none()
+    }
+
+    /// `expected` has the rank of each match. A lower rank comes first.
+    fn agrees(&self, results: &Results, expected: &BTreeMap<DocId, f64>, checks_order: bool) -> bool {
+        let mut ranks: Vec<f64> = expected.values().copied().collect();
+        ranks.sort_by(f64::total_cmp);
+        ranks.truncate(self.query.knn.as_ref().map_or(usize::MAX, |knn| knn.k));
+        let mut unseen = expected.clone();
+        let mut is_right = |hit: &Hit, wanted: f64| {
+            let is_close = |rank: f64| !checks_order || (rank - wanted).abs() < 1e-9;
+            unseen.remove(&hit.id).is_some_and(is_close)
+                && (!self.is_by_score() || is_close(-hit.score))
+                && (self.query.knn.is_none() || results.distance(0, hit.id) == Some(wanted))
+        };
+        results.total() == ranks.len() as u64
+            && results.hits().len() == ranks.len().min(self.limit)
+            && results.hits().iter().zip(ranks).all(|(hit, wanted)| is_right(hit, wanted))
     }
 }
 
