@@ -1,7 +1,7 @@
 //! Parses the arguments of FT.CREATE and FT.ALTER into a [`Schema`]. The result does not depend on the
 //! configuration, so a definition that was accepted once can always be loaded again.
 
-use super::{ArgError, SearchError, parse_count, parse_number, quoted};
+use super::{ArgError, Definition, SearchError, parse_count, parse_number, quoted};
 use aikv_search::schema::{
     CoordinateSystem, DistanceMetric, Field, FieldFlags, FieldKind, IndexFlags, KeyType, Language,
     MAX_FIELDS, MAX_TEXT_FIELDS, Schema, TagOptions, TextOptions, VectorAlgorithm, VectorHint, VectorOptions,
@@ -10,6 +10,8 @@ use aikv_search::schema::{
 
 /// The upper bound of `search-max-dimensions`.
 const MAX_DIMENSIONS: usize = 32_768;
+/// Ends the options of a field. These words cannot start a field, because `ADD` is not a type.
+const SEPARATOR: [&[u8]; 2] = [b"SCHEMA", b"ADD"];
 const PHONETIC_MATCHERS: [&[u8]; 4] = [b"dm:en", b"dm:fr", b"dm:pt", b"dm:es"];
 const SVS_COMPRESSIONS: [&str; 6] = ["LVQ4", "LVQ8", "LVQ4x4", "LVQ4x8", "LeanVec4x8", "LeanVec8x8"];
 
@@ -18,9 +20,6 @@ const NO_FIELDS: SearchError = SearchError::new("Fields arguments are missing");
 const INVALID_MATCHER: SearchError = SearchError::new(
     "Matcher Format: <2 chars algorithm>:<2 chars language>. Support algorithms: double metaphone (dm). \
      Supported languages: English (en), French (fr), Portuguese (pt) and Spanish (es)",
-);
-const AMBIGUOUS_FIELD: SearchError = SearchError::new(
-    "The identifier of the first new field is also an option of the last field in the schema",
 );
 
 /// The arguments that have not been parsed yet.
@@ -72,7 +71,7 @@ pub(crate) fn parse(args: &[Vec<u8>]) -> Result<Schema, SearchError> {
 /// Parses the fields that FT.ALTER adds to an index with this definition.
 ///
 /// # Errors
-/// Also fails if appending `args` to the definition would change its meaning.
+/// Returns the error reply for invalid arguments.
 pub(crate) fn parse_added_fields(
     definition: &[Vec<u8>],
     args: &[Vec<u8>],
@@ -80,10 +79,17 @@ pub(crate) fn parse_added_fields(
     let mut schema = parse(definition)?;
     let old_fields = schema.fields.len();
     parse_fields(Reader(args), &mut schema)?;
-    if parse(&[definition, args].concat()).as_ref() != Ok(&schema) {
-        return Err(AMBIGUOUS_FIELD);
-    }
     Ok(schema.fields.split_off(old_fields))
+}
+
+/// Appends the arguments of valid new fields to a definition. If the last field would take the first
+/// identifier as an option, as in `a TEXT weight NUMERIC`, the words `SCHEMA ADD` separate the two.
+pub(super) fn append_fields(definition: &mut Definition, args: &[Vec<u8>]) {
+    let separated = [definition.as_slice(), &SEPARATOR.map(<[u8]>::to_vec), args].concat();
+    definition.extend_from_slice(args);
+    if parse(definition) != parse(&separated) {
+        *definition = separated;
+    }
 }
 
 fn parse_index_option(
@@ -150,6 +156,12 @@ fn parse_fields(mut reader: Reader<'_>, schema: &mut Schema) -> Result<(), Searc
         let mut field = Field { name: name.to_vec(), ..Field::new(path, kind) };
         parse_field_options(&mut reader, &mut field)?;
         schema.fields.push(field);
+        if let [first, second, rest @ ..] = reader.0
+            && [first.as_slice(), second.as_slice()] == SEPARATOR
+            && !rest.is_empty()
+        {
+            reader.0 = rest;
+        }
     }
     let is_text = |field: &&Field| matches!(field.kind, FieldKind::Text(_)) && field.is_indexed();
     if schema.fields.iter().filter(is_text).count() > MAX_TEXT_FIELDS {

@@ -98,7 +98,8 @@ impl<'a> KeyDocument<'a> {
 
     /// Returns true for a hash in which all fields have expired.
     fn is_empty(&self) -> bool {
-        matches!(self.content(), Content::Hash(view) if view.has_expired_fields() && view.iter().next().is_none())
+        let Content::Hash(view) = self.content() else { return false };
+        view.has_expired_fields() && view.iter().next().is_none()
     }
 
     /// Charges JSON paths and JSON text to the budget of a request. The caller must check

@@ -141,7 +141,7 @@ impl CatalogEntry {
 
     /// Appends fields that [`definition::parse_added_fields`] has returned for `args`.
     pub(super) fn add_fields(&mut self, args: &[Vec<u8>], fields: Vec<Field>) {
-        self.definition.extend_from_slice(args);
+        definition::append_fields(&mut self.definition, args);
         fields.into_iter().for_each(|field| self.index.add_field(field));
         self.paths = SchemaPaths::new(self.schema());
     }

@@ -191,7 +191,7 @@ impl Server {
             || self.clients.has_work()
             || self.slot_migrations.has_work()
             || self.fan_out.has_urgent_work()
-            || !self.tasks.is_empty()
+            || (!self.tasks.is_empty() && !self.is_loading())
             || self.has_index_work()
             || (!self.replication.replicas.is_empty() && self.has_pending_replica_output())
     }

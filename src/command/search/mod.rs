@@ -35,8 +35,11 @@ pub(crate) const WRITES: Spec = Spec {
 };
 /// Spec defaults for commands whose first argument is an index or an alias. A read is rejected in a sharded
 /// cluster unless it declares another scope, so that it cannot return the result of one shard by mistake.
-pub(crate) const READS_INDEX: Spec =
-    Spec { flags: READS.flags.with(Flags::NAMES_INDEX), cluster_scope: ClusterScope::Unsupported, ..SEARCH };
+pub(crate) const READS_INDEX: Spec = Spec {
+    flags: READS.flags.with(Flags::NAMES_INDEX).with(Flags::YIELDS),
+    cluster_scope: ClusterScope::Unsupported,
+    ..SEARCH
+};
 pub(crate) const WRITES_INDEX: Spec = Spec { flags: WRITES.flags.with(Flags::NAMES_INDEX), ..WRITES };
 
 /// The RESP3 warning of a partial result.

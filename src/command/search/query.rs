@@ -25,7 +25,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
         complexity: "O(N) where N is the number of documents that match a part of the query.",
         usage: "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] [WITHSORTKEYS] \
             [FILTER field min max] [GEOFILTER field longitude latitude radius unit] \
-            [INKEYS count name [name ...]] [INFIELDS count field [field ...]] [RETURN count field [field ...]] \
+            [INKEYS count name [name ...]] [INFIELDS count field [field ...]] \
+            [RETURN count field [field ...]] \
             [SUMMARIZE [FIELDS count field [field ...]] [FRAGS count] [LEN count] [SEPARATOR separator]] \
             [HIGHLIGHT [FIELDS count field [field ...]] [TAGS open close]] \
             [SLOP slop] [TIMEOUT milliseconds] [INORDER] [LANGUAGE language] [SCORER scorer] [EXPLAINSCORE] \
