@@ -11,7 +11,7 @@ pub type Request = Vec<Vec<u8>>;
 
 /// The command groups that have keys of their own, each with the commands that fill the key `%`.
 const DATA_TYPES: &[(&str, &[&str])] = &[
-    ("string", &["SET % 1"]),
+    ("string", &["SET % 1", "EXPIRE % 9999999"]),
     ("bitmap", &["SETBIT % 9 1"]),
     ("hyperloglog", &["PFADD % a b c"]),
     ("list", &["RPUSH % a b c 1 2 a"]),
