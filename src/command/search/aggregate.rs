@@ -3,6 +3,7 @@
 use super::pipeline::{Completeness, LocalQuery, Page, PipelineRequest, new_aggregation};
 use super::{READS, READS_INDEX, allow_partial_result, find_index, index_entry};
 use crate::command::args::{self, ArgCursor};
+use crate::command::cluster_scope::ClusterScope;
 use crate::command::spec::{Flags, SPEC, Spec};
 use crate::command::task::{Progress, Task, continue_with};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
@@ -25,6 +26,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
                 [REDUCE function count arg [arg ...] [AS name]]] [SORTBY count property [property ...] \
                 [MAX count]] [LIMIT offset count] [WITHCURSOR [COUNT count] [MAXIDLE milliseconds]] \
                 [TIMEOUT milliseconds] [PARAMS count name value [name value ...]] [DIALECT dialect]",
+            cluster_scope: ClusterScope::Shards(&super::distributed_pipeline::AGGREGATE),
             ..READS_INDEX
         },
         aggregate,
@@ -58,6 +60,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Returns the next rows of an aggregation.",
             complexity: "O(N) where N is the number of rows that are read.",
             usage: "index cursor [COUNT count]",
+            cluster_scope: ClusterScope::Node,
             ..READS_INDEX
         },
         read_cursor,
@@ -69,6 +72,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Closes the cursor of an aggregation.",
             complexity: "O(N) where N is the number of rows that the cursor holds.",
             usage: "index cursor",
+            cluster_scope: ClusterScope::Node,
             ..READS_INDEX
         },
         delete_cursor,

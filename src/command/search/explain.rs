@@ -3,6 +3,7 @@
 use super::options::engine_error;
 use super::request::SearchRequest;
 use super::{READS_INDEX, find_index, index_entry};
+use crate::command::cluster_scope::ClusterScope;
 use crate::command::spec::Spec;
 use crate::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
 use aikv_search::analysis::{self, Language};
@@ -16,6 +17,7 @@ const EXPLAIN: Spec = Spec {
     complexity: "O(N) where N is the length of the query.",
     usage: "index query [VERBATIM] [LANGUAGE language] [PARAMS count name value [name value ...]] \
         [DIALECT dialect]",
+    cluster_scope: ClusterScope::Node,
     ..READS_INDEX
 };
 

@@ -4,6 +4,7 @@
 use super::options::engine_error;
 use super::pipeline::{LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor};
 use super::{READS_INDEX, TIMEOUT_WARNING, allow_partial_result, find_index, index_entry};
+use crate::command::cluster_scope::ClusterScope;
 use crate::command::spec::Spec;
 use crate::command::task::{Progress, Task, continue_with};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn};
@@ -27,6 +28,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
             [APPLY expression AS name] [FILTER expression] [GROUPBY count property [property ...] \
             [REDUCE function count arg [arg ...] [AS name]]] [SORTBY count property [property ...]] \
             [LIMIT offset count] [PARAMS count name value [name value ...]] [TIMEOUT milliseconds]",
+        cluster_scope: ClusterScope::Shards(&super::distributed_pipeline::HYBRID),
         ..READS_INDEX
     },
     hybrid,

@@ -6,6 +6,7 @@
 
 pub(crate) mod aggregate;
 mod distributed;
+mod distributed_pipeline;
 pub(crate) mod explain;
 pub(crate) mod extras;
 pub(crate) mod hybrid;

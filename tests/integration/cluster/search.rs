@@ -20,9 +20,14 @@ const QUERIES: &[&str] = &[
     "FT.SEARCH,idx,*=>[KNN 7 @v $v AS d],PARAMS,2,v,aa!A,RETURN,1,d,LIMIT,2,10,DIALECT,2",
     "FT.SEARCH,idx,*=>[KNN 7 @v $v AS d],PARAMS,2,v,aa!A,SORTBY,d,NOCONTENT,LIMIT,0,4,DIALECT,2",
     "FT.SEARCH,idx,*=>[KNN 7 @v $v],PARAMS,2,v,aa!A,SORTBY,n,DESC,NOCONTENT,LIMIT,0,2,DIALECT,2",
+    "FT.AGGREGATE,idx,*,GROUPBY,1,@tag,REDUCE,AVG,1,@n,AS,a,REDUCE,COUNT,0,AS,c,SORTBY,2,@a,DESC",
+    "FT.AGGREGATE,idx,*=>[KNN 7 @v $v],FILTER,@n>1,GROUPBY,0,REDUCE,SUM,1,@n,PARAMS,2,v,aa!A,DIALECT,2",
     "FT.SEARCH,idx,@n:[oops",
     "FT.SEARCH,missing,*",
 ];
+
+const HYBRID: &str = "FT.HYBRID,idx,SEARCH,word,SCORER,DISMAX,VSIM,@v,$v,KNN,2,K,3,\
+    COMBINE,RRF,2,WINDOW,4,LOAD,1,@n,SORTBY,2,@n,ASC,PARAMS,2,v,aa!A";
 
 fn start(shards: usize, nodes: usize) -> Cluster {
     let cluster = Cluster::start(nodes, &["--cluster-enabled", "yes"]);
@@ -66,6 +71,12 @@ fn assert_same_replies(node: &ServerProcess, reference: &ServerProcess) {
     for line in QUERIES {
         assert_eq!(query(&mut node, line), query(&mut reference, line), "{line}");
     }
+    let [found, expected] = [&mut node, &mut reference].map(|client| match query(client, HYBRID) {
+        // The warnings and the execution time follow the total and the results.
+        Reply::Array(items) => items.into_iter().take(4).collect::<Vec<_>>(),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(found, expected);
     let Reply::Array(info) = node.line("FT.INFO idx") else { panic!("FT.INFO must return an array") };
     let documents = info.iter().skip_while(|item| **item != Reply::Text("num_docs".into())).nth(1);
     assert_eq!(documents, Some(&Reply::Int(DOCUMENTS as i64)));
@@ -90,6 +101,12 @@ fn every_node_answers_for_all_shards() {
     assert_eq!(keys.len(), DOCUMENTS);
 
     let mut client = cluster.nodes[0].connect();
+    let Reply::Array(first) = client.line("FT.AGGREGATE idx * LOAD 1 @n WITHCURSOR COUNT 50") else {
+        panic!()
+    };
+    let [_, Reply::Int(cursor)] = first[..] else { panic!("{first:?}") };
+    let Reply::Array(rest) = client.line(&format!("FT.CURSOR READ idx {cursor}")) else { panic!("a cursor") };
+    assert!(matches!(&rest[..], [Reply::Array(rows), _] if rows.len() == 1 + DOCUMENTS - 50), "{rest:?}");
     assert_error(client.line("FT.TAGVALS idx tag"), "not supported in a sharded cluster");
     assert_error(client.line("FT.CREATE other TEMPORARY 5 SCHEMA n NUMERIC"), "not supported");
     let script = b"return redis.call('FT.SEARCH', 'idx', '*')";

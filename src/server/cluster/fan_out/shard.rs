@@ -50,6 +50,8 @@ struct Job {
     handler: DataFn,
     /// `None` until the handler has run.
     run: Option<TaskRun>,
+    /// True if the handler ran with a key filter.
+    is_filtered: bool,
 }
 
 /// A part that waits until `offset` is committed in `term`.
@@ -111,9 +113,15 @@ impl Server {
         }
         let args = OwnedArgs::from_slices(&decode_list(payload).unwrap_or_default());
         match self.resolve_shard_handler(&args) {
-            Some((command, handler)) => {
-                self.run_job(Job { requester, request, command, args, handler, run: None })
-            }
+            Some((command, handler)) => self.run_job(Job {
+                requester,
+                request,
+                command,
+                args,
+                handler,
+                run: None,
+                is_filtered: false,
+            }),
             None => self.fail_request(requester, &UNKNOWN_REQUEST),
         }
     }
@@ -211,6 +219,10 @@ impl Server {
     /// Returns the part, or `None` if the job needs another slice. Must be called inside an execution unit.
     fn run_job_steps(&mut self, job: &mut Job, pacing: Pacing) -> Result<Option<Bytes>, CmdError> {
         let (key_filter, dirty) = (self.key_filter(&job.request.scope), self.keyspace.changes.dirty);
+        if job.run.is_none() || (key_filter.is_some() && !job.is_filtered) {
+            // A task without a filter could see the keys of an import that began later, so it starts over.
+            (job.run, job.is_filtered) = (None, key_filter.is_some());
+        }
         // A part does not depend on the protocol. RESP3 permits all options, which the coordinator checks.
         let (args, mut reply) = (job.args.as_args(), Reply::new(Proto::Resp3));
         self.budget.set_exempt(false);
