@@ -87,7 +87,7 @@ fn keys_in_busy_slot(cluster: &Cluster, index: usize) -> Reply {
 }
 
 #[test]
-fn every_node_answers_for_all_shards() {
+fn every_node_queries_all_shards() {
     let cluster = start(2, 3);
     let reference = fill(&cluster);
     cluster.run_ok(1, CREATE);

@@ -35,7 +35,7 @@ pub enum GatherError {
     Refused(NodeId, Refusal),
     #[error("TRYAGAIN The index definitions changed during the request")]
     DefinitionsChanged,
-    #[error("ERR The results of the shards exceed the memory limit of a request; ask for fewer results")]
+    #[error("ERR The results of the shards exceed the memory limit of a request; request fewer results")]
     TooLarge,
     /// The error reply of a shard.
     #[error("{}", String::from_utf8_lossy(.0))]
@@ -182,8 +182,8 @@ impl Gather {
         Ok(())
     }
 
-    /// Asks the targets of key-by-key migrations for the keys that the source no longer had. Keys move only
-    /// toward the target, and the target is asked after the source has answered, so no key is missed.
+    /// Queries the targets of key-by-key migrations for the keys that the source no longer had. Keys move only
+    /// toward the target, and the target is queried after the source responds, so no key is missed.
     fn follow_keys(
         &mut self,
         topology: &Topology,

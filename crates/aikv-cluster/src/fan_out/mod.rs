@@ -1,7 +1,7 @@
 //! Requests that cover the keys of all shards, such as a search. The node that has the client, called the
 //! coordinator, divides the slots among their primaries and collects one *part* of the result from each.
 //!
-//! Every request names its slots, and a primary answers only if it serves all of them. Each key therefore
+//! Every request names its slots, and a primary responds only if it serves all of them. Each key therefore
 //! appears in exactly one part, even if the nodes have different topologies. The requests and the parts are
 //! opaque here. See "Requests to all shards" in `docs/design/cluster.md`.
 //!
@@ -71,7 +71,7 @@ pub struct OpenSlot {
     pub covered: Vec<ByteString>,
 }
 
-/// The reason why a node cannot answer a request now.
+/// The reason why a node cannot serve a request now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {

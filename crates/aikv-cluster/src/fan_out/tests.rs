@@ -70,7 +70,7 @@ impl Model {
         }
     }
 
-    fn answer(&self, Outgoing { to, message }: Outgoing) -> FanOutMessage {
+    fn respond(&self, Outgoing { to, message }: Outgoing) -> FanOutMessage {
         let Body::Request(Request { scope, .. }) = message.body else { panic!("expected a request") };
         let mut open_slots = match scope.check(&self.topology, self.topology.nodes[&to].shard_id) {
             Ok(open_slots) => open_slots,
@@ -107,7 +107,7 @@ fn every_key_is_covered_once_during_key_by_key_migrations() {
             in_flight.extend(gather.take_outgoing());
             if !in_flight.is_empty() {
                 let request = in_flight.swap_remove(rng.below(in_flight.len() as u64) as usize);
-                gather.on_message(&known, model.answer(request), at(ms));
+                gather.on_message(&known, model.respond(request), at(ms));
             }
             gather.poll(&known, at(ms))
         });
@@ -160,7 +160,7 @@ fn parts_of_an_older_revision_are_discarded() {
     let (mut model, mut gather) = (Model::new(), gather());
     assert_eq!(gather.poll(&model.topology, at(0)), None);
     for request in gather.take_outgoing() {
-        gather.on_message(&model.topology, model.answer(request), at(0));
+        gather.on_message(&model.topology, model.respond(request), at(0));
     }
     let change = model.topology.definitions.change_to(BTreeMap::new()).unwrap();
     model.topology.apply(3, &TopologyChange::Define(change)).unwrap();

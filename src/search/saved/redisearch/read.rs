@@ -200,7 +200,7 @@ impl Reader<'_> {
     fn hnsw(&mut self) -> Option<()> {
         self.copy_number("M")?;
         self.copy_number("EF_CONSTRUCTION")?;
-        // The file does not say whether the value was given. AiKv's own default has a better recall.
+        // The file does not record whether the value was given. AiKv's own default has a better recall.
         let ef_runtime = self.input.unsigned()?;
         if ef_runtime != DEFAULT_EF_RUNTIME {
             self.push_pair("EF_RUNTIME", ef_runtime);
@@ -223,7 +223,7 @@ impl Reader<'_> {
         self.copy_epsilon()
     }
 
-    /// Copies EPSILON unless it is 0, which stands for the default.
+    /// Copies EPSILON unless it is 0, which selects the default.
     fn copy_epsilon(&mut self) -> Option<()> {
         let epsilon = self.input.double()?;
         if epsilon > 0.0 {

@@ -59,14 +59,14 @@ fn bit_if(condition: bool, bit: u64) -> u64 {
 }
 
 fn index_bits(schema: &Schema, synonyms: &SynonymGroups) -> u64 {
-    let lacks = |flags| !schema.flags.intersects(flags);
+    let has_none_of = |flags| !schema.flags.intersects(flags);
     let is_text = |field: &&Field| matches!(field.kind, FieldKind::Text(_));
     let is_wide = schema.fields.iter().filter(is_text).count() > NARROW_TEXT_FIELDS;
-    let own_bits = bit_if(lacks(IndexFlags::NO_OFFSETS), index_bit::OFFSETS)
-        | bit_if(lacks(IndexFlags::NO_OFFSETS | IndexFlags::NO_HIGHLIGHT), index_bit::HIGHLIGHT)
-        | bit_if(lacks(IndexFlags::NO_FIELDS), index_bit::FIELDS)
-        | bit_if(lacks(IndexFlags::NO_FREQS), index_bit::FREQUENCIES)
-        | bit_if(is_wide || !lacks(IndexFlags::MAX_TEXT_FIELDS), index_bit::MAX_TEXT_FIELDS)
+    let own_bits = bit_if(has_none_of(IndexFlags::NO_OFFSETS), index_bit::OFFSETS)
+        | bit_if(has_none_of(IndexFlags::NO_OFFSETS | IndexFlags::NO_HIGHLIGHT), index_bit::HIGHLIGHT)
+        | bit_if(has_none_of(IndexFlags::NO_FIELDS), index_bit::FIELDS)
+        | bit_if(has_none_of(IndexFlags::NO_FREQS), index_bit::FREQUENCIES)
+        | bit_if(is_wide || !has_none_of(IndexFlags::MAX_TEXT_FIELDS), index_bit::MAX_TEXT_FIELDS)
         | bit_if(schema.stop_words.is_some(), index_bit::STOP_WORDS)
         | bit_if(schema.idle_timeout_s.is_some(), index_bit::TEMPORARY)
         | bit_if(!synonyms.is_empty(), index_bit::SYNONYMS);

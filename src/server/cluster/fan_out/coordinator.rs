@@ -1,4 +1,4 @@
-//! The node that has the client: sends the command to other nodes, and replies when all have answered.
+//! The node that has the client: sends the command to other nodes, and replies when all have responded.
 
 use crate::client::{BlockReason, Client};
 use crate::client_id::ClientId;
@@ -25,7 +25,7 @@ pub(super) struct ClusterCall {
     pub proto: Proto,
 }
 
-/// The step that follows when all nodes have answered.
+/// The step that follows when all nodes have responded.
 pub(super) enum Continuation {
     Merge(&'static Distributed),
     /// The shards are prepared, so the change of the definitions can be proposed.

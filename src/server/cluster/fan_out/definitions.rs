@@ -155,7 +155,7 @@ impl Server {
             .ok_or_else(|| INVALID_ENTRY.to_owned())
             .and_then(|wanted| wanted.impose_on(&mut self.search, &mut self.keyspace, &self.config));
         if let Err(error) = result {
-            // A query fails on a shard that lacks its index, so no result is incomplete.
+            // A query fails on a shard without its index, so no result is incomplete.
             log::error!("{error}. Queries fail on this node; check that all nodes run the same release");
         }
     }

@@ -63,7 +63,7 @@ struct HeldPart {
     payload: Bytes,
 }
 
-/// The requests that this node has accepted and not answered.
+/// The requests that this node has accepted and that have no response yet.
 #[derive(Default)]
 pub(super) struct ShardWork {
     /// In the order in which the jobs get their next slice.
@@ -97,7 +97,7 @@ impl Server {
                 return self.refuse_request(requester, Refusal::OtherRevision);
             }
             Scope::Node => {
-                return self.answer_request(requester, Body::Part { open_slots: Vec::new() }, Bytes::new());
+                return self.respond_to(requester, Body::Part { open_slots: Vec::new() }, Bytes::new());
             }
             // The coordinator has started a new attempt.
             Scope::Owned(_) => self
@@ -146,8 +146,7 @@ impl Server {
             work.next_progress_report = now.plus_ms(PROGRESS_INTERVAL_MS);
             let running = work.jobs.iter().map(|job| &job.requester);
             let all: Vec<_> = running.chain(work.held.iter().map(|part| &part.requester)).cloned().collect();
-            all.into_iter()
-                .for_each(|requester| self.answer_request(requester, Body::Progress, Bytes::new()));
+            all.into_iter().for_each(|requester| self.respond_to(requester, Body::Progress, Bytes::new()));
         }
     }
 
@@ -181,7 +180,7 @@ impl Server {
         Ok(open_slots)
     }
 
-    /// Runs one slice of a job, and then answers it or queues it again.
+    /// Runs one slice of a job, and then responds or queues the job again.
     fn run_job(&mut self, mut job: Job) {
         let mut open_slots = match self.check_job(&job) {
             Ok(open_slots) => open_slots,
@@ -290,21 +289,21 @@ impl Server {
         if self.cluster.as_ref().and_then(|cluster| cluster.shard.term()) != part.term {
             self.refuse_request(part.requester, Refusal::NotPrimary);
         } else if self.repl_stream.durable_offset() >= part.offset {
-            self.answer_request(part.requester, Body::Part { open_slots: part.open_slots }, part.payload);
+            self.respond_to(part.requester, Body::Part { open_slots: part.open_slots }, part.payload);
         } else {
             self.fan_out.shard_work.held.push(part);
         }
     }
 
     fn refuse_request(&mut self, requester: Requester, refusal: Refusal) {
-        self.answer_request(requester, Body::Refused(refusal), Bytes::new());
+        self.respond_to(requester, Body::Refused(refusal), Bytes::new());
     }
 
     fn fail_request(&mut self, requester: Requester, error: &CmdError) {
-        self.answer_request(requester, Body::Failed, Bytes::copy_from_slice(error.as_bytes()));
+        self.respond_to(requester, Body::Failed, Bytes::copy_from_slice(error.as_bytes()));
     }
 
-    fn answer_request(&mut self, requester: Requester, body: Body, payload: Bytes) {
+    fn respond_to(&mut self, requester: Requester, body: Body, payload: Bytes) {
         self.send_fan_out(requester.node_id, FanOutMessage { id: requester.id, body, payload });
     }
 }
