@@ -182,8 +182,8 @@ impl Gather {
         Ok(())
     }
 
-    /// Queries the targets of key-by-key migrations for the keys that the source no longer had. Keys move only
-    /// toward the target, and the target is queried after the source responds, so no key is missed.
+    /// Queries the targets of key-by-key migrations for the keys that the source no longer had. Keys move
+    /// only toward the target, which is queried after the source responds, so no key is missed.
     fn follow_keys(
         &mut self,
         topology: &Topology,
