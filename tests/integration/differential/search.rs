@@ -1,7 +1,7 @@
 //! Differential test against RediSearch, with random writes and queries.
 //!
-//! Set `AIKV_REDISEARCH=PROGRAM:MODULE` to a `redis-server` 7.2 or later and the RediSearch module. Results are
-//! compared as sets unless the query fixes their order. Text scores are not compared, because RediSearch
+//! Set `AIKV_REDISEARCH=PROGRAM:MODULE` to a `redis-server` 7.2 or later and the RediSearch module. Results
+//! are compared as sets unless the query fixes their order. Text scores are not compared, because RediSearch
 //! counts deleted documents until its garbage collector runs.
 
 use super::{Session, format_command, from_env};

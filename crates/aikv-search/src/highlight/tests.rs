@@ -66,7 +66,8 @@ fn summaries_have_the_extent_that_redis_gives_them() {
         ),
         (
             "SUMMARIZE LEN 4 HIGHLIGHT TAGS [ ]",
-            "twelve the [running] [dogs], thirteen... [run] epsilon zeta eta theta iota kappa lambda [dog]... ",
+            "twelve the [running] [dogs], thirteen... [run] epsilon zeta eta theta iota kappa \
+             lambda [dog]... ",
         ),
         (
             "SUMMARIZE LEN 2 SEPARATOR |",
