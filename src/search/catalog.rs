@@ -26,7 +26,7 @@ const UNKNOWN_INDEX: SearchError = SearchError::new("Unknown index name");
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct IndexId(u64);
 
-/// Whether an index can answer a query.
+/// The state of an index as a query finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Readiness {
     /// The index agrees with the keyspace.
@@ -35,7 +35,7 @@ pub(crate) enum Readiness {
     Building,
 }
 
-/// What FLUSHDB and FLUSHALL do to the indexes.
+/// The effect of FLUSHDB and FLUSHALL on the indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FlushPolicy {
     /// The indexes are dropped, as in Redis.

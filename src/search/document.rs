@@ -122,7 +122,7 @@ impl<'a> KeyDocument<'a> {
         self.load_as(identifier, b"", format)?.value
     }
 
-    /// Like [`KeyDocument::load`], but returns a field with this name, and tells `null` from a missing value.
+    /// Like [`KeyDocument::load`], but returns a field with this name, which may hold `null`.
     pub(crate) fn load_as(
         &self,
         identifier: &[u8],

@@ -252,7 +252,7 @@ fn alter_if_missing(ctx: &mut Ctx<'_>) -> CmdResult {
     if name.is_some_and(|name| schema.field_id(name).is_some()) { skip(ctx) } else { alter(ctx) }
 }
 
-/// What happens to the keys of a dropped index.
+/// The treatment of the keys of a dropped index.
 #[derive(Clone, Copy)]
 enum Documents {
     Keep,
