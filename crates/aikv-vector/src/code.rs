@@ -113,7 +113,7 @@ impl<'a> Code<'a> {
         self.bytes
     }
 
-    /// Returns the value that 127 stands for in an 8-bit code, and 0 for other codes.
+    /// Returns the value that 127 represents in an 8-bit code, and 0 for other codes.
     pub fn range(self) -> f32 {
         self.scale.range
     }
@@ -205,7 +205,7 @@ impl Codes {
         bytes
     }
 
-    /// Returns an approximation of the original vector. A binary code gives 1 and -1.
+    /// Returns an approximation of the original vector. Binary codes decode to 1 and -1.
     pub(crate) fn decode(&self, code: Code<'_>) -> Vec<f32> {
         let norm = if self.metric == Metric::Cosine { code.scale.norm } else { 1.0 };
         match self.quantization {

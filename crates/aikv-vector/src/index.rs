@@ -150,7 +150,7 @@ impl VectorIndex {
         self.free.push(id);
     }
 
-    /// Removes a vector and gives its ID to the vector with the highest ID, like [`Vec::swap_remove`]. Unlike
+    /// Removes a vector and moves the last vector to its ID, like [`Vec::swap_remove`]. Unlike
     /// [`VectorIndex::remove`], this releases memory.
     ///
     /// # Panics
@@ -170,7 +170,7 @@ impl VectorIndex {
         self.codes.get(id)
     }
 
-    /// Returns an approximation of the vector that was inserted. A binary code gives 1 and -1.
+    /// Returns an approximation of the vector that was inserted. Binary codes decode to 1 and -1.
     pub fn vector(&self, id: NodeId) -> Vec<f32> {
         self.codes.decode(self.code(id))
     }

@@ -1,6 +1,6 @@
 //! [`Search`], a resumable search for the nearest vectors.
 //!
-//! A search selects candidates by their codes, and asks its [`Source`] for the exact distance of each one
+//! A search selects candidates by their codes, and gets from its [`Source`] the exact distance of each one
 //! that the error bound of the codes cannot exclude. A scan is therefore exact.
 
 use crate::code::OwnedCode;
@@ -14,7 +14,7 @@ const BYTES_PER_WORK_UNIT: usize = 384;
 /// The cost of an exact distance, in comparisons of codes.
 const RESCORE_COST: usize = 20;
 /// Expanding a node costs about as much as scanning this many. A traversal whose filter has rejected this
-/// fraction of the index gives way to a scan.
+/// fraction of the index is replaced by a scan.
 const EXPANSION_COST: usize = 64;
 /// How many nodes ahead of a list the codes are prefetched.
 const PREFETCH_DISTANCE: usize = 4;

@@ -102,7 +102,7 @@ impl Graph {
         }
     }
 
-    /// Returns true if `candidate` can take a link to `id`. A full candidate gives up its longest link whose
+    /// Returns true if `candidate` can take a link to `id`. A full candidate drops its longest link whose
     /// target is closer to `id`, because a search can reach that target by way of `id`.
     fn make_room(&mut self, codes: &Codes, candidate: Neighbor, id: NodeId, level: usize) -> bool {
         if self.has_room(candidate.id, level) {
@@ -184,7 +184,7 @@ impl Graph {
     }
 }
 
-/// Gives the component of member `b` the label of the component of member `a`.
+/// Merges the component of member `b` into that of member `a`.
 fn merge(components: &mut [usize], a: usize, b: usize) {
     let (kept, replaced) = (components[a], components[b]);
     if kept != replaced {

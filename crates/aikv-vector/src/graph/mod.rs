@@ -173,7 +173,7 @@ impl Graph {
         self.remove_link(b, a, level);
     }
 
-    /// Gives the last node the ID `hole`, which must not be in the graph, and drops the last row.
+    /// Moves the last node to `hole`, which must not be in the graph, and drops the last row.
     pub(crate) fn swap_remove(&mut self, hole: NodeId) {
         let last = NodeId(self.nodes.len() as u32 - 1);
         for level in 0..self.levels(last) {
