@@ -3,7 +3,7 @@
 use super::pipeline::Memory;
 use super::reducer::{Accumulator, Reducer};
 use super::sort::Sorter;
-use super::value::cell;
+use super::value::{cell, row_bytes};
 use super::{AggregateError, Limits, Row, Value};
 use crate::work::Work;
 use aikv_sys::util::rng::Rng;
@@ -14,6 +14,9 @@ use std::sync::Arc;
 /// A row belongs to one group for each combination of the elements of its array keys. One row is processed
 /// without a pause, so their number is limited.
 const MAX_GROUPS_PER_ROW: usize = 1 << 16;
+/// Limits the bytes that are processed for a row that belongs to several groups. A row is never split over
+/// time slices.
+const MAX_BYTES_PER_ROW: usize = 64 << 20;
 /// The work of finding a row's group.
 const LOOKUP_WORK: usize = 4;
 
@@ -64,7 +67,12 @@ impl Grouper {
         let mut lengths = self.grouping.keys.iter().map(|column| key_values(row, *column).len());
         let combinations =
             lengths.try_fold(1, usize::checked_mul).filter(|count| *count <= MAX_GROUPS_PER_ROW);
-        for mut combination in 0..combinations.ok_or(AggregateError::TooManyGroups)? {
+        let combinations = combinations.ok_or(AggregateError::TooManyGroups)?;
+        let passes = combinations * (1 + self.grouping.reducers.len());
+        if combinations > 1 && passes.saturating_mul(row_bytes(row)) > MAX_BYTES_PER_ROW {
+            return Err(AggregateError::TooComplex);
+        }
+        for mut combination in 0..combinations {
             self.key.clear();
             for column in &self.grouping.keys {
                 let values = key_values(row, *column);

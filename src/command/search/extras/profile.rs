@@ -3,7 +3,7 @@
 //! The engine keeps no statistics per clause, because every query would pay for them. Instead, each clause
 //! runs again as a query of its own after the command has finished.
 
-use crate::budget::Exceeded;
+use crate::budget::{Budget, Exceeded};
 use crate::command::args::ArgCursor;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::search::options::{QueryOptions, engine_error};
@@ -60,7 +60,7 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
         return Err(CmdError::new("The query cannot be profiled"));
     };
     // The command itself reports a syntax error.
-    let clauses = query.map(Clause::list).unwrap_or_default();
+    let clauses = query.map_or(Ok(Vec::new()), |query| Clause::list(query, ctx.budget))?;
     let parsing_us = boot_time_us() - start_us;
     let (result, execution, counted) = (None, None, 0);
     let report = Report { parsing_us, total_us: parsing_us, clauses };
@@ -101,25 +101,32 @@ impl Clause {
     }
 
     /// Returns all clauses of a query, each before its children.
-    fn list(query: Query) -> Vec<Clause> {
+    fn list(query: Query, budget: &Budget) -> Result<Vec<Clause>, Exceeded> {
         let mut clauses = Vec::new();
         let has_filter = query.root.kind != NodeKind::All;
         if query.knn.is_some() {
             clauses.push(Clause::new(query.clone(), has_filter.into()));
         }
         if query.knn.is_none() || has_filter {
-            Clause::push(&query.root, &mut clauses, &mut { Clause::MAX_CLAUSES });
+            Clause::push(&query.root, &mut clauses, &mut { Clause::MAX_CLAUSES }, budget)?;
         }
-        clauses
+        Ok(clauses)
     }
 
-    fn push(node: &Node, clauses: &mut Vec<Clause>, allowance: &mut usize) {
+    fn push(
+        node: &Node,
+        clauses: &mut Vec<Clause>,
+        allowance: &mut usize,
+        budget: &Budget,
+    ) -> Result<(), Exceeded> {
         // The children of a field restriction would match other documents on their own.
         let is_leaf = matches!(node.kind, NodeKind::InFields { .. }) || node.children().len() > *allowance;
         let children = if is_leaf { &[] } else { node.children() };
         *allowance -= children.len();
         clauses.push(Clause::new(Query { root: node.clone(), knn: None }, children.len()));
-        children.iter().for_each(|child| Clause::push(child, clauses, allowance));
+        // Each level copies its whole subtree.
+        budget.reserve(0)?;
+        children.iter().try_for_each(|child| Clause::push(child, clauses, allowance, budget))
     }
 
     /// Returns the name of the corresponding iterator in Redis, and the detail that Redis shows with it.
