@@ -4,7 +4,7 @@
 use super::catalog::{CommandCatalog, CommandId};
 use super::selector::{ChannelMatch, READ, Selector, WRITE};
 use super::{Denial, RuleError};
-use crate::command::spec::{Flags, Spec};
+use crate::command::spec::Spec;
 use crate::pubsub::{SubscriptionKind, Subscriptions};
 use crate::resp::Args;
 use aikv_sys::util::digest::sha256_hex;
@@ -116,15 +116,16 @@ impl User {
     }
 
     /// Returns true if one selector allows both the command and its access to all keys of a search index with
-    /// these prefixes.
+    /// these prefixes. `may_delete` is true if the command can cause those keys to be deleted.
     pub(crate) fn can_use_index(
         &self,
         id: CommandId,
         spec: &Spec,
         args: &Args<'_>,
         prefixes: &[Vec<u8>],
+        may_delete: bool,
     ) -> bool {
-        let permissions = if spec.flags.has(Flags::DELETES_DOCUMENTS) { READ | WRITE } else { READ };
+        let permissions = if may_delete { READ | WRITE } else { READ };
         let covers = |s: &Selector| prefixes.iter().all(|prefix| s.covers_prefix(prefix, permissions));
         self.selectors.iter().any(|s| covers(s) && s.check(id, spec, args).is_ok())
     }

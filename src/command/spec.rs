@@ -227,6 +227,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     NAMES_INDEX = 50, "";
     /// With `NAMES_INDEX`: the user must also be allowed to delete those keys.
     DELETES_DOCUMENTS = 51, "";
+    /// With `NAMES_INDEX`: the index is new, and the remaining arguments define it.
+    CREATES_INDEX = 52, "";
     /// Provided by a module in Redis, and therefore in neither `@fast` nor `@slow`.
     MODULE = 45, "module";
 }

@@ -7,7 +7,7 @@ use crate::command::search::manage::drop_commands;
 use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::resp::Args;
-use crate::search::IndexId;
+use crate::search::{IndexId, definition};
 
 impl Server {
     /// Returns true if an index has background work that can run now. Keys that are being loaded bypass the
@@ -77,8 +77,22 @@ impl Server {
             return None;
         }
         let position = 1 + usize::from(command.spec.container().is_some());
-        let entry = self.search.get(self.search.find(db, args.try_get(position)?)?)?;
-        let is_allowed = user.can_use_index(command.id, command.spec, args, &entry.schema().prefixes);
+        let name = args.try_get(position)?;
+        let allows = |prefixes: &[Vec<u8>], may_delete| {
+            user.can_use_index(command.id, command.spec, args, prefixes, may_delete)
+        };
+        let is_allowed = if command.has_flag(Flags::CREATES_INDEX) {
+            let words: Vec<Vec<u8>> = (position + 1..args.len()).map(|at| args.get(at).to_vec()).collect();
+            // The command itself reports an invalid definition.
+            let schema = definition::parse(&words).ok()?;
+            // A TEMPORARY index deletes its documents when it expires.
+            allows(&schema.prefixes, schema.idle_timeout_s.is_some())
+        } else {
+            // An index and an alias can have the same name, and the alias commands mean the alias.
+            let ids = [self.search.find_name(db, name), self.search.find_alias(db, name)];
+            let mut entries = ids.into_iter().filter_map(|id| self.search.get(id?));
+            entries.all(|entry| allows(&entry.schema().prefixes, command.has_flag(Flags::DELETES_DOCUMENTS)))
+        };
         (!is_allowed).then_some(Denial { reason: DenialReason::Key, index: position })
     }
 }

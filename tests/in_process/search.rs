@@ -201,4 +201,17 @@ fn user_needs_access_to_every_key_that_an_index_can_cover() {
     fixture.call("ACL SETUSER u reset on nopass +@all %R~*");
     fixture.send(fixture.slow, "FT.DROPINDEX i DD");
     assert_eq!(fixture.finish(), "-NOPERM No permissions to access a key");
+
+    fixture.call("ACL SETUSER u reset on nopass +@all ~own:* %R~shared:*");
+    for (request, is_allowed) in [
+        ("FT.CREATE all SCHEMA t TAG", false),
+        ("FT.CREATE foreign PREFIX 1 d: SCHEMA t TAG", false),
+        ("FT.CREATE deleting TEMPORARY 1 PREFIX 1 shared: SCHEMA t TAG", false),
+        ("FT.CREATE reading PREFIX 1 shared: SCHEMA t TAG", true),
+        ("FT.CREATE alias TEMPORARY 100 PREFIX 1 own: SCHEMA t TAG", true),
+        ("FT.ALIASDEL alias", false),
+    ] {
+        fixture.send(fixture.slow, request);
+        assert_eq!(!fixture.finish().starts_with("-NOPERM"), is_allowed, "{request}");
+    }
 }

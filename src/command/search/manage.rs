@@ -19,7 +19,7 @@ use aikv_search::schema::{Field, FieldKind, IndexFlags};
 const CREATE: Spec = Spec {
     name: "ft.create",
     arity: -5,
-    flags: WRITES.flags.with(Flags::DENYOOM),
+    flags: WRITES_INDEX.flags.with(Flags::DENYOOM).with(Flags::CREATES_INDEX),
     summary: "Creates an index on the hashes or JSON documents whose keys have certain prefixes.",
     complexity: "O(N) in the background, where N is the number of keys in the database.",
     usage: "index [ON <HASH | JSON>] [PREFIX count prefix [prefix ...]] [FILTER filter] [LANGUAGE language] \
