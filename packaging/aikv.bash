@@ -47,6 +47,7 @@ _aikv() {
         --disable-thp) words='yes no' ;;
         --oom-score-adj) words='no yes absolute relative' ;;
         --activedefrag) words='yes no' ;;
+        --search-on-timeout) words='return fail' ;;
         --import-mode) words='yes no' ;;
         --replica-serve-stale-data) words='yes no' ;;
         --replica-read-only) words='yes no' ;;
@@ -86,6 +87,11 @@ _aikv() {
         --vset-force-single-threaded-execution) words='yes no' ;;
         --dual-channel-replication-enabled) words='yes no' ;;
         --repl-mptcp) words='yes no' ;;
+        --search-no-gc) words='yes no' ;;
+        --search-no-mem-pools) words='yes no' ;;
+        --search-raw-docid-encoding) words='yes no' ;;
+        --search-partial-indexed-docs) words='yes no' ;;
+        --search-enable-unstable-features) words='yes no' ;;
         *) words='--help --version --fix --truncate-to-timestamp
             --config
             --check-config
@@ -230,6 +236,24 @@ _aikv() {
             --stream-node-max-entries
             --stream-idmp-duration
             --stream-idmp-maxsize
+            --search-default-dialect
+            --search-default-scorer
+            --search-timeout
+            --search-on-timeout
+            --search-min-prefix
+            --search-min-stem-len
+            --search-min-phonetic-term-len
+            --search-multi-text-slop
+            --search-bm25std-tanh-factor
+            --search-max-prefix-expansions
+            --search-max-search-results
+            --search-max-aggregate-results
+            --search-max-aggregate-groups
+            --search-max-query-depth
+            --search-max-dimensions
+            --search-index-cursor-limit
+            --search-cursor-max-idle
+            --search-cursor-read-size
             --notify-keyspace-events
             --busy-reply-threshold
             --lua-memory-limit
@@ -352,6 +376,32 @@ _aikv() {
             --cluster-link-sendbuf-limit
             --cluster-slot-migration-handoff-max-lag-bytes
             --cluster-slot-migration-write-pause-timeout
+            --search-workers
+            --search-min-operation-workers
+            --search-workers-priority-bias-threshold
+            --search-threads
+            --search-io-threads
+            --search-conn-per-shard
+            --search-cursor-reply-threshold
+            --search-topology-validation-timeout
+            --search-bg-index-sleep-gap
+            --search-indexer-yield-every-ops
+            --search-no-gc
+            --search-gc-scan-size
+            --search-fork-gc-clean-threshold
+            --search-fork-gc-run-interval
+            --search-fork-gc-retry-interval
+            --search-fork-gc-sleep-before-exit
+            --search-max-doctablesize
+            --search-no-mem-pools
+            --search-raw-docid-encoding
+            --search-union-iterator-heap
+            --search-vss-max-resize
+            --search-tiered-hnsw-buffer-limit
+            --search-partial-indexed-docs
+            --search-enable-unstable-features
+            --search-on-oom
+            --search-friso-ini
             --tls-dh-params-file
             --tls-session-cache-size' ;;
     esac
