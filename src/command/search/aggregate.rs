@@ -83,7 +83,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             summary: "Closes the cursors that have been idle for too long, and returns their number.",
             complexity: "O(N) where N is the number of cursors.",
-            usage: "index",
+            usage: "index [cursor]",
             ..READS
         },
         collect_cursors,

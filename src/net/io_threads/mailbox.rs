@@ -151,7 +151,7 @@ mod tests {
         let size = 2 << 30;
         let before = alloc::used_memory();
         outgoing.bytes.reserve_exact(size);
-        outgoing.push(());
+        outgoing.push(0u8);
         assert!(alloc::used_memory() > before + size / 2);
         mailbox.post(&mut outgoing);
         assert!(alloc::used_memory() < before + size / 2);

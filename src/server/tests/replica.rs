@@ -154,7 +154,7 @@ fn unknown_commands_from_primary_do_not_fail_aof_load() {
     assert!(has_key(&server, 3, "a") && has_key(&server, 0, "b"));
     // An unknown command in the server's own part of the AOF is corruption.
     let path = incr_path(&server);
-    let own = [std::fs::read(&path).unwrap(), encode(&["VREM v x"])].concat();
+    let own = [std::fs::read(&path).unwrap(), encode(&["OTHER.REM v x"])].concat();
     std::fs::write(&path, own).unwrap();
     assert!(matches!(&restarted(&[]).env.take_net_requests()[..], [NetOp::Fail(_)]));
 }

@@ -18,7 +18,7 @@ use crate::server::cluster::NodeBootstrap;
 use crate::server::cluster::route_error::RouteError;
 use crate::server::cluster::routing::route;
 use crate::server::exec::admission::Rejection;
-use aikv_cluster::ids::{MemberId, NodeId, ShardId, SlotRange, Term};
+use aikv_cluster::ids::{MemberId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
@@ -51,6 +51,8 @@ fn node_with(clock: Clock) -> Server {
     let cluster = server.cluster.as_mut().unwrap();
     let mut topology = Topology::clone(cluster.topology());
     topology.slot_owners.fill(cluster.shard_id());
+    // The example nodes that tests add have this version, and could not join a newer cluster.
+    topology.nodes.values_mut().for_each(|node| node.protocol_version = ProtocolVersion(1));
     cluster.set_topology(Arc::new(topology));
     cluster.shard.become_primary(Term(1));
     server

@@ -1,6 +1,6 @@
 //! The query language of FT.SEARCH, FT.AGGREGATE and FT.HYBRID.
 //!
-//! [`parse`] turns the text of a query into a [`Query`], and [`explain`] prints one for FT.EXPLAIN.
+//! [`parse`] turns the text of a query into a [`Query`], and [`explain()`] prints one for FT.EXPLAIN.
 
 mod ast;
 mod attributes;
