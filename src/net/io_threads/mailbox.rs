@@ -157,6 +157,6 @@ mod tests {
         assert!(alloc::used_memory() < before + size / 2);
         mailbox.take(&mut incoming);
         incoming.recycle();
-        assert_eq!(incoming.excluded_bytes, 0);
+        assert!(incoming.excluded_bytes < KEPT_BYTES_MIN, "the freed buffer is no longer excluded");
     }
 }

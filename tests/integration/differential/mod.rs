@@ -27,7 +27,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     ("XSETID", "since 7.2, the largest deleted ID is checked first", both_errors),
     ("XGROUP", "since 7.2, a claim creates its consumer even if it claims nothing", consumer_already_exists),
     ("EXPIRETIME", "the two servers may execute the same EXPIRE in different seconds", differ_by_one),
-    ("ACL", "Redis has the json category only with the RedisJSON module", differs_by_json_category),
+    ("ACL", "Redis has the json and search categories only with its modules", differs_by_module_categories),
 ];
 
 fn differ_by_one(theirs: &[u8], ours: &[u8]) -> bool {
@@ -35,10 +35,10 @@ fn differ_by_one(theirs: &[u8], ours: &[u8]) -> bool {
     matches!((number(theirs), number(ours)), (Ok(a), Ok(b)) if (a - b).abs() <= 1)
 }
 
-fn differs_by_json_category(theirs: &[u8], ours: &[u8]) -> bool {
+fn differs_by_module_categories(theirs: &[u8], ours: &[u8]) -> bool {
     let names =
         |reply: &[u8]| String::from_utf8_lossy(reply).split("\r\n").skip(1).collect::<Vec<_>>().join(" ");
-    names(ours).replace("$4 json ", "") == names(theirs)
+    names(ours).replace("$4 json ", "").replace("$6 search ", "") == names(theirs)
 }
 
 fn now_an_error(theirs: &[u8], ours: &[u8]) -> bool {
