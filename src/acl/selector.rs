@@ -77,7 +77,7 @@ impl Selector {
             // Valkey writes this rule for every user. In AiKv, all users have it.
             b"alldbs" => {}
             b"resetdbs" | [b'd', b'b', b'=', ..] => return Err(RuleError::DatabaseRestriction),
-            [sign @ (b'+' | b'-'), name @ ..] if is_foreign(name) => {
+            [sign @ (b'+' | b'-'), name @ ..] if is_foreign(name, catalog) => {
                 self.record_rule(*sign == b'+', String::from_utf8_lossy(name).into_owned());
             }
             lower => {

@@ -63,7 +63,6 @@ fn newer_features_table<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
 const UNSUPPORTED: &[(&str, &str)] = &[
     ("AR* (arrays; Redis 8.8)", "A separate data type, in preview in Redis. Not implemented yet."),
     ("FT.ADD, FT.GET, FT.MGET, FT.DEL, FT.DEBUG", "Obsolete or internal. Write hashes or JSON keys instead."),
-    ("TS.*, BF.*, CF.*, CMS.*, TOPK.*, TDIGEST.*", "These Redis modules are not built in."),
     ("PH* (path hashes; Valkey 9.2)", "A separate data type."),
     (
         "CLUSTER SYNCSLOTS (Redis 8.4, Valkey 9.0)",

@@ -242,6 +242,7 @@ bits! { Acl, ACL_NAMES, "The ACL categories and their names, in the order of ACL
     LIST = 5, "list";
     HASH = 6, "hash";
     STRING = 7, "string";
+    ARRAY = 23, "array";
     BITMAP = 8, "bitmap";
     HYPERLOGLOG = 9, "hyperloglog";
     GEO = 10, "geo";
@@ -260,6 +261,12 @@ bits! { Acl, ACL_NAMES, "The ACL categories and their names, in the order of ACL
     SCRIPTING = 20, "scripting";
     JSON = 21, "json";
     SEARCH = 22, "search";
+    BLOOM = 24, "bloom";
+    CUCKOO = 25, "cuckoo";
+    CMS = 26, "cms";
+    TOPK = 27, "topk";
+    TDIGEST = 28, "tdigest";
+    TIMESERIES = 29, "timeseries";
 }
 
 impl Spec {

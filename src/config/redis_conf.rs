@@ -168,6 +168,8 @@ fn built_in_module(path: &str) -> Option<&'static str> {
     match name {
         "rejson" | "redisjson" | "json" | "valkeyjson" => Some("JSON"),
         "redisearch" | "search" | "valkeysearch" => Some("search"),
+        "redisbloom" | "rebloom" => Some("RedisBloom"),
+        "redistimeseries" => Some("RedisTimeSeries"),
         "valkeylua" => Some("Lua"),
         _ => None,
     }

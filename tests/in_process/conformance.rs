@@ -64,8 +64,12 @@ const OTHER_ARITY: &[(&str, &str)] = &[
 
 /// The command groups of COMMAND DOCS.
 const GROUPS: &[&str] = &[
+    "array",
+    "bf",
     "bitmap",
+    "cf",
     "cluster",
+    "cms",
     "connection",
     "generic",
     "geo",
@@ -81,6 +85,9 @@ const GROUPS: &[&str] = &[
     "sorted-set",
     "stream",
     "string",
+    "tdigest",
+    "timeseries",
+    "topk",
     "transactions",
     "vector-set",
 ];

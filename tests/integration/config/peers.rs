@@ -88,6 +88,9 @@ fn only_built_in_modules_can_be_named() {
     assert!(log.contains("/opt/lib/rejson.so is not loaded, because JSON is built in"), "{log}");
     let log = start(dir.path(), aikv(&["--loadmodule", "redisearch.so"], &[])).log();
     assert!(log.contains("redisearch.so is not loaded, because search is built in"), "{log}");
+    let args = ["--loadmodule", "redisbloom.so", "--loadmodule", "redistimeseries.so"];
+    let log = start(dir.path(), aikv(&args, &[])).log();
+    assert!(log.contains("RedisBloom is built in") && log.contains("RedisTimeSeries is built in"), "{log}");
     let errors = failure(dir.path(), aikv(&["--loadmodule", "json/redisgears.so"], &[]));
     assert!(errors.contains("redisgears.so cannot be loaded"), "{errors}");
 }

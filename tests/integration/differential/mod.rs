@@ -27,7 +27,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     ("XSETID", "since 7.2, the largest deleted ID is checked first", both_errors),
     ("XGROUP", "since 7.2, a claim creates its consumer even if it claims nothing", consumer_already_exists),
     ("EXPIRETIME", "the two servers may execute the same EXPIRE in different seconds", differ_by_one),
-    ("ACL", "Redis has the json and search categories only with its modules", differs_by_module_categories),
+    ("ACL", "Redis has the categories of modules only if they are loaded", differs_by_module_categories),
 ];
 
 fn differ_by_one(theirs: &[u8], ours: &[u8]) -> bool {
@@ -36,9 +36,14 @@ fn differ_by_one(theirs: &[u8], ours: &[u8]) -> bool {
 }
 
 fn differs_by_module_categories(theirs: &[u8], ours: &[u8]) -> bool {
-    let names =
-        |reply: &[u8]| String::from_utf8_lossy(reply).split("\r\n").skip(1).collect::<Vec<_>>().join(" ");
-    names(ours).replace("$4 json ", "").replace("$6 search ", "") == names(theirs)
+    // Redis has had `array` only since 8.8.
+    const OPTIONAL: &[&str] =
+        &["array", "json", "search", "bloom", "cuckoo", "cms", "topk", "tdigest", "timeseries"];
+    let names = |reply: &[u8]| -> Vec<String> {
+        let is_name = |line: &&str| !line.starts_with(['*', '$']) && !OPTIONAL.contains(line);
+        String::from_utf8_lossy(reply).split("\r\n").filter(is_name).map(str::to_owned).collect()
+    };
+    names(ours) == names(theirs)
 }
 
 fn now_an_error(theirs: &[u8], ours: &[u8]) -> bool {
