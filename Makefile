@@ -12,6 +12,8 @@
 #                 half a million commands whose results must survive replication and restarts.
 # make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
+# make bench-search CACHE=DIR
+#                 Compare search and vector sets with Redis. See benches/search/main.py.
 # make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
 #                 use it until `make clean` and need 5 to 15% less CPU. Installs llvm-tools with rustup.
 # make install    Install the binary, without symbols, in $(PREFIX)/bin.
@@ -23,7 +25,7 @@ PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all ha cluster profile check check-packaging test lint rustdoc docs bench install deb dist fuzz sim clean
+.PHONY: all ha cluster profile check check-packaging test lint rustdoc docs bench bench-search install deb dist fuzz sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
@@ -100,6 +102,11 @@ docs:
 ROWS ?= --write
 bench: all
 	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(COMPARE) $(ROWS)
+
+CACHE ?= $(TARGET)/bench-search
+PYTHON ?= python3
+bench-search: all
+	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(PYTHON) benches/search/main.py $(CACHE) $(ROWS)
 
 install: all
 	install -D -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv

@@ -95,8 +95,8 @@ const INTRODUCTION: &str = "\
 # Performance
 
 AiKv needs less CPU time than Redis and Valkey for most commands, and less memory for small keys and hashes.
-It has no such lead for large values. `make bench` generates this page. The last section explains
-[how to read the tables](#reading-the-tables).
+It has no such lead for large values. `make bench` generates this page. A later section explains
+[how to read the tables](#reading-the-tables). [Search](#search-and-vector-sets) has its own benchmark.
 ";
 
 const CHARTS: &str = "\
@@ -130,6 +130,9 @@ To measure on your own machine, run:
 
 The [performance notes](design/performance-notes.md) analyze the CPU time.
 ";
+
+/// Starts the end of the page, which belongs to `make bench-search`.
+const SEARCH_HEADING: &str = "\n## Search and vector sets\n";
 
 /// The rows of one section.
 struct Table {
@@ -206,13 +209,15 @@ impl Report {
             |(label, name): &(&str, &str)| Some(format!("- {label}: {}\n", self.row(name)?.describe()));
         let summary: String = SUMMARY.iter().filter_map(quote).collect();
         let (version, setup, sections) = (env!("CARGO_PKG_VERSION"), &self.setup, self.format_sections());
-        let text = format!(
-            "{INTRODUCTION}\n{summary}\nMeasured with AiKv {version}{setup}\n\n{CHARTS}\n{sections}{LEGEND}"
-        );
+        let head = format!("{INTRODUCTION}\n{summary}\nMeasured with AiKv {version}{setup}\n\n{CHARTS}");
+        let text = format!("{head}\n{sections}{LEGEND}");
         for chart in plot::CHARTS {
             std::fs::write(docs_dir().join(chart.file), chart.render(&text)).expect("write the chart");
         }
-        std::fs::write(docs_dir().join("performance.md"), text).expect("write the results");
+        let path = docs_dir().join("performance.md");
+        let previous = std::fs::read_to_string(&path).unwrap_or_default();
+        let search = previous.find(SEARCH_HEADING).map_or("", |start| &previous[start..]);
+        std::fs::write(path, text + search).expect("write the results");
     }
 }
 

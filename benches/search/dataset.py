@@ -64,18 +64,15 @@ def embed(count):
     # Only this function needs these packages, so a cached dataset can be used without them.
     import onnxruntime
     from huggingface_hub import hf_hub_download
-    from tokenizers import Tokenizer
+    from tokenizers import Tokenizer, Truncation
 
     tokenizer = Tokenizer.from_file(hf_hub_download(MODEL, "tokenizer.json"))
-
-    def tokenize(text):
-        # ID 0 is padding. The last token marks the end of the text.
-        ids = [token for token in tokenizer.encode(text).ids if token != 0]
-        return (*ids[:-1][: MAX_TOKENS - 1], ids[-1])
-
+    tokenizer.padding = None
+    tokenizer.truncation = Truncation(max_length=MAX_TOKENS)
+    encode = tokenizer.compile().encode
     definitions = sorted({synset.gloss.split(";")[0] for synset in read_synsets()})
     random.Random(1).shuffle(definitions)
-    texts = list(dict.fromkeys(map(tokenize, definitions)))[:count]
+    texts = list(dict.fromkeys(tuple(encode(text).ids) for text in definitions))[:count]
 
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1

@@ -15,9 +15,12 @@ import json
 import os
 from pathlib import Path
 
+import chart
 import report
 import vectors
 from harness import Server
+
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 # A suite has the lists ROWS and WORKLOADS. A workload is a function that takes a new server and the cache
 # directory, and returns a dictionary from row names to figures.
@@ -57,6 +60,7 @@ def parse_arguments():
     parser.add_argument("cache", type=Path, help="directory for the embeddings and the results")
     parser.add_argument("--only", default="", help="run only workloads whose name contains this text")
     parser.add_argument("--measure", choices=["auto", "aikv", "reference", "both", "none"], default="auto")
+    parser.add_argument("--write", action="store_true", help="update docs/performance.md and its chart")
     return parser.parse_args()
 
 
@@ -68,7 +72,12 @@ def main():
         for workload in suite.WORKLOADS:
             ours |= results_of("aikv", workload, arguments)
             theirs |= results_of("reference", workload, arguments)
-        print(f"\n{report.format_table(suite.ROWS, ours, theirs)}\n")
+        table = report.format_table(suite.ROWS, ours, theirs)
+        print(f"\n{table}\n")
+        if arguments.write and ours:
+            report.replace_table(DOCS / "performance.md", suite.__name__, table)
+            if suite is vectors:
+                (DOCS / "performance-recall.svg").write_text(chart.render(vectors.CURVES, ours, theirs))
 
 
 if __name__ == "__main__":

@@ -39,3 +39,11 @@ def format_table(rows, ours, theirs):
     lines = ["| benchmark | unit | AiKv | Redis | ratio | goal | status |", "|---|---|---|---|---|---|---|"]
     lines += [format_row(row, ours[row.name], theirs.get(row.name)) for row in rows if row.name in ours]
     return "\n".join(lines)
+
+
+def replace_table(path, name, table):
+    """Replaces the text between the comments `<!-- name -->` and `<!-- end -->` in a Markdown file."""
+    start, end = f"<!-- {name} -->", "<!-- end -->"
+    before, rest = path.read_text().split(start)
+    _, after = rest.split(end, 1)
+    path.write_text(f"{before}{start}\n\n{table}\n\n{end}{after}")
