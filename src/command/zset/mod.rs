@@ -221,15 +221,15 @@ impl Scores {
         reply.array(if flat { 2 * count } else { count });
     }
 
-    #[inline]
-    pub(super) fn write_member(self, reply: &mut Reply, write_member: ListpackValue<'_>, score: f64) {
+    #[inline(always)]
+    pub(super) fn write_member(self, reply: &mut Reply, member: ListpackValue<'_>, score: f64) {
         if self == Scores::Without {
-            return value::reply(write_member, reply);
+            return value::reply(member, reply);
         }
         if reply.proto == Proto::Resp3 {
             reply.array(2);
         }
-        value::reply(write_member, reply);
+        value::reply(member, reply);
         reply.double(score);
     }
 
