@@ -15,8 +15,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The scan pauses at this many queued bytes. That is enough to keep the writer busy until the event loop
-/// resumes the scan.
-const SCAN_LIMIT: usize = 8 << 20;
+/// resumes the scan. A larger queue takes longer to fill, and the scan occupies a whole core meanwhile.
+const SCAN_LIMIT: usize = 2 << 20;
 /// When a lane (one of the two parts of the queue) has this many bytes, commands that would add to it are
 /// postponed.
 const POSTPONE_LIMIT: usize = 20 << 20;
