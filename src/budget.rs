@@ -173,12 +173,17 @@ impl Budget {
     /// Matches a glob pattern and charges for excessive backtracking. Returns false once the budget is
     /// exceeded.
     pub(crate) fn matches_glob(&self, pattern: &[u8], text: &[u8]) -> bool {
+        self.matches_glob_as(pattern, text, Case::Sensitive)
+    }
+
+    /// Like [`Budget::matches_glob`], but can ignore case.
+    pub(crate) fn matches_glob_as(&self, pattern: &[u8], text: &[u8], case: Case) -> bool {
         if self.status().is_err() {
             return false;
         }
         let free = FREE_COMPARISONS_PER_BYTE * (text.len() + 8);
         let max = self.steps_left().saturating_mul(COMPARISONS_PER_STEP).saturating_add(free);
-        let (is_match, comparisons) = glob::matches_within(pattern, text, Case::Sensitive, max);
+        let (is_match, comparisons) = glob::matches_within(pattern, text, case, max);
         let steps = comparisons.saturating_sub(free).div_ceil(COMPARISONS_PER_STEP);
         self.charge(steps).is_ok() && is_match
     }

@@ -47,6 +47,20 @@ fn random_suggestions(rng: &mut Rng, key: &[u8], count: u64, limits: &EncodingLi
     dump::restore(&payload, key, None, limits).expect("the payload is valid").expect("the value is not empty")
 }
 
+/// Returns an array, loaded from an encoding that has all of Redis' element types.
+fn random_array(rng: &mut Rng, key: &[u8], count: u64, limits: &EncodingLimits) -> Entry {
+    let mut payload = vec![28, count as u8, 1, rng.below(64) as u8];
+    let step = 1 << (rng.below(4) * rng.below(20));
+    for position in 0..count {
+        let tag = rng.below(4) as u8;
+        payload.extend([&[0x81][..], &(position * step).to_be_bytes(), &[tag]].concat());
+        let length = (tag == 0 || tag == 3).then_some(8);
+        payload.extend(length.into_iter().chain(rng.next_u64().to_le_bytes()));
+    }
+    payload.extend([14, 0].into_iter().chain([0; 8]));
+    dump::restore(&payload, key, None, limits).expect("the payload is valid").expect("the value is not empty")
+}
+
 /// Returns an entry of a random type.
 fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
     let kind = value_types().nth(rng.below(value_types().count() as u64) as usize).expect("a type");
@@ -55,6 +69,7 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
     match kind {
         ValueType::Json => return random_json(rng, key, limits),
         ValueType::VectorSet => return random_vector_set(rng, key, count.min(6), limits),
+        ValueType::Array => return random_array(rng, key, count, limits),
         ValueType::String => {
             let text = text(rng);
             return Entry::new(key, kind as u8, string::payload(&text, None), None);

@@ -7,6 +7,7 @@ use crate::keyspace::dataset::Dataset;
 use crate::rdb::{Compression, SaveObserver, dump};
 use crate::resp::{push_arg, push_header, push_request};
 use crate::search::saved::SavedCatalog;
+use crate::value::array::{self, ArrayView};
 use crate::value::stream::{ConsumerGroup, Stream, StreamId};
 use crate::value::{
     self, DigitBuffer, Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, string,
@@ -183,6 +184,7 @@ impl CommandWriter {
                 }
             }
             ValueType::Hash => self.hash(key, hash::view(entry, i64::MIN)),
+            ValueType::Array => self.array(key, array::view(entry)),
             ValueType::Stream if can_rebuild_with_commands(stream::view(entry)) => {
                 self.stream(key, stream::view(entry));
             }
@@ -207,6 +209,19 @@ impl CommandWriter {
             index += 1;
             true
         });
+    }
+
+    fn array(&mut self, key: &[u8], view: ArrayView<'_>) {
+        let (count, mut position) = (view.count(), 0);
+        view.for_each(|index, value| {
+            self.start_element(b"ARMSET", key, position, count, 2);
+            self.arg(itoa::Buffer::new().format(index).as_bytes());
+            with_bytes(value, |bytes| self.arg(bytes));
+            position += 1;
+        });
+        if view.cursor() > 0 {
+            self.command(&[b"ARSEEK", key, view.cursor().to_string().as_bytes()]);
+        }
     }
 
     fn hash(&mut self, key: &[u8], view: hash::HashView<'_>) {

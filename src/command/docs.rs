@@ -61,7 +61,6 @@ fn newer_features_table<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
 
 /// Features of Redis 8.12 and Valkey 9.2 that AiKv does not support, each with a reason or an alternative.
 const UNSUPPORTED: &[(&str, &str)] = &[
-    ("AR* (arrays; Redis 8.8)", "A separate data type, in preview in Redis. Not implemented yet."),
     ("FT.ADD, FT.GET, FT.MGET, FT.DEL, FT.DEBUG", "Obsolete or internal. Write hashes or JSON keys instead."),
     ("PH* (path hashes; Valkey 9.2)", "A separate data type."),
     (

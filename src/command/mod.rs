@@ -4,6 +4,7 @@
 //! handler can reach the keyspace, its arguments, its reply and the configuration, but no client.
 
 pub(crate) mod args;
+pub(crate) mod array;
 pub(crate) mod bitmap;
 pub(crate) mod cluster_scope;
 pub(crate) mod ctx;
@@ -119,6 +120,7 @@ pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     list::lmove::COMMANDS,
     list::blocking::COMMANDS,
     list::lmovem::COMMANDS,
+    array::COMMANDS,
     generic::sort::COMMANDS,
     vectorset::COMMANDS,
     json::COMMANDS,

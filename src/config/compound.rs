@@ -343,8 +343,10 @@ impl NotifyFlags {
     pub const OVERWRITTEN: NotifyFlags = NotifyFlags(1 << 18);
     /// `c`: the value of a key was replaced by one of another type.
     pub const TYPE_CHANGED: NotifyFlags = NotifyFlags(1 << 19);
-    /// `A`: `g$lshzxetd`.
-    pub const ALL: NotifyFlags = NotifyFlags(0b1_0111_1111_1100);
+    /// `a`: arrays. The change log uses the bits from 20 upward for other subscribers, so this is the last one.
+    pub const ARRAY: NotifyFlags = NotifyFlags(1 << 31);
+    /// `A`: `g$lshzxetda`.
+    pub const ALL: NotifyFlags = NotifyFlags(0b1_0111_1111_1100).with(NotifyFlags::ARRAY);
 
     /// The flag characters, in the order in which CONFIG GET prints them.
     const FLAG_CHARS: &'static [(u8, NotifyFlags)] = &[
@@ -359,6 +361,7 @@ impl NotifyFlags {
         (b'e', NotifyFlags::EVICTED),
         (b't', NotifyFlags::STREAM),
         (b'd', NotifyFlags::MODULE),
+        (b'a', NotifyFlags::ARRAY),
         (b'n', NotifyFlags::NEW),
         (b'o', NotifyFlags::OVERWRITTEN),
         (b'c', NotifyFlags::TYPE_CHANGED),
@@ -417,8 +420,7 @@ impl Setting<NotifyFlags> for EventClasses {
         _occurrence: Occurrence,
     ) -> Result<NotifyFlags, ValueError> {
         let mut flags = NotifyFlags::NONE;
-        // `a` selects the events of arrays, which AiKv does not have.
-        for flag_char in single(args)?.iter().filter(|flag_char| **flag_char != b'a') {
+        for flag_char in single(args)? {
             let found = NotifyFlags::FLAG_CHARS.iter().find(|(known, _)| known == flag_char);
             let (_, flag) = found.ok_or_else(|| {
                 ValueError::new("Invalid event class character. Use 'Ag$lshzxeKEtmdnocaSTIV'.")
@@ -442,7 +444,7 @@ impl Setting<NotifyFlags> for EventClasses {
 
     fn describe(&self) -> String {
         "flag characters: K (keyspace) and E (keyevent) channels; S T I V hash field channels; \
-         event classes g $ l s h z x e t d (A for all of these), m, n, o, c"
+         event classes g $ l s h z x e t d a (A for all of these), m, n, o, c"
             .to_owned()
     }
 }
@@ -802,7 +804,7 @@ mod tests {
     fn event_classes_print_in_canonical_order() {
         let set = |text| parse(EventClasses, text, NotifyFlags::NONE);
         assert_eq!(set("KEA").unwrap(), "AKE");
-        assert_eq!(set("KEg$lshzxetd").unwrap(), "AKE");
+        assert_eq!(set("KEg$lshzxetda").unwrap(), "AKE");
         assert_eq!(set("Eg$lshzxet").unwrap(), "g$lshzxetE");
         assert_eq!(set("Amn").unwrap(), "Anm");
         assert_eq!(set("").unwrap(), "");

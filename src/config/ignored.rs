@@ -15,7 +15,6 @@ pub(super) const NO_SESSIONS: Option<&str> = Some("sessions are stored by client
 pub(super) const NO_MODULES: Option<&str> = Some("modules are not supported");
 pub(super) const AUTOMATIC_PREFETCH: Option<&str> =
     Some("AiKv prefetches the keys of pipelined commands automatically");
-pub(super) const NO_ARRAYS: Option<&str> = Some("AiKv has no arrays");
 pub(super) const FIXED_MIGRATION_LIMITS: Option<&str> = Some("the limits of slot migrations are fixed");
 pub(super) const NO_SEARCH_THREADS: Option<&str> =
     Some("queries and indexing run on the main thread in short time slices");
@@ -131,12 +130,6 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Run vector set commands on the main thread.
         "vset-force-single-threaded-execution" vset_force_single_threaded_execution: bool = false, YesNo,
             MODIFIABLE, note: Some("vector set commands always run on the main thread");
-        /// Number of elements in each slice of an array.
-        "array-slice-size" array_slice_size: u32 = 4096, int(256, 65_536), MODIFIABLE, note: NO_ARRAYS;
-        /// Number of elements above which an array slice becomes dense.
-        "array-sparse-kmax" array_sparse_kmax: u32 = 10, int(0, 256), MODIFIABLE, note: NO_ARRAYS;
-        /// Number of elements below which an array slice becomes sparse.
-        "array-sparse-kmin" array_sparse_kmin: u32 = 5, int(0, 256), MODIFIABLE, note: NO_ARRAYS;
     }
     Replication {
         /// Send the RDB to replicas over a separate connection during a full resync.

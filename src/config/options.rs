@@ -445,6 +445,18 @@ options_with_ignored! {
         /// Maximum number of entries in a stream node. 0 means no limit.
         "stream-node-max-entries" stream_node_max_entries: usize = 100, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Encodings;
+        /// Number of indexes in each slice of an array.
+        /// Existing large arrays keep their slice size until they are loaded again.
+        "array-slice-size" array_slice_size: u32 = 4096, SliceSize(int(256, 65_536)), MODIFIABLE,
+            apply: ApplyHook::Encodings;
+        /// Number of elements above which a slice of an array can become dense.
+        /// A slice also stays sparse while its elements fill less than a quarter of the range that they span.
+        "array-sparse-kmax" array_sparse_kmax: usize = 10, int(0, 256), MODIFIABLE,
+            apply: ApplyHook::Encodings;
+        /// Number of elements at which a shrinking dense slice of an array becomes sparse.
+        /// A value above `array-sparse-kmax` has the effect of that option's value.
+        "array-sparse-kmin" array_sparse_kmin: usize = 5, int(0, 256), MODIFIABLE,
+            apply: ApplyHook::Encodings;
         /// Default time in seconds for which a stream remembers idempotency IDs (XADD IDMP).
         "stream-idmp-duration" stream_idmp_duration: u64 = 100, int(1, 86_400), MODIFIABLE;
         /// Default number of idempotency IDs that a stream remembers per producer (XADD IDMP).

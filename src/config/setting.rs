@@ -194,6 +194,28 @@ impl Setting<u16> for ZeroOr {
     }
 }
 
+/// The value of `array-slice-size`: a power of two in a range.
+pub(super) struct SliceSize(pub Int);
+
+impl Setting<u32> for SliceSize {
+    fn parse(&self, args: &[&[u8]], old: &u32, occurrence: Occurrence) -> Result<u32, ValueError> {
+        let size = Some(self.0.parse(args, old, occurrence)?).filter(|size| size.is_power_of_two());
+        size.ok_or_else(|| ValueError::new("array-slice-size must be a power of two"))
+    }
+
+    fn show(&self, value: &u32) -> String {
+        value.to_string()
+    }
+
+    fn literal(&self, value: &u32) -> TomlValue {
+        self.0.literal(value)
+    }
+
+    fn describe(&self) -> String {
+        format!("a power of two from {} to {}", self.0.min, self.0.max)
+    }
+}
+
 fn narrow<T: TryFrom<i128>>(value: i128) -> T {
     T::try_from(value).ok().expect("the option's bounds fit its field type")
 }

@@ -33,6 +33,8 @@ bitflags::bitflags! {
         const EVICTED = NotifyFlags::EVICTED.bits();
         /// `t`: streams.
         const STREAM = NotifyFlags::STREAM.bits();
+        /// `a`: arrays.
+        const ARRAY = NotifyFlags::ARRAY.bits();
         /// `m`: a key was not found.
         const KEY_MISS = NotifyFlags::KEY_MISS.bits();
         /// `d`: module types.
@@ -85,8 +87,8 @@ pub(crate) mod event {
 }
 
 bitflags::bitflags! {
-    /// Subscribers of the change log. The low bits are the [`EventClass`]es that have a subscriber, so that
-    /// one test decides whether a change is recorded.
+    /// Subscribers of the change log. The other bits are the [`EventClass`]es that have a subscriber, so
+    /// that one test decides whether a change is recorded.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Subscribers: u32 {
         /// A client is watching a key.

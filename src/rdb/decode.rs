@@ -76,6 +76,8 @@ enum ElementLayout {
     ValkeyExpiringFields,
     /// Stream nodes. The stream's metadata and consumer groups follow them.
     StreamNodes,
+    /// The indexes and values of an array. The array's cursor precedes them.
+    ArrayElements,
     /// Redis' hash layout: expire time, field and value. If `base` is set, expire times are relative to it.
     ExpiringFields { base: Option<u64> },
 }
@@ -204,6 +206,7 @@ impl PartialValue {
             | ElementLayout::ExpiringFields { .. } => {
                 hash::prepare(&mut self.entry, &limits.hash, count, std::iter::empty());
             }
+            ElementLayout::ArrayElements => super::array::read_cursor(input, &mut self.entry)?,
             _ => {}
         }
         Ok(())
@@ -233,6 +236,9 @@ impl PartialValue {
             }
             ElementLayout::StreamNodes => {
                 super::stream::read_node(input, stream::view_mut(&mut self.entry), &mut self.scratch)?;
+            }
+            ElementLayout::ArrayElements => {
+                super::array::read_element(input, &mut self.entry, &limits.array)?
             }
             _ => unreachable!("members are read in batches, and other layouts have no separate elements"),
         }
@@ -422,6 +428,7 @@ fn layout_of(rdb_type: RdbType) -> Option<(ValueType, ElementLayout)> {
             (ValueType::Hash, ElementLayout::None)
         }
         types::HASH_LISTPACK_EX | types::HASH_LISTPACK_EX_PRE_GA => (ValueType::Hash, ElementLayout::None),
+        types::ARRAY => (ValueType::Array, ElementLayout::ArrayElements),
         _ => return None,
     })
 }
@@ -442,6 +449,7 @@ fn empty_payload(kind: ValueType) -> NewPayload<'static, Object> {
         ValueType::Hash => hash::empty(),
         ValueType::List => list::empty(),
         ValueType::Stream => stream::payload(stream::Stream::default()),
+        ValueType::Array => value::array::empty(),
         _ => NewPayload::Inline(b""),
     }
 }

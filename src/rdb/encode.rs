@@ -5,7 +5,9 @@ use super::format::{
     VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, container, kind as types,
 };
 use super::output::RdbOutput;
-use crate::value::{Direction, Entry, ListpackValue, ValueType, entry_type, hash, list, set, stream, zset};
+use crate::value::{
+    Direction, Entry, ListpackValue, ValueType, array, entry_type, hash, list, set, stream, zset,
+};
 use aikv_collections::entry::Payload;
 use aikv_collections::listpack;
 use aikv_collections::quicklist::{Quicklist, QuicklistNode};
@@ -35,6 +37,7 @@ pub(super) fn rdb_type_for(entry: &Entry, version: u16) -> u8 {
             }
         }
         ValueType::Stream => super::stream::rdb_type_for(stream::view(entry)),
+        ValueType::Array => types::ARRAY,
         _ => types::MODULE_2,
     }
 }
@@ -48,6 +51,7 @@ pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry, rdb_t
         ValueType::Zset => write_zset(out, zset::view(entry)),
         ValueType::Hash => write_hash(out, hash::view(entry, i64::MIN)),
         ValueType::Stream => super::stream::write_stream(out, stream::view(entry), rdb_type),
+        ValueType::Array => super::array::write_array(out, array::view(entry)),
         _ => super::module_value::write_value(out, entry),
     }
 }

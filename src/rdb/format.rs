@@ -16,6 +16,8 @@ pub(crate) const VERSION_FIELD_EXPIRY: u16 = 12;
 pub(crate) const VERSION_IDMP: u16 = 13;
 /// Adds pending stream entries without an owner, created by `XNACK` (Redis 8.8).
 pub(crate) const VERSION_XNACK: u16 = 14;
+/// Adds arrays (Redis 8.8).
+pub(crate) const VERSION_ARRAYS: u16 = 14;
 /// The newest version that AiKv writes.
 pub(crate) const VERSION_MAX: u16 = 14;
 /// The newest recognized version (Redis 8.12). Unsupported types and opcodes are reported when encountered.
@@ -212,6 +214,8 @@ pub(crate) mod kind {
     pub(crate) const STREAM_LISTPACKS_4: u8 = 26;
     /// A stream with pending entries released by `XNACK`.
     pub(crate) const STREAM_LISTPACKS_5: u8 = 27;
+    /// An array as a sequence of indexes and values.
+    pub(crate) const ARRAY: u8 = 28;
 
     /// The first type number whose meaning differs in Valkey.
     pub(crate) const VALKEY_FIRST_DIVERGENT: u8 = 22;
@@ -221,6 +225,7 @@ pub(crate) mod kind {
     /// Returns the lowest version that AiKv can write for a value of this type.
     pub(crate) fn min_version(kind: u8) -> u16 {
         match kind {
+            ARRAY => super::VERSION_ARRAYS,
             STREAM_LISTPACKS_5 => super::VERSION_XNACK,
             STREAM_LISTPACKS_4 => super::VERSION_IDMP,
             HASH_METADATA | HASH_LISTPACK_EX => super::VERSION_FIELD_EXPIRY,
@@ -258,6 +263,7 @@ pub(crate) mod kind {
             HASH_LISTPACK_EX => "hash-listpack-md",
             STREAM_LISTPACKS_4 => "stream-v4",
             STREAM_LISTPACKS_5 => "stream-v5",
+            ARRAY => "array",
             _ => "unknown",
         }
     }

@@ -8,6 +8,7 @@
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
 
+mod array;
 pub(crate) mod check;
 mod decode;
 pub(crate) mod dump;

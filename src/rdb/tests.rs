@@ -20,6 +20,7 @@ fn small_limits() -> EncodingLimits {
         set: set::SetLimits { max_intset_entries: 8, max_listpack_entries: 8, max_listpack_value: 32 },
         zset: zset::ZsetLimits { max_listpack_entries: 8, max_listpack_value: 32 },
         hash: hash::HashLimits { max_listpack_entries: 8, max_listpack_value: 32 },
+        ..EncodingLimits::from_config(&crate::config::Config::default())
     }
 }
 
@@ -268,6 +269,16 @@ fn writes_lowest_version_that_represents_the_data() {
     let (file, _) = save(&ks, &no_checksum);
     assert_eq!(file[file.len() - 8..], [0; 8]);
     read(&file[..], limits(), ChecksumMode::Verify, &mut KeyspaceVisitor::new(&mut keyspace())).unwrap();
+}
+
+#[test]
+fn only_files_with_arrays_need_version_14() {
+    let mut ks = keyspace();
+    let mut entry = crate::value::empty_entry(ValueType::Array).renamed(b"a");
+    crate::value::array::set(&mut entry, &limits().array, 7, crate::value::ListpackValue::Int(1));
+    assert_eq!(&save(&ks, &options()).0[..9], b"REDIS0010");
+    ks.insert_restored(0, entry).unwrap();
+    assert_eq!(&save(&ks, &options()).0[..9], b"REDIS0014");
 }
 
 #[test]

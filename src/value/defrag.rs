@@ -26,6 +26,8 @@ pub(crate) enum ValueDefragCursor {
         group: usize,
         slot: usize,
     },
+    /// The number of an array slice.
+    Slice(u64),
     /// A cursor defined by a module type.
     Module(u64),
 }
@@ -38,6 +40,7 @@ pub(crate) fn defrag_entry(entry: &mut Entry, defragger: &mut Defragger) {
             defrag_slice(bytes, defragger)
         }
         PayloadMut::Object(Object::Stream(stream)) => defrag_box(stream, defragger),
+        PayloadMut::Object(Object::Array(array)) => defrag_box(array, defragger),
         _ => {}
     }
 }
@@ -77,6 +80,10 @@ pub(crate) fn defrag_step(
             let from = if let ValueDefragCursor::Node(from) = at { from } else { StreamId::MIN };
             let next = stream.defrag_nodes(from, defragger).map(ValueDefragCursor::Node);
             next.or((!stream.groups().is_empty()).then_some(ValueDefragCursor::Group { group: 0, slot: 0 }))
+        }
+        (Object::Array(array), at) => {
+            let from = if let ValueDefragCursor::Slice(from) = at { from } else { 0 };
+            array.defrag_step(from, defragger).map(ValueDefragCursor::Slice)
         }
         (object, at) => {
             let at = if let ValueDefragCursor::Module(at) = at { at } else { 0 };

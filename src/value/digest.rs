@@ -2,6 +2,7 @@
 //! not on the encoding. Digests match Redis 7.4 exactly, so datasets can be compared between servers. Redis
 //! 7.0 differs for non-integer scores.
 
+use super::array::{self, ArrayView};
 use super::stream::{Stream, StreamId};
 use super::string::{self, Digits};
 use super::{Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, zset};
@@ -49,6 +50,7 @@ fn type_number(kind: ValueType) -> u32 {
         ValueType::Zset => 3,
         ValueType::Hash => 4,
         ValueType::Stream => 6,
+        ValueType::Array => 7,
         _ => 5,
     }
 }
@@ -86,6 +88,7 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
             mix.add_unordered(&element.0);
         }),
         ValueType::Stream => mix_stream(mix, stream::view(entry)),
+        ValueType::Array => mix_array(mix, array::view(entry)),
         // Redis omits the contents if the module has no digest callback. AiKv always includes them.
         _ => module_type::module_value(entry)
             .into_iter()
@@ -94,6 +97,22 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
     if entry.expiry().is_some() {
         mix.add_unordered(EXPIRES);
     }
+}
+
+/// Adds the elements but not the cursor. Redis adds a marker for every unused index, which never finishes for
+/// a very sparse array. After a long gap, AiKv adds the index instead, so the digest then differs from Redis.
+fn mix_array(mix: &mut DigestBuilder, array: ArrayView<'_>) {
+    const MARKED_GAP_MAX: u64 = 16;
+    let mut next = 0;
+    array.for_each(|index, value| {
+        if index - next <= MARKED_GAP_MAX {
+            (next..index).for_each(|_| mix.add_ordered(b"(null)"));
+        } else {
+            mix.add_ordered(&index.to_be_bytes());
+        }
+        mix.add_ordered(value.bytes(&mut listpack::DigitBuffer::default()));
+        next = index + 1;
+    });
 }
 
 /// Adds only the entries, because Redis does not include consumer groups.

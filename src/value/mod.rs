@@ -2,6 +2,7 @@
 //! as `list::view(&entry)`. They are modified through functions that take the entry and the current limits,
 //! and that convert the value when it outgrows its encoding.
 
+pub(crate) mod array;
 pub(crate) mod defrag;
 pub(crate) mod digest;
 pub(crate) mod hash;
@@ -46,6 +47,7 @@ pub enum ValueType {
     Zset = 3,
     Hash = 4,
     Stream = 5,
+    Array = 6,
     Json = MODULE_TAG,
     VectorSet,
     Suggestions,
@@ -62,6 +64,7 @@ const CORE_TYPES: &[ValueType] = &[
     ValueType::Zset,
     ValueType::Hash,
     ValueType::Stream,
+    ValueType::Array,
 ];
 
 /// The built-in types that Redis ships as modules.
@@ -91,6 +94,7 @@ impl ValueType {
             ValueType::Zset => "zset",
             ValueType::Hash => "hash",
             ValueType::Stream => "stream",
+            ValueType::Array => "array",
             _ => {
                 let module_type = MODULE_TYPES.iter().find(|module_type| module_type.kind == self);
                 module_type.expect("every other type is in MODULE_TYPES").name
@@ -119,6 +123,7 @@ pub enum Object {
     /// A large hash, or a hash with field TTLs.
     Hash(hash::HashObject),
     Stream(Box<stream::Stream>),
+    Array(Box<array::SlicedArray>),
     /// JSON is the most common module type. Its own variant saves an allocation per document.
     Json(json::Node),
     Module(Box<dyn ModuleValue>),
@@ -152,6 +157,7 @@ impl fmt::Debug for Object {
             Object::Zset(_) => "Zset",
             Object::Hash(_) => "Hash",
             Object::Stream(_) => "Stream",
+            Object::Array(_) => "Array",
             Object::Json(_) => "Json",
             Object::Module(value) => value.module_type().name,
         })
@@ -187,6 +193,7 @@ pub fn encoding(entry: &Entry) -> &'static str {
         ValueType::Zset => zset::view(entry).encoding(),
         ValueType::Hash => hash::view(entry, i64::MIN).encoding(),
         ValueType::Stream => "stream",
+        ValueType::Array => "sliced-array",
         _ => "raw",
     }
 }
@@ -199,6 +206,7 @@ pub(crate) fn len(entry: &Entry) -> usize {
         ValueType::Set => set::view(entry).len(),
         ValueType::Zset => zset::view(entry).len(),
         ValueType::Hash => hash::view(entry, i64::MIN).len(),
+        ValueType::Array => array::view(entry).count(),
         _ => 1,
     }
 }
@@ -338,6 +346,7 @@ pub fn empty_entry(kind: ValueType) -> Entry {
         ValueType::Set => set::empty(),
         ValueType::List | ValueType::Zset | ValueType::Hash => NewPayload::Inline(&listpack::EMPTY),
         ValueType::Stream => stream::payload(stream::Stream::default()),
+        ValueType::Array => array::empty(),
         _ => NewPayload::Inline(b""),
     };
     Entry::new(b"", kind.tag(), payload, None)
@@ -380,6 +389,7 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
             table.memory_bytes() + estimate(fields.len(), &mut fields.iter().map(|f| f.allocated_bytes()))
         }
         Object::Stream(stream) => stream.memory_bytes(samples),
+        Object::Array(array) => array.memory_bytes(samples),
         other => other.as_module_value().map_or(0, ModuleValue::memory_bytes),
     }
 }
@@ -393,6 +403,7 @@ pub(crate) fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
         Payload::Object(Object::Zset(set)) => set.len(),
         Payload::Object(Object::Hash(hash::HashObject::Table(table))) => table.fields().len(),
         Payload::Object(Object::Stream(stream)) => stream.free_effort(),
+        Payload::Object(Object::Array(array)) => array.free_effort(),
         Payload::Object(object) => {
             return object.as_module_value().is_some_and(|value| value.free_effort_exceeds(threshold));
         }
@@ -427,6 +438,7 @@ pub(crate) fn duplicate_object(object: &Object) -> Object {
             Object::Hash(hash::HashObject::Table(table.duplicate()))
         }
         Object::Stream(stream) => Object::Stream(stream.clone()),
+        Object::Array(array) => Object::Array(array.clone()),
         Object::Json(document) => document.duplicate(),
         Object::Module(value) => value.duplicate(),
     }
@@ -491,6 +503,7 @@ pub struct EncodingLimits {
     pub set: set::SetLimits,
     pub zset: zset::ZsetLimits,
     pub hash: hash::HashLimits,
+    pub array: array::ArrayLimits,
 }
 
 impl EncodingLimits {
@@ -514,6 +527,7 @@ impl EncodingLimits {
                 max_listpack_entries: config.hash_max_listpack_entries,
                 max_listpack_value: config.hash_max_listpack_value,
             },
+            array: array::ArrayLimits::from_config(config),
         }
     }
 }

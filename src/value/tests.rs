@@ -22,6 +22,7 @@ pub(super) fn tight_limits(random: &mut Random) -> EncodingLimits {
         },
         zset: zset::ZsetLimits { max_listpack_entries: entries, max_listpack_value: 8 },
         hash: hash::HashLimits { max_listpack_entries: entries, max_listpack_value: 8 },
+        array: array::ArrayLimits { slice_size: 256, sparse_kmax: entries, sparse_kmin: 2 },
     }
 }
 

@@ -220,6 +220,7 @@ fn no_data_command_exceeds_reply_limit() {
         ("hash", "HSET k 1 «x»60000"),
         ("stream", PENDING_ENTRY),
         ("hyperloglog", "PFADD k 1"),
+        ("array", "ARSET k 1 «x»60000"),
         ("json", "JSON.SET k $ [\"«x»60000\"]"),
     ];
     let shapes = [

@@ -1,6 +1,7 @@
 /* long double arithmetic for longdouble.rs. Values are passed by pointer because Rust has no matching type. */
 #include <errno.h>
 #include <math.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 
@@ -13,6 +14,17 @@ int aikv_ld_parse(const char *text, size_t length, long double *out) {
     *out = strtold(text, &end);
     if ((size_t)(end - text) != length || isnan(*out)) return 0;
     return !(errno == ERANGE && (isinf(*out) || *out == 0));
+}
+
+void aikv_ld_from_int(int64_t value, long double *out) { *out = value; }
+
+void aikv_ld_from_double(double value, long double *out) { *out = value; }
+
+/* Rounds toward zero. Returns 0 if the value is NaN or out of range. */
+int aikv_ld_to_int(const long double *value, int64_t *out) {
+    if (!(*value >= INT64_MIN && *value <= INT64_MAX)) return 0;
+    *out = (int64_t)*value;
+    return 1;
 }
 
 void aikv_ld_add(const long double *left, const long double *right, long double *out) {
@@ -30,4 +42,9 @@ int aikv_ld_is_finite(const long double *value) { return isfinite(*value) != 0; 
 /* Returns the length of the formatted text, excluding the terminating NUL. */
 int aikv_ld_print(const long double *value, char *out, size_t capacity) {
     return snprintf(out, capacity, "%.17Lf", *value);
+}
+
+/* Like aikv_ld_print, with 17 significant digits. */
+int aikv_ld_print_general(const long double *value, char *out, size_t capacity) {
+    return snprintf(out, capacity, isnan(*value) ? "nan" : "%.17Lg", *value);
 }

@@ -15,11 +15,33 @@ pub struct LongDouble([u8; 16]);
 
 unsafe extern "C" {
     fn aikv_ld_parse(text: *const c_char, length: usize, out: *mut LongDouble) -> c_int;
+    fn aikv_ld_from_int(value: i64, out: *mut LongDouble);
+    fn aikv_ld_from_double(value: f64, out: *mut LongDouble);
+    fn aikv_ld_to_int(value: *const LongDouble, out: *mut i64) -> c_int;
     fn aikv_ld_add(left: *const LongDouble, right: *const LongDouble, out: *mut LongDouble);
     fn aikv_ld_subtract(left: *const LongDouble, right: *const LongDouble, out: *mut LongDouble);
     fn aikv_ld_is_less(left: *const LongDouble, right: *const LongDouble) -> c_int;
     fn aikv_ld_is_finite(value: *const LongDouble) -> c_int;
     fn aikv_ld_print(value: *const LongDouble, out: *mut c_char, capacity: usize) -> c_int;
+    fn aikv_ld_print_general(value: *const LongDouble, out: *mut c_char, capacity: usize) -> c_int;
+}
+
+impl From<i64> for LongDouble {
+    fn from(value: i64) -> LongDouble {
+        let mut result = LongDouble([0; 16]);
+        // SAFETY: the pointer comes from a reference to a valid `LongDouble`.
+        unsafe { aikv_ld_from_int(value, &mut result) };
+        result
+    }
+}
+
+impl From<f64> for LongDouble {
+    fn from(value: f64) -> LongDouble {
+        let mut result = LongDouble([0; 16]);
+        // SAFETY: the pointer comes from a reference to a valid `LongDouble`.
+        unsafe { aikv_ld_from_double(value, &mut result) };
+        result
+    }
 }
 
 impl LongDouble {
@@ -67,6 +89,23 @@ impl LongDouble {
     pub fn is_nan_or_inf(&self) -> bool {
         // SAFETY: the pointer comes from a reference to a valid `LongDouble`.
         unsafe { aikv_ld_is_finite(self) == 0 }
+    }
+
+    /// Rounds toward zero. Returns `None` if the value is NaN or outside the range of `i64`.
+    pub fn to_i64(&self) -> Option<i64> {
+        let mut result = 0;
+        // SAFETY: both pointers come from references to valid values.
+        let fits = unsafe { aikv_ld_to_int(self, &mut result) };
+        (fits == 1).then_some(result)
+    }
+
+    /// Formats the value with `%.17Lg`, which uses an exponent for very large and very small values.
+    pub fn to_string_general(&self) -> Vec<u8> {
+        let mut text = vec![0u8; 32];
+        // SAFETY: `self` is a valid value, and `text` is writable for the length that is passed.
+        let length = unsafe { aikv_ld_print_general(self, text.as_mut_ptr().cast(), text.len()) };
+        text.truncate(usize::try_from(length).expect("the format is valid"));
+        text
     }
 
     /// Formats the value with `%.17Lf` and strips trailing zeros, so `3.0` becomes `3`. Never uses an

@@ -11,7 +11,9 @@ use crate::persistence::snapshot_thread::WatchedWriter;
 use crate::persistence::spool::Spool;
 use crate::persistence::{PersistCtx, PersistEvent, Persistence};
 use crate::propagation::ReplStream;
-use crate::rdb::format::{VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK};
+use crate::rdb::format::{
+    VERSION_ACTIVE_CONSUMERS, VERSION_ARRAYS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK,
+};
 use crate::rdb::{
     AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, SaveObserver, Unseekable,
     VersionPolicy,
@@ -151,6 +153,7 @@ fn repl_aux_fields_if_shared(repl_stream: &ReplStream) -> Vec<(&'static str, Str
 fn streaming_rdb_version(ctx: &PersistCtx<'_>) -> u16 {
     let keyspace = &ctx.keyspace;
     match ctx.config.rdb_version {
+        0 if crate::value::array::were_arrays_used() => VERSION_ARRAYS,
         0 if crate::value::stream::were_idmp_or_xnack_used() => VERSION_XNACK,
         0 if (0..keyspace.databases()).any(|db| keyspace.db(db).with_volatile_fields() > 0) => {
             VERSION_FIELD_EXPIRY

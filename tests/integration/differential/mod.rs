@@ -6,6 +6,8 @@
 //! `KNOWN_DIFFERENCES`. The submodule `replicas` compares primaries with their replicas, and `newer` compares
 //! with later Redis and Valkey versions.
 
+mod array;
+mod command_list;
 mod json;
 mod multi_client;
 mod multi_script;
@@ -411,6 +413,11 @@ fn normalize(name: &str, reply: Vec<u8>) -> Vec<u8> {
 /// non-integer scores, which changed in Redis 7.2.
 fn digests_may_differ(aikv: &mut Session, args: &[Vec<u8>]) -> bool {
     args[0] == b"DEBUG" && aikv.call(&[b"TYPE".to_vec(), args[2].clone()]) == b"+zset\r\n"
+}
+
+/// Returns the path of a `redis-server` 8.8, or `None` if the tests that need one are skipped.
+fn redis_8() -> Option<String> {
+    std::env::var("AIKV_REDIS_8").inspect_err(|_| println!("skipped: AIKV_REDIS_8 is not set")).ok()
 }
 
 fn from_env(name: &str) -> Option<u64> {

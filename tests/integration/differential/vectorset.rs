@@ -2,7 +2,7 @@
 //!
 //! Set `AIKV_REDIS_8` to a `redis-server` 8.8.
 
-use super::{Session, format_command};
+use super::{Session, format_command, redis_8};
 use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess};
 use aikv_sys::util::rng::{Rng, test_seed};
 
@@ -15,10 +15,6 @@ const SETS: &[(&str, &str, &str)] = &[
     ("sparse", "", "M 4 EF 20"),
 ];
 const DIM: usize = 20;
-
-fn reference() -> Option<String> {
-    std::env::var("AIKV_REDIS_8").inspect_err(|_| println!("skipped: AIKV_REDIS_8 is not set")).ok()
-}
 
 fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
     all[rng.below(all.len() as u64) as usize]
@@ -79,7 +75,7 @@ fn assert_same_scores(theirs: &mut Client, ours: &mut Client, line: &str) {
 
 #[test]
 fn vector_set_commands_match_redis() {
-    let Some(program) = reference() else { return };
+    let Some(program) = redis_8() else { return };
     let (mut redis, mut aikv) = (Session::start(&program), Session::start(AIKV));
     let mut rng = Rng::from_seed(test_seed());
     for _ in 0..5_000 {
@@ -152,7 +148,7 @@ fn assert_copied(original: &mut Client, copy: &mut Client, rng: &mut Rng) {
 
 #[test]
 fn vector_sets_move_between_aikv_and_redis() {
-    let Some(program) = reference() else { return };
+    let Some(program) = redis_8() else { return };
     let mut rng = Rng::from_seed(test_seed());
     for (from, to) in [(AIKV, &program[..]), (&program[..], AIKV)] {
         let mut source = Session::start(from);

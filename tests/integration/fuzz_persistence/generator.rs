@@ -19,6 +19,10 @@ const DATA_TYPES: &[(&str, &[&str])] = &[
     ("sorted-set", &["ZADD % 1 a 2 b 2 c 3 1"]),
     ("geo", &["GEOADD % 1 1 a 2 2 b 1 2 c"]),
     ("hash", &["HSET % a 1 b 2.5 c x", "HEXPIRE % 9999999 FIELDS 1 b"]),
+    (
+        "array",
+        &["ARINSERT % a 1 2.5", "ARSET % 4090 a b c d e f g h i j k l m n o p q r s t u v w x y z 1 2"],
+    ),
     ("json", &[r#"JSON.SET % $ {"a":[1,2.5,[3]],"b":{"a":true,"c":"x"},"c":7}"#]),
     ("search", &["FT.SUGADD % a 1 PAYLOAD b", "FT.SUGADD % b 2.5"]),
     (
@@ -289,6 +293,7 @@ impl Generator {
             (_, "db" | "destination-db" | "index1" | "index2") => {
                 return self.below(DATABASES).to_string().into_bytes();
             }
+            ("array", "index" | "start" | "end") => "0 1 2 3 4095 4100 | 18446744073709551614 4294967296 -1",
             ("json", "value") if self.below(30) == 0 => return nested_json(),
             ("json", "value") => JSON_VALUES,
             ("json", "path") => JSON_PATHS,

@@ -42,9 +42,9 @@ impl RdbVisitor for Contents {
     }
 
     fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        // The digest omits expire times and consumer groups.
+        // The digest omits expire times, consumer groups and the cursors of arrays.
         let mut details = BTreeSet::new();
-        if entry.kind() == ValueType::Stream as u8 {
+        if entry.kind() == ValueType::Stream as u8 || entry.kind() == ValueType::Array as u8 {
             details.insert(hex(&sha1(&dump(&entry, Compression::Off))));
         } else if entry.kind() == ValueType::Hash as u8 {
             let name = |field: ListpackValue<'_>| match field {

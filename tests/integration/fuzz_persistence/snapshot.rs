@@ -174,6 +174,7 @@ impl Inspector {
             b"set" => read("SMEMBERS", "").sorted(),
             b"zset" => read("ZRANGE", "0 -1 WITHSCORES"),
             b"hash" => self.read_hash(client, key)?,
+            b"array" => Value::Array(vec![read("ARSCAN", "0 18446744073709551614"), read("ARNEXT", "")]),
             b"ReJSON-RL" => read("JSON.GET", ""),
             b"vectorset" => read_vector_set(client, key),
             b"trietype0" => {

@@ -9,8 +9,8 @@ use crate::resp::{Proto, Reply};
 use crate::server::ServerCtx;
 use crate::value::digest::{self, Digest, DigestBuilder};
 use crate::value::{
-    DigitBuffer, Entry, ListpackValue, Object, ValueType, encoding, entry_type, hash, list, module_type, set,
-    stream, string, zset,
+    DigitBuffer, Entry, ListpackValue, Object, ValueType, array, encoding, entry_type, hash, list,
+    module_type, set, stream, string, zset,
 };
 use aikv_collections::dict::{DictRef, DictStats};
 use aikv_collections::entry::Payload;
@@ -87,6 +87,14 @@ fn serialized_len(entry: &Entry) -> usize {
         }
         // Each node adds 17 bytes for its ID and 2 for its length.
         ValueType::Stream => stream::view(entry).nodes().map(|(_, node)| node.len() + 19).sum(),
+        ValueType::Array => {
+            let array = array::view(entry);
+            let last_inserted = array.cursor().checked_sub(1);
+            let mut len =
+                length_len(array.count()) + 1 + last_inserted.map_or(0, |at| length_len(at as usize));
+            array.for_each(|index, value| len += length_len(index as usize) + 1 + value_len(value));
+            len
+        }
         _ => module_type::module_value(entry).map_or(0, |value| value.saved_bytes()),
     }
 }

@@ -1,0 +1,290 @@
+//! [`Slice`], the elements of an array whose indexes differ only in their low bits, called the offset.
+
+use super::{ArrayLimits, visit_all};
+use crate::value::{Direction, ListpackValue};
+use aikv_collections::defrag::defrag_vec;
+use aikv_collections::json_node::{JsonNode, JsonNodeView};
+use aikv_collections::size_class;
+use aikv_sys::defrag::Defragger;
+use std::mem::{replace, take};
+use std::ops::Range;
+
+/// A slice becomes dense only if its window would have at most this many cells per element.
+const NEW_WINDOW_SPREAD_MAX: usize = 4;
+/// A window with more cells per element becomes sparse. This bounds the memory that one element can occupy.
+const WINDOW_SPREAD_MAX: usize = 16;
+
+/// A value or a hole, in 8 bytes. The node of JSON documents already stores integers and short strings
+/// without an allocation, so a cell is such a node, restricted to integers, strings and null.
+#[derive(Clone)]
+pub(super) struct Cell(JsonNode<()>);
+
+impl Cell {
+    const HOLE: Cell = Cell(JsonNode::NULL);
+
+    #[inline]
+    pub(super) fn new(value: ListpackValue<'_>) -> Cell {
+        Cell(match value {
+            ListpackValue::Int(number) => JsonNode::int(number),
+            ListpackValue::Str(bytes) => JsonNode::text(bytes),
+        })
+    }
+
+    /// Returns `None` for a hole.
+    #[inline]
+    fn value(&self) -> Option<ListpackValue<'_>> {
+        match self.0.view() {
+            JsonNodeView::Int(number) => Some(ListpackValue::Int(number)),
+            JsonNodeView::Text(bytes) => Some(ListpackValue::Str(bytes)),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    fn is_used(&self) -> bool {
+        self.value().is_some()
+    }
+
+    /// Returns the size of the value's allocation, or 0 if the value is stored in the cell.
+    #[inline]
+    pub(super) fn allocated_bytes(&self) -> usize {
+        self.0.block_bytes()
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Element {
+    offset: usize,
+    cell: Cell,
+}
+
+/// Consecutive cells. The last one is never a hole.
+#[derive(Clone)]
+pub(super) struct Window {
+    /// The offset of the first cell.
+    start: u32,
+    /// Number of cells that are not holes.
+    count: u32,
+    cells: Vec<Cell>,
+}
+
+impl Window {
+    /// Builds a window from sorted elements, of which there must be at least one.
+    fn new(elements: Vec<Element>) -> Window {
+        let (start, count) = (elements[0].offset, elements.len());
+        let mut cells = vec![Cell::HOLE; elements[count - 1].offset - start + 1];
+        for Element { offset, cell } in elements {
+            cells[offset - start] = cell;
+        }
+        Window { start: start as u32, count: count as u32, cells }
+    }
+
+    #[inline]
+    fn offsets(&self) -> Range<usize> {
+        self.start as usize..self.start as usize + self.cells.len()
+    }
+
+    /// Returns the positions in `cells` of those offsets that the window covers.
+    fn positions(&self, offsets: &Range<usize>) -> Range<usize> {
+        let position = |offset: usize| offset.saturating_sub(self.start as usize).min(self.cells.len());
+        position(offsets.start)..position(offsets.end)
+    }
+
+    fn take_elements(&mut self) -> Vec<Element> {
+        let cells = self.offsets().zip(take(&mut self.cells));
+        cells.filter(|(_, cell)| cell.is_used()).map(|(offset, cell)| Element { offset, cell }).collect()
+    }
+
+    /// Extends the window to `offset`. Returns false if the window would then consist mostly of holes. The
+    /// allocation doubles in either direction, so that filling a slice takes linear time.
+    fn extend_to(&mut self, offset: usize, slice_size: usize) -> bool {
+        let Range { start, end } = self.offsets();
+        let width = end.max(offset + 1) - start.min(offset);
+        if width > WINDOW_SPREAD_MAX * self.count as usize {
+            return false;
+        }
+        if offset < start {
+            let added = start - offset.min(start.saturating_sub(self.cells.len()));
+            self.cells.reserve_exact(added);
+            self.cells.splice(0..0, std::iter::repeat_n(Cell::HOLE, added));
+            self.start -= added as u32;
+        } else {
+            let capacity = width.next_power_of_two().min(slice_size - start);
+            self.cells.reserve_exact(capacity - self.cells.len());
+            self.cells.resize_with(width, || Cell::HOLE);
+        }
+        true
+    }
+}
+
+/// The size of a slice's allocation, in elements or cells.
+pub(super) enum Capacity {
+    Sparse(usize),
+    Dense(usize),
+}
+
+#[derive(Clone)]
+pub(super) enum Slice {
+    /// Elements sorted by offset.
+    Sparse(Vec<Element>),
+    Dense(Window),
+}
+
+/// Returns the positions of the elements that have one of these offsets.
+fn sparse_positions(elements: &[Element], offsets: &Range<usize>) -> Range<usize> {
+    let position = |offset: usize| elements.partition_point(|element| element.offset < offset);
+    position(offsets.start)..position(offsets.end)
+}
+
+impl Slice {
+    pub(super) fn new() -> Slice {
+        // Most slices of an array with scattered indexes never get a second element.
+        Slice::Sparse(Vec::with_capacity(1))
+    }
+
+    /// Selects the representation for sorted elements.
+    fn from_elements(elements: Vec<Element>, limits: &ArrayLimits) -> Slice {
+        let count = elements.len();
+        let is_dense = count > limits.sparse_kmax
+            && elements[count - 1].offset - elements[0].offset < NEW_WINDOW_SPREAD_MAX * count;
+        if is_dense { Slice::Dense(Window::new(elements)) } else { Slice::Sparse(elements) }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        match self {
+            Slice::Sparse(elements) => elements.len(),
+            Slice::Dense(window) => window.count as usize,
+        }
+    }
+
+    pub(super) fn last_offset(&self) -> Option<usize> {
+        match self {
+            Slice::Sparse(elements) => elements.last().map(|element| element.offset),
+            Slice::Dense(window) => window.offsets().next_back(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn get(&self, offset: usize) -> Option<ListpackValue<'_>> {
+        match self {
+            Slice::Sparse(elements) => {
+                elements[elements.binary_search_by_key(&offset, |element| element.offset).ok()?].cell.value()
+            }
+            Slice::Dense(window) => window.cells.get(offset.checked_sub(window.start as usize)?)?.value(),
+        }
+    }
+
+    /// Calls `each` for the elements at `offsets` until it returns false. Returns true if it never did.
+    #[inline]
+    pub(super) fn visit<'a>(
+        &'a self,
+        offsets: Range<usize>,
+        direction: Direction,
+        mut each: impl FnMut(usize, ListpackValue<'a>) -> bool,
+    ) -> bool {
+        let mut visit_cell = |offset, cell: &'a Cell| cell.value().is_none_or(|value| each(offset, value));
+        match self {
+            Slice::Sparse(elements) => {
+                let elements = elements[sparse_positions(elements, &offsets)].iter();
+                visit_all(elements, direction, |element| visit_cell(element.offset, &element.cell))
+            }
+            Slice::Dense(window) => {
+                let positions = window.positions(&offsets);
+                let first = window.start as usize + positions.start;
+                let cells = window.cells[positions].iter().enumerate();
+                visit_all(cells, direction, |(position, cell)| visit_cell(first + position, cell))
+            }
+        }
+    }
+
+    /// Stores a value and returns the one that it replaces.
+    #[inline]
+    pub(super) fn set(
+        &mut self,
+        offset: usize,
+        cell: Cell,
+        slice_size: usize,
+        limits: &ArrayLimits,
+    ) -> Option<Cell> {
+        let mut elements = match self {
+            Slice::Sparse(elements) => take(elements),
+            Slice::Dense(window) => {
+                if window.offsets().contains(&offset) || window.extend_to(offset, slice_size) {
+                    let old = replace(&mut window.cells[offset - window.start as usize], cell);
+                    window.count += u32::from(!old.is_used());
+                    return old.is_used().then_some(old);
+                }
+                window.take_elements()
+            }
+        };
+        let old = match elements.binary_search_by_key(&offset, |element| element.offset) {
+            Ok(position) => Some(replace(&mut elements[position].cell, cell)),
+            Err(position) => {
+                elements.insert(position, Element { offset, cell });
+                None
+            }
+        };
+        *self = Slice::from_elements(elements, limits);
+        old
+    }
+
+    /// Removes the elements at `offsets` and passes their values to `on_removed`.
+    pub(super) fn remove(
+        &mut self,
+        offsets: Range<usize>,
+        limits: &ArrayLimits,
+        mut on_removed: impl FnMut(Cell),
+    ) {
+        match self {
+            Slice::Sparse(elements) => {
+                let positions = sparse_positions(elements, &offsets);
+                elements.drain(positions).for_each(|element| on_removed(element.cell));
+                if elements.len() < elements.capacity() / 4 {
+                    elements.shrink_to_fit();
+                }
+            }
+            Slice::Dense(window) => {
+                let positions = window.positions(&offsets);
+                for cell in window.cells[positions].iter_mut().filter(|cell| cell.is_used()) {
+                    on_removed(replace(cell, Cell::HOLE));
+                    window.count -= 1;
+                }
+                let used = window.cells.iter().rposition(Cell::is_used).map_or(0, |last| last + 1);
+                window.cells.truncate(used);
+                let count = window.count as usize;
+                let is_small = count <= limits.sparse_kmin.min(limits.sparse_kmax);
+                if is_small || window.cells.capacity() > 2 * WINDOW_SPREAD_MAX * count {
+                    *self = Slice::from_elements(window.take_elements(), limits);
+                }
+            }
+        }
+    }
+
+    pub(super) fn capacity(&self) -> Capacity {
+        match self {
+            Slice::Sparse(elements) => Capacity::Sparse(elements.capacity()),
+            Slice::Dense(window) => Capacity::Dense(window.cells.capacity()),
+        }
+    }
+
+    /// Returns the size of the slice's allocation, without those of its values.
+    pub(super) fn allocated_bytes(&self) -> usize {
+        size_class(match self.capacity() {
+            Capacity::Sparse(elements) => elements * size_of::<Element>(),
+            Capacity::Dense(cells) => cells * size_of::<Cell>(),
+        })
+    }
+
+    pub(super) fn defrag(&mut self, defragger: &mut Defragger) {
+        match self {
+            Slice::Sparse(elements) => {
+                defrag_vec(elements, defragger);
+                elements.iter_mut().for_each(|element| element.cell.0.defrag(defragger));
+            }
+            Slice::Dense(window) => {
+                defrag_vec(&mut window.cells, defragger);
+                window.cells.iter_mut().for_each(|cell| cell.0.defrag(defragger));
+            }
+        }
+    }
+}
