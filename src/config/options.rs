@@ -86,9 +86,9 @@ options_with_ignored! {
         /// CPUs to pin the BGSAVE thread or process to.
         "bgsave-cpulist" bgsave_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["bgsave_cpulist"];
-        /// Redis version reported to clients in INFO and HELLO. Empty reports 7.4.1.
-        /// AiKv supports most Redis 8 commands; raise this for clients that check the version before using
-        /// them.
+        /// Redis version reported to clients in INFO and HELLO. Empty reports 8.8.0.
+        /// Clients enable features by this version. It also selects the default scorer of search and the
+        /// layout of a few replies, but no command depends on it.
         "announce-redis-version" announce_redis_version: String = String::new(),
             checked("a version such as 8.2.0", version), MODIFIABLE;
     }

@@ -212,7 +212,7 @@ fn idmp_retention_of_stream_with_released_entries_survives_reload() {
     let dir = TempDir::new().unwrap();
     let server = start_aikv(dir.path());
     let mut client = server.connect();
-    assert_eq!(client.inline("CONFIG SET stream-idmp-duration 500 announce-redis-version 8.8.0"), "+OK");
+    assert_eq!(client.inline("CONFIG SET stream-idmp-duration 500"), "+OK");
     for key in ["built-in", "configured"] {
         client.line(&format!("XADD {key} 1-0 f v"));
         client.line(&format!("XGROUP CREATE {key} g 0"));

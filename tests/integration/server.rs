@@ -147,7 +147,7 @@ fn version_and_check_config_flags() {
         let output = run(&[flag]);
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(
-            output.status.success() && text.ends_with("compatible with Redis server v=7.4.1\n"),
+            output.status.success() && text.ends_with("compatible with Redis server v=8.8.0\n"),
             "{text}"
         );
         assert!(text.starts_with(concat!("AiKv ", env!("CARGO_PKG_VERSION"), " ")), "{text}");

@@ -1,7 +1,7 @@
 //! The version numbers that the server reports. This is their only definition.
 
 /// The Redis version that AiKv reports. Clients use it to decide which features are available.
-pub const REDIS_VERSION: &str = "7.4.1";
+pub const REDIS_VERSION: &str = "8.8.0";
 /// The version of AiKv itself.
 pub const AIKV_VERSION: &str = env!("CARGO_PKG_VERSION");
 

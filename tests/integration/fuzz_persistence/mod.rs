@@ -33,8 +33,7 @@ const MAX_EXTRA_BATCHES: usize = 50;
 /// Write commands that a standalone server cannot run.
 const CLUSTER_ONLY: &[&str] = &["cluster|trimslots"];
 
-/// The announced version makes XINFO show all fields.
-const COMMON_OPTIONS: &str = "--enable-debug-command yes --announce-redis-version 8.8.0 --appendonly yes \
+const COMMON_OPTIONS: &str = "--enable-debug-command yes --appendonly yes \
     --appendfsync no --auto-aof-rewrite-percentage 0 --repl-diskless-sync-delay 0 --repl-ping-replica-period 9999 \
     --proto-max-bulk-len 1mb --stream-idmp-duration 86400";
 /// The primary leaves its compact encodings early and the replica does not, so no result may depend on them.
