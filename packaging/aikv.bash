@@ -234,6 +234,9 @@ _aikv() {
             --hll-sparse-max-bytes
             --stream-node-max-bytes
             --stream-node-max-entries
+            --array-slice-size
+            --array-sparse-kmax
+            --array-sparse-kmin
             --stream-idmp-duration
             --stream-idmp-maxsize
             --search-default-dialect
@@ -354,9 +357,6 @@ _aikv() {
             --active-defrag-cycle-us
             --key-memory-histograms
             --vset-force-single-threaded-execution
-            --array-slice-size
-            --array-sparse-kmax
-            --array-sparse-kmin
             --dual-channel-replication-enabled
             --replica-full-sync-buffer-limit
             --repl-mptcp

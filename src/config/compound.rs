@@ -343,7 +343,7 @@ impl NotifyFlags {
     pub const OVERWRITTEN: NotifyFlags = NotifyFlags(1 << 18);
     /// `c`: the value of a key was replaced by one of another type.
     pub const TYPE_CHANGED: NotifyFlags = NotifyFlags(1 << 19);
-    /// `a`: arrays. The change log uses the bits from 20 upward for other subscribers, so this is the last one.
+    /// `a`: arrays. The change log uses the bits from 20 upward for its other subscribers.
     pub const ARRAY: NotifyFlags = NotifyFlags(1 << 31);
     /// `A`: `g$lshzxetda`.
     pub const ALL: NotifyFlags = NotifyFlags(0b1_0111_1111_1100).with(NotifyFlags::ARRAY);
