@@ -131,6 +131,7 @@ pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     search::hybrid::COMMANDS,
     search::explain::COMMANDS,
     search::extras::dictionary::COMMANDS,
+    search::extras::documents::COMMANDS,
     search::extras::profile::COMMANDS,
     search::extras::spellcheck::COMMANDS,
     search::extras::suggest::COMMANDS,

@@ -229,6 +229,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     DELETES_DOCUMENTS = 51, "";
     /// With `NAMES_INDEX`: the index is new, and the remaining arguments define it.
     CREATES_INDEX = 52, "";
+    /// With `NAMES_INDEX`: the first argument is an alias, and the second is the index that it will refer to.
+    NAMES_TARGET_INDEX = 53, "";
     /// Provided by a module in Redis, and therefore in neither `@fast` nor `@slow`.
     MODULE = 45, "module";
 }

@@ -104,6 +104,7 @@ fn parse_index_option(
         b"LANGUAGE" => {
             let language = Language::parse(reader.value("LANGUAGE")?);
             schema.language = language.ok_or(SearchError::new("Invalid language"))?;
+            schema.flags |= IndexFlags::NAMES_LANGUAGE;
         }
         b"LANGUAGE_FIELD" => schema.language_field = Some(reader.value("LANGUAGE_FIELD")?.to_vec()),
         b"SCORE" => {

@@ -179,6 +179,15 @@ impl CatalogEntry {
         }
     }
 
+    /// Returns true if the index has a document for `key`, which may have expired. A key that a scan may not
+    /// have reached is indexed first.
+    pub(crate) fn has_indexed(&mut self, ks: &Keyspace, key: &[u8]) -> bool {
+        if self.scan.is_some() && self.schema().covers_key(key) && self.index.doc_id(key).is_none() {
+            self.refresh(ks, key);
+        }
+        self.index.doc_id(key).is_some()
+    }
+
     fn passes_filter(&self, key: &[u8], document: &KeyDocument<'_>) -> bool {
         let Some(filter) = &self.filter else { return true };
         filter.matches(&|position: usize| {

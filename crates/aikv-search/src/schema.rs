@@ -2,6 +2,7 @@
 
 use bitflags::bitflags;
 
+use crate::analysis::CjkRuns;
 pub use crate::analysis::Language;
 
 /// Maximum number of fields in an index, as in Redis.
@@ -34,6 +35,8 @@ bitflags! {
         const NO_FREQS = 1 << 3;
         const MAX_TEXT_FIELDS = 1 << 4;
         const SKIP_INITIAL_SCAN = 1 << 5;
+        /// The definition has the option LANGUAGE, even if its value is the default.
+        const NAMES_LANGUAGE = 1 << 6;
     }
 
     /// The options of a field that have no argument.
@@ -101,6 +104,20 @@ impl Schema {
     /// Panics if `id` belongs to another schema.
     pub fn field(&self, id: FieldId) -> &Field {
         &self.fields[id.0]
+    }
+
+    /// As in Redis, an index that declares all its text to be in another language does not segment Chinese.
+    pub fn cjk_runs(&self) -> CjkRuns {
+        let has_one_language =
+            self.flags.contains(IndexFlags::NAMES_LANGUAGE) && self.language_field.is_none();
+        if has_one_language && self.language != Language::Chinese { CjkRuns::Whole } else { CjkRuns::Split }
+    }
+
+    /// Returns true for the hash fields that hold the language, the score and the payload. As in Redis, a
+    /// reply with all fields of a document omits them.
+    pub fn is_metadata_field(&self, name: &[u8]) -> bool {
+        let fields = [&self.language_field, &self.score_field, &self.payload_field];
+        fields.iter().any(|field| field.as_deref() == Some(name))
     }
 
     /// Returns true if `key` starts with one of the prefixes.

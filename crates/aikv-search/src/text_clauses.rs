@@ -47,6 +47,7 @@ fn collect<'a>(
     clauses: &mut Vec<TextClause<'a>>,
 ) {
     let kind = match &node.kind {
+        NodeKind::Term(word) if node.attributes.is_verbatim => ClauseKind::Phrase(std::slice::from_ref(word)),
         NodeKind::Term(word) => ClauseKind::Term(word),
         NodeKind::Phrase(words) => ClauseKind::Phrase(words),
         NodeKind::Pattern(pattern) => ClauseKind::Pattern(pattern),

@@ -76,7 +76,7 @@ impl Expansions<'_> {
 
 impl Expander for Expansions<'_> {
     fn expand(&self, word: &str, fields: Option<&[&str]>, attributes: &Attributes) -> Vec<String> {
-        if self.is_verbatim || word.is_empty() {
+        if self.is_verbatim || attributes.is_verbatim || word.is_empty() {
             return Vec::new();
         }
         let marked = |mark: &str, term: &[u8]| format!("{mark}{}", String::from_utf8_lossy(term));

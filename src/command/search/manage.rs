@@ -40,7 +40,7 @@ const DROP_INDEX: Spec = Spec {
     name: "ft.dropindex",
     arity: -2,
     flags: WRITES_INDEX.flags.with(Flags::DELETES_DOCUMENTS),
-    acl: Acl::SEARCH.with(Acl::DANGEROUS),
+    acl: Acl::SEARCH.with(Acl::SLOW).with(Acl::DANGEROUS),
     since: "2.0.0",
     summary: "Drops an index and, with DD, deletes its documents.",
     complexity: "O(1), or O(N) with DD, where N is the number of documents.",
@@ -61,7 +61,7 @@ const DROP: Spec = Spec {
 const ALIAS_ADD: Spec = Spec {
     name: "ft.aliasadd",
     arity: 3,
-    flags: WRITES_INDEX.flags.with(Flags::DENYOOM),
+    flags: WRITES_INDEX.flags.with(Flags::DENYOOM).with(Flags::NAMES_TARGET_INDEX),
     summary: "Adds an alias to an index.",
     usage: "alias index",
     ..WRITES
@@ -97,6 +97,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "ft._list",
             arity: 1,
+            acl: Acl::SEARCH.with(Acl::SLOW).with(Acl::ADMIN),
             since: "2.0.0",
             summary: "Returns the names of the indexes in the selected database.",
             complexity: "O(N) where N is the number of indexes.",

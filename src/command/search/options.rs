@@ -117,7 +117,11 @@ impl QueryOptions {
             is_stop_word: &|word| !self.keeps_stop_words && index.stop_words().contains(word.as_bytes()),
             max_depth: config.search_max_query_depth,
         };
-        parse(&options).map_err(engine_error)
+        let mut query = parse(&options).map_err(engine_error)?;
+        if !config.is_announced_at_least(8, 0) {
+            query.make_operands_verbatim();
+        }
+        Ok(query)
     }
 
     /// Returns a request with these options, the limits of the server and the current time.
@@ -144,10 +148,8 @@ impl QueryOptions {
 
 /// Redis changed its default from TFIDF to BM25STD in version 8.
 fn default_scorer(config: &Config) -> Scorer {
-    Scorer::parse(config.search_default_scorer.as_bytes()).unwrap_or_else(|| {
-        let major = config.announced_version().split('.').next().and_then(|major| major.parse::<u32>().ok());
-        if major >= Some(8) { Scorer::Bm25Std } else { Scorer::TfIdf }
-    })
+    Scorer::parse(config.search_default_scorer.as_bytes())
+        .unwrap_or_else(|| if config.is_announced_at_least(8, 0) { Scorer::Bm25Std } else { Scorer::TfIdf })
 }
 
 fn parse_format(name: &[u8]) -> Result<ValueFormat, CmdError> {

@@ -343,14 +343,11 @@ impl RowLoader<'_> {
         Ok(fields)
     }
 
-    /// As in Redis, the hash fields that hold the language, the score and the payload are left out.
     fn load_remaining(&self, document: &KeyDocument<'_>, fields: &mut Vec<ReturnedField>) {
         let schema = self.entry.schema();
-        let hidden = [&schema.language_field, &schema.score_field, &schema.payload_field];
         let mut remaining = document.load_all(self.format);
         remaining.retain(|field| {
-            hidden.iter().all(|name| name.as_ref() != Some(&field.name))
-                && fields.iter().all(|earlier| earlier.name != field.name)
+            !schema.is_metadata_field(&field.name) && fields.iter().all(|earlier| earlier.name != field.name)
         });
         fields.append(&mut remaining);
     }

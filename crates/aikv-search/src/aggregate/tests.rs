@@ -171,6 +171,15 @@ fn exceeding_a_limit_is_an_error() {
 }
 
 #[test]
+fn large_row_in_many_groups_is_rejected() {
+    // All combinations of the two arrays are the same group, so only the work per row is excessive.
+    let input = [document(&"a,".repeat(200), None)];
+    let grouping = "APPLY split(@g) AS x APPLY split(@g) AS y GROUPBY 2 @x @y REDUCE COUNT 0 AS c";
+    assert_eq!(run(grouping, &input), Err(AggregateError::TooComplex));
+    assert_eq!(run(grouping, &[document("a,a,a", None)]), Ok("1; x=a y=a c=9".to_owned()));
+}
+
+#[test]
 fn sorting_a_window_agrees_with_a_full_stable_sort() {
     let mut rng = Rng::from_seed(test_seed());
     for _ in 0..200 {

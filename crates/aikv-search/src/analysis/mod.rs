@@ -7,8 +7,8 @@ mod tokenizer;
 pub use language::{Language, phonetic_code, stem};
 pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher};
 pub use patterns::{is_within_distance, matches_wildcard};
-pub use tokenizer::{Token, fold_case, is_cjk, tokenize};
-pub(crate) use tokenizer::{cjk_pair, split_query_word};
+pub use tokenizer::{CjkRuns, Token, fold_case, is_cjk, tokenize};
+pub(crate) use tokenizer::{cjk_pair, split_query_word, whole_words};
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -15,6 +15,15 @@ pub struct Token<'a> {
     pub range: Range<usize>,
 }
 
+/// How an index treats consecutive CJK characters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CjkRuns {
+    /// The characters and their pairs are terms, so a query finds any part of a run.
+    Split,
+    /// The characters belong to one word, like other letters.
+    Whole,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Class {
     Word,
@@ -79,6 +88,19 @@ pub fn tokenize(text: &[u8]) -> impl Iterator<Item = Token<'_>> {
     })
 }
 
+/// Returns the words of `text` without splitting them at CJK characters.
+pub(crate) fn whole_words(text: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
+    let mut tokens = tokenize(text).peekable();
+    std::iter::from_fn(move || {
+        let mut word = tokens.next()?;
+        while let Some(next) = tokens.next_if(|next| next.range.start == word.range.end) {
+            word.text.to_mut().extend_from_slice(&next.text);
+            word.range.end = next.range.end;
+        }
+        Some(word.text)
+    })
+}
+
 fn word_len(text: &[u8]) -> usize {
     let mut at = 0;
     while let Some((c, len)) = first_char(&text[at..]) {
@@ -127,7 +149,7 @@ pub(crate) fn cjk_pair<'a>(text: &'a [u8], token: &Token<'_>) -> Option<&'a [u8]
 
 /// Splits a word of a query into the terms at consecutive positions. There are several terms only if
 /// the word has CJK characters or Unicode punctuation. ASCII punctuation was escaped, so it does not split.
-pub(crate) fn split_query_word(word: &str) -> Vec<Vec<u8>> {
+pub(crate) fn split_query_word(word: &str, runs: CjkRuns) -> Vec<Vec<u8>> {
     if word.is_ascii() {
         return vec![word.as_bytes().to_ascii_lowercase()];
     }
@@ -137,6 +159,9 @@ pub(crate) fn split_query_word(word: &str) -> Vec<Vec<u8>> {
             escaped.push(b'\\');
         }
         escaped.push(byte);
+    }
+    if runs == CjkRuns::Whole {
+        return whole_words(&escaped).map(Cow::into_owned).collect();
     }
     tokenize(&escaped).map(|token| cjk_pair(&escaped, &token).unwrap_or(&token.text).to_vec()).collect()
 }
@@ -165,6 +190,6 @@ mod tests {
     #[test]
     fn cjk_query_word_becomes_one_term_per_position() {
         let expected = ["a.b", "数据", "据库", "库", "é"].map(str::as_bytes);
-        assert_eq!(split_query_word("a.b数据库，é"), expected);
+        assert_eq!(split_query_word("a.b数据库，é", CjkRuns::Split), expected);
     }
 }

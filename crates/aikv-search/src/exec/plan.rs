@@ -6,7 +6,7 @@ use super::terms::{Matcher, Term, TermsLeaf};
 use super::values::{RangeLeaf, ShapeLeaf, TagQuery, TagsLeaf};
 use super::vector::{Target, VectorLeaf};
 use super::{ExecError, Request};
-use crate::analysis::{self, FuzzyMatcher, fold_case, split_query_word};
+use crate::analysis::{self, CjkRuns, FuzzyMatcher, fold_case, split_query_word};
 use crate::index::Index;
 use crate::index::postings::FieldMask;
 use crate::index::shape::Shape;
@@ -134,6 +134,9 @@ impl<'a> Planner<'a> {
                 Node::new(Kind::Optional(Box::new(self.node(child, scope)?)), u64::MAX)
             }
             NodeKind::InFields { fields, child } => self.in_fields(fields, child, node.attributes, scope)?,
+            NodeKind::Term(word) if node.attributes.is_verbatim => {
+                self.phrase(std::iter::once(word.as_str()), scope)?
+            }
             leaf => self.leaf(leaf, scope)?,
         };
         planned.weight *= node.attributes.weight.unwrap_or(1.0);
@@ -264,7 +267,7 @@ impl<'a> Planner<'a> {
 
     /// Plans a word together with its synonyms, its sound and its stem.
     fn word(&mut self, text: &str, scope: Scope) -> Planned {
-        let pieces = split_query_word(text);
+        let pieces = split_query_word(text, self.index.schema().cjk_runs());
         let ([word], false) = (&pieces[..], self.request.verbatim || text.is_empty()) else {
             return self.phrase(std::iter::once(text), scope);
         };
@@ -294,7 +297,8 @@ impl<'a> Planner<'a> {
     /// Plans adjacent words without expanding them.
     fn phrase<'w>(&mut self, words: impl Iterator<Item = &'w str>, scope: Scope) -> Planned {
         let mut children = Vec::new();
-        for word in words.flat_map(split_query_word).filter(|word| !self.index.stop_words().contains(word)) {
+        let pieces = words.flat_map(|word| split_query_word(word, self.index.schema().cjk_runs()));
+        for word in pieces.filter(|word| !self.index.stop_words().contains(word)) {
             let indexes_empty = |field: &Field| field.flags.contains(FieldFlags::INDEX_EMPTY);
             if word.is_empty() && self.mask_where(indexes_empty) & scope.fields == 0 {
                 return Err(ExecError::EmptyNotIndexed);
@@ -310,7 +314,10 @@ impl<'a> Planner<'a> {
     fn text_pattern(&mut self, pattern: &Pattern, scope: Scope) -> Planned {
         // CJK text has no word boundaries, so a phrase already matches every substring.
         let is_cjk = |piece: &Vec<u8>| analysis::is_cjk(piece);
-        if pattern.kind != PatternKind::Wildcard && split_query_word(&pattern.text).iter().all(is_cjk) {
+        if pattern.kind != PatternKind::Wildcard
+            && self.index.schema().cjk_runs() == CjkRuns::Split
+            && split_query_word(&pattern.text, CjkRuns::Split).iter().all(is_cjk)
+        {
             return self.phrase(std::iter::once(pattern.text.as_str()), scope);
         }
         let matcher = self.matcher(pattern.kind, pattern.text.as_bytes())?;

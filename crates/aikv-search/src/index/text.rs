@@ -14,7 +14,7 @@ use super::documents::Norms;
 use super::postings::{Draft, Entry, FieldMask, Postings};
 use super::small_bytes::SmallBytes;
 use super::{DocId, IndexSettings};
-use crate::analysis::{self, Language, StopWords, Synonyms};
+use crate::analysis::{self, CjkRuns, Language, StopWords, Synonyms};
 use crate::schema::{Field, FieldFlags, IndexFlags, TextOptions};
 use crate::work::{Progress, Work};
 
@@ -50,6 +50,7 @@ pub(super) struct Analyzer<'a> {
     pub(super) stop_words: &'a StopWords,
     pub(super) synonyms: &'a Synonyms,
     pub(super) language: Language,
+    pub(super) cjk_runs: CjkRuns,
     pub(super) output: DocumentTerms,
 }
 
@@ -89,6 +90,13 @@ impl Analyzer<'_> {
             }
             if text.is_empty() && field.flags.contains(FieldFlags::INDEX_EMPTY) {
                 self.add_word(text, options, mask);
+            }
+            if self.cjk_runs == CjkRuns::Whole && !text.is_ascii() {
+                let stop_words = self.stop_words;
+                for word in analysis::whole_words(text).filter(|word| !stop_words.contains(word)) {
+                    self.add_word(&word, options, mask);
+                }
+                continue;
             }
             for token in analysis::tokenize(text) {
                 if self.stop_words.contains(&token.text) {

@@ -141,6 +141,7 @@ impl Index {
             stop_words: &self.stop_words,
             synonyms: &self.synonyms,
             language: record.metadata.language.unwrap_or(self.schema.language),
+            cjk_runs: self.schema.cjk_runs(),
             output: DocumentTerms::default(),
         };
         for ((field, index), values) in self.schema.fields.iter().zip(&self.fields).zip(&record.fields) {

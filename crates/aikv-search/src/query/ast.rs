@@ -22,6 +22,12 @@ impl Query {
         });
         names
     }
+
+    /// Disables the expansion of the words under `-` and `~`, and in the filter of a KNN clause. The query
+    /// engine of Redis 8 expands those words, but RediSearch 2.10 does not.
+    pub fn make_operands_verbatim(&mut self) {
+        self.root.make_operands_verbatim(self.knn.is_some());
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -53,6 +59,12 @@ impl Node {
             }
             _ => &mut [],
         }
+    }
+
+    fn make_operands_verbatim(&mut self, is_operand: bool) {
+        self.attributes.is_verbatim = is_operand;
+        let has_operands = is_operand || matches!(self.kind, NodeKind::Not(_) | NodeKind::Optional(_));
+        self.children_mut().iter_mut().for_each(|child| child.make_operands_verbatim(has_operands));
     }
 
     /// Calls `visitor` for this node and then for all of its descendants.
@@ -132,6 +144,8 @@ pub struct Attributes {
     pub slop: Option<u32>,
     pub in_order: Option<bool>,
     pub phonetic: Option<bool>,
+    /// A word matches neither its stem, its synonyms nor its sound. The query syntax cannot set this.
+    pub is_verbatim: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

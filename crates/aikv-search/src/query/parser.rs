@@ -266,18 +266,8 @@ impl<'a> Parser<'a> {
 
     /// Appends the words of `text` that are not stop words. The rule is the one that splits documents.
     fn push_words(&self, text: &[u8], words: &mut Vec<String>) {
-        let mut tokens = analysis::tokenize(text).peekable();
-        while let Some(first) = tokens.next() {
-            // The tokenizer yields CJK characters one by one, but the executor needs the entire word.
-            let (mut word, mut end) = (lossy(&first.text), first.range.end);
-            while let Some(next) = tokens.next_if(|next| next.range.start == end) {
-                word.push_str(&lossy(&next.text));
-                end = next.range.end;
-            }
-            if !(self.options.is_stop_word)(&word) {
-                words.push(word);
-            }
-        }
+        let all = analysis::whole_words(text).map(|word| lossy(&word));
+        words.extend(all.filter(|word| !(self.options.is_stop_word)(word)));
     }
 
     fn phrase(&mut self) -> Clause {

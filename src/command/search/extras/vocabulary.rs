@@ -4,7 +4,7 @@ use crate::command::args::ArgCursor;
 use crate::command::cluster_scope::ClusterScope;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::search::{READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, prepare_index};
-use crate::command::spec::{Flags, Spec};
+use crate::command::spec::{Acl, Flags, Spec};
 use crate::command::task::{self, Progress, Task};
 use crate::command::{Ctx, DataFn, Outcome};
 use crate::search::{IndexId, Readiness};
@@ -15,6 +15,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "ft.tagvals",
             arity: 3,
+            acl: Acl::SEARCH.with(Acl::SLOW).with(Acl::DANGEROUS),
             summary: "Returns the distinct values of a tag field.",
             complexity: "O(N) where N is the number of distinct values",
             usage: "index field",

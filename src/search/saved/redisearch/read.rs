@@ -9,6 +9,7 @@ use super::{
 use crate::search::Definition;
 use crate::search::saved::{SavedIndex, SynonymGroups};
 use crate::value::module_type::{FieldReader, read_terminated};
+use aikv_search::schema::Language;
 
 /// Reads all indexes. Returns `None` if the data is invalid, or has indexes in an unknown version.
 pub(crate) fn load(version: u16, input: &mut dyn FieldReader) -> Option<Vec<SavedIndex>> {
@@ -100,7 +101,10 @@ impl Reader<'_> {
         let score = self.input.double()?;
         self.push_pair("SCORE", score);
         let language = LANGUAGES.split(' ').nth(usize::try_from(self.input.unsigned()?).ok()?)?;
-        self.push_pair("LANGUAGE", language);
+        // The format does not record whether the default was named, which would disable CJK segmentation.
+        if language != Language::English.name() {
+            self.push_pair("LANGUAGE", language);
+        }
         if self.version >= VERSION_INDEX_ALL {
             self.input.unsigned()?;
         }

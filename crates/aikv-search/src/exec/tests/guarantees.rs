@@ -163,6 +163,20 @@ fn cjk_words_are_found_inside_longer_text() {
 }
 
 #[test]
+fn explicit_language_other_than_chinese_keeps_cjk_runs_whole() {
+    for (language, inner_match) in [(Language::Chinese, "a"), (Language::English, "")] {
+        let flags = IndexFlags::NAMES_LANGUAGE;
+        let mut db =
+            Db::with_schema(Schema { language, flags, fields: vec![text("t")], ..Schema::default() });
+        db.set("a", &[("t", "内存数据库Redis，runs")]);
+        assert_eq!(db.find("数据"), inner_match);
+        for query in ["内存数据库redis", "内存*", "*数据*", "\"内存数据库redis runs\""] {
+            assert_eq!(db.find(query), "a", "{query}");
+        }
+    }
+}
+
+#[test]
 fn line_breaks_and_unicode_punctuation_separate_words() {
     let mut db = Db::new(vec![text("t")]);
     db.set("a", &[("t", "alpha\nbeta，gamma\u{3000}delta")]);
