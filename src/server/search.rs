@@ -81,18 +81,30 @@ impl Server {
         let allows = |prefixes: &[Vec<u8>], may_delete| {
             user.can_use_index(command.id, command.spec, args, prefixes, may_delete)
         };
-        let is_allowed = if command.has_flag(Flags::CREATES_INDEX) {
+        let denial = |index: usize| Some(Denial { reason: DenialReason::Key, index });
+        let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);
+        let allows_index = |id: Option<IndexId>| {
+            id.and_then(|id| self.search.get(id)).is_none_or(|it| allows(&it.schema().prefixes, may_delete))
+        };
+        // An index and an alias can have the same name. The alias commands then mean the alias, and a new
+        // index takes over the queries of the alias.
+        if !allows_index(self.search.find_name(db, name)) || !allows_index(self.search.find_alias(db, name)) {
+            return denial(position);
+        }
+        if command.has_flag(Flags::NAMES_TARGET_INDEX)
+            && !allows_index(self.search.find_name(db, args.try_get(position + 1)?))
+        {
+            return denial(position + 1);
+        }
+        if command.has_flag(Flags::CREATES_INDEX) {
             let words: Vec<Vec<u8>> = (position + 1..args.len()).map(|at| args.get(at).to_vec()).collect();
             // The command itself reports an invalid definition.
             let schema = definition::parse(&words).ok()?;
             // A TEMPORARY index deletes its documents when it expires.
-            allows(&schema.prefixes, schema.idle_timeout_s.is_some())
-        } else {
-            // An index and an alias can have the same name, and the alias commands mean the alias.
-            let ids = [self.search.find_name(db, name), self.search.find_alias(db, name)];
-            let mut entries = ids.into_iter().filter_map(|id| self.search.get(id?));
-            entries.all(|entry| allows(&entry.schema().prefixes, command.has_flag(Flags::DELETES_DOCUMENTS)))
-        };
-        (!is_allowed).then_some(Denial { reason: DenialReason::Key, index: position })
+            if !allows(&schema.prefixes, schema.idle_timeout_s.is_some()) {
+                return denial(position);
+            }
+        }
+        None
     }
 }

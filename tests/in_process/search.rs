@@ -3,7 +3,8 @@
 use aikv::testing::client::{CloseMode, ConnInfo};
 use aikv::testing::client_id::ClientIndex;
 use aikv::testing::config::Config;
-use aikv::testing::server::Server;
+use aikv::testing::server::{Server, command_table};
+use aikv_sys::util::rng::{Rng, test_seed};
 
 const START_MS: i64 = 1_767_225_600_000;
 const DOCUMENTS: usize = 300;
@@ -208,10 +209,109 @@ fn user_needs_access_to_every_key_that_an_index_can_cover() {
         ("FT.CREATE foreign PREFIX 1 d: SCHEMA t TAG", false),
         ("FT.CREATE deleting TEMPORARY 1 PREFIX 1 shared: SCHEMA t TAG", false),
         ("FT.CREATE reading PREFIX 1 shared: SCHEMA t TAG", true),
-        ("FT.CREATE alias TEMPORARY 100 PREFIX 1 own: SCHEMA t TAG", true),
+        ("FT.CREATE temporary TEMPORARY 100 PREFIX 1 own: SCHEMA t TAG", true),
+        ("FT.CREATE alias PREFIX 1 own: SCHEMA t TAG", false),
+        ("FT.ALIASADD new i", false),
+        ("FT._ALIASADDIFNX new i", false),
+        ("FT.ALIASADD new reading", true),
+        ("FT.ALIASUPDATE new i", false),
+        ("FT.ALIASUPDATE alias reading", false),
+        ("FT.ALIASUPDATE new temporary", true),
         ("FT.ALIASDEL alias", false),
+        ("FT.MGET reading shared:1", true),
+        ("FT.MGET reading shared:1 d:1", false),
+        ("FT.DEL reading shared:1", false),
+        ("FT.DEL temporary d:1", false),
+        ("FT.DEL temporary own:1", true),
     ] {
+        assert_eq!(fixture.call(&format!("ACL DRYRUN u {request}")) == "+OK", is_allowed, "{request}");
         fixture.send(fixture.slow, request);
         assert_eq!(!fixture.finish().starts_with("-NOPERM"), is_allowed, "{request}");
     }
+}
+
+#[test]
+fn every_command_that_names_a_forbidden_index_is_denied() {
+    let mut fixture = Fixture::with_index();
+    fixture.call("FT.ALIASADD alias i\r\nACL SETUSER u on nopass +@all ~other");
+    let table = command_table();
+    // GC ignores its index.
+    let specs =
+        table.commands().iter().map(|command| command.spec).filter(|spec| spec.name != "ft.cursor|gc");
+    let mut checked = 0;
+    for spec in specs.filter(|spec| spec.group == "search") {
+        let words: Vec<&str> = spec.usage.split(' ').collect();
+        for position in (0..words.len()).filter(|at| ["index", "alias"].contains(&words[*at])) {
+            let mut args: Vec<&str> = spec.name.split('|').collect();
+            let first = args.len();
+            args.resize(spec.arity.unsigned_abs() as usize, "other");
+            args[first + position] = if words[position] == "index" { "i" } else { "alias" };
+            let request = args.join(" ");
+            let reply = fixture.call(&format!("ACL DRYRUN u {request}"));
+            assert!(reply.contains("has no permissions to access"), "{request}: {reply}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 25, "{checked}");
+}
+
+#[test]
+fn get_finds_documents_during_the_initial_scan() {
+    let mut fixture = Fixture::new();
+    fixture.start(CREATE);
+    for n in 0..20 {
+        assert_eq!(fixture.call(&format!("FT.GET i d:{n}")), format!("*4 t word n {n}"));
+    }
+    assert!(fixture.call("FT.INFO i").contains("+indexing :1 "));
+}
+
+#[test]
+fn profile_charges_its_copies_of_the_query_to_the_budget() {
+    let mut fixture = Fixture::with_index();
+    fixture.call("CONFIG SET request-memory-limit 1mb");
+    // The profile copies the word once for each negation. The error precedes all work on the query.
+    let query = format!("{}{} DIALECT 2", "-".repeat(50), "x".repeat(50_000));
+    assert!(fixture.call(&format!("FT.SEARCH i {query}")).starts_with('*'));
+    fixture.send(fixture.slow, &format!("FT.PROFILE i SEARCH QUERY {query}"));
+    assert!(fixture.finish().contains("request-memory-limit"));
+}
+
+/// Returns a request that adds `element` with a random vector, and an attribute that 1% of the elements share.
+fn random_vadd(rng: &mut Rng, element: usize) -> String {
+    let vector: Vec<String> = (0..8).map(|_| format!("{:.4}", rng.next_f64() - 0.5)).collect();
+    format!("VADD v VALUES 8 {} {element} EF 20 SETATTR '{{\"n\":{}}}'", vector.join(" "), element % 100)
+}
+
+#[test]
+fn vector_set_search_with_a_selective_filter_is_exact() {
+    let (mut fixture, mut rng) = (Fixture::new(), Rng::from_seed(test_seed()));
+    (0..1000).for_each(|element| assert_eq!(fixture.call(&random_vadd(&mut rng, element)), ":1"));
+    for n in 0..20 {
+        let request = format!("VSIM v ELE {} COUNT 5 FILTER .n=={n}", rng.below(1000));
+        let found = fixture.call(&request);
+        assert!(found.starts_with("*5 "), "{found}");
+        assert_eq!(found, fixture.call(&format!("{request} TRUTH")));
+    }
+}
+
+#[test]
+fn vector_set_keeps_its_size_and_its_elements_under_churn() {
+    const ELEMENTS: usize = 200;
+    let (mut fixture, mut rng) = (Fixture::new(), Rng::from_seed(test_seed()));
+    // The names all have four digits.
+    let mut live: Vec<usize> = (1000..1000 + ELEMENTS).collect();
+    live.iter().for_each(|element| _ = fixture.call(&random_vadd(&mut rng, *element)));
+    let size = |fixture: &mut Fixture| fixture.call("MEMORY USAGE v")[1..].parse::<usize>().unwrap();
+    let initial_bytes = size(&mut fixture);
+    for element in 2000..2000 + 5 * ELEMENTS {
+        let removed = std::mem::replace(&mut live[rng.below(ELEMENTS as u64) as usize], element);
+        assert_eq!(fixture.call(&format!("VREM v {removed}")), ":1");
+        assert_eq!(fixture.call(&random_vadd(&mut rng, element)), ":1");
+    }
+    assert!(size(&mut fixture) < initial_bytes * 11 / 10, "{initial_bytes} {}", size(&mut fixture));
+    let reply = fixture.call(&format!("VSIM v ELE {} COUNT 1000", live[0]));
+    let mut found: Vec<usize> = reply.split(' ').skip(1).map(|name| name.parse().unwrap()).collect();
+    found.sort_unstable();
+    live.sort_unstable();
+    assert_eq!(found, live);
 }

@@ -355,9 +355,10 @@ fn dryrun(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !command.spec.accepts_argc(args.len()) {
         return Err(wrong_arity(command.spec.name));
     }
-    match user.check(command.id, command.spec, &args) {
-        Ok(()) => ctx.client.reply.ok(),
-        Err(denied) => {
+    let denied = user.check(command.id, command.spec, &args).err();
+    match denied.or_else(|| ctx.server.find_index_denial(user, ctx.client.db, command, &args)) {
+        None => ctx.client.reply.ok(),
+        Some(denied) => {
             ctx.client.reply.bulk(&denial_message(user, command, &args, denied, DenialDetail::Full))
         }
     }
