@@ -1,11 +1,11 @@
 //! Compares search results with a model that reads every key, after random writes, expiry and eviction, on a
 //! replica, and after a restart. The seed is printed; set `AIKV_SEED` to repeat a run.
 //!
-//! The queries and the model's reads share one transaction, so both see the same time.
+//! The queries and the model's reads share one transaction, so both see the same time. `cluster::search::model`
+//! applies the same model to a cluster.
 
 use crate::common::{Client, Reply, ServerProcess, wait_until};
 use aikv_sys::util::rng::{Rng, test_seed};
-use std::collections::BTreeSet;
 
 const ROUNDS: usize = 40;
 const WRITES_PER_ROUND: usize = 25;
@@ -26,7 +26,7 @@ const OPTIONS: &[&str] = &[
 ];
 
 /// Reads a key of any type as its kind, `tag`, `num` and `word`, with empty strings for what is missing.
-const READ_KEYS: &str = "\
+pub const READ_KEYS: &str = "\
     local rows = {} \
     for i, key in ipairs(KEYS) do \
         local kind, doc = redis.call('type', key).ok, {} \
@@ -41,14 +41,20 @@ const READ_KEYS: &str = "\
     return rows";
 
 /// An index on each type of key.
-struct IndexSpec {
-    name: &'static str,
+pub struct IndexSpec {
+    pub name: &'static str,
     /// The reply to TYPE.
     kind: &'static str,
     definition: &'static str,
 }
 
-const INDEXES: [IndexSpec; 2] = [
+impl IndexSpec {
+    pub fn create_command(&self) -> String {
+        format!("FT.CREATE {} {}", self.name, self.definition)
+    }
+}
+
+pub const INDEXES: [IndexSpec; 2] = [
     IndexSpec { name: "h", kind: "hash", definition: "PREFIX 2 a: b: SCHEMA tag TAG num NUMERIC word TEXT" },
     IndexSpec {
         name: "j",
@@ -57,7 +63,7 @@ const INDEXES: [IndexSpec; 2] = [
     },
 ];
 
-struct Document {
+pub struct Document {
     key: String,
     kind: String,
     tag: String,
@@ -77,6 +83,54 @@ const QUERIES: [Query; 5] = [
     Query { text: "alpha|beta", matches: |doc| doc.word == "alpha" || doc.word == "beta" },
     Query { text: "gamma -@tag:{blue}", matches: |doc| doc.word == "gamma" && doc.tag != "blue" },
 ];
+
+/// One query on one index.
+pub struct Case {
+    index: &'static IndexSpec,
+    query: &'static Query,
+}
+
+impl Case {
+    pub fn all() -> impl Iterator<Item = Case> {
+        INDEXES.iter().flat_map(|index| QUERIES.iter().map(move |query| Case { index, query }))
+    }
+
+    pub fn request(&self) -> Vec<&'static str> {
+        vec!["FT.SEARCH", self.index.name, self.query.text, "NOCONTENT", "LIMIT", "0", "99", "DIALECT", "2"]
+    }
+
+    /// Checks the reply to [`Case::request`], and returns the number of matches.
+    #[track_caller]
+    pub fn check(&self, reply: &Reply, documents: &[Document], when: &str) -> usize {
+        let is_match = |doc: &&Document| {
+            doc.kind == self.index.kind && doc.num != "invalid" && (self.query.matches)(doc)
+        };
+        let mut expected: Vec<String> =
+            documents.iter().filter(is_match).map(|doc| doc.key.clone()).collect();
+        let (total, found) = items(reply).split_first().unwrap();
+        let mut found: Vec<String> = found.iter().map(text).collect();
+        expected.sort();
+        found.sort();
+        let context = format!("{when}: index {}, query {}", self.index.name, self.query.text);
+        assert_eq!(found, expected, "{context}");
+        assert_eq!(*total, Reply::Int(expected.len() as i64), "{context}");
+        found.len()
+    }
+}
+
+/// Parses the reply of [`READ_KEYS`].
+pub fn parse_documents(keys: &[String], rows: &Reply) -> Vec<Document> {
+    let document = |(key, row): (&String, &Reply)| {
+        let [kind, tag, num, word] = [0, 1, 2, 3].map(|column| text(&items(row)[column]));
+        Document { key: key.clone(), kind, tag, num, word }
+    };
+    keys.iter().zip(items(rows)).map(document).collect()
+}
+
+/// Returns the keys that the indexes can cover. `hash_tag` follows the prefix.
+pub fn indexed_keys(hash_tag: &str) -> Vec<String> {
+    PREFIXES[..2].iter().flat_map(|prefix| (0..KEYS).map(move |n| format!("{prefix}{hash_tag}{n}"))).collect()
+}
 
 fn items(reply: &Reply) -> &[Reply] {
     let Reply::Array(items) = reply else { panic!("not an array: {reply:?}") };
@@ -98,16 +152,16 @@ fn run_ok(client: &mut Client, line: &str) {
     assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
 }
 
-fn random_key(rng: &mut Rng) -> String {
-    format!("{}{}", PREFIXES[rng.below(3) as usize], rng.below(KEYS))
+fn random_key(rng: &mut Rng, hash_tag: &str) -> String {
+    format!("{}{hash_tag}{}", PREFIXES[rng.below(3) as usize], rng.below(KEYS))
 }
 
-/// Returns a write, which may fail because the key has another type.
-fn random_write(rng: &mut Rng) -> String {
-    let (key, other, num) = (random_key(rng), random_key(rng), rng.below(10));
+/// Returns a write within one database and one slot, which may fail because the key has another type.
+pub fn random_key_write(rng: &mut Rng, hash_tag: &str) -> String {
+    let (key, other, num) = (random_key(rng, hash_tag), random_key(rng, hash_tag), rng.below(10));
     let (tag, word) = (TAGS[rng.below(3) as usize], WORDS[rng.below(3) as usize]);
     let field = ["tag", "num", "word"][rng.below(3) as usize];
-    match rng.below(26) {
+    match rng.below(22) {
         0..=4 => format!("HSET {key} tag {tag} num {num} word {word}"),
         5..=8 => format!(r#"JSON.SET {key} $ {{"tag":"{tag}","num":{num},"word":"{word}"}}"#),
         9 => format!("HSET {key} word {word}"),
@@ -122,47 +176,37 @@ fn random_write(rng: &mut Rng) -> String {
         18 => format!("UNLINK {key}"),
         19 => format!("SET {key} string PX 5"),
         20 => format!("RENAME {key} {other}"),
-        21 => format!("COPY {key} {other} DB {} REPLACE", num % 2),
-        22 => format!("MOVE {key} {}", num % 2),
-        23 => format!("SELECT {}", num % 2),
-        24 => format!("DEBUG SET-ACTIVE-EXPIRE {}", num % 2),
-        _ => "SWAPDB 0 1".to_owned(),
+        _ => format!("COPY {key} {other} REPLACE"),
+    }
+}
+
+fn random_write(rng: &mut Rng) -> String {
+    let (key, other, bit) = (random_key(rng, ""), random_key(rng, ""), rng.below(2));
+    match rng.below(27) {
+        0 => format!("COPY {key} {other} DB {bit} REPLACE"),
+        1 => format!("MOVE {key} {bit}"),
+        2 => format!("SELECT {bit}"),
+        3 => format!("DEBUG SET-ACTIVE-EXPIRE {bit}"),
+        4 => "SWAPDB 0 1".to_owned(),
+        _ => random_key_write(rng, ""),
     }
 }
 
 /// Returns the number of documents that the queries have found.
 fn compare_database(client: &mut Client, db: usize, when: &str) -> usize {
-    let keys: Vec<String> =
-        PREFIXES[..2].iter().flat_map(|prefix| (0..KEYS).map(move |n| format!("{prefix}{n}"))).collect();
-    let cases = || INDEXES.iter().flat_map(|index| QUERIES.iter().map(move |query| (index, query)));
+    let keys = indexed_keys("");
     run_ok(client, &format!("SELECT {db}"));
     run_ok(client, "MULTI");
-    for (index, query) in cases() {
-        call(client, &["FT.SEARCH", index.name, query.text, "NOCONTENT", "LIMIT", "0", "99", "DIALECT", "2"]);
+    for case in Case::all() {
+        call(client, &case.request());
     }
     let count = keys.len().to_string();
     let read = ["EVAL_RO", READ_KEYS, &count].into_iter().chain(keys.iter().map(String::as_str));
     call(client, &read.collect::<Vec<_>>());
     let replies = client.line("EXEC");
     let (rows, results) = items(&replies).split_last().unwrap();
-    let document = |(key, row): (&String, &Reply)| {
-        let [kind, tag, num, word] = [0, 1, 2, 3].map(|column| text(&items(row)[column]));
-        Document { key: key.clone(), kind, tag, num, word }
-    };
-    let documents: Vec<Document> = keys.iter().zip(items(rows)).map(document).collect();
-    let mut total_found = 0;
-    for ((index, query), result) in cases().zip(results) {
-        let is_match =
-            |doc: &&Document| doc.kind == index.kind && doc.num != "invalid" && (query.matches)(doc);
-        let expected: BTreeSet<String> =
-            documents.iter().filter(is_match).map(|doc| doc.key.clone()).collect();
-        let (total, found) = items(result).split_first().unwrap();
-        let context = format!("{when}: database {db}, index {}, query {}", index.name, query.text);
-        assert_eq!(found.iter().map(text).collect::<BTreeSet<_>>(), expected, "{context}");
-        assert_eq!(*total, Reply::Int(expected.len() as i64), "{context}");
-        total_found += found.len();
-    }
-    total_found
+    let (documents, when) = (parse_documents(&keys, rows), format!("{when}, database {db}"));
+    Case::all().zip(results).map(|(case, result)| case.check(result, &documents, &when)).sum()
 }
 
 fn compare(client: &mut Client, when: &str) -> usize {
@@ -210,7 +254,7 @@ fn indexes_agree_with_the_keys() {
     for db in 0..2 {
         run_ok(&mut client, &format!("SELECT {db}"));
         for index in &INDEXES {
-            run_ok(&mut client, &format!("FT.CREATE {} {}", index.name, index.definition));
+            run_ok(&mut client, &index.create_command());
         }
     }
     assert_eq!(client.line("WAIT 1 0"), Reply::Int(1));

@@ -1,5 +1,7 @@
 //! Search in a sharded cluster. A standalone server with the same documents provides the expected replies.
 
+mod model;
+
 use super::harness::{Cluster, call, text};
 use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
 use crate::search_files::{assert_indexes, create_indexes};
@@ -84,6 +86,16 @@ fn assert_same_replies(node: &ServerProcess, reference: &ServerProcess) {
 
 fn keys_in_busy_slot(cluster: &Cluster, index: usize) -> Reply {
     cluster.run(index, &format!("CLUSTER COUNTKEYSINSLOT {BUSY_SLOT}"))
+}
+
+/// Waits until every Raft group can lose one member.
+fn wait_until_redundant(cluster: &Cluster) {
+    let is_redundant = |index: usize| {
+        let info = text(cluster.run(index, "INFO raft"));
+        let mut groups = info.lines().filter(|line| line.starts_with("raft_group")).peekable();
+        groups.peek().is_some() && groups.all(|line| line.contains("failures_tolerated=1"))
+    };
+    wait_until("three voters in all groups", || (0..cluster.nodes.len()).all(is_redundant));
 }
 
 #[test]
@@ -197,13 +209,7 @@ fn queries_survive_failover_and_restart() {
     cluster.run_ok(0, CREATE);
     let reference = fill(&cluster);
     assert_same_replies(&cluster.nodes[3], &reference);
-    let is_redundant = |index: usize| {
-        let info = text(cluster.run(index, "INFO raft"));
-        info.lines()
-            .filter(|line| line.starts_with("raft_group"))
-            .all(|line| line.contains("failures_tolerated=1"))
-    };
-    wait_until("three voters in all groups", || (0..4).all(is_redundant));
+    wait_until_redundant(&cluster);
     cluster.nodes[0].kill();
     // The helper repeats a query that fails, but accepts any result.
     let (mut port, args) =
