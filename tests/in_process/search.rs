@@ -265,17 +265,6 @@ fn get_finds_documents_during_the_initial_scan() {
     assert!(fixture.call("FT.INFO i").contains("+indexing :1 "));
 }
 
-#[test]
-fn profile_charges_its_copies_of_the_query_to_the_budget() {
-    let mut fixture = Fixture::with_index();
-    fixture.call("CONFIG SET request-memory-limit 1mb");
-    // The profile copies the word once for each negation. The error precedes all work on the query.
-    let query = format!("{}{} DIALECT 2", "-".repeat(50), "x".repeat(50_000));
-    assert!(fixture.call(&format!("FT.SEARCH i {query}")).starts_with('*'));
-    fixture.send(fixture.slow, &format!("FT.PROFILE i SEARCH QUERY {query}"));
-    assert!(fixture.finish().contains("request-memory-limit"));
-}
-
 /// Returns a request that adds `element` with a random vector, and an attribute that 1% of the elements share.
 fn random_vadd(rng: &mut Rng, element: usize) -> String {
     let vector: Vec<String> = (0..8).map(|_| format!("{:.4}", rng.next_f64() - 0.5)).collect();

@@ -130,6 +130,23 @@ fn amplifying_commands_fail_and_change_nothing() {
     ]);
 }
 
+const DOCUMENT: &str = "FT.CREATE i SCHEMA t TEXT ; HSET k f «x»60000 list «a,»200";
+
+#[test]
+fn amplifying_search_commands_fail_and_change_nothing() {
+    assert_all_fail_cleanly(&[
+        case(DOCUMENT, "FT.MGET i« k»20000", EITHER),
+        // The profile copies the word once for each negation.
+        case(DOCUMENT, "FT.PROFILE i SEARCH QUERY «-»60«x»2500000 DIALECT 2", MEMORY),
+        // One row belongs to the same group 40,000 times.
+        case(
+            DOCUMENT,
+            "FT.AGGREGATE i * LOAD 2 f list APPLY split(@list) AS a APPLY @a AS b GROUPBY 2 @a @b",
+            "too many steps",
+        ),
+    ]);
+}
+
 const NESTED_TEXT: &str = "JSON.SET k $ «[»6\"«x»10000\"«]»6";
 const NESTED_KEY: &str = "JSON.SET k $ «[»6{\"«x»10000\":true}«]»6";
 const NESTED_ARRAY: &str = "JSON.SET k $ «[»7«0,»5000null«]»7";
