@@ -1,5 +1,5 @@
-//! Kernels that compare vectors. On x86-64, AVX2 is selected at run time. Elsewhere, the compiler vectorizes
-//! the portable code with the baseline instructions, such as NEON.
+//! Kernels that compare vectors. On x86-64, AVX2 or AVX-512 is selected at run time. Elsewhere, the compiler
+//! vectorizes the portable code with the baseline instructions, such as NEON.
 //!
 //! Every kernel returns the same bits on every CPU, so that a replica builds the same graph as its primary.
 //! The kernels are `#[inline]` so that a debug build optimizes them together with their caller. Both
@@ -13,7 +13,10 @@ const LANES: usize = 32;
 #[inline]
 pub fn dot_i8(a: &[u8], b: &[u8]) -> i32 {
     #[cfg(target_arch = "x86_64")]
-    if avx2::is_available() {
+    if avx512::is_available() {
+        // SAFETY: the CPU supports AVX-512 with VNNI, which implies AVX2.
+        return unsafe { avx512::dot_i8(a, b) };
+    } else if avx2::is_available() {
         // SAFETY: the CPU supports AVX2.
         return unsafe { avx2::dot_i8(a, b) };
     }
@@ -43,9 +46,10 @@ pub fn hamming_distance(a: &[u8], b: &[u8]) -> u32 {
     })
 }
 
-/// Runs `kernel` in a function that is compiled for AVX2, if the CPU supports it.
+/// Runs `kernel` in a function that is compiled for AVX2, if the CPU supports it. Only the code that is
+/// inlined into `kernel` benefits.
 #[inline(always)]
-fn vectorized<T>(kernel: impl FnOnce() -> T) -> T {
+pub fn vectorized<T>(kernel: impl FnOnce() -> T) -> T {
     #[cfg(target_arch = "x86_64")]
     if avx2::is_available() {
         // SAFETY: the CPU supports AVX2 and POPCNT.
@@ -113,6 +117,35 @@ mod avx2 {
     }
 }
 
+#[cfg(target_arch = "x86_64")]
+mod avx512 {
+    use std::arch::x86_64::*;
+    use std::mem::transmute;
+
+    #[inline(always)]
+    pub(super) fn is_available() -> bool {
+        is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("avx512vnni")
+    }
+
+    #[inline]
+    #[target_feature(enable = "avx512f,avx512vnni")]
+    pub(super) fn dot_i8(a: &[u8], b: &[u8]) -> i32 {
+        let (a_blocks, a_rest) = a.as_chunks::<64>();
+        let (b_blocks, b_rest) = b.as_chunks::<64>();
+        // The multiplication needs one unsigned operand, so this computes (x + 128) y - 128 y.
+        let bias = _mm512_set1_epi8(i8::MIN);
+        let (mut sums, mut excess) = (_mm512_setzero_si512(), _mm512_setzero_si512());
+        for (x, y) in a_blocks.iter().zip(b_blocks) {
+            // SAFETY: both types have 128 bytes, and every bit pattern is valid for them.
+            let [x, y] = unsafe { transmute::<[[u8; 64]; 2], [__m512i; 2]>([*x, *y]) };
+            sums = _mm512_dpbusd_epi32(sums, _mm512_xor_si512(x, bias), y);
+            excess = _mm512_dpbusd_epi32(excess, bias, y);
+        }
+        let sum = _mm512_reduce_add_epi32(_mm512_sub_epi32(sums, excess));
+        if a_rest.is_empty() { sum } else { sum.wrapping_add(super::avx2::dot_i8(a_rest, b_rest)) }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -121,7 +154,7 @@ mod tests {
     #[test]
     fn kernels_match_their_definitions_at_every_length() {
         let mut rng = Rng::from_seed(test_seed());
-        for len in 0..100 {
+        for len in 0..200 {
             let mut numbers = || (0..len).map(|_| rng.below(255) as i32 - 127).collect::<Vec<_>>();
             let (a, b) = (numbers(), numbers());
             let sum = |term: fn(i32, i32) -> i32| a.iter().zip(&b).map(|(x, y)| term(*x, *y)).sum::<i32>();
@@ -130,6 +163,11 @@ mod tests {
             let words =
                 |v: &[i32]| v.iter().flat_map(|x| u64::from(*x as u32).to_le_bytes()).collect::<Vec<_>>();
             assert_eq!(dot_i8(&bytes(&a), &bytes(&b)), sum(|x, y| x * y));
+            #[cfg(target_arch = "x86_64")]
+            if avx2::is_available() {
+                // SAFETY: the CPU supports AVX2.
+                assert_eq!(unsafe { avx2::dot_i8(&bytes(&a), &bytes(&b)) }, sum(|x, y| x * y));
+            }
             assert_eq!(dot_f32(&floats(&a), &floats(&b)), sum(|x, y| x * y) as f32);
             assert_eq!(squared_distance_f32(&floats(&a), &floats(&b)), sum(|x, y| (x - y).pow(2)) as f32);
             assert_eq!(
