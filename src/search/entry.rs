@@ -267,7 +267,7 @@ impl CatalogEntry {
         Some(DocumentSweep { last: Some(id) })
     }
 
-    /// Indexes one key or takes the next batch. Returns `None` at the end of the scan.
+    /// Indexes one key, takes the next batch, or finally applies the loaded graphs. Returns `None` at the end.
     fn scan_next(&mut self, mut scan: KeyScan, ks: &Keyspace, work: &mut Work) -> Option<KeyScan> {
         if let Some(key) = scan.batch.pop() {
             self.refresh(ks, &key);
@@ -275,8 +275,7 @@ impl CatalogEntry {
             return Some(scan);
         }
         let Some(cursor) = scan.cursor else {
-            self.index.finish_loading();
-            return None;
+            return (self.index.finish_loading(work) == Progress::Pending).then_some(scan);
         };
         let (database, schema) = (ks.db(self.db), self.schema());
         let next = database.scan(cursor, SCAN_BATCH_KEYS, &mut |entry| {

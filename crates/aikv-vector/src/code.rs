@@ -43,15 +43,17 @@ impl Metric {
 
 /// Adds a term per component. The independent sums let the compiler vectorize the loop.
 fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
-    let mut sums = [0.0; 8];
-    let mut add = |a: &[f32], b: &[f32]| {
-        for ((sum, x), y) in sums.iter_mut().zip(a).zip(b) {
-            *sum += term(f64::from(*x), f64::from(*y));
-        }
-    };
     let ((a_blocks, a_rest), (b_blocks, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
-    a_blocks.iter().zip(b_blocks).for_each(|(a, b)| add(a, b));
-    add(a_rest, b_rest);
+    let term = |x: f32, y: f32| term(f64::from(x), f64::from(y));
+    let mut sums = simd::vectorized(|| {
+        let add = |sums: [f64; 8], (x, y): (&[f32; 8], &[f32; 8])| {
+            std::array::from_fn(|i| sums[i] + term(x[i], y[i]))
+        };
+        a_blocks.iter().zip(b_blocks).fold([0.0; 8], add)
+    });
+    for ((sum, x), y) in sums.iter_mut().zip(a_rest).zip(b_rest) {
+        *sum += term(*x, *y);
+    }
     sums.iter().sum()
 }
 
@@ -195,7 +197,13 @@ impl Codes {
         scale.range = vector.iter().fold(0.0, |range, x| x.abs().max(range));
         let factor = INT8_MAX / scale.range;
         // For the zero vector, the product is NaN, which the cast turns into 0.
-        let bytes: Vec<u8> = vector.iter().map(|x| ((x * factor).round() as i8).max(-127) as u8).collect();
+        let mut bytes = vec![0; vector.len()];
+        // With AVX2, rounding is an instruction instead of a function call.
+        simd::vectorized(|| {
+            for (byte, x) in bytes.iter_mut().zip(vector) {
+                *byte = ((x * factor).round() as i8).max(-127) as u8;
+            }
+        });
         let rounded: Vec<f32> = dequantize(&bytes, scale.range).collect();
         scale.error = sum(vector, &rounded, |x, y| (x - y) * (x - y)).sqrt() as f32;
         if self.metric == Metric::L2 {
@@ -232,12 +240,8 @@ impl Codes {
 
     /// Overwrites a row, or appends one if `id` is the next ID.
     pub(crate) fn set(&mut self, id: NodeId, code: Code<'_>) {
-        if id.index() == self.rows() {
-            self.components.push();
-            self.scales.push();
-        }
-        self.components.row_mut(id).copy_from_slice(code.bytes);
-        self.scales.row_mut(id)[0] = code.scale;
+        self.components.set(id, code.bytes);
+        self.scales.set(id, &[code.scale]);
     }
 
     pub(crate) fn swap_remove(&mut self, id: NodeId) {

@@ -2,7 +2,7 @@
 
 use crate::code::{Code, Codes, Metric, Quantization};
 use crate::graph::{Graph, GraphOptions};
-use crate::saved::{self, InvalidGraph, SavedNode};
+use crate::saved::{self, GraphSnapshot, InvalidGraph, SavedNode};
 use crate::{MAX_DIMENSIONS, NodeId};
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ pub struct VectorIndex {
     live: Vec<u64>,
     free: Vec<NodeId>,
     unlinked: BTreeSet<NodeId>,
-    /// The number of calls of [`VectorIndex::link_next`], which is the seed for the next level.
+    /// The number of vectors that were linked or imported, which is the seed for the next level.
     link_count: u64,
 }
 
@@ -199,39 +199,32 @@ impl VectorIndex {
         self.codes.memory_bytes() + graph_bytes + self.live.capacity() * size_of::<u64>() + id_bytes
     }
 
-    /// Serializes the links. Nodes are numbered by their position in [`VectorIndex::ids`].
-    pub fn export_graph(&self) -> Vec<u8> {
-        saved::encode(self)
+    /// Returns `None` for a flat index.
+    pub fn graph_snapshot(&self) -> Option<GraphSnapshot> {
+        self.graph.clone().map(GraphSnapshot)
     }
 
-    /// Restores the links from the output of [`VectorIndex::export_graph`]. See
-    /// [`VectorIndex::restore_links`] for `nodes` and the errors.
-    pub fn import_graph(&mut self, saved: &[u8], nodes: &[Option<NodeId>]) -> Result<(), InvalidGraph> {
-        self.restore_links(&saved::decode(saved)?, nodes)
-    }
-
-    /// Restores saved links. `nodes` has the present ID of each saved node, or `None` if its vector is gone.
-    /// Vectors that `nodes` does not list stay unlinked.
+    /// Restores the links of all vectors, in the order of their IDs.
     ///
     /// # Errors
-    /// Fails without a change if the links are inconsistent, or if a vector is linked already.
-    pub fn restore_links(
-        &mut self,
-        saved: &[SavedNode],
-        nodes: &[Option<NodeId>],
-    ) -> Result<(), InvalidGraph> {
-        let mut present: Vec<NodeId> = nodes.iter().flatten().copied().collect();
-        present.sort_unstable();
-        let is_valid = self.unlinked.len() == self.len()
-            && saved.len() == nodes.len()
-            && present.is_sorted_by(|a, b| a < b)
-            && present.iter().all(|id| self.contains(*id))
-            && saved::is_consistent(saved);
+    /// Fails without a change if the links are inconsistent, a vector is linked already, or the IDs have gaps.
+    pub fn restore_links(&mut self, saved: &[SavedNode]) -> Result<(), InvalidGraph> {
+        let rows = self.codes.rows();
+        let is_valid = self.unlinked.len() == rows && saved.len() == rows && saved::is_consistent(saved);
         let graph = self.graph.as_mut().filter(|_| is_valid).ok_or(InvalidGraph)?;
-        saved::restore(graph, &self.codes, saved, nodes);
+        saved::restore(graph, &self.codes, saved);
         self.unlinked.retain(|id| graph.levels(*id) == 0);
-        self.link_count = saved.len() as u64;
         Ok(())
+    }
+
+    /// Returns true if the vector was unlinked. The caller must then add it to the graph.
+    pub(crate) fn take_unlinked(&mut self, id: NodeId) -> bool {
+        self.link_count += 1;
+        self.unlinked.remove(&id)
+    }
+
+    pub(crate) fn graph_mut(&mut self) -> Option<(&mut Graph, &Codes)> {
+        Some((self.graph.as_mut()?, &self.codes))
     }
 
     #[inline]

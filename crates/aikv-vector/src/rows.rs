@@ -2,25 +2,61 @@
 //! copies more than one chunk.
 
 use crate::NodeId;
+use std::marker::PhantomData;
+use std::sync::Arc;
 
 /// Maximum size of a chunk, unless a single row is larger.
 const CHUNK_BYTES: usize = 64 << 10;
 
+/// The storage of consecutive rows.
+pub trait Chunk<T>: Default {
+    fn items(&self) -> &Vec<T>;
+    fn items_mut(&mut self) -> &mut Vec<T>;
+}
+
+impl<T> Chunk<T> for Vec<T> {
+    #[inline]
+    fn items(&self) -> &Vec<T> {
+        self
+    }
+
+    #[inline]
+    fn items_mut(&mut self) -> &mut Vec<T> {
+        self
+    }
+}
+
+impl<T: Clone> Chunk<T> for Arc<Vec<T>> {
+    #[inline]
+    fn items(&self) -> &Vec<T> {
+        self
+    }
+
+    #[inline]
+    fn items_mut(&mut self) -> &mut Vec<T> {
+        Arc::make_mut(self)
+    }
+}
+
+/// Rows that are cheap to clone, because a clone shares each chunk until one side writes to it.
+pub type SharedRows<T> = Rows<T, Arc<Vec<T>>>;
+
 #[derive(Clone)]
-pub(crate) struct Rows<T> {
+pub struct Rows<T, C = Vec<T>> {
     /// All chunks except the last are full, and none is empty.
-    chunks: Vec<Vec<T>>,
+    chunks: Vec<C>,
     /// Number of items in a row.
     width: usize,
     /// A full chunk has `1 << shift` rows.
     shift: u32,
     len: usize,
+    item: PhantomData<T>,
 }
 
-impl<T: Copy + Default> Rows<T> {
-    pub(crate) fn new(width: usize) -> Self {
+impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
+    pub fn new(width: usize) -> Self {
         let shift = (CHUNK_BYTES / (width * size_of::<T>()).max(1)).max(1).ilog2();
-        Rows { chunks: Vec::new(), width, shift, len: 0 }
+        Rows { chunks: Vec::new(), width, shift, len: 0, item: PhantomData }
     }
 
     #[inline]
@@ -29,34 +65,48 @@ impl<T: Copy + Default> Rows<T> {
     }
 
     #[inline]
+    pub fn contains(&self, id: NodeId) -> bool {
+        id.index() < self.len
+    }
+
+    #[inline]
     fn offset(&self, id: NodeId) -> usize {
         (id.index() & ((1 << self.shift) - 1)) * self.width
     }
 
     #[inline]
-    pub(crate) fn row(&self, id: NodeId) -> &[T] {
-        &self.chunks[id.index() >> self.shift][self.offset(id)..][..self.width]
+    pub fn row(&self, id: NodeId) -> &[T] {
+        &self.chunks[id.index() >> self.shift].items()[self.offset(id)..][..self.width]
     }
 
     #[inline]
-    pub(crate) fn row_mut(&mut self, id: NodeId) -> &mut [T] {
+    pub fn row_mut(&mut self, id: NodeId) -> &mut [T] {
         let offset = self.offset(id);
-        &mut self.chunks[id.index() >> self.shift][offset..][..self.width]
+        &mut self.chunks[id.index() >> self.shift].items_mut()[offset..][..self.width]
     }
 
-    /// Appends a row of default items.
-    pub(crate) fn push(&mut self) {
+    /// Overwrites a row, or appends one if `id` is the next ID.
+    pub fn set(&mut self, id: NodeId, items: &[T]) {
+        if id.index() == self.len {
+            self.push();
+        }
+        self.row_mut(id).copy_from_slice(items);
+    }
+
+    /// Appends a row of default items and returns its ID.
+    pub(crate) fn push(&mut self) -> NodeId {
         let index = self.len >> self.shift;
         if index == self.chunks.len() {
-            self.chunks.push(Vec::new());
+            self.chunks.push(C::default());
         }
-        let chunk = &mut self.chunks[index];
+        let chunk = self.chunks[index].items_mut();
         if chunk.len() == chunk.capacity() {
             let missing = (self.width << self.shift) - chunk.len();
             chunk.reserve_exact(chunk.len().max(self.width).min(missing));
         }
         chunk.resize(chunk.len() + self.width, T::default());
         self.len += 1;
+        NodeId(self.len as u32 - 1)
     }
 
     /// Removes a row and moves the last row into its place.
@@ -66,14 +116,14 @@ impl<T: Copy + Default> Rows<T> {
         self.row_mut(id).copy_from_slice(&moved);
         match self.offset(last) {
             0 => drop(self.chunks.pop()),
-            offset => self.chunks[last.index() >> self.shift].truncate(offset),
+            offset => self.chunks[last.index() >> self.shift].items_mut().truncate(offset),
         }
         self.len -= 1;
     }
 
-    pub(crate) fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let full_items = self.chunks.len().saturating_sub(1) * (self.width << self.shift);
-        let items = full_items + self.chunks.last().map_or(0, Vec::capacity);
+        let items = full_items + self.chunks.last().map_or(0, |chunk| chunk.items().capacity());
         items * size_of::<T>() + self.chunks.capacity() * size_of::<Vec<T>>()
     }
 }

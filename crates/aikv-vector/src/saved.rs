@@ -1,6 +1,10 @@
-//! Saves the links of a graph, and validates and restores saved links.
+//! Saves and restores the links of a graph.
 //!
-//! The serialized form is a version byte, followed by the nodes. A node is its number of levels in one byte,
+//! A vector set restores its [`SavedNode`]s in one call. That validates them and keeps their order, so that a
+//! replica has the same graph as its primary. The graph of a search index is only a cache, which is saved
+//! from a [`GraphSnapshot`] and restored node by node with a [`GraphImport`].
+//!
+//! The serialized form of a snapshot is a version byte, followed by the nodes. A node is its number of levels in one byte,
 //! and for each level a `u16` count and that many `u32` positions. All numbers are little-endian.
 
 use crate::code::Codes;
@@ -29,36 +33,111 @@ pub struct SavedNode {
     pub levels: Vec<Vec<u32>>,
 }
 
-pub(crate) fn encode(index: &VectorIndex) -> Vec<u8> {
-    let mut positions = vec![0u32; index.codes().rows()];
-    index.ids().zip(0..).for_each(|(id, position)| positions[id.index()] = position);
-    let mut bytes = vec![VERSION];
-    for id in index.ids() {
-        bytes.push(index.levels(id) as u8);
-        for level in 0..index.levels(id) {
-            let links = index.links(id, level);
-            bytes.extend((links.len() as u16).to_le_bytes());
-            bytes.extend(links.iter().flat_map(|link| positions[link.index()].to_le_bytes()));
+/// The links of an index at one moment. Taking a snapshot copies no links, and any thread can encode it.
+#[derive(Clone)]
+pub struct GraphSnapshot(pub(crate) Graph);
+
+impl GraphSnapshot {
+    /// Returns the linked nodes in the order in which they are encoded.
+    pub fn ids(&self) -> impl Iterator<Item = NodeId> {
+        self.0.ids()
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let mut positions = vec![0u32; self.ids().last().map_or(0, |id| id.index() + 1)];
+        self.ids().zip(0..).for_each(|(id, position)| positions[id.index()] = position);
+        out.push(VERSION);
+        for id in self.ids() {
+            out.push(self.0.levels(id) as u8);
+            for level in 0..self.0.levels(id) {
+                let links = self.0.links(id, level);
+                out.extend((links.len() as u16).to_le_bytes());
+                links.iter().for_each(|link| out.extend(positions[link.index()].to_le_bytes()));
+            }
         }
     }
-    bytes
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<SavedNode>, InvalidGraph> {
-    let mut rest = bytes.strip_prefix(&[VERSION]).ok_or(InvalidGraph)?;
-    let mut nodes = Vec::new();
-    while let Some(&levels) = rest.split_off_first() {
-        let levels: Option<_> = (0..levels).map(|_| decode_links(&mut rest)).collect();
-        nodes.push(SavedNode { levels: levels.ok_or(InvalidGraph)? });
+/// Restores an encoded [`GraphSnapshot`] in small steps, between which vectors may be added and removed.
+///
+/// A link is created in both directions when the later of its nodes is read. The graph is therefore valid
+/// after every step and for any input, but it is not fit for searching before the last step.
+#[derive(Default)]
+pub struct GraphImport {
+    /// The number of bytes that have been read after the version.
+    offset: usize,
+    /// The position of the next node.
+    position: usize,
+    /// The nodes that lack some of their saved links.
+    damaged: Vec<NodeId>,
+}
+
+/// What a call of [`GraphImport::step`] has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImportStep {
+    /// The links of one node were copied, which takes about a microsecond.
+    Copied,
+    /// A node got replacements for its missing neighbors, which can take as long as a search.
+    Repaired,
+    Finished,
+}
+
+impl GraphImport {
+    /// Handles one node. `nodes` has the present ID of each saved node, or `None` if its vector is gone. The
+    /// import stops reading at malformed data, and the remaining vectors stay unlinked.
+    pub fn step(&mut self, index: &mut VectorIndex, saved: &[u8], nodes: &[Option<NodeId>]) -> ImportStep {
+        if self.position < nodes.len() {
+            let is_valid = self.copy_next(index, saved, nodes).is_some();
+            self.position = if is_valid { self.position + 1 } else { nodes.len() };
+            return ImportStep::Copied;
+        }
+        let Some(id) = self.damaged.pop() else { return ImportStep::Finished };
+        if let Some((graph, codes)) = index.graph_mut() {
+            (0..graph.levels(id)).for_each(|level| graph.replenish_loaded(codes, id, level));
+        }
+        ImportStep::Repaired
     }
-    Ok(nodes)
+
+    /// Returns `None` if the data is malformed.
+    fn copy_next(&mut self, index: &mut VectorIndex, saved: &[u8], nodes: &[Option<NodeId>]) -> Option<()> {
+        let (&levels, mut rest) = saved.strip_prefix(&[VERSION])?.get(self.offset..)?.split_first()?;
+        let levels = Some(usize::from(levels)).filter(|levels| *levels <= MAX_LEVEL + 1)?;
+        let levels: Vec<&[[u8; 4]]> = (0..levels).map(|_| take_links(&mut rest)).collect::<Option<_>>()?;
+        self.offset = saved.len() - 1 - rest.len();
+        let Some(id) = nodes[self.position].filter(|id| !levels.is_empty() && index.take_unlinked(*id))
+        else {
+            return Some(());
+        };
+        let (graph, _) = index.graph_mut()?;
+        graph.add_node(id, levels.len());
+        let mut is_damaged = false;
+        for (level, links) in levels.into_iter().enumerate() {
+            for position in links.iter().map(|link| u32::from_le_bytes(*link) as usize) {
+                match nodes.get(position).copied().flatten() {
+                    Some(_) if position >= self.position => {}
+                    Some(other) if can_connect(graph, id, other, level) => graph.connect(id, other, level),
+                    _ => is_damaged = true,
+                }
+            }
+        }
+        self.damaged.extend(is_damaged.then_some(id));
+        Some(())
+    }
 }
 
-fn decode_links(input: &mut &[u8]) -> Option<Vec<u32>> {
+fn take_links<'a>(input: &mut &'a [u8]) -> Option<&'a [[u8; 4]]> {
     let (count, rest) = input.split_first_chunk()?;
     let (links, rest) = rest.split_at_checked(4 * usize::from(u16::from_le_bytes(*count)))?;
     *input = rest;
-    Some(links.as_chunks().0.iter().map(|link| u32::from_le_bytes(*link)).collect())
+    Some(links.as_chunks().0)
+}
+
+fn can_connect(graph: &Graph, id: NodeId, other: NodeId, level: usize) -> bool {
+    other != id
+        && graph.levels(other) > level
+        && graph.has_room(id, level)
+        && graph.has_room(other, level)
+        && !graph.links(id, level).contains(&other)
 }
 
 /// Returns true if every link leads to another node on its level, and has a counterpart in that node.
@@ -80,21 +159,21 @@ pub(crate) fn is_consistent(nodes: &[SavedNode]) -> bool {
     balance == 0 && nodes.iter().all(|node| node.levels.len() <= MAX_LEVEL + 1)
 }
 
-/// Copies consistent links into an empty graph. Links to missing nodes are dropped, and so are those that
-/// exceed the capacity of a node, which Redis allows.
-pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode], ids: &[Option<NodeId>]) {
-    let present = || saved.iter().zip(ids).filter_map(|(node, id)| Some((node, (*id)?)));
-    for (node, id) in present() {
+/// Copies consistent links into an empty graph, in which the ID of a node is its position. Links that exceed
+/// the capacity of a node, which Redis allows, are dropped.
+pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode]) {
+    let nodes = || saved.iter().zip((0..).map(NodeId));
+    for (node, id) in nodes() {
         graph.add_node(id, node.levels.len());
         for (level, links) in node.levels.iter().enumerate() {
-            for link in links.iter().filter_map(|position| ids[*position as usize]) {
+            for link in links.iter().copied().map(NodeId) {
                 if graph.has_room(id, level) && !graph.links(id, level).contains(&link) {
                     graph.push_link(id, link, level);
                 }
             }
         }
     }
-    for (node, id) in present() {
+    for (node, id) in nodes() {
         for level in 0..node.levels.len() {
             let links = graph.links(id, level).iter().copied();
             let one_way: Vec<NodeId> =
@@ -102,13 +181,10 @@ pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode], ids
             one_way.into_iter().for_each(|link| graph.remove_link(id, link, level));
         }
     }
-    for (node, id) in present() {
+    for (node, id) in nodes() {
         for (level, links) in node.levels.iter().enumerate() {
             if graph.links(id, level).len() < links.len() {
-                let nearest = graph.descend(codes, codes.get(id), level).map(|nearest| nearest.id);
-                let mut starts = graph.links(id, level).to_vec();
-                starts.extend(nearest.into_iter().chain(graph.entry()));
-                graph.replenish(codes, id, &starts, level);
+                graph.replenish_loaded(codes, id, level);
             }
         }
     }

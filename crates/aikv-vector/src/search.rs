@@ -13,8 +13,8 @@ pub const SCAN_LIMIT: usize = 5_000;
 const BYTES_PER_WORK_UNIT: usize = 384;
 /// The cost of an exact distance, in comparisons of codes.
 const RESCORE_COST: usize = 20;
-/// Expanding a node costs about as much as scanning this many. A traversal whose filter has rejected this
-/// fraction of the index is replaced by a scan.
+/// Expanding a node costs about as much as scanning this many. A traversal whose filter is going to reject
+/// this fraction of the index is replaced by a scan.
 const EXPANSION_COST: usize = 64;
 /// How many nodes ahead of a list the codes are prefetched.
 const PREFETCH_DISTANCE: usize = 4;
@@ -28,6 +28,10 @@ const RADIUS_MARGIN: f32 = 0.05;
 pub trait Source {
     /// Returns true if the node passes the filter. Only nodes that could become results are tested.
     fn accepts(&mut self, id: NodeId) -> bool;
+    /// Returns the units of work that the last call of `accepts` took.
+    fn filter_work(&self) -> usize {
+        0
+    }
     /// Returns the exact distance of a node, or `None` to drop it. Not called for [`Quantization::Float`].
     fn rescore(&mut self, id: NodeId, estimate: f32) -> Option<f32>;
 }
@@ -72,6 +76,15 @@ struct GraphWalk {
     /// Accepted nodes within the radius of an unlimited search. They do not take up room in the beam.
     in_range: Vec<Neighbor>,
     rejected: usize,
+}
+
+impl GraphWalk {
+    /// Extrapolates the rejections so far to the point where the beam is full. Assuming two more accepted
+    /// nodes keeps a few early rejections from ending the traversal.
+    fn expected_rejections(&self) -> usize {
+        let accepted = self.beam.len() + self.in_range.len() + 2;
+        (self.rejected.saturating_mul(self.beam.limit()) / accepted).max(self.rejected)
+    }
 }
 
 /// A search in progress. The index may change between its steps.
@@ -187,11 +200,14 @@ impl Search {
             return 1;
         }
         let estimate = index.codes().neighbor(self.query.as_code(), id);
-        if !self.is_contender(index, estimate) || !source.accepts(id) {
+        if !self.is_contender(index, estimate) {
             return 1;
         }
+        if !source.accepts(id) {
+            return 1 + source.filter_work();
+        }
         self.add_result(index, source, estimate);
-        RESCORE_COST
+        RESCORE_COST + source.filter_work()
     }
 
     /// Offers a node to the results, and returns its exact distance.
@@ -221,7 +237,7 @@ impl Search {
         self.visits_left = self.visits_left.map(|visits| visits - 1);
         if !index.contains(next.id) || !source.accepts(next.id) {
             walk.rejected += 1;
-            if walk.rejected > index.len() / EXPANSION_COST && self.visits_left.is_none() {
+            if walk.expected_rejections() > index.len() / EXPANSION_COST && self.visits_left.is_none() {
                 return self.restart_as_scan();
             }
         } else if self.is_range && next.distance <= self.radius + RADIUS_MARGIN * self.radius.abs() {
@@ -229,7 +245,8 @@ impl Search {
         } else {
             walk.beam.offer(next);
         }
-        1 + walk.traversal.expand(graph, index.codes(), self.query.as_code(), next.id, walk.beam.threshold())
+        let (query, threshold) = (self.query.as_code(), walk.beam.threshold());
+        1 + source.filter_work() + walk.traversal.expand(graph, index.codes(), query, next.id, threshold)
     }
 
     fn finish_traversal(&mut self) -> usize {

@@ -288,32 +288,91 @@ fn unlinked_copy(model: &Model, keeps: impl Fn(NodeId) -> bool) -> (VectorIndex,
     (copy, nodes)
 }
 
-#[test]
-fn imported_graph_equals_the_exported_one_or_is_repaired() {
-    let mut model = Model::new(Metric::Cosine, 8, 500);
-    model.add();
-    model.remove(NodeId::new(7));
-    let saved = model.index.export_graph();
-    let (mut copy, nodes) = unlinked_copy(&model, |_| true);
-    copy.import_graph(&saved, &nodes).unwrap();
-    assert_eq!((copy.export_graph(), copy.unlinked_len()), (saved.clone(), 1));
-    assert_eq!(copy.import_graph(&saved, &nodes), Err(InvalidGraph));
+fn encode(snapshot: &GraphSnapshot) -> Vec<u8> {
+    let mut saved = Vec::new();
+    snapshot.encode(&mut saved);
+    saved
+}
 
-    let (mut half, nodes) = unlinked_copy(&model, |id| id.get().is_multiple_of(2));
-    half.import_graph(&saved, &nodes).unwrap();
-    assert_eq!(check_graph(&half), 0);
+fn import(index: &mut VectorIndex, saved: &[u8], nodes: &[Option<NodeId>]) {
+    let mut import = GraphImport::default();
+    while import.step(index, saved, nodes) != ImportStep::Finished {}
 }
 
 #[test]
-fn corrupt_graphs_are_rejected() {
+fn imported_graph_equals_the_snapshot_or_is_repaired() {
+    let mut model = Model::new(Metric::Cosine, 8, 500);
+    model.remove(NodeId::new(7));
+    let saved = encode(&model.index.graph_snapshot().unwrap());
+    let (mut copy, nodes) = unlinked_copy(&model, |_| true);
+    import(&mut copy, &saved, &nodes);
+    let copied_ids: BTreeMap<_, _> = model.index.ids().zip(copy.ids()).collect();
+    for (id, copied_id) in &copied_ids {
+        assert_eq!(copy.levels(*copied_id), model.index.levels(*id));
+        for level in 0..copy.levels(*copied_id) {
+            let expected: BTreeSet<_> =
+                model.index.links(*id, level).iter().map(|id| &copied_ids[id]).collect();
+            assert_eq!(BTreeSet::from_iter(copy.links(*copied_id, level)), expected);
+        }
+    }
+
+    let (mut half, nodes) = unlinked_copy(&model, |id| id.get().is_multiple_of(2));
+    import(&mut half, &saved, &nodes);
+    assert_eq!((check_graph(&half), half.unlinked_len()), (0, 0));
+}
+
+#[test]
+fn snapshot_ignores_later_changes() {
+    let mut model = Model::new(Metric::L2, 4, 200);
+    let snapshot = model.index.graph_snapshot().unwrap();
+    let before = encode(&snapshot);
+    (0..100).for_each(|id| model.remove(NodeId::new(id)));
+    model.add_linked(150);
+    assert_eq!(encode(&snapshot), before);
+}
+
+#[test]
+fn graph_stays_valid_if_vectors_change_during_an_import() {
+    let mut model = Model::new(Metric::L2, 4, 300);
+    let saved = encode(&model.index.graph_snapshot().unwrap());
+    let nodes;
+    (model.index, nodes) = unlinked_copy(&model, |_| true);
+    let mut import = GraphImport::default();
+    while import.step(&mut model.index, &saved, &nodes) != ImportStep::Finished {
+        let id = model.random_id();
+        match model.rng.below(8) {
+            0 => model.remove(id),
+            1 => model.add(),
+            _ => continue,
+        }
+        check_graph(&model.index);
+    }
+}
+
+#[test]
+fn corrupt_snapshots_give_valid_graphs() {
     let mut model = Model::new(Metric::L2, 4, 30);
-    let saved = model.index.export_graph();
+    let saved = encode(&model.index.graph_snapshot().unwrap());
     let (empty, nodes) = unlinked_copy(&model, |_| true);
     for at in 0..saved.len() {
-        let (mut copy, mut corrupt) = (empty.clone(), saved.clone());
+        let mut corrupt = saved.clone();
         corrupt[at] ^= 1 << model.rng.below(8);
-        assert_eq!(copy.import_graph(&corrupt, &nodes), Err(InvalidGraph));
-        assert_eq!(copy.import_graph(&saved[..at], &nodes), Err(InvalidGraph));
-        assert_eq!(copy.unlinked_len(), 30);
+        for data in [&corrupt, &saved[..at]] {
+            let mut copy = empty.clone();
+            import(&mut copy, data, &nodes);
+            check_graph(&copy);
+        }
     }
+}
+
+#[test]
+fn inconsistent_links_are_rejected() {
+    let mut model = Model::new(Metric::L2, 4, 0);
+    (0..2).for_each(|_| model.add());
+    let nodes = |links: [&[u32]; 2]| links.map(|links| SavedNode { levels: vec![links.to_vec()] });
+    for invalid in [[&[1][..], &[]], [&[0], &[1]], [&[1, 2], &[0]]] {
+        assert_eq!(model.index.restore_links(&nodes(invalid)), Err(InvalidGraph));
+    }
+    assert_eq!(model.index.restore_links(&nodes([&[1], &[0]])), Ok(()));
+    assert_eq!((check_graph(&model.index), model.index.unlinked_len()), (0, 0));
 }

@@ -6,15 +6,49 @@ use crate::{Neighbor, NodeId};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
+/// A [`Neighbor`] as an integer with the same order, which a heap can compare in one instruction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Packed(i64);
+
+impl Packed {
+    /// Converts between the bits of a float and an integer with the order of [`f32::total_cmp`], in either
+    /// direction.
+    #[inline]
+    fn flip(bits: i32) -> i32 {
+        bits ^ ((bits >> 31) & i32::MAX)
+    }
+
+    #[inline]
+    fn new(neighbor: Neighbor) -> Packed {
+        Packed((i64::from(Packed::flip(neighbor.distance.to_bits() as i32)) << 32) | i64::from(neighbor.id.0))
+    }
+
+    #[inline]
+    fn unpack(self) -> Neighbor {
+        Neighbor {
+            id: NodeId(self.0 as u32),
+            distance: f32::from_bits(Packed::flip((self.0 >> 32) as i32) as u32),
+        }
+    }
+}
+
 /// The nearest of the nodes that were offered.
 pub(crate) struct Nearest {
-    heap: BinaryHeap<Neighbor>,
+    heap: BinaryHeap<Packed>,
     limit: usize,
 }
 
 impl Nearest {
     pub(crate) fn new(limit: usize) -> Nearest {
         Nearest { heap: BinaryHeap::with_capacity(limit.min(256)), limit }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.heap.len()
+    }
+
+    pub(crate) fn limit(&self) -> usize {
+        self.limit
     }
 
     #[inline]
@@ -26,13 +60,14 @@ impl Nearest {
     #[inline]
     pub(crate) fn threshold(&self) -> f32 {
         match self.heap.peek() {
-            Some(farthest) if self.is_full() => farthest.distance,
+            Some(farthest) if self.is_full() => farthest.unpack().distance,
             _ => f32::INFINITY,
         }
     }
 
     #[inline]
     pub(crate) fn offer(&mut self, neighbor: Neighbor) {
+        let neighbor = Packed::new(neighbor);
         if !self.is_full() {
             self.heap.push(neighbor);
         } else if let Some(mut farthest) = self.heap.peek_mut()
@@ -46,7 +81,7 @@ impl Nearest {
     pub(crate) fn take_sorted(&mut self) -> Vec<Neighbor> {
         let mut neighbors = std::mem::take(&mut self.heap).into_vec();
         neighbors.sort_unstable();
-        neighbors
+        neighbors.into_iter().map(Packed::unpack).collect()
     }
 }
 
@@ -55,7 +90,7 @@ pub(crate) struct Traversal {
     level: usize,
     /// A bitmap of the nodes whose distance is known.
     seen: Vec<u64>,
-    frontier: BinaryHeap<Reverse<Neighbor>>,
+    frontier: BinaryHeap<Reverse<Packed>>,
     /// Scratch space for the unseen neighbors of one node.
     batch: Vec<NodeId>,
 }
@@ -63,7 +98,7 @@ pub(crate) struct Traversal {
 impl Traversal {
     pub(crate) fn new(codes: &Codes, level: usize) -> Traversal {
         let seen = vec![0; codes.rows().div_ceil(64)];
-        Traversal { level, seen, frontier: BinaryHeap::with_capacity(256), batch: Vec::with_capacity(32) }
+        Traversal { level, seen, frontier: BinaryHeap::with_capacity(512), batch: Vec::new() }
     }
 
     /// Marks a node as seen, and returns true if it was unseen. Newer nodes count as seen.
@@ -78,7 +113,7 @@ impl Traversal {
 
     pub(crate) fn start_at(&mut self, start: Neighbor) {
         if self.mark(start.id) {
-            self.frontier.push(Reverse(start));
+            self.frontier.push(Reverse(Packed::new(start)));
         }
     }
 
@@ -86,7 +121,7 @@ impl Traversal {
     /// which would otherwise visit every copy of a repeated vector.
     #[inline]
     pub(crate) fn next_within(&mut self, threshold: f32) -> Option<Neighbor> {
-        let Reverse(nearest) = self.frontier.pop()?;
+        let nearest = self.frontier.pop()?.0.unpack();
         (nearest.distance < threshold || threshold == f32::INFINITY).then_some(nearest)
     }
 
@@ -100,19 +135,25 @@ impl Traversal {
         id: NodeId,
         threshold: f32,
     ) -> usize {
-        self.batch.clear();
-        for &link in graph.links(id, self.level) {
-            if self.mark(link) {
-                codes.prefetch(link);
-                self.batch.push(link);
-            }
+        let links = graph.links(id, self.level);
+        self.batch.resize(self.batch.len().max(links.len()), id);
+        // About half of the links are unseen, so a branch in this loop would often be mispredicted.
+        let mut unseen = 0;
+        for &link in links {
+            self.batch[unseen] = link;
+            unseen += usize::from(self.mark(link));
         }
-        for &link in &self.batch {
+        let batch = &self.batch[..unseen];
+        batch.iter().for_each(|link| codes.prefetch(*link));
+        if let Some(Reverse(likely_next)) = self.frontier.peek() {
+            graph.prefetch_links(likely_next.unpack().id);
+        }
+        for &link in batch {
             let neighbor = codes.neighbor(query, link);
             if neighbor.distance <= threshold {
-                self.frontier.push(Reverse(neighbor));
+                self.frontier.push(Reverse(Packed::new(neighbor)));
             }
         }
-        self.batch.len()
+        unseen
     }
 }

@@ -65,7 +65,7 @@ impl SavedCatalog {
         for index in &self.indexes {
             emit(INDEX_FIELD, &index.encode());
             for (field, graph) in &index.graphs {
-                for chunk in graph.chunks(GRAPH_CHUNK_BYTES) {
+                for chunk in graph.encode().chunks(GRAPH_CHUNK_BYTES) {
                     emit(GRAPH_FIELD, &encode_list([field.0.to_string().as_bytes(), chunk]));
                 }
             }
@@ -82,7 +82,7 @@ impl SavedCatalog {
             && let (Some(field), Some(index)) = (decode_number(field), self.indexes.last_mut())
         {
             // An invalid piece is skipped. The incomplete graph is then rejected and rebuilt.
-            index.graphs.entry(FieldId(field)).or_default().extend_from_slice(chunk);
+            index.graphs.entry(FieldId(field)).or_default().append(chunk);
         }
         AuxField::Consumed
     }

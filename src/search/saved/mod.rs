@@ -12,6 +12,7 @@ mod shared;
 use super::{Catalog, CatalogEntry, Definition, IndexId, SearchError, definition, dictionary_rdb};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
+use aikv_search::index::SavedGraph;
 use aikv_search::schema::FieldId;
 use aikv_search::spelling::Dictionaries;
 use aikv_sys::log;
@@ -42,7 +43,7 @@ pub(crate) struct SavedIndex {
     pub aliases: BTreeSet<Vec<u8>>,
     pub synonyms: SynonymGroups,
     /// The graph of each HNSW field. A graph is only a cache, which saves linking the vectors again.
-    pub graphs: BTreeMap<FieldId, Vec<u8>>,
+    pub graphs: BTreeMap<FieldId, SavedGraph>,
 }
 
 impl Catalog {
@@ -59,14 +60,11 @@ impl SavedCatalog {
         SavedCatalog { indexes, dictionaries: catalog.dictionaries.clone() }
     }
 
-    /// Copies everything. The cost is proportional to the number of vectors in HNSW fields.
+    /// Copies everything. The graphs are copied on write, so this is quick even for large indexes.
     pub(crate) fn with_graphs_of(catalog: &Catalog) -> SavedCatalog {
         let mut saved = SavedCatalog::definitions_of(catalog);
         for (saved, entry) in saved.indexes.iter_mut().zip(catalog.iter()) {
-            for field in entry.index().graph_fields() {
-                let graph = saved.graphs.entry(field).or_default();
-                entry.index().save_graph(field, &mut |chunk| graph.extend_from_slice(chunk));
-            }
+            saved.graphs = entry.index().save_graphs();
         }
         saved
     }
@@ -156,7 +154,7 @@ impl SavedIndex {
         self.add_synonyms(catalog, id);
         let Some(index) = catalog.get_mut(id).map(CatalogEntry::index_mut) else { return Ok(id) };
         for (field, graph) in &self.graphs {
-            if !index.graph_fields().contains(field) || index.load_graph(*field, graph).is_err() {
+            if index.load_graph(*field, graph).is_err() {
                 let name = self.name.escape_ascii();
                 log::warn!("A saved graph of the search index '{name}' is invalid and will be rebuilt");
             }

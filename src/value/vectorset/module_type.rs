@@ -57,8 +57,7 @@ fn load(version: u16, input: &mut dyn FieldReader) -> Option<Object> {
     let mut set =
         VectorSet::new(Shape { dim, quantization: *QUANTIZATIONS.get(config & 0xff)?, m }, projection);
     let params: Option<Vec<_>> = (0..count).map(|_| set.load_element(input, flags)).collect();
-    let nodes: Vec<_> = set.index.ids().map(Some).collect();
-    set.index.restore_links(&resolve_links(params?)?, &nodes).ok()?;
+    set.index.restore_links(&resolve_links(params?)?).ok()?;
     set.insertions = u64::from(count);
     Some(Object::Module(Box::new(set)))
 }
@@ -158,7 +157,11 @@ impl ModuleValue for VectorSet {
     fn memory_bytes(&self) -> usize {
         let matrix_bytes = self.projection.as_ref().map_or(0, |projection| projection.matrix().len());
         let element_bytes = self.elements.capacity() * size_of::<Element>() + self.element_bytes;
-        size_of::<VectorSet>() + matrix_bytes + element_bytes + self.index.memory_bytes()
+        size_of::<VectorSet>()
+            + matrix_bytes
+            + element_bytes
+            + self.index.memory_bytes()
+            + self.changes.memory_bytes()
     }
 
     fn free_effort_exceeds(&self, threshold: usize) -> bool {

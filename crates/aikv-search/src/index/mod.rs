@@ -7,6 +7,7 @@ pub(crate) mod documents;
 mod field;
 pub(crate) mod postings;
 pub(crate) mod record;
+mod saved_graph;
 pub(crate) mod shape;
 pub(crate) mod small_bytes;
 mod stats;
@@ -16,10 +17,11 @@ pub(crate) mod value_index;
 pub(crate) mod vector;
 
 pub use record::IndexingError;
+pub use saved_graph::{CorruptGraph, SavedGraph};
 pub use shape::ShapeError;
 pub use stats::{Failures, IndexStats};
-pub use vector::CorruptGraph;
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use self::documents::{Documents, Snapshot};
@@ -27,9 +29,9 @@ use self::field::{FieldIndex, Store};
 use self::postings::{FieldMask, Posting};
 use self::text::TextIndex;
 use self::update::Garbage;
-use self::vector::VectorField;
 use crate::analysis::{Language, StopWords, Synonyms};
 use crate::schema::{Field, FieldId, Schema};
+use crate::work::{Progress, Work};
 
 /// Identifies one version of a document. An ID is reused, but not while an execution or its results exist
 /// that can contain it.
@@ -228,30 +230,25 @@ impl Index {
         sets.filter(|(_, ids)| ids.intersection_len(self.documents.live()) > 0).map(|(tag, _)| &**tag)
     }
 
-    /// Returns the vector fields that have a graph to save.
-    pub fn graph_fields(&self) -> Vec<FieldId> {
+    /// Returns the graph of each HNSW field. The links are shared with the index until they change.
+    pub fn save_graphs(&self) -> BTreeMap<FieldId, SavedGraph> {
         let fields = (0..self.fields.len()).map(FieldId);
-        fields.filter(|field| self.field(*field).vectors().is_some_and(VectorField::has_graph)).collect()
-    }
-
-    /// Passes the graph of a field to `out` in chunks of at most 1 MiB.
-    pub fn save_graph(&self, field: FieldId, out: &mut dyn FnMut(&[u8])) {
-        if let Some(vectors) = self.field(field).vectors() {
-            vectors.save_graph(out);
-        }
+        fields.filter_map(|field| Some((field, self.field(field).vectors()?.save_graph()?))).collect()
     }
 
     /// Keeps a saved graph for [`Index::finish_loading`], and links no vectors until then.
     ///
     /// # Errors
     /// Fails without a change if the data is damaged, or if the field has no graph or already has vectors.
-    pub fn load_graph(&mut self, field: FieldId, data: &[u8]) -> Result<(), CorruptGraph> {
-        self.fields.get_mut(field.0).and_then(FieldIndex::vectors_mut).ok_or(CorruptGraph)?.load_graph(data)
+    pub fn load_graph(&mut self, field: FieldId, graph: &SavedGraph) -> Result<(), CorruptGraph> {
+        self.fields.get_mut(field.0).and_then(FieldIndex::vectors_mut).ok_or(CorruptGraph)?.load_graph(graph)
     }
 
-    /// Applies the loaded graphs. Call this when all keys have been indexed.
-    pub fn finish_loading(&mut self) {
-        self.vector_fields_mut().for_each(VectorField::finish_loading);
+    /// Continues to apply the loaded graphs. Call this when all keys have been indexed, and run no query
+    /// until it is done.
+    pub fn finish_loading(&mut self, work: &mut Work) -> Progress {
+        let is_done = self.vector_fields_mut().all(|field| field.finish_loading(work) == Progress::Done);
+        if is_done { Progress::Done } else { Progress::Pending }
     }
 
     #[inline]

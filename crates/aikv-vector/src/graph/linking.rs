@@ -175,8 +175,16 @@ impl Graph {
         }
     }
 
+    /// Finds more links for a node whose saved neighbors are partly gone.
+    pub(crate) fn replenish_loaded(&mut self, codes: &Codes, id: NodeId, level: usize) {
+        let nearest = self.descend(codes, codes.get(id), level).map(|nearest| nearest.id);
+        let mut starts = self.links(id, level).to_vec();
+        starts.extend(nearest.into_iter().chain(self.entry()));
+        self.replenish(codes, id, &starts, level);
+    }
+
     /// Finds more links for a node that has very few left, by a search from `starts`.
-    pub(crate) fn replenish(&mut self, codes: &Codes, id: NodeId, starts: &[NodeId], level: usize) {
+    fn replenish(&mut self, codes: &Codes, id: NodeId, starts: &[NodeId], level: usize) {
         if self.links(id, level).len() <= self.min_degree() / 2 {
             let candidates = self.candidates(codes, id, starts, level, 2 * self.m);
             self.choose_links(codes, id, &candidates, level);

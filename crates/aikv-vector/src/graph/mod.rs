@@ -4,11 +4,13 @@
 //! and it lets a removal find every node that needs repair.
 
 mod linking;
+mod upper;
 
-use crate::rows::Rows;
+use crate::rows::SharedRows;
 use crate::{NodeId, mix};
-use hashbrown::HashMap;
+use aikv_sys::prefetch::prefetch;
 use std::collections::BTreeSet;
+use upper::UpperLevels;
 
 /// The highest level, as in Redis.
 pub(crate) const MAX_LEVEL: usize = 16;
@@ -33,14 +35,14 @@ struct Node {
     degree: u16,
 }
 
+/// A clone shares its links with the original until they change.
 #[derive(Clone)]
 pub(crate) struct Graph {
     m: usize,
-    nodes: Rows<Node>,
-    base_links: Rows<NodeId>,
-    /// The links on level 1 and above, for the one in M nodes that reaches those levels.
-    upper_links: HashMap<NodeId, Box<[Vec<NodeId>]>>,
-    /// The keys of `upper_links`, ordered by their number of levels.
+    nodes: SharedRows<Node>,
+    base_links: SharedRows<NodeId>,
+    upper_links: UpperLevels,
+    /// The nodes in `upper_links`, ordered by their number of levels.
     upper_nodes: BTreeSet<(u8, NodeId)>,
 }
 
@@ -49,9 +51,9 @@ impl Graph {
         let m = m.clamp(MIN_M, MAX_M);
         Graph {
             m,
-            nodes: Rows::new(1),
-            base_links: Rows::new(2 * m),
-            upper_links: HashMap::new(),
+            nodes: SharedRows::new(1),
+            base_links: SharedRows::new(2 * m),
+            upper_links: UpperLevels::new(m),
             upper_nodes: BTreeSet::new(),
         }
     }
@@ -64,7 +66,7 @@ impl Graph {
 
     #[inline]
     fn node(&self, id: NodeId) -> Node {
-        if id.index() < self.nodes.len() { self.nodes.row(id)[0] } else { Node::default() }
+        if self.nodes.contains(id) { self.nodes.row(id)[0] } else { Node::default() }
     }
 
     pub(crate) fn levels(&self, id: NodeId) -> usize {
@@ -79,11 +81,7 @@ impl Graph {
     #[inline]
     pub(crate) fn links(&self, id: NodeId, level: usize) -> &[NodeId] {
         if level > 0 {
-            return self
-                .upper_links
-                .get(&id)
-                .and_then(|levels| levels.get(level - 1))
-                .map_or(&[], |links| links);
+            return self.upper_links.links(id, level);
         }
         match usize::from(self.node(id).degree) {
             0 => &[],
@@ -91,11 +89,27 @@ impl Graph {
         }
     }
 
+    /// Starts to load the links of a node on level 0.
+    #[inline]
+    pub(crate) fn prefetch_links(&self, id: NodeId) {
+        if self.nodes.contains(id) {
+            let links = self.base_links.row(id);
+            prefetch(self.nodes.row(id).as_ptr());
+            prefetch(links.as_ptr());
+            prefetch(links[self.m..].as_ptr());
+        }
+    }
+
+    /// Returns the nodes that are in the graph, in ascending order.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = NodeId> {
+        (0..self.nodes.len() as u32).map(NodeId).filter(|id| self.levels(*id) > 0)
+    }
+
     /// Returns the node at which searches start. The choice does not depend on the order of earlier
     /// operations, so a loaded graph behaves like the one that was saved.
     pub(crate) fn entry(&self) -> Option<NodeId> {
         let highest = self.upper_nodes.last().map(|(_, id)| *id);
-        highest.or_else(|| (0..self.nodes.len() as u32).map(NodeId).find(|id| self.levels(*id) > 0))
+        highest.or_else(|| self.ids().next())
     }
 
     /// Derives a number of levels from a seed. Each further level has a probability of 1/M.
@@ -108,7 +122,7 @@ impl Graph {
     pub(crate) fn add_node(&mut self, id: NodeId, levels: usize) {
         self.nodes.row_mut(id)[0] = Node { levels: levels as u8, degree: 0 };
         if levels > 1 {
-            self.upper_links.insert(id, vec![Vec::new(); levels - 1].into());
+            (1..levels).for_each(|level| self.upper_links.add(id, level));
             self.upper_nodes.insert((levels as u8, id));
         }
     }
@@ -117,24 +131,17 @@ impl Graph {
     fn remove_node(&mut self, id: NodeId) {
         let node = std::mem::take(&mut self.nodes.row_mut(id)[0]);
         if node.levels > 1 {
-            self.upper_links.remove(&id);
+            (1..usize::from(node.levels)).for_each(|level| self.upper_links.remove(id, level));
             self.upper_nodes.remove(&(node.levels, id));
-            if self.upper_links.len() < self.upper_links.capacity() / 4 {
-                self.upper_links.shrink_to_fit();
-            }
         }
     }
 
-    fn upper_links_mut(&mut self, id: NodeId, level: usize) -> &mut Vec<NodeId> {
-        &mut self.upper_links.get_mut(&id).expect("the node is on this level")[level - 1]
-    }
-
-    fn links_mut(&mut self, id: NodeId, level: usize) -> &mut [NodeId] {
+    /// Returns the whole row of a node and the number of links in it.
+    fn row_mut(&mut self, id: NodeId, level: usize) -> (&mut [NodeId], &mut u16) {
         if level > 0 {
-            return self.upper_links_mut(id, level);
+            return self.upper_links.row_mut(id, level);
         }
-        let degree = usize::from(self.node(id).degree);
-        &mut self.base_links.row_mut(id)[..degree]
+        (self.base_links.row_mut(id), &mut self.nodes.row_mut(id)[0].degree)
     }
 
     pub(crate) fn has_room(&self, id: NodeId, level: usize) -> bool {
@@ -143,27 +150,24 @@ impl Graph {
 
     /// Adds one direction of a link. `from` must have room.
     pub(crate) fn push_link(&mut self, from: NodeId, to: NodeId, level: usize) {
-        if level > 0 {
-            return self.upper_links_mut(from, level).push(to);
-        }
-        let degree = &mut self.nodes.row_mut(from)[0].degree;
-        self.base_links.row_mut(from)[usize::from(*degree)] = to;
+        let (row, degree) = self.row_mut(from, level);
+        row[usize::from(*degree)] = to;
         *degree += 1;
+    }
+
+    fn position(&self, from: NodeId, to: NodeId, level: usize) -> usize {
+        self.links(from, level).iter().position(|link| *link == to).expect("links are symmetric")
     }
 
     /// Removes one direction of a link, which must exist.
     pub(crate) fn remove_link(&mut self, from: NodeId, to: NodeId, level: usize) {
-        let links = self.links_mut(from, level);
-        let position = links.iter().position(|link| *link == to).expect("links are symmetric");
-        links[position] = links[links.len() - 1];
-        if level > 0 {
-            self.upper_links_mut(from, level).pop();
-        } else {
-            self.nodes.row_mut(from)[0].degree -= 1;
-        }
+        let position = self.position(from, to, level);
+        let (row, degree) = self.row_mut(from, level);
+        *degree -= 1;
+        row[position] = row[usize::from(*degree)];
     }
 
-    fn connect(&mut self, a: NodeId, b: NodeId, level: usize) {
+    pub(crate) fn connect(&mut self, a: NodeId, b: NodeId, level: usize) {
         self.push_link(a, b, level);
         self.push_link(b, a, level);
     }
@@ -178,24 +182,23 @@ impl Graph {
         let last = NodeId(self.nodes.len() as u32 - 1);
         for level in 0..self.levels(last) {
             for neighbor in self.links(last, level).to_vec() {
-                let links = self.links_mut(neighbor, level);
-                links.iter_mut().filter(|link| **link == last).for_each(|link| *link = hole);
+                let position = self.position(neighbor, last, level);
+                self.row_mut(neighbor, level).0[position] = hole;
             }
         }
-        if let Some(links) = self.upper_links.remove(&last) {
-            let levels = self.node(last).levels;
-            self.upper_links.insert(hole, links);
-            self.upper_nodes.remove(&(levels, last));
+        let levels = self.node(last).levels;
+        if self.upper_nodes.remove(&(levels, last)) {
             self.upper_nodes.insert((levels, hole));
+            (1..usize::from(levels)).for_each(|level| self.upper_links.rename(last, hole, level));
         }
         self.nodes.swap_remove(hole);
         self.base_links.swap_remove(hole);
     }
 
-    /// Returns the memory used, with an estimate for the upper levels.
     pub(crate) fn memory_bytes(&self) -> usize {
-        const UPPER_NODE_OVERHEAD_BYTES: usize = 88;
-        let upper_node_bytes = UPPER_NODE_OVERHEAD_BYTES + self.m * size_of::<NodeId>();
-        self.nodes.memory_bytes() + self.base_links.memory_bytes() + self.upper_links.len() * upper_node_bytes
+        // The nodes of a B-tree are about half full.
+        let upper_bytes =
+            self.upper_links.memory_bytes() + 2 * self.upper_nodes.len() * size_of::<(u8, NodeId)>();
+        self.nodes.memory_bytes() + self.base_links.memory_bytes() + upper_bytes
     }
 }

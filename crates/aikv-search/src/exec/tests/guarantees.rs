@@ -3,7 +3,7 @@
 use aikv_sys::util::rng::{Rng, test_seed};
 
 use super::*;
-use crate::index::CorruptGraph;
+use crate::index::{CorruptGraph, SavedGraph};
 
 const VECTORS: FieldId = FieldId(0);
 
@@ -37,9 +37,13 @@ fn exact_neighbors(db: &Db, query: &[u8], accepts: impl Fn(&str) -> bool) -> Vec
 }
 
 fn saved_graph(db: &Db) -> Vec<u8> {
-    let mut data = Vec::new();
-    db.index.save_graph(VECTORS, &mut |chunk| data.extend_from_slice(chunk));
-    data
+    db.index.save_graphs()[&VECTORS].encode().into_owned()
+}
+
+fn load_graph(db: &mut Db, data: &[u8]) -> Result<(), CorruptGraph> {
+    let mut graph = SavedGraph::default();
+    data.chunks(1_000).for_each(|piece| graph.append(piece));
+    db.index.load_graph(VECTORS, &graph)
 }
 
 #[test]
@@ -52,15 +56,16 @@ fn loaded_graph_links_only_changed_vectors() {
     let settings = IndexSettings { seed: 99, ..IndexSettings::default() };
     let mut loaded = Db { index: Index::new(db.index.schema().clone(), settings), docs: BTreeMap::new() };
     for len in [0, 7, 24, data.len() - 1] {
-        assert_eq!(loaded.index.load_graph(VECTORS, &data[..len]), Err(CorruptGraph));
+        assert_eq!(load_graph(&mut loaded, &data[..len]), Err(CorruptGraph));
     }
-    loaded.index.load_graph(VECTORS, &data).unwrap();
+    load_graph(&mut loaded, &data).unwrap();
     for (key, doc) in db.docs.iter().rev().skip(10) {
         loaded.put(key, doc.clone());
     }
     loaded.put(0, Doc::default().with("v", vec![string(random_vector(&mut rng, 8))]));
     assert_eq!(saved_graph(&loaded), data, "a save during the scan must keep the graph");
-    loaded.index.finish_loading();
+    let steps = (0..).find(|_| loaded.index.finish_loading(&mut Work::new(1_000)) == Progress::Done);
+    assert!(steps > Some(20), "the graph must be applied in steps");
     assert!((1..20).contains(&loaded.index.stats().unlinked_vectors));
 
     let query = random_vector(&mut rng, 8);
