@@ -32,7 +32,8 @@ pub(crate) enum RequestResult {
     Postponed,
 }
 
-/// How long a batch may run before a command with [`Flags::YIELDS`] ends it.
+/// How long a batch may run before a command with [`Flags::YIELDS`] ends it. While a search index
+/// exists, every command does.
 const BATCH_TIME_SLICE_NS: u64 = 1_000_000;
 
 const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a transaction");
@@ -97,8 +98,10 @@ impl Server {
             // After SCRIPT DEBUG, an I/O thread must release the socket before a script can use it.
             let must_yield =
                 client.close.is_some() || client.blocked.is_some() || client.debug != DebugMode::Off;
+            // With an index, any write may have to link a vector or analyze a long text.
             let is_slice_over = self.time.now.mono_ns >= slice_end_ns
-                && resolved.command.is_some_and(|command| command.has_flag(Flags::YIELDS));
+                && (!self.search.is_empty()
+                    || resolved.command.is_some_and(|command| command.has_flag(Flags::YIELDS)));
             if must_yield || is_slice_over || self.clients.is_over_output_limit(client) {
                 break;
             }
