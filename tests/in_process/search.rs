@@ -123,6 +123,82 @@ fn dropping_the_documents_during_the_initial_scan_deletes_all() {
     assert_eq!(fixture.finish(), "+OK");
 }
 
+/// Returns a server with a vector set whose elements are the farther from [`NEAREST`] the higher their number.
+fn with_vector_set() -> Fixture {
+    let mut fixture = Fixture::new();
+    for n in 0..100 {
+        assert_eq!(
+            fixture.call(&format!("VADD v VALUES 2 100 {n} e{n} NOQUANT SETATTR '{{\"n\":{n}}}'")),
+            ":1"
+        );
+    }
+    fixture
+}
+
+const NEAREST: &str = "VSIM v VALUES 2 1 0 COUNT 2 FILTER .n>=20";
+
+#[test]
+fn vsim_reflects_writes_between_its_slices() {
+    let cases = [
+        ("PING", "*2 e20 e21"),
+        ("VREM v e20", "*2 e21 e22"),
+        ("VREM v e3", "*2 e20 e21"),
+        ("VSETATTR v e21 {}", "*2 e20 e22"),
+        ("VSETATTR v e3 '{\"n\":50}'", "*2 e3 e20"),
+        ("VADD v VALUES 2 0 1 e20 NOQUANT", "*2 e21 e22"),
+        // The removal moves the last element to an ID that the scan has passed.
+        ("VADD v VALUES 2 1 0 e99 NOQUANT\r\nVREM v e3", "*2 e99 e20"),
+        ("DEL v", "*0"),
+        ("DEL v\r\nVADD v VALUES 2 1 1 new SETATTR '{\"n\":50}'", "*1 new"),
+        ("SET v string", "-WRONGTYPE Operation against a key holding the wrong kind of value"),
+    ];
+    let mut fixture = with_vector_set();
+    fixture.call("COPY v original");
+    for options in ["TRUTH", "EF 4"] {
+        for (writes, expected) in cases {
+            fixture.call("COPY original v REPLACE");
+            fixture.start(&format!("{NEAREST} {options}"));
+            (0..40).for_each(|_| _ = fixture.server.before_sleep());
+            fixture.call(writes);
+            assert_eq!(fixture.finish(), expected, "{options}: {writes}");
+        }
+    }
+}
+
+#[test]
+fn vsim_ends_although_its_results_keep_changing() {
+    let mut fixture = with_vector_set();
+    fixture.start(&format!("{NEAREST} TRUTH"));
+    for _ in 0..1_000 {
+        fixture.call("VSETATTR v e20 '{\"n\":20}'");
+        fixture.server.before_sleep();
+    }
+    assert!(!fixture.server.clients.get(fixture.slow).unwrap().reply.is_empty());
+    assert_eq!(fixture.finish(), "*2 e20 e21");
+}
+
+#[test]
+fn key_of_a_long_vsim_is_tracked_after_an_invalidation() {
+    let mut fixture = with_vector_set();
+    fixture.send(fixture.slow, "HELLO 3\r\nCLIENT TRACKING ON");
+    fixture.finish();
+    fixture.start(&format!("{NEAREST} TRUTH"));
+    fixture.call("VREM v e3");
+    while !fixture.finish().ends_with("e20 e21") {}
+    fixture.call("VREM v e20");
+    assert!(fixture.finish().contains("invalidate"));
+}
+
+#[test]
+fn large_projection_is_charged_to_the_request_budget() {
+    let mut fixture = Fixture::new();
+    let add = |dim: usize| format!("VADD v REDUCE {dim} VALUES {dim} {}e", "1 ".repeat(dim));
+    assert!(fixture.call(&add(6_000)).contains("request-work-limit"));
+    assert_eq!(fixture.call(&add(1_100)), ":1");
+    fixture.call("CONFIG SET request-work-limit 1000");
+    assert!(fixture.call(&add(1_100)).contains("request-work-limit"));
+}
+
 #[test]
 fn transactions_and_scripts_run_queries_to_completion() {
     let mut fixture = Fixture::with_index();

@@ -1,19 +1,23 @@
-//! VSIM.
+//! VSIM, which continues as a task if it needs more than one step.
 
 use super::{
     EF_RANGE, INVALID_EF, dimension_mismatch, input_dimension_mismatch, parse_in, parse_vector, set_of,
 };
 use crate::budget::Budget;
 use crate::command::args::ArgCursor;
+use crate::command::task::{Progress, Task, continue_with};
 use crate::command::{CmdError, CmdResult, Ctx, Outcome, error};
-use crate::resp::{Proto, Reply};
+use crate::resp::{Args, Proto, Reply};
 use crate::value::vectorset::filter::Filter;
-use crate::value::vectorset::{Query, VectorSet, score};
+use crate::value::vectorset::search::{Query, SearchStep, SetSearch};
+use crate::value::vectorset::{VectorSet, score};
 use aikv_sys::util::num::parse_f64;
 use aikv_vector::Neighbor;
 
 const DEFAULT_COUNT: usize = 10;
 const DEFAULT_EF: usize = 100;
+/// After writes have outdated a search this often, it runs without interruption, so that it always ends.
+const MAX_RESTARTS: usize = 3;
 
 const SYNTAX: CmdError = CmdError::new("ERR syntax error in VSIM command");
 const INVALID_COUNT: CmdError = CmdError::new("ERR invalid COUNT");
@@ -28,38 +32,85 @@ pub(super) struct Details {
 }
 
 pub(super) fn vsim(ctx: &mut Ctx<'_>) -> CmdResult {
+    let mut task = SimilarityTask::default();
     let entry = ctx.ks.read(ctx.db, ctx.key(1));
-    let Some(set) = set_of(entry.as_deref())? else {
-        ctx.reply.array(0);
-        return Ok(Outcome::Done);
-    };
-    let mut cursor = ArgCursor::new(ctx.args, 2);
-    let vector = parse_target(&mut cursor, set)?;
-    let mut query = Query {
-        vector,
-        count: DEFAULT_COUNT,
-        ef: Some(DEFAULT_EF),
-        epsilon: None,
-        filter: None,
-        filter_effort: None,
-    };
-    let details = parse_options(&mut cursor, &mut query, ctx.budget)?;
-    let neighbors = set.search(&query, ctx.budget);
-    ctx.budget.status()?;
-    reply_neighbors(ctx.reply, set, &neighbors, details);
-    Ok(Outcome::Done)
+    match task.advance(set_of(entry.as_deref())?, ctx.args, ctx.budget, ctx.search.step_work(), ctx.reply)? {
+        Progress::Done => Ok(Outcome::Done),
+        Progress::Pending => continue_with(task),
+    }
+}
+
+#[derive(Default)]
+struct SimilarityTask {
+    /// `None` before the search starts or restarts.
+    search: Option<SetSearch>,
+    details: Details,
+    restarts: usize,
+}
+
+impl SimilarityTask {
+    fn advance(
+        &mut self,
+        set: Option<&VectorSet>,
+        args: Args<'_>,
+        budget: &Budget,
+        steps: usize,
+        reply: &mut Reply,
+    ) -> Result<Progress, CmdError> {
+        let Some(set) = set else {
+            reply.array(0);
+            return Ok(Progress::Done);
+        };
+        let search = match self.search.take() {
+            Some(search) => search,
+            None => self.start(set, args, budget)?,
+        };
+        let step = search.step(set, budget, if self.restarts < MAX_RESTARTS { steps } else { usize::MAX });
+        budget.status()?;
+        match step {
+            SearchStep::Pending(search) => self.search = Some(search),
+            SearchStep::Outdated => self.restarts += 1,
+            SearchStep::Done(neighbors) => {
+                reply_neighbors(reply, set, &neighbors, self.details);
+                return Ok(Progress::Done);
+            }
+        }
+        Ok(Progress::Pending)
+    }
+
+    /// A restart parses the arguments again, because the key may hold another set by then.
+    fn start(&mut self, set: &VectorSet, args: Args<'_>, budget: &Budget) -> Result<SetSearch, CmdError> {
+        let mut cursor = ArgCursor::new(args, 2);
+        let mut query = Query {
+            vector: parse_target(&mut cursor, set, budget)?,
+            count: DEFAULT_COUNT,
+            ef: Some(DEFAULT_EF),
+            epsilon: None,
+            filter: None,
+            filter_effort: None,
+        };
+        self.details = parse_options(&mut cursor, &mut query, budget)?;
+        Ok(SetSearch::new(set, query))
+    }
+}
+
+impl Task for SimilarityTask {
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        let entry = ctx.ks.peek(ctx.db, ctx.key(1));
+        self.advance(set_of(entry.as_deref())?, ctx.args, ctx.budget, ctx.search.step_work(), ctx.reply)
+    }
 }
 
 /// Consumes the element or vector to search for. If the set has a projection, a vector can have the
 /// dimension before or after it.
-fn parse_target(cursor: &mut ArgCursor<'_>, set: &VectorSet) -> Result<Vec<f32>, CmdError> {
+fn parse_target(cursor: &mut ArgCursor<'_>, set: &VectorSet, budget: &Budget) -> Result<Vec<f32>, CmdError> {
     if cursor.take_keyword("ELE") {
         let id = set.find(cursor.take()?).ok_or(CmdError::new("ERR element not found in set"))?;
         return Ok(set.index().vector(id));
     }
     let vector = parse_vector(cursor)?;
     match set.projection() {
-        Some(projection) if vector.len() == projection.input_dim() => Ok(projection.apply(&vector)),
+        Some(projection) if vector.len() == projection.input_dim() => Ok(projection.apply(&vector, budget)?),
         _ if vector.len() == set.shape().dim => Ok(vector),
         Some(projection) => Err(input_dimension_mismatch(vector.len(), projection.input_dim())),
         None => Err(dimension_mismatch(vector.len(), set)),

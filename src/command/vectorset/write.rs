@@ -4,7 +4,7 @@ use super::{
     EF_RANGE, INVALID_EF, INVALID_VECTOR, check_finite, dimension_mismatch, input_dimension_mismatch,
     parse_in, parse_vector, set_of_mut,
 };
-use crate::budget::{BYTES_PER_STEP, Budget};
+use crate::budget::Budget;
 use crate::command::args::ArgCursor;
 use crate::command::{CmdError, CmdResult, Ctx, Outcome, error};
 use crate::keyspace::DeleteReason;
@@ -72,19 +72,13 @@ impl<'a> AddRequest<'a> {
 
     fn new_set(&self, budget: &Budget) -> Result<VectorSet, CmdError> {
         let input_dim = self.vector.len();
-        let mut projection = None;
-        if let Some(dim) = self.reduced_dim {
-            let bytes = Projection::matrix_bytes(input_dim, dim);
-            budget.reserve(bytes)?;
-            budget.charge(bytes / BYTES_PER_STEP)?;
-            projection = Some(Projection::new(input_dim, dim));
-        }
+        let projection = self.reduced_dim.map(|dim| Projection::new(input_dim, dim, budget)).transpose()?;
         let dim = self.reduced_dim.unwrap_or(input_dim);
         Ok(VectorSet::new(Shape { dim, quantization: self.quantization, m: self.m }, projection))
     }
 
     /// Checks that the request fits the set, and returns the vector to store.
-    fn vector_for(&self, set: &VectorSet) -> Result<Vec<f32>, CmdError> {
+    fn vector_for(&self, set: &VectorSet, budget: &Budget) -> Result<Vec<f32>, CmdError> {
         let (shape, input_dim) = (set.shape(), self.vector.len());
         if self.quantization != shape.quantization {
             return Err(CmdError::new("ERR asked quantization mismatch with existing vector set"));
@@ -102,13 +96,13 @@ impl<'a> AddRequest<'a> {
             Some(projection) if input_dim != projection.input_dim() => {
                 Err(input_dimension_mismatch(input_dim, projection.input_dim()))
             }
-            Some(projection) => check_finite(projection.apply(&self.vector)),
+            Some(projection) => check_finite(projection.apply(&self.vector, budget)?),
         }
     }
 
     /// Stores the element, and returns true if it is new.
-    fn apply(&self, set: &mut VectorSet) -> Result<bool, CmdError> {
-        let (vector, old_len) = (self.vector_for(set)?, set.len());
+    fn apply(&self, set: &mut VectorSet, budget: &Budget) -> Result<bool, CmdError> {
+        let (vector, old_len) = (self.vector_for(set, budget)?, set.len());
         let id = set.put(self.element, &vector, self.ef);
         if let Some(text) = self.attributes {
             set.set_attributes(id, text);
@@ -126,12 +120,13 @@ pub(super) fn vadd(ctx: &mut Ctx<'_>) -> CmdResult {
     if let Some(text) = request.attributes {
         reserve_attributes(ctx.budget, text)?;
     }
-    let applied = set_of_mut(ctx.ks.write(ctx.db, key).as_deref_mut())?.map(|set| request.apply(set));
+    let applied =
+        set_of_mut(ctx.ks.write(ctx.db, key).as_deref_mut())?.map(|set| request.apply(set, ctx.budget));
     let is_new = match applied {
         Some(result) => result?,
         None => {
             let mut set = request.new_set(ctx.budget)?;
-            request.apply(&mut set)?;
+            request.apply(&mut set, ctx.budget)?;
             ctx.ks.insert(ctx.db, key, ValueType::VectorSet, module_type::payload(set), None);
             true
         }

@@ -370,14 +370,17 @@ impl Server {
         })
     }
 
-    /// Unblocks a client with a MOVED error if it is blocked on keys whose slot has moved. If the cluster is
-    /// down, every client blocked on keys gets CLUSTERDOWN.
+    /// Unblocks a client with a MOVED error if it is blocked on keys, or on a task with keys, whose slot has
+    /// moved. If the cluster is down, every such client gets CLUSTERDOWN.
     pub(super) fn redirect_blocked_clients(&mut self) {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_sharded()) else { return };
         let is_up = self.is_cluster_up();
         let moved = |client: &Client| {
-            let Some(BlockReason::Keys(waiting)) = client.blocked.as_deref() else { return None };
-            let call = (waiting.command, waiting.args.as_args());
+            let call = match client.blocked.as_deref()? {
+                BlockReason::Keys(waiting) => (waiting.command, waiting.args.as_args()),
+                BlockReason::Task(running) => (running.command, running.args.as_args()),
+                _ => return None,
+            };
             let KeySlots::One(slot) = slot_of(once(call)) else { return None };
             if !is_up {
                 return Some((client.id, CmdError::from(RouteError::ClusterDown)));
@@ -387,7 +390,9 @@ impl Server {
         };
         let redirects: Vec<_> = self.clients.iter().filter_map(moved).collect();
         for (id, error) in redirects {
-            self.unblock(id, Some(&error));
+            if !self.fail_task(id, &error) {
+                self.unblock(id, Some(&error));
+            }
         }
     }
 

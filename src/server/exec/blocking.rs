@@ -93,6 +93,12 @@ impl Server {
         })
     }
 
+    /// Ends the task that a client is blocked on with `error`. Returns false if the client has no task.
+    pub(crate) fn fail_task(&mut self, id: ClientId, error: &CmdError) -> bool {
+        let has_task = |reason: &BlockReason| matches!(reason, BlockReason::Task(_));
+        self.unblock_with_reply(id, has_task, |server, client, _| server.reply_error(client, error))
+    }
+
     fn reply_to_unserved(&mut self, client: &mut Client, blocked: &BlockedOnKeys, error: Option<&CmdError>) {
         let id = blocked.command.id;
         self.unit.commands += 1;

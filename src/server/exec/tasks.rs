@@ -119,6 +119,10 @@ impl Server {
         let Some(BlockReason::Task(blocked)) = self.clear_blocked_state(client) else {
             unreachable!("blocked on a task")
         };
+        // A write between two slices has ended the tracking of the key, but the client can cache this reply.
+        if client.flags.is_tracking {
+            self.remember_reads(command, blocked.args.as_args());
+        }
         self.finish_command(client, command, Some(&blocked.args.as_args()), call_start);
         self.hold_reply_without_lease(client, output_start, std::iter::once(command));
     }

@@ -314,6 +314,11 @@ impl<'a> Evaluator<'a> {
         self.budget.status().is_ok() && self.evaluate(attributes).is_some_and(Operand::is_true)
     }
 
+    /// Returns the work spent on the last element, in steps of the budget.
+    pub(super) fn steps(&self) -> usize {
+        self.steps
+    }
+
     fn charge(&mut self, steps: usize) -> Option<()> {
         self.steps = self.steps.saturating_add(steps);
         if self.steps <= FREE_STEPS { Some(()) } else { self.budget.charge(steps).ok() }

@@ -3,24 +3,22 @@
 //!
 //! - `attributes`, `filter`: the attributes of an element, and the `FILTER` expressions that select by them.
 //! - `projection`: the matrix of `REDUCE`.
+//! - `search`: similarity searches in time slices.
 //! - `module_type`: RDB encoding, memory usage, copying and defragmentation.
 
 mod attributes;
 pub(crate) mod filter;
 mod module_type;
 pub(crate) mod projection;
+pub(crate) mod search;
 
 pub(crate) use module_type::TYPE;
 
-use crate::budget::Budget;
 use aikv_collections::size_class;
-use aikv_vector::{
-    GraphOptions, IndexOptions, Metric, Neighbor, NodeId, Quantization, Search, SearchOptions, Source,
-    Strategy, VectorIndex,
-};
+use aikv_vector::{GraphOptions, IndexOptions, Metric, NodeId, Quantization, VectorIndex};
 use attributes::Attributes;
-use filter::{Evaluator, Filter};
 use projection::Projection;
+use search::RecentChanges;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -64,20 +62,7 @@ pub(crate) struct VectorSet {
     uid: u64,
     /// The number of vectors that were stored since the set was created or loaded, including updates.
     insertions: u64,
-}
-
-/// A similarity search.
-pub(crate) struct Query {
-    /// A vector with the dimension of the set.
-    pub vector: Vec<f32>,
-    pub count: usize,
-    /// The number of candidates in the graph search. `None` requests an exact scan.
-    pub ef: Option<usize>,
-    /// Results have a score of at least one minus this value.
-    pub epsilon: Option<f64>,
-    pub filter: Option<Filter>,
-    /// Limits a filtered search to the neighbors of about this many elements.
-    pub filter_effort: Option<usize>,
+    changes: RecentChanges,
 }
 
 fn next_uid() -> u64 {
@@ -109,6 +94,7 @@ impl VectorSet {
             element_bytes: 0,
             uid: next_uid(),
             insertions: 0,
+            changes: RecentChanges::default(),
         }
     }
 
@@ -173,6 +159,7 @@ impl VectorSet {
         let id = match self.find(name) {
             Some(id) => {
                 self.index.replace(id, vector);
+                self.changes.record(id, self.len());
                 id
             }
             None => {
@@ -197,6 +184,7 @@ impl VectorSet {
 
     /// Replaces the attributes of an element. Empty text removes them.
     pub(crate) fn set_attributes(&mut self, id: NodeId, text: &[u8]) {
+        self.changes.record(id, self.len());
         let slot = &mut self.elements[id.index()].attributes;
         if let Some(old) = slot.take() {
             self.attributes_count -= 1;
@@ -211,10 +199,12 @@ impl VectorSet {
     /// Removes an element, and returns true if it existed. The last element takes over its ID.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         let Some(id) = self.ids.remove(name) else { return false };
+        // This also records the change of `id`.
         self.set_attributes(id, b"");
         self.element_bytes -= name_bytes(name);
         self.index.swap_remove(id);
         self.elements.swap_remove(id.index());
+        self.changes.record(NodeId::new(self.len() as u32), self.len());
         if let Some(moved) = self.elements.get(id.index()) {
             self.ids.insert(moved.name.clone(), id);
         }
@@ -222,50 +212,5 @@ impl VectorSet {
             self.elements.shrink_to(2 * self.elements.len());
         }
         true
-    }
-
-    /// Returns the most similar elements, best first. If the filter exceeds the budget, results are missing.
-    pub(crate) fn search(&self, query: &Query, budget: &Budget) -> Vec<Neighbor> {
-        let effort = query.filter_effort.filter(|_| query.filter.is_some());
-        let visits = effort.map(|effort| effort.saturating_mul(2 * self.shape.m));
-        let visits = visits.filter(|visits| *visits < self.len());
-        let strategy = match query.ef {
-            Some(ef) => Strategy::Graph { ef: ef.min(visits.unwrap_or(ef)) },
-            None => Strategy::Scan,
-        };
-        let options = SearchOptions { limit: query.count, radius: None, strategy };
-        let mut search = Search::new(&self.index, &query.vector, options);
-        if let Some(visits) = visits {
-            search.limit_visits(visits);
-        }
-        let evaluator = query.filter.as_ref().map(|filter| Evaluator::new(filter, budget));
-        let mut source = Matches { elements: &self.elements, evaluator };
-        let mut unlimited_work = usize::MAX;
-        search.step(&self.index, &mut source, &mut unlimited_work);
-        let mut neighbors = search.into_neighbors();
-        neighbors
-            .retain(|neighbor| query.epsilon.is_none_or(|epsilon| score(neighbor.distance) >= 1.0 - epsilon));
-        neighbors
-    }
-}
-
-/// Applies the filter of a query.
-struct Matches<'a> {
-    elements: &'a [Element],
-    evaluator: Option<Evaluator<'a>>,
-}
-
-impl Source for Matches<'_> {
-    fn accepts(&mut self, id: NodeId) -> bool {
-        let Some(evaluator) = &mut self.evaluator else { return true };
-        self.elements[id.index()]
-            .attributes
-            .as_deref()
-            .is_some_and(|attributes| evaluator.matches(attributes))
-    }
-
-    /// A vector set keeps nothing more exact than its codes.
-    fn rescore(&mut self, _: NodeId, estimate: f32) -> Option<f32> {
-        Some(estimate)
     }
 }

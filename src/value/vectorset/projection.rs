@@ -1,6 +1,12 @@
 //! The matrix with which `VADD ... REDUCE` lowers the dimension of vectors.
 
+use crate::budget::{Budget, Exceeded};
 use aikv_sys::simd::dot_f32;
+
+/// Applying a matrix of this size costs about as much as linking an element, and is not charged.
+const FREE_MATRIX_BYTES: usize = 4 << 20;
+/// The bytes of a matrix that can be applied in one step of the budget.
+const APPLIED_BYTES_PER_STEP: usize = 64;
 
 #[derive(Clone)]
 pub(crate) struct Projection {
@@ -10,21 +16,24 @@ pub(crate) struct Projection {
 }
 
 impl Projection {
-    pub(crate) fn matrix_bytes(input_dim: usize, output_dim: usize) -> usize {
+    fn matrix_bytes(input_dim: usize, output_dim: usize) -> usize {
         input_dim * output_dim * size_of::<f32>()
     }
 
     /// Builds the same matrix as Redis 8.8: the top left corner of a Hadamard matrix.
-    pub(crate) fn new(input_dim: usize, output_dim: usize) -> Projection {
+    ///
+    /// # Errors
+    /// Fails if the matrix does not fit in the budget. Each entry costs one step.
+    pub(crate) fn new(input_dim: usize, output_dim: usize, budget: &Budget) -> Result<Projection, Exceeded> {
+        budget.reserve(Self::matrix_bytes(input_dim, output_dim))?;
+        budget.charge(input_dim * output_dim)?;
         let scale = 1.0 / (input_dim as f32).sqrt();
-        let mut matrix = Vec::with_capacity(Self::matrix_bytes(input_dim, output_dim));
+        let entries = [scale, -scale].map(f32::to_le_bytes);
+        let mut matrix = Vec::with_capacity(input_dim * output_dim);
         for row in 0..output_dim {
-            for column in 0..input_dim {
-                let entry = if (row & column).count_ones().is_multiple_of(2) { scale } else { -scale };
-                matrix.extend(entry.to_le_bytes());
-            }
+            matrix.extend((0..input_dim).map(|column| entries[(row & column).count_ones() as usize % 2]));
         }
-        Projection { input_dim, matrix: matrix.into() }
+        Ok(Projection { input_dim, matrix: matrix.into_flattened().into() })
     }
 
     /// Uses a saved matrix. Returns `None` if it has the wrong size.
@@ -42,8 +51,12 @@ impl Projection {
     }
 
     /// Projects a vector that has the input dimension.
-    pub(crate) fn apply(&self, vector: &[f32]) -> Vec<f32> {
+    ///
+    /// # Errors
+    /// Fails if the matrix is too large for the remaining budget.
+    pub(crate) fn apply(&self, vector: &[f32], budget: &Budget) -> Result<Vec<f32>, Exceeded> {
+        budget.charge(self.matrix.len().saturating_sub(FREE_MATRIX_BYTES) / APPLIED_BYTES_PER_STEP)?;
         let input: Vec<u8> = vector.iter().flat_map(|x| x.to_le_bytes()).collect();
-        self.matrix.chunks_exact(input.len()).map(|row| dot_f32(row, &input)).collect()
+        Ok(self.matrix.chunks_exact(input.len()).map(|row| dot_f32(row, &input)).collect())
     }
 }

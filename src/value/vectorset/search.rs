@@ -1,0 +1,165 @@
+//! [`SetSearch`], a similarity search that runs in steps, between which the set may change.
+//!
+//! The search itself ignores changes. At its end, it looks up which IDs have changed since its start. If no
+//! result is among them, the results are the best of the unchanged elements, so comparing them with the
+//! changed ones gives the current answer. Otherwise the caller has to start again.
+
+use super::filter::{Evaluator, Filter};
+use super::{Element, VectorSet, score};
+use crate::budget::Budget;
+use aikv_vector::{Neighbor, NodeId, Search, SearchOptions, Source, Strategy};
+use std::collections::{BTreeSet, VecDeque};
+
+/// A set remembers one change for this many elements, up to [`MAX_RECENT_CHANGES`].
+const ELEMENTS_PER_RECENT_CHANGE: usize = 8;
+const MAX_RECENT_CHANGES: usize = 4_096;
+/// The steps of the request budget in one unit of work of a [`Search`].
+const STEPS_PER_WORK_UNIT: usize = 2;
+
+/// The IDs whose element was most recently updated, removed or replaced by another one.
+#[derive(Clone, Default)]
+pub(super) struct RecentChanges {
+    ids: VecDeque<NodeId>,
+    /// The number of changes, including those that are no longer in `ids`.
+    total: u64,
+}
+
+impl RecentChanges {
+    pub(super) fn record(&mut self, id: NodeId, set_len: usize) {
+        let limit = (set_len / ELEMENTS_PER_RECENT_CHANGE).min(MAX_RECENT_CHANGES);
+        self.ids.drain(..(self.ids.len() + 1).saturating_sub(limit).min(self.ids.len()));
+        self.ids.extend((limit > 0).then_some(id));
+        self.total += 1;
+    }
+
+    /// Returns `None` if some of the changes have been forgotten.
+    fn since(&self, total: u64) -> Option<BTreeSet<NodeId>> {
+        let first = self.ids.len().checked_sub(usize::try_from(self.total - total).ok()?)?;
+        Some(self.ids.range(first..).copied().collect())
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.ids.capacity() * size_of::<NodeId>()
+    }
+}
+
+/// The parameters of a similarity search.
+pub(crate) struct Query {
+    /// A vector with the dimension of the set.
+    pub vector: Vec<f32>,
+    pub count: usize,
+    /// The number of candidates in the graph search. `None` requests an exact scan.
+    pub ef: Option<usize>,
+    /// Results have a score of at least one minus this value.
+    pub epsilon: Option<f64>,
+    pub filter: Option<Filter>,
+    /// Limits a filtered search to the neighbors of about this many elements.
+    pub filter_effort: Option<usize>,
+}
+
+impl Query {
+    fn start(&self, set: &VectorSet, strategy: Strategy) -> Search {
+        Search::new(&set.index, &self.vector, SearchOptions { limit: self.count, radius: None, strategy })
+    }
+}
+
+pub(crate) enum SearchStep {
+    Pending(SetSearch),
+    /// The most similar elements, best first.
+    Done(Vec<Neighbor>),
+    /// The set has changed in a way that the search cannot make up for.
+    Outdated,
+}
+
+pub(crate) struct SetSearch(Box<State>);
+
+struct State {
+    query: Query,
+    search: Search,
+    set_uid: u64,
+    changes_at_start: u64,
+}
+
+impl SetSearch {
+    pub(crate) fn new(set: &VectorSet, query: Query) -> SetSearch {
+        let effort = query.filter_effort.filter(|_| query.filter.is_some());
+        let visits = effort.map(|effort| effort.saturating_mul(2 * set.shape.m));
+        let visits = visits.filter(|visits| *visits < set.len());
+        let strategy = match query.ef {
+            Some(ef) => Strategy::Graph { ef: ef.min(visits.unwrap_or(ef)) },
+            None => Strategy::Scan,
+        };
+        let mut search = query.start(set, strategy);
+        if let Some(visits) = visits {
+            search.limit_visits(visits);
+        }
+        SetSearch(Box::new(State { query, search, set_uid: set.uid, changes_at_start: set.changes.total }))
+    }
+
+    /// Continues the search for about `steps` times 10 ns. If the filter exceeds the budget, results are
+    /// missing.
+    pub(crate) fn step(mut self, set: &VectorSet, budget: &Budget, steps: usize) -> SearchStep {
+        if set.uid != self.0.set_uid {
+            return SearchStep::Outdated;
+        }
+        let State { query, search, .. } = &mut *self.0;
+        if !search.step(&set.index, &mut Matches::new(set, query, budget), &mut (steps / STEPS_PER_WORK_UNIT))
+        {
+            return SearchStep::Pending(self);
+        }
+        self.0.finish(set, budget).map_or(SearchStep::Outdated, SearchStep::Done)
+    }
+}
+
+impl State {
+    /// Brings the results up to date. Returns `None` if that is impossible.
+    fn finish(self, set: &VectorSet, budget: &Budget) -> Option<Vec<Neighbor>> {
+        let (query, mut neighbors) = (self.query, self.search.into_neighbors());
+        let changed = set.changes.since(self.changes_at_start)?;
+        if !changed.is_empty() {
+            let found = neighbors.iter().map(|neighbor| neighbor.id);
+            if found.clone().any(|id| changed.contains(&id)) {
+                return None;
+            }
+            let mut search = query.start(set, Strategy::Among(found.chain(changed).collect()));
+            let mut unlimited_work = usize::MAX;
+            search.step(&set.index, &mut Matches::new(set, &query, budget), &mut unlimited_work);
+            neighbors = search.into_neighbors();
+        }
+        neighbors
+            .retain(|neighbor| query.epsilon.is_none_or(|epsilon| score(neighbor.distance) >= 1.0 - epsilon));
+        Some(neighbors)
+    }
+}
+
+/// Applies the filter of a query.
+struct Matches<'a> {
+    elements: &'a [Element],
+    evaluator: Option<Evaluator<'a>>,
+}
+
+impl<'a> Matches<'a> {
+    fn new(set: &'a VectorSet, query: &'a Query, budget: &'a Budget) -> Matches<'a> {
+        let evaluator = query.filter.as_ref().map(|filter| Evaluator::new(filter, budget));
+        Matches { elements: &set.elements, evaluator }
+    }
+}
+
+impl Source for Matches<'_> {
+    fn accepts(&mut self, id: NodeId) -> bool {
+        let Some(evaluator) = &mut self.evaluator else { return true };
+        self.elements[id.index()]
+            .attributes
+            .as_deref()
+            .is_some_and(|attributes| evaluator.matches(attributes))
+    }
+
+    fn filter_work(&self) -> usize {
+        self.evaluator.as_ref().map_or(0, |evaluator| evaluator.steps() / STEPS_PER_WORK_UNIT)
+    }
+
+    /// A vector set keeps nothing more exact than its codes.
+    fn rescore(&mut self, _: NodeId, estimate: f32) -> Option<f32> {
+        Some(estimate)
+    }
+}
