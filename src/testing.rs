@@ -133,6 +133,10 @@ pub mod value {
         pub use crate::value::digest::value_digest;
     }
 
+    pub mod module_type {
+        pub use crate::value::module_type::payload;
+    }
+
     pub mod hash {
         pub use crate::value::hash::{FieldTtl, set, view};
     }

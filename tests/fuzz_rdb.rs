@@ -13,11 +13,14 @@ use aikv::testing::rdb::{
 use aikv::testing::value::digest::value_digest;
 use aikv::testing::value::stream::{self, IdSpec, Stream};
 use aikv::testing::value::{
-    EncodingLimits, Entry, ValueType, empty_entry, hash, list, set, string, value_types, zset,
+    EncodingLimits, Entry, ValueType, empty_entry, hash, list, module_type, set, string, value_types, zset,
 };
 use aikv_collections::hash::seed_hashes;
 use aikv_sys::alloc::used_memory;
 use aikv_sys::util::rng::Rng;
+use aikv_timeseries::{
+    Aggregator, Buckets, Compaction, DuplicatePolicy, Encoding, Label, Rule, Sample, Series, Settings,
+};
 
 /// Number of rounds in the default run.
 const ROUNDS: u64 = 5_000;
@@ -70,6 +73,7 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
         ValueType::Json => return random_json(rng, key, limits),
         ValueType::VectorSet => return random_vector_set(rng, key, count.min(6), limits),
         ValueType::Array => return random_array(rng, key, count, limits),
+        ValueType::TimeSeries => return random_series(rng, key, count),
         ValueType::String => {
             let text = text(rng);
             return Entry::new(key, kind as u8, string::payload(&text, None), None);
@@ -160,6 +164,28 @@ fn random_vector_set(rng: &mut Rng, key: &[u8], count: u64, limits: &EncodingLim
     }
     payload.extend([0, 10, 0].into_iter().chain([0; 8]));
     dump::restore(&payload, key, None, limits).expect("the payload is valid").expect("the set is not empty")
+}
+
+fn random_series(rng: &mut Rng, key: &[u8], count: u64) -> Entry {
+    let settings = Settings {
+        retention_ms: rng.below(2) * 500,
+        chunk_bytes: 48,
+        encoding: [Encoding::Compressed, Encoding::Uncompressed][rng.below(2) as usize],
+        duplicate_policy: None,
+        ignore_time_diff_ms: 0,
+        ignore_value_diff: 0.0,
+    };
+    let mut series =
+        Series::new(settings, [Label { name: b"name", value: &text(rng) }].into_iter().collect());
+    let name = ["twa", "avg", "first", "range", "std.p", "countnan"][rng.below(6) as usize];
+    let aggregator = Aggregator::from_name(name.as_bytes()).expect("a known aggregator");
+    series.add_rule(Rule::new(b"destination", aggregator, Buckets { duration_ms: 100, alignment: 3 }));
+    for n in 0..count {
+        let sample = Sample { timestamp: n * 50 + rng.below(50), value: rng.below(100) as f64 / 10.0 };
+        series.add(sample, DuplicatePolicy::Block, &mut Compaction::default()).expect("timestamps ascend");
+    }
+    // All module types have the tag of JSON.
+    Entry::new(key, ValueType::Json as u8, module_type::payload(series), None)
 }
 
 fn random_stream(rng: &mut Rng, count: u64) -> Stream {

@@ -5,7 +5,7 @@ use crate::resp::Args;
 use bytes::Bytes;
 use std::rc::Rc;
 
-/// Returns true for the keys that one shard's part of a result may cover.
+/// Returns true for the keys that a result, or one shard's part of it, may cover.
 pub(crate) type KeyFilter = Rc<dyn Fn(&[u8]) -> bool>;
 
 /// The nodes that take part in a command.

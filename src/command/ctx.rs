@@ -67,6 +67,8 @@ pub struct Ctx<'a> {
     pub hash_hint: KeyHashHint,
     /// Restricts one shard's part of a result, if the shard also has keys that another part covers.
     pub key_filter: Option<&'a KeyFilter>,
+    /// The keys that a restricted ACL user may read. Set only in the tasks of `READS_OTHER_KEYS` commands.
+    pub readable_keys: Option<&'a KeyFilter>,
 }
 
 /// The hash of one key argument, computed during prefetching so that the command need not compute it again.
@@ -105,6 +107,7 @@ impl<'a> Ctx<'a> {
             budget,
             hash_hint: KeyHashHint::default(),
             key_filter: None,
+            readable_keys: None,
         }
     }
 

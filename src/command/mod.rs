@@ -26,6 +26,7 @@ pub(crate) mod stream;
 pub(crate) mod string;
 pub(crate) mod table;
 pub(crate) mod task;
+pub(crate) mod timeseries;
 pub(crate) mod usage;
 pub(crate) mod vectorset;
 pub(crate) mod zset;
@@ -124,6 +125,7 @@ pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     generic::sort::COMMANDS,
     vectorset::COMMANDS,
     json::COMMANDS,
+    timeseries::COMMANDS,
     search::manage::COMMANDS,
     search::info::COMMANDS,
     search::query::COMMANDS,

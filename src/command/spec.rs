@@ -97,6 +97,12 @@ pub enum OnTimeout {
     NullArray,
     /// A null array on timeout, but a null bulk string if the command is not allowed to block (BLMOVE).
     NullArrayOrNull,
+    /// On timeout, the command runs again without the last `blocking_args` of its stored arguments, and
+    /// returns the data that is available (TS.READ). Where it cannot block, the error is `refusal`.
+    Rerun {
+        blocking_args: usize,
+        refusal: &'static str,
+    },
 }
 
 /// A custom key finder, like `getkeys_proc` in Redis. Pushes the index and access flags of each key, and

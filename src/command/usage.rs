@@ -107,6 +107,8 @@ fn apply_spec(arg: &mut UsageArg, spec: &Spec, keys: &mut usize) {
 const TYPES: &[(&str, &str)] = &[
     ("key", "destination destkey dst key key1 key2 newkey source sourcekey src"),
     ("double", "component delta height latitude longitude radius score width"),
+    ("double", "max-value max-value-diff min-value"),
+    ("integer", "bucket-duration chunk-size max-time-diff min-count retention"),
     ("pattern", "pattern"),
     ("unix-time", "unix-time-milliseconds unix-time-seconds"),
     (
@@ -132,6 +134,7 @@ const SPECIAL_TYPES: &[(&str, &str, &str)] = &[
     ("end", "xpending xrange xrevrange", "string"),
     ("min-idle-time", "xpending", "integer"),
     ("value", "setbit bitfield", "integer"),
+    ("value", "ts.add ts.madd", "double"),
     ("num", "vadd vsim", "integer"),
     ("dim", "vadd", "integer"),
     ("numlinks", "vadd", "integer"),

@@ -3,6 +3,16 @@
 
 use super::setting::Choice;
 use aikv_sys::logging::LevelFilter;
+use aikv_timeseries::{DuplicatePolicy, Encoding};
+
+impl Choice for DuplicatePolicy {
+    const NAMES: &'static [(&'static str, DuplicatePolicy)] = DuplicatePolicy::NAMES;
+}
+
+impl Choice for Encoding {
+    const NAMES: &'static [(&'static str, Encoding)] =
+        &[("compressed", Encoding::Compressed), ("uncompressed", Encoding::Uncompressed)];
+}
 
 macro_rules! choices {
     ($( $(#[doc = $doc:literal])+ $name:ident { $( $(#[doc = $vdoc:literal])+ $value:ident = $text:literal,

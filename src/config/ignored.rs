@@ -127,6 +127,9 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             MODIFIABLE | HIDDEN, note: Some("AiKv always deletes keys when they expire");
     }
     Types {
+        /// Number of threads for time series queries that span shards.
+        "ts-num-threads" ts_num_threads: u32 = 3, int(1, 16), MODIFIABLE,
+            note: Some("time series queries run on the main thread, in time slices");
         /// Run vector set commands on the main thread.
         "vset-force-single-threaded-execution" vset_force_single_threaded_execution: bool = false, YesNo,
             MODIFIABLE, note: Some("vector set commands always run on the main thread");

@@ -19,6 +19,8 @@ use super::{
     ALLOW_SAME_VALUE, ApplyHook, DENY_LOADING, HIDDEN, IMMUTABLE, MODIFIABLE, MULTI_ARG, PROTECTED,
     SENSITIVE, VOLATILE,
 };
+use aikv_sys::util::num::parse_f64;
+use aikv_timeseries::{DuplicatePolicy, Encoding, parse_compaction_policy};
 use std::path::PathBuf;
 
 options_with_ignored! {
@@ -461,6 +463,27 @@ options_with_ignored! {
         "stream-idmp-duration" stream_idmp_duration: u64 = 100, int(1, 86_400), MODIFIABLE;
         /// Default number of idempotency IDs that a stream remembers per producer (XADD IDMP).
         "stream-idmp-maxsize" stream_idmp_maxsize: u64 = 100, int(1, 10_000), MODIFIABLE;
+        /// Default retention period of a time series in milliseconds. 0 keeps all samples.
+        "ts-retention-policy" ts_retention_policy: u64 = 0, int(0, LONG_MAX), MODIFIABLE;
+        /// Default handling of a sample whose timestamp a time series already has.
+        "ts-duplicate-policy" ts_duplicate_policy: DuplicatePolicy = DuplicatePolicy::Block, OneOf,
+            MODIFIABLE;
+        /// Default encoding of a time series.
+        "ts-encoding" ts_encoding: Encoding = Encoding::Compressed, OneOf, MODIFIABLE;
+        /// Default size of the chunks of a time series in RDB files.
+        /// The size is rounded up to a multiple of 8, and has no effect on memory usage.
+        "ts-chunk-size-bytes" ts_chunk_size_bytes: u32 = 4096, int(48, 1_048_576), MODIFIABLE;
+        /// Default time in milliseconds within which a time series ignores a similar sample (IGNORE).
+        "ts-ignore-max-time-diff" ts_ignore_max_time_diff: u64 = 0, int(0, LONG_MAX), MODIFIABLE;
+        /// Default difference up to which two values of a time series count as similar (IGNORE).
+        "ts-ignore-max-val-diff" ts_ignore_max_val_diff: String = "0".to_owned(),
+            checked("a number that is not negative", value_distance), MODIFIABLE;
+        /// Compaction rules of each time series that TS.ADD, TS.INCRBY or TS.DECRBY creates.
+        /// A rule is `aggregator:bucket:retention[:alignment]`, and `;` separates rules. The units are `m`
+        /// (milliseconds), `s`, `M` (minutes), `h` and `d`. With `avg:1M:30d`, the series `cpu` gets the
+        /// destination `cpu_AVG_60000`. In a sharded cluster, the key needs a hash tag.
+        "ts-compaction-policy" ts_compaction_policy: String = String::new(),
+            checked("rules such as avg:1M:30d", compaction_policy), MODIFIABLE;
     }
     Search {
         /// Dialect of queries that have no DIALECT argument.
@@ -800,6 +823,15 @@ fn strict_or_relaxed(text: &str) -> Result<(), &'static str> {
 
 fn sync_or_best_effort(text: &str) -> Result<(), &'static str> {
     one_of(text, &["sync", "best-effort"], "argument must be 'sync' or 'best-effort'")
+}
+
+fn compaction_policy(text: &str) -> Result<(), &'static str> {
+    parse_compaction_policy(text).map(drop).ok_or("argument must be a list of rules such as avg:1M:30d")
+}
+
+fn value_distance(text: &str) -> Result<(), &'static str> {
+    let distance = parse_f64(text.as_bytes()).filter(|distance| *distance >= 0.0);
+    distance.map(drop).ok_or("argument must be a number that is not negative")
 }
 
 fn scorer(text: &str) -> Result<(), &'static str> {

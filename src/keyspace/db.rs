@@ -5,15 +5,17 @@
 
 use super::expire_window::{ExpireWindow, REFILL_STEP_ENTRIES};
 use super::field_expire::{earliest_expiry, has_any_ttl};
+use super::series::{index_entry, unindex_entry};
 use super::slot_tables::{DbTables, KeyCounts, SlotCounters, SlotTable};
 use super::snapshot::{Barrier, DbScan};
 use super::{ExpirePolicy, HashedKey};
-use crate::value::Entry;
+use crate::value::{Entry, timeseries};
 use aikv_collections::dict::{Dict, DictLookup, DictMut, DictRef, DictStats, PREFETCH_BATCH_SIZE};
 use aikv_collections::hash::{hash_key, hashes_embed_slots, slot_of_hash};
 use aikv_collections::prefetch;
 use aikv_collections::timing_wheel::TimingWheel;
 use aikv_sys::util::rng::Rng;
+use aikv_timeseries::LabelIndex;
 
 /// Bytes of an entry to prefetch. A 64-byte value extends into the second cache line, and prefetching that
 /// line saves 5 to 10% of a GET.
@@ -27,6 +29,8 @@ pub struct Db {
     pub(super) wheel: Option<Box<TimingWheel>>,
     expire_window: ExpireWindow,
     pub(super) snapshot: DbScan,
+    /// Has the labels of exactly the time series in `tables`.
+    pub(super) labels: LabelIndex,
 }
 
 /// Subtracts an entry that was removed from its table from all counts.
@@ -60,6 +64,7 @@ impl Default for Db {
             wheel: None,
             expire_window: ExpireWindow::default(),
             snapshot: DbScan::default(),
+            labels: LabelIndex::default(),
         }
     }
 }
@@ -98,9 +103,11 @@ impl Db {
         self.totals.volatile_fields
     }
 
-    /// Returns the bytes allocated for the tables and the wheel, excluding the entries.
+    /// Returns the bytes allocated for the tables, the wheel and the label index, excluding the entries.
     pub(crate) fn overhead_bytes(&self) -> usize {
-        self.tables.memory_bytes() + self.wheel.as_ref().map_or(0, |w| w.memory_bytes())
+        self.tables.memory_bytes()
+            + self.wheel.as_ref().map_or(0, |w| w.memory_bytes())
+            + self.labels.memory_bytes()
     }
 
     /// Computes hash table statistics by traversing all tables.
@@ -188,6 +195,7 @@ impl Db {
             DictLookup::Dead(mut entry) => {
                 self.snapshot.before_change(&mut entry, Barrier::LazyExpire);
                 uncount(&mut self.totals, slot_counts, &entry);
+                unindex_entry(&mut self.labels, &entry);
                 EntryLookup::Expired(entry)
             }
         }
@@ -201,6 +209,7 @@ impl Db {
         if let Some(at) = earliest_expiry(&entry) {
             self.schedule_if_in_window(hash, at, now_ms);
         }
+        index_entry(&mut self.labels, &entry);
         self.tables.table_mut(hash).0.insert_new(hash, entry)
     }
 
@@ -210,6 +219,7 @@ impl Db {
         self.before_change(key, Barrier::Remove);
         let entry = self.tables.table_mut(key.hash).0.remove(key.hash, key.bytes)?;
         self.update_counts(key.hash, KeyCounts::of(&entry), KeyCounts::default());
+        unindex_entry(&mut self.labels, &entry);
         Some(entry)
     }
 
@@ -220,6 +230,7 @@ impl Db {
             self.snapshot.before_change(&mut entry, Barrier::RemoveByHash);
         }
         self.update_counts(hash, KeyCounts::of(&entry), KeyCounts::default());
+        unindex_entry(&mut self.labels, &entry);
         Some(entry)
     }
 
@@ -415,6 +426,9 @@ impl Db {
     fn remove_slot(&mut self, slot: u16) -> SlotTable {
         let table = self.tables.replace_slot(slot, SlotTable::default());
         self.totals.update(table.counts, KeyCounts::default());
+        if !self.labels.is_empty() {
+            table.entries.iter().for_each(|entry| unindex_entry(&mut self.labels, &entry));
+        }
         table
     }
 
@@ -431,6 +445,7 @@ impl Db {
             }
         }
         self.totals.update(KeyCounts::default(), table.counts);
+        table.entries.iter().for_each(|entry| index_entry(&mut self.labels, &entry));
         let old = self.tables.replace_slot(slot, table);
         assert!(old.is_empty(), "slot must be empty before a table is installed");
     }
@@ -447,6 +462,12 @@ impl Db {
             })
         };
         assert_eq!(count(&mut self.iter()), self.totals, "database counts do not match the entries");
+        let labels = |entry: DictRef<'_, Entry>| Some(timeseries::view(&entry)?.labels().iter().count());
+        assert_eq!(
+            self.iter().filter_map(labels).sum::<usize>(),
+            self.labels.label_count(),
+            "stale label index"
+        );
         self.tables.check(|table| count(&mut table.iter()));
     }
 }

@@ -13,6 +13,7 @@ mod keys;
 mod lazy_free;
 mod load;
 pub(crate) mod lru_lfu;
+mod series;
 mod slot_tables;
 pub(crate) mod snapshot;
 
@@ -368,7 +369,7 @@ impl Keyspace {
         let mut payload = Some(payload);
         let mut take_payload = || payload.take().expect("payload must be used only once");
         let database = &mut self.dbs[db];
-        let mut field_expiry = (None, None);
+        let (mut field_expiry, mut old_labels) = ((None, None), None);
         // Also replace an expired key that the policy only hides.
         let found = match database.lookup(key, cutoff_ms, ExpirePolicy::Active) {
             db::EntryLookup::Found(mut entry) => {
@@ -381,6 +382,7 @@ impl Keyspace {
                     let is_big = free_effort_exceeds(&entry, LAZY_FREE_THRESHOLD);
                     let bytes = if is_big { memory_bytes(&entry) } else { 0 };
                     field_expiry.0 = next_field_expiry(&entry);
+                    old_labels = series::copy_labels(&entry);
                     let old = entry.replace_payload(new_kind.tag(), take_payload());
                     field_expiry.1 = next_field_expiry(&entry);
                     crate::value::string::clear_modified_flag(&mut entry);
@@ -404,6 +406,9 @@ impl Keyspace {
             db::EntryLookup::Missing => None,
         };
         if let Some((old_kind, old)) = found {
+            if let Some(labels) = old_labels {
+                database.labels.remove(key.hash, labels.view());
+            }
             database.update_field_expiry(key.hash, field_expiry.0, field_expiry.1, now_ms);
             match ttl {
                 TtlUpdate::At(at) => database.update_key_expiry(key.hash, old, Some(at), now_ms),

@@ -564,6 +564,27 @@ impl Reply {
         self.raw(b"\r\n");
     }
 
+    /// Appends a double as RedisTimeSeries does (RESP2: a simple string, with the spelling of Java for NaN
+    /// and infinity).
+    #[inline]
+    pub(crate) fn simple_double(&mut self, value: f64) {
+        if self.proto == Proto::Resp3 {
+            self.double(value);
+        } else if !value.is_finite() {
+            self.simple(if value.is_nan() {
+                "NaN"
+            } else if value > 0.0 {
+                "Infinity"
+            } else {
+                "-Infinity"
+            });
+        } else if self.make_room(2 * FRAME_BYTES_MAX) {
+            self.buf.push(b'+');
+            num::push_f64(&mut self.buf, value);
+            self.raw(b"\r\n");
+        }
+    }
+
     /// Appends a boolean (RESP2: the integer 0 or 1).
     pub(crate) fn bool(&mut self, value: bool) {
         self.raw(match (self.proto, value) {

@@ -17,6 +17,7 @@ pub(crate) mod string;
 pub(crate) mod suggestions;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timeseries;
 pub(crate) mod vectorset;
 pub(crate) mod zset;
 
@@ -51,6 +52,7 @@ pub enum ValueType {
     Json = MODULE_TAG,
     VectorSet,
     Suggestions,
+    TimeSeries,
 }
 
 /// The tag of all module types. Their variants of [`ValueType`] start at this number.
@@ -68,7 +70,8 @@ const CORE_TYPES: &[ValueType] = &[
 ];
 
 /// The built-in types that Redis ships as modules.
-pub(crate) const MODULE_TYPES: &[&ModuleType] = &[&json::TYPE, &vectorset::TYPE, &suggestions::TYPE];
+pub(crate) const MODULE_TYPES: &[&ModuleType] =
+    &[&json::TYPE, &vectorset::TYPE, &suggestions::TYPE, &timeseries::TYPE];
 
 /// The modules that `MODULE LIST` reports.
 pub(crate) const MODULES: &[Module] = &[

@@ -137,6 +137,6 @@ pub(crate) fn view_mut<T: ModuleValue>(entry: &mut Entry) -> Option<&mut T> {
 }
 
 /// Returns the payload for storing `value` under a key.
-pub(crate) fn payload(value: impl ModuleValue) -> NewPayload<'static, Object> {
+pub fn payload(value: impl ModuleValue) -> NewPayload<'static, Object> {
     NewPayload::Object(Box::new(Object::Module(Box::new(value))))
 }

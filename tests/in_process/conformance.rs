@@ -202,8 +202,10 @@ fn specs_match_redis_reference_data() {
     for command in table().commands() {
         let spec = command.spec;
         let name = name_of(spec);
-        // RediSearch declares no arity, and declares index names as keys.
-        if AIKV_ONLY.contains(&name.as_str()) || spec.origin().0 == "Valkey" || spec.group == "search" {
+        // RediSearch and RedisTimeSeries declare no arity. The former declares index names as keys, and the
+        // latter omits the destinations of rules.
+        let is_undeclared = ["search", "timeseries"].contains(&spec.group);
+        if AIKV_ONLY.contains(&name.as_str()) || spec.origin().0 == "Valkey" || is_undeclared {
             continue;
         }
         let Some(fixture) = fixtures.get(&name) else {

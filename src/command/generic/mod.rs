@@ -248,6 +248,7 @@ fn rename_key(ctx: &mut Ctx<'_>, if_exists: IfExists) -> Result<bool, CmdError> 
     ctx.ks.record_write(db, from.bytes, RENAME_FROM);
     ctx.ks.record_related_write(db, to.bytes, RENAME_TO);
     ctx.ks.record_overwrite(db, to, old_kind);
+    super::timeseries::follow_rename(ctx, from.bytes, to);
     Ok(true)
 }
 
@@ -284,6 +285,7 @@ fn copy_key(ctx: &mut Ctx<'_>, from: HashedKey<'_>, to_db: usize, to: HashedKey<
         ctx.ks.remove(to_db, to, DeleteReason::Server);
     }
     ctx.ks.copy((ctx.db, from), (to_db, to));
+    super::timeseries::unlink_copy(ctx, to_db, to);
     ctx.ks.record_write(to_db, to.bytes, COPY_TO);
     ctx.ks.record_overwrite(to_db, to, old_kind);
     true

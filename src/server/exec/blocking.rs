@@ -71,12 +71,13 @@ impl Server {
                 BlockReason::Keys(blocked) => Some(blocked.command),
                 _ => client.last_command,
             };
-            self.finish_command(
-                &mut client,
-                command.expect("a blocked client has a command"),
-                None,
-                call_start,
-            );
+            let command = command.expect("a blocked client has a command");
+            // A command that has run again reveals the data in its keys.
+            let args = match (&reason, command.spec.on_timeout) {
+                (BlockReason::Keys(blocked), OnTimeout::Rerun { .. }) => Some(blocked.args.as_args()),
+                _ => None,
+            };
+            self.finish_command(&mut client, command, args.as_ref(), call_start);
         }
         self.clients.check_in(client);
         matched
@@ -100,6 +101,13 @@ impl Server {
     }
 
     fn reply_to_unserved(&mut self, client: &mut Client, blocked: &BlockedOnKeys, error: Option<&CmdError>) {
+        if let (None, OnTimeout::Rerun { blocking_args, .. }) = (error, blocked.command.spec.on_timeout) {
+            let args = blocked.args.slice(0..blocked.args.len() - blocking_args);
+            return match self.admit_again(client, blocked.command, args) {
+                Err(Rejection::Error(error)) => self.reply_to_unserved(client, blocked, Some(&error)),
+                _ => drop(self.call(client, blocked.command, args, KeyHashHint::default())),
+            };
+        }
         let id = blocked.command.id;
         self.unit.commands += 1;
         self.stats.commands.record_call(id, 0, self.config.latency_tracking);
@@ -110,7 +118,7 @@ impl Server {
             }
             None => match blocked.command.spec.on_timeout {
                 OnTimeout::Null => client.reply.null(),
-                OnTimeout::NullArray | OnTimeout::NullArrayOrNull => client.reply.null_array(),
+                _ => client.reply.null_array(),
             },
         }
     }
@@ -363,6 +371,7 @@ pub(crate) fn write_would_block_reply(client: &mut Client, on_timeout: OnTimeout
     match on_timeout {
         OnTimeout::Null | OnTimeout::NullArrayOrNull => client.reply.null(),
         OnTimeout::NullArray => client.reply.null_array(),
+        OnTimeout::Rerun { refusal, .. } => client.reply.error(refusal.as_bytes()),
     }
 }
 

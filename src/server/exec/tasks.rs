@@ -4,6 +4,7 @@
 
 use crate::client::{BlockReason, BlockedTask, Client, ClientRole};
 use crate::client_id::ClientId;
+use crate::command::cluster_scope::KeyFilter;
 use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::command::task::{Progress, Task, TaskRun};
@@ -11,6 +12,7 @@ use crate::command::{CmdError, Ctx, Outcome};
 use crate::resp::Args;
 use crate::server::Server;
 use std::collections::VecDeque;
+use std::rc::Rc;
 
 const DEFAULT_SLICE_NS: u64 = 1_000_000;
 
@@ -45,6 +47,13 @@ struct Slice {
     /// `None` inside a transaction or script, where the request budget limits the work instead.
     duration_ns: Option<u64>,
     max_reply_bytes: usize,
+}
+
+/// Returns `None` if the command reads only its own keys, or if the user may read all keys.
+fn readable_keys(client: &Client, command: &Command) -> Option<KeyFilter> {
+    let user = client.user().filter(|_| command.has_flag(Flags::READS_OTHER_KEYS))?;
+    let user = Some(user).filter(|user| !user.can_read_all_keys())?.clone();
+    Some(Rc::new(move |key: &[u8]| user.can_read_key(key)))
 }
 
 impl Server {
@@ -165,9 +174,11 @@ impl Server {
         run: &mut TaskRun,
         slice: Slice,
     ) -> Result<Progress, CmdError> {
+        let readable_keys = readable_keys(client, command);
         let (ks, search, reply) = (&mut self.keyspace, &mut self.search, &mut client.reply);
         let mut ctx =
             Ctx::new(ks, search, client.db, args, reply, &self.config, &self.budget, command.spec.name);
+        ctx.readable_keys = readable_keys.as_ref();
         ctx.in_script = client.role == ClientRole::Script;
         ctx.is_applying = self.budget.is_exempt();
         let start_ns = self.time.now.mono_ns;

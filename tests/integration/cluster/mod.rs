@@ -20,3 +20,4 @@ mod shutdown;
 pub mod single;
 mod slots;
 mod storage;
+mod timeseries;

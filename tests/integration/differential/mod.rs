@@ -15,6 +15,7 @@ mod newer;
 mod replicas;
 mod search;
 mod stream;
+mod timeseries;
 mod vectorset;
 mod zset;
 

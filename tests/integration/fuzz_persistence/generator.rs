@@ -30,6 +30,14 @@ const DATA_TYPES: &[(&str, &[&str])] = &[
         &["VADD % VALUES 2 1 2 a", r#"VADD % VALUES 2 2 1 b SETATTR {"a":1}"#, "VADD % VALUES 2 -1 1 c"],
     ),
     (
+        "timeseries",
+        &[
+            "TS.ADD % 1 1.5 DUPLICATE_POLICY SUM LABELS a 1",
+            "TS.CREATERULE timeseries:0 timeseries:1 AGGREGATION avg 2",
+            "TS.MADD % 2 0.1 % 5 3 % 6 -1",
+        ],
+    ),
+    (
         "stream",
         &[
             "XADD % 1 a 1",
@@ -307,6 +315,7 @@ impl Generator {
             ("vector-set", "numlinks") => "16 | 4 4096 3",
             ("vector-set", "attributes") => JSON_VALUES,
             ("vector-set", "expression") => ".a==1 | .a>",
+            ("timeseries", _) => time_series_values(name),
             (_, "host") => "127.0.0.1",
             ("generic", "timeout") => "60000",
             (_, "timeout") => {
@@ -360,6 +369,26 @@ fn stream_values(command: &str, name: &str) -> &'static str {
         "id" | "start" | "end" | "threshold" | "lastid" | "last-id" | "stream-id" | "max-deleted-id" => {
             STREAM_IDS
         }
+        _ => INTEGERS,
+    }
+}
+
+fn time_series_values(name: &str) -> &'static str {
+    match name {
+        "timestamp" => "1 2 3 5 7 8 20 21 | 0 * * -1 9223372036854775807",
+        "from-timestamp" => "- 2 5 | 0 9223372036854775807",
+        "to-timestamp" => "+ 2 5 7 | 0 x",
+        "value" | "delta" | "min-value" | "max-value" | "max-value-diff" => FLOATS,
+        "aggregator" | "aggregators" | "reducer" => {
+            "avg twa min last std.s | sum count first range countnan countall min,max"
+        }
+        "policy" => "last sum min | block first max",
+        "chunk-size" => "48 4096 | 1048576 50",
+        "position" => "- + ~",
+        "label" | "label-value" => STRINGS,
+        "filter" => "a=1 a=(1,2,a) | b= b!= a!=1",
+        // A read must not block indefinitely.
+        "milliseconds" => "1",
         _ => INTEGERS,
     }
 }

@@ -177,6 +177,12 @@ impl Inspector {
             b"array" => Value::Array(vec![read("ARSCAN", "0 18446744073709551614"), read("ARNEXT", "")]),
             b"ReJSON-RL" => read("JSON.GET", ""),
             b"vectorset" => read_vector_set(client, key),
+            b"TSDB-TYPE" => {
+                let mut info = read("TS.INFO", "");
+                // A rule depends on its other key, which may be about to expire.
+                info.remove_fields(&["memoryUsage", "chunkCount", "sourceKey", "rules"]);
+                Value::Array(vec![info, read("TS.RANGE", "- +"), read("DEBUG DIGEST-VALUE", "")])
+            }
             b"trietype0" => {
                 call(client, &[&b"FT.SUGGET"[..], key, b"", b"MAX", b"99999", b"WITHSCORES", b"WITHPAYLOADS"])
             }

@@ -4,16 +4,19 @@ use super::export_state::CutoverStep;
 use super::send_window::WINDOW_BYTES;
 use super::state::SlotExport;
 use crate::command::key_specs::{KeyRef, find_keys};
-use crate::keyspace::HashedKey;
+use crate::keyspace::{HashedKey, Keyspace};
 use crate::rdb::{Compression, dump};
 use crate::resp::{QueryBuffer, RequestLimits};
 use crate::server::Server;
+use crate::value::timeseries;
 use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, SlotMigration};
 use aikv_sys::log;
+use aikv_sys::util::hash_slot::key_slot;
+use aikv_timeseries::Series;
 use std::sync::Arc;
 
 /// Key data added to the stream per event loop iteration.
@@ -23,6 +26,13 @@ const BYTES_PER_ITERATION: usize = 128 * 1024;
 const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Upper bound on the size of a RESTORE command without its key and payload.
 const RESTORE_OVERHEAD_BYTES: usize = 4096;
+
+/// Returns the keys that a write to `key` can change through compaction rules without naming them.
+fn linked_series(keyspace: &Keyspace, key: &[u8]) -> Vec<Vec<u8>> {
+    let entry = keyspace.peek(0, HashedKey::new(key));
+    let linked = entry.as_deref().and_then(timeseries::view).into_iter().flat_map(Series::linked_keys);
+    linked.filter(|other| key_slot(other) == key_slot(key)).map(Vec::from).collect()
+}
 
 impl Server {
     /// Starts or advances the export. Called once per event loop iteration, after the iteration's writes have
@@ -129,7 +139,10 @@ impl Server {
                 let Some(command) = command else { continue };
                 found.clear();
                 find_keys(command.spec, &args, &mut found);
-                let keys: Vec<&[u8]> = found.iter().map(|(index, _)| args.get(*index)).collect();
+                let mut keys: Vec<&[u8]> = found.iter().map(|(index, _)| args.get(*index)).collect();
+                let linked: Vec<Vec<u8>> =
+                    keys.iter().flat_map(|key| linked_series(&self.keyspace, key)).collect();
+                keys.extend(linked.iter().map(Vec::as_slice));
                 export.track_write(&keys, args.iter());
             }
             if !input.has_more() {

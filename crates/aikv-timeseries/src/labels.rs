@@ -1,0 +1,144 @@
+//! The labels of a series, and the filters that select series by them.
+
+/// A length of this many bytes or more is written as this byte and eight more.
+const LONG_LENGTH: u8 = u8::MAX;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Label<'a> {
+    pub name: &'a [u8],
+    pub value: &'a [u8],
+}
+
+/// A list of labels in one buffer. As in Redis, the order is kept and a name may repeat. Cluster nodes send
+/// the buffer to each other, so its encoding must not change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Labels<B = Box<[u8]>>(pub(crate) B);
+
+impl<'a> FromIterator<Label<'a>> for Labels {
+    fn from_iter<I: IntoIterator<Item = Label<'a>>>(labels: I) -> Labels {
+        let mut bytes = Vec::new();
+        for text in labels.into_iter().flat_map(|label| [label.name, label.value]) {
+            bytes.push(text.len().min(usize::from(LONG_LENGTH)) as u8);
+            if text.len() >= usize::from(LONG_LENGTH) {
+                bytes.extend((text.len() as u64).to_le_bytes());
+            }
+            bytes.extend_from_slice(text);
+        }
+        Labels(bytes.as_slice().into())
+    }
+}
+
+impl Labels {
+    pub fn view(&self) -> Labels<&[u8]> {
+        Labels(&self.0)
+    }
+}
+
+impl<'a> Labels<&'a [u8]> {
+    /// Accepts any bytes. The list ends before the first incomplete label.
+    pub fn from_bytes(bytes: &'a [u8]) -> Self {
+        Labels(bytes)
+    }
+
+    pub fn as_bytes(self) -> &'a [u8] {
+        self.0
+    }
+
+    pub fn iter(self) -> impl Iterator<Item = Label<'a>> {
+        let mut rest = self.0;
+        std::iter::from_fn(move || Some(Label { name: take_text(&mut rest)?, value: take_text(&mut rest)? }))
+    }
+
+    /// Returns the value of the first label with this name.
+    pub fn get(self, name: &[u8]) -> Option<&'a [u8]> {
+        self.iter().find(|label| label.name == name).map(|label| label.value)
+    }
+}
+
+fn take_text<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = match *bytes.split_off_first()? {
+        LONG_LENGTH => u64::from_le_bytes(bytes.split_off(..8)?.try_into().ok()?) as usize,
+        len => usize::from(len),
+    };
+    bytes.split_off(..len)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FilterError {
+    Syntax,
+    /// No expression requires a value, so the index could not find the series.
+    NoPositiveMatcher,
+}
+
+/// One expression of a filter.
+pub(crate) struct Matcher {
+    name: Box<[u8]>,
+    /// In ascending order. `None` stands for any value.
+    values: Option<Vec<Box<[u8]>>>,
+    /// Whether a series must have such a label, or must not have one.
+    is_required: bool,
+}
+
+impl Matcher {
+    /// Parses `name=value`, `name=(a,b)` or `name=`, or one of them with `!=`.
+    fn parse(text: &[u8]) -> Option<Matcher> {
+        let at = text.iter().position(|byte| *byte == b'=')?;
+        let (left, right) = (&text[..at], &text[at + 1..]);
+        let name = left.strip_suffix(b"!").unwrap_or(left);
+        let mut values: Option<Vec<Box<[u8]>>> = match right {
+            b"" => None,
+            b"()" => Some(Vec::new()),
+            [b'(', list @ ..] => {
+                Some(list.strip_suffix(b")")?.split(|byte| *byte == b',').map(Box::from).collect())
+            }
+            value => Some(vec![value.into()]),
+        };
+        if let Some(values) = &mut values {
+            values.sort_unstable();
+            values.dedup();
+        }
+        let is_valid = !name.is_empty() && values.iter().flatten().all(|value| !value.is_empty());
+        // `name=` selects the series that lack the label.
+        let is_required = (name.len() == left.len()) == values.is_some();
+        is_valid.then(|| Matcher { name: name.into(), values, is_required })
+    }
+
+    fn matches(&self, labels: Labels<&[u8]>) -> bool {
+        let is_listed = |value: &[u8]| {
+            self.values.as_ref().is_none_or(|all| all.binary_search_by(|other| (**other).cmp(value)).is_ok())
+        };
+        labels.iter().any(|label| *label.name == *self.name && is_listed(label.value)) == self.is_required
+    }
+
+    /// Returns the labels of which each matching series has one, if there is such a list.
+    pub fn required_labels(&self) -> Option<impl Iterator<Item = Label<'_>>> {
+        let values = self.values.as_ref().filter(|_| self.is_required)?;
+        Some(values.iter().map(|value| Label { name: &self.name, value }))
+    }
+}
+
+/// A list of expressions that a series must all satisfy. The default filter has none.
+#[derive(Default)]
+pub struct LabelFilter {
+    pub(crate) matchers: Vec<Matcher>,
+}
+
+impl LabelFilter {
+    /// # Errors
+    /// Fails if an expression is malformed, or if none requires a value.
+    pub fn parse<'a>(expressions: impl Iterator<Item = &'a [u8]>) -> Result<LabelFilter, FilterError> {
+        let matchers =
+            expressions.map(Matcher::parse).collect::<Option<Vec<_>>>().ok_or(FilterError::Syntax)?;
+        let has_positive = matchers.iter().any(|matcher| matcher.required_labels().is_some());
+        if has_positive { Ok(LabelFilter { matchers }) } else { Err(FilterError::NoPositiveMatcher) }
+    }
+
+    pub fn matches(&self, labels: Labels<&[u8]>) -> bool {
+        self.matchers.iter().all(|matcher| matcher.matches(labels))
+    }
+
+    /// Returns the most bytes that [`LabelFilter::matches`] reads for these labels.
+    pub fn cost_bytes(&self, labels: Labels<&[u8]>) -> usize {
+        self.matchers.len() * labels.0.len()
+    }
+}

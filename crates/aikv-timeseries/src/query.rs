@@ -1,0 +1,216 @@
+//! Range queries. A result is a sequence of rows in one buffer, which cluster nodes also send to each other.
+//! A row is a timestamp and one value per aggregator, each in eight little-endian bytes.
+
+use crate::aggregate::{Accumulator, interpolate};
+use crate::reader::{Neighbors, Reader, Summation};
+use crate::{Aggregator, Buckets, Direction, MAX_TIMESTAMP, Sample, SampleFilter, Series, Span};
+
+const CELL_BYTES: usize = 8;
+
+/// The point of a bucket that its row reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BucketTimestamp {
+    Start,
+    Middle,
+    End,
+}
+
+#[derive(Clone, Debug)]
+pub struct Aggregation {
+    /// At least one.
+    pub aggregators: Vec<Aggregator>,
+    pub buckets: Buckets,
+    pub timestamp: BucketTimestamp,
+    /// Whether the empty buckets between the first and the last sample of the series have rows.
+    pub reports_empty: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct RangeQuery {
+    pub span: Span,
+    pub direction: Direction,
+    pub filter: SampleFilter,
+    /// At least 1.
+    pub max_rows: usize,
+    pub aggregation: Option<Aggregation>,
+}
+
+/// One row of a result.
+#[derive(Clone, Copy)]
+pub struct Row<'a>(&'a [[u8; CELL_BYTES]]);
+
+impl Row<'_> {
+    pub fn timestamp(self) -> u64 {
+        u64::from_le_bytes(self.0[0])
+    }
+
+    pub fn values(self) -> impl ExactSizeIterator<Item = f64> {
+        self.0[1..].iter().map(|cell| f64::from_le_bytes(*cell))
+    }
+
+    /// Appends a row with a single value to a result.
+    #[inline]
+    pub fn push(out: &mut Vec<u8>, sample: Sample) {
+        out.extend_from_slice([sample.timestamp.to_le_bytes(), sample.value.to_le_bytes()].as_flattened());
+    }
+}
+
+/// Iterates over the complete rows of a result that has `width` values in each row.
+pub fn rows(bytes: &[u8], width: usize) -> impl ExactSizeIterator<Item = Row<'_>> {
+    bytes.as_chunks().0.chunks_exact(1 + width).map(Row)
+}
+
+impl RangeQuery {
+    /// Returns a query for all samples in `span`, oldest first.
+    pub fn new(span: Span) -> RangeQuery {
+        let (direction, filter) = (Direction::Forward, SampleFilter::default());
+        RangeQuery { span, direction, filter, max_rows: usize::MAX, aggregation: None }
+    }
+
+    /// Returns the number of values in each row.
+    pub fn width(&self) -> usize {
+        self.aggregation.as_ref().map_or(1, |aggregation| aggregation.aggregators.len())
+    }
+
+    /// Appends the result to `out`, and returns the number of samples that were read. `latest` is the open
+    /// bucket of the rule that writes to the series, if the query includes it.
+    ///
+    /// # Errors
+    /// The number of empty buckets does not depend on the size of the series. A query that reports them first
+    /// passes its number of rows to `admit`, and returns the error of that function.
+    pub fn run<E>(
+        &self,
+        series: &Series,
+        latest: Option<Sample>,
+        out: &mut Vec<u8>,
+        admit: impl FnOnce(usize) -> Result<(), E>,
+    ) -> Result<usize, E> {
+        let is_newest = |latest: &Sample| series.last().is_none_or(|last| last.timestamp < latest.timestamp);
+        let latest = latest.filter(|latest| is_newest(latest) && self.span.contains(latest.timestamp));
+        let mut reader = series.reader().for_query(&self.filter, latest);
+        match &self.aggregation {
+            None => {
+                let mut rows_left = self.max_rows;
+                reader.find(self.span, self.direction, |sample| {
+                    Row::push(out, *sample);
+                    rows_left -= 1;
+                    rows_left == 0
+                });
+            }
+            Some(aggregation) if aggregation.reports_empty => {
+                if let Some(span) = self.span_with_empty_buckets(&mut reader) {
+                    let buckets = (span.to - span.from) / aggregation.buckets.duration_ms + 2;
+                    admit(self.max_rows.min(buckets as usize))?;
+                    self.push_buckets(aggregation, &mut reader, span, out);
+                }
+            }
+            Some(aggregation) => self.push_buckets(aggregation, &mut reader, self.span, out),
+        }
+        Ok(reader.samples_read())
+    }
+
+    /// Returns the part of the query's span that lies between the first and the last sample of the series.
+    fn span_with_empty_buckets(&self, reader: &mut Reader<'_>) -> Option<Span> {
+        let from = match reader.neighbors(self.span.from).before {
+            Some(_) => self.span.from,
+            None => reader.find(self.span, Direction::Forward, |_| true)?.timestamp,
+        };
+        let to = match reader.neighbors(self.span.to + 1).after {
+            Some(_) => self.span.to,
+            None => reader.find(self.span, Direction::Backward, |_| true)?.timestamp,
+        };
+        (from <= to).then_some(Span { from, to })
+    }
+
+    fn push_buckets(
+        &self,
+        aggregation: &Aggregation,
+        reader: &mut Reader<'_>,
+        mut rest: Span,
+        out: &mut Vec<u8>,
+    ) {
+        let (mut rows_left, is_forward) = (self.max_rows, self.direction == Direction::Forward);
+        while rows_left > 0 && rest.from <= rest.to {
+            let next = if aggregation.reports_empty {
+                Some(if is_forward { rest.from } else { rest.to })
+            } else {
+                reader.find(rest, self.direction, |_| true).map(|sample| sample.timestamp)
+            };
+            let Some(bucket) = next.map(|timestamp| aggregation.buckets.containing(timestamp)) else {
+                return;
+            };
+            rows_left -= usize::from(self.push_bucket(aggregation, reader, bucket, out));
+            match bucket.from.checked_sub(1) {
+                _ if is_forward => rest.from = bucket.to + 1,
+                Some(to) => rest.to = to,
+                None => return,
+            }
+        }
+    }
+
+    /// Appends the row of a bucket. Returns false if the bucket has no row, because all its values are NaN.
+    fn push_bucket(
+        &self,
+        aggregation: &Aggregation,
+        reader: &mut Reader<'_>,
+        bucket: Span,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let offset = match aggregation.timestamp {
+            BucketTimestamp::Start => 0,
+            BucketTimestamp::Middle => aggregation.buckets.duration_ms / 2,
+            BucketTimestamp::End => aggregation.buckets.duration_ms,
+        };
+        let (row_start, mut has_row) = (out.len(), aggregation.reports_empty);
+        out.extend((bucket.from + offset).min(MAX_TIMESTAMP).to_le_bytes());
+        let (span, end) = (bucket.intersection(self.span), self.span.to.min(bucket.to + 1));
+        for &aggregator in &aggregation.aggregators {
+            let value = reader.aggregate(aggregator, span, end, Summation::Fast).value();
+            has_row |= value.is_some();
+            out.extend(
+                value.unwrap_or_else(|| empty_value(aggregator, reader, span.from, end)).to_le_bytes(),
+            );
+        }
+        if !has_row {
+            out.truncate(row_start);
+        }
+        has_row
+    }
+}
+
+/// Returns the value of a bucket without samples.
+fn empty_value(aggregator: Aggregator, reader: &mut Reader<'_>, start: u64, end: u64) -> f64 {
+    match aggregator {
+        Aggregator::Last => reader.neighbors(start).before.map_or(f64::NAN, |before| before.value),
+        Aggregator::Twa => match reader.neighbors(start) {
+            Neighbors { before: Some(before), after: Some(after) } => {
+                (interpolate(before, after, start).value + interpolate(before, after, end).value) / 2.0
+            }
+            _ => f64::NAN,
+        },
+        _ if aggregator == Aggregator::Sum || aggregator.is_count() => 0.0,
+        _ => f64::NAN,
+    }
+}
+
+/// Combines the results of `query` for several series into one result, with a row for each distinct
+/// timestamp. The results must have one value per row.
+pub fn reduce<'a>(
+    query: &RangeQuery,
+    reducer: Aggregator,
+    results: impl Iterator<Item = &'a [u8]>,
+) -> Vec<u8> {
+    let to_samples =
+        |row: Row<'a>| row.values().map(move |value| Sample { timestamp: row.timestamp(), value });
+    let mut samples: Vec<Sample> = results.flat_map(|bytes| rows(bytes, 1)).flat_map(to_samples).collect();
+    // A stable sort keeps the order of the series, and therefore the rounding of sums.
+    let is_forward = query.direction == Direction::Forward;
+    samples.sort_by_key(|sample| if is_forward { sample.timestamp } else { !sample.timestamp });
+    let (mut out, without_numbers) = (Vec::new(), if reducer.is_count() { 0.0 } else { f64::NAN });
+    for group in samples.chunk_by(|a, b| a.timestamp == b.timestamp).take(query.max_rows) {
+        let mut accumulator = Accumulator::new(reducer);
+        accumulator.add_all(group);
+        Row::push(&mut out, Sample { value: accumulator.value().unwrap_or(without_numbers), ..group[0] });
+    }
+    out
+}

@@ -1,0 +1,186 @@
+//! [`Reader`], filtered access to any range of a series, in both directions.
+
+use crate::aggregate::Accumulator;
+use crate::block::Block;
+use crate::samples::Samples;
+use crate::{Aggregator, Direction, Sample, Span};
+use std::ops::{Range, RangeInclusive};
+
+/// The conditions of `FILTER_BY_TS` and `FILTER_BY_VALUE`. `None` accepts all samples.
+#[derive(Clone, Debug, Default)]
+pub struct SampleFilter {
+    /// In ascending order.
+    pub timestamps: Option<Vec<u64>>,
+    pub values: Option<RangeInclusive<f64>>,
+}
+
+static NO_FILTER: SampleFilter = SampleFilter { timestamps: None, values: None };
+
+impl SampleFilter {
+    fn is_active(&self) -> bool {
+        self.timestamps.is_some() || self.values.is_some()
+    }
+
+    pub(crate) fn accepts(&self, sample: &Sample) -> bool {
+        self.values.as_ref().is_none_or(|values| values.contains(&sample.value))
+            && self.timestamps.as_ref().is_none_or(|all| all.binary_search(&sample.timestamp).is_ok())
+    }
+
+    fn can_accept_any(&self, block: &Block) -> bool {
+        let (summary, span) = (block.summary(), block.span());
+        self.values
+            .as_ref()
+            .is_none_or(|values| *values.start() <= summary.max && summary.min <= *values.end())
+            && self
+                .timestamps
+                .as_ref()
+                .is_none_or(|all| all.iter().any(|timestamp| span.contains(*timestamp)))
+    }
+}
+
+/// The nearest samples on both sides of a point in time that are not NaN.
+#[derive(Clone, Copy)]
+pub(crate) struct Neighbors {
+    pub before: Option<Sample>,
+    /// May be at that point itself.
+    pub after: Option<Sample>,
+}
+
+/// Whether an aggregation may use the sums of blocks, whose rounding depends on the history of a series.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Summation {
+    Fast,
+    Reproducible,
+}
+
+#[derive(Default)]
+struct Decoded {
+    segment: Option<usize>,
+    samples: Vec<Sample>,
+}
+
+/// Reads a series in segments. Each block is a segment, and the tail is the last one.
+pub(crate) struct Reader<'a> {
+    samples: &'a Samples,
+    /// The timestamps within the retention period.
+    retained: Span,
+    filter: &'a SampleFilter,
+    /// A sample that follows the stored ones.
+    extra: Option<Sample>,
+    /// Two adjacent segments fit, because a bucket can begin in one and end in the next.
+    cache: [Decoded; 2],
+    /// The last result of [`Reader::neighbors`]. Without it, each bucket of a gap would scan the whole gap.
+    gap: Option<Neighbors>,
+    samples_read: usize,
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(samples: &'a Samples, retained: Span) -> Reader<'a> {
+        let cache = Default::default();
+        Reader { samples, retained, filter: &NO_FILTER, extra: None, cache, gap: None, samples_read: 0 }
+    }
+
+    pub fn for_query(self, filter: &'a SampleFilter, extra: Option<Sample>) -> Reader<'a> {
+        Reader { filter, extra, ..self }
+    }
+
+    /// Returns the number of samples that were decoded, as a measure of the work so far.
+    pub fn samples_read(&self) -> usize {
+        self.samples_read
+    }
+
+    fn segments(&self, span: Span) -> Range<usize> {
+        let blocks = self.samples.overlapping(span.intersection(self.retained));
+        blocks.start..blocks.end + usize::from(blocks.end == self.samples.blocks().len())
+    }
+
+    /// Returns the samples of a segment that are in `span` and pass the filter.
+    fn read(&mut self, segment: usize, span: Span) -> &[Sample] {
+        let Decoded { segment: cached, samples } = &mut self.cache[segment % 2];
+        if cached.replace(segment) != Some(segment) {
+            samples.clear();
+            match self.samples.blocks().get(segment) {
+                Some(block) if self.filter.can_accept_any(block) => block.decode_into(samples),
+                Some(_) => {}
+                None => samples.extend(self.samples.tail().iter().copied().chain(self.extra)),
+            }
+            self.samples_read += 1 + samples.len();
+            if self.filter.is_active() {
+                samples.retain(|sample| self.filter.accepts(sample));
+            }
+        }
+        let span = span.intersection(self.retained);
+        let rest = &samples[samples.partition_point(|sample| sample.timestamp < span.from)..];
+        &rest[..rest.partition_point(|sample| sample.timestamp <= span.to)]
+    }
+
+    /// Returns the first sample in this direction for which `is_wanted` returns true.
+    pub fn find(
+        &mut self,
+        span: Span,
+        direction: Direction,
+        mut is_wanted: impl FnMut(&Sample) -> bool,
+    ) -> Option<Sample> {
+        let mut segments = self.segments(span);
+        if direction == Direction::Forward {
+            segments.find_map(|segment| self.read(segment, span).iter().copied().find(&mut is_wanted))
+        } else {
+            segments.rev().find_map(|segment| self.read(segment, span).iter().copied().rfind(&mut is_wanted))
+        }
+    }
+
+    /// Visits all samples, oldest first.
+    pub fn for_each(&mut self, mut visit: impl FnMut(Sample)) {
+        for segment in self.segments(Span::ALL) {
+            self.read(segment, Span::ALL).iter().copied().for_each(&mut visit);
+        }
+    }
+
+    pub fn neighbors(&mut self, timestamp: u64) -> Neighbors {
+        let surrounds = |gap: &Neighbors| {
+            gap.before.is_none_or(|before| before.timestamp < timestamp)
+                && gap.after.is_none_or(|after| timestamp <= after.timestamp)
+        };
+        if let Some(gap) = self.gap.filter(surrounds) {
+            return gap;
+        }
+        let is_number = |sample: &Sample| !sample.value.is_nan();
+        let earlier = timestamp.checked_sub(1).map(|to| Span { to, ..Span::ALL });
+        let before = earlier.and_then(|span| self.find(span, Direction::Backward, is_number));
+        let after = self.find(Span { from: timestamp, ..Span::ALL }, Direction::Forward, is_number);
+        *self.gap.insert(Neighbors { before, after })
+    }
+
+    /// Applies an aggregator to the samples in `span`. A time-weighted average extends to `end`.
+    pub fn aggregate(
+        &mut self,
+        aggregator: Aggregator,
+        span: Span,
+        end: u64,
+        summation: Summation,
+    ) -> Accumulator {
+        let mut accumulator = Accumulator::new(aggregator);
+        if aggregator == Aggregator::Twa {
+            accumulator.start_after(self.neighbors(span.from).before, span.from);
+        }
+        let can_skip_samples = summation == Summation::Fast && !self.filter.is_active();
+        let (blocks, wanted) = (self.samples.blocks(), span.intersection(self.retained));
+        let is_inside = |block: &Block| can_skip_samples && wanted.intersection(block.span()) == block.span();
+        for segment in self.segments(span) {
+            if blocks.get(segment).is_some_and(|block| is_inside(block) && accumulator.try_add_block(block)) {
+                self.samples_read += 1;
+            } else {
+                accumulator.add_all(self.read(segment, span));
+            }
+        }
+        if aggregator == Aggregator::Twa {
+            accumulator.end_before(self.neighbors(span.to + 1).after, end);
+        }
+        accumulator
+    }
+
+    /// Returns the number of samples without decoding the blocks in the middle.
+    pub fn count(&mut self, aggregator: Aggregator) -> usize {
+        self.aggregate(aggregator, Span::ALL, 0, Summation::Fast).count as usize
+    }
+}

@@ -1,0 +1,143 @@
+//! Compaction rules, which write one sample per bucket of a source series to a destination series.
+//!
+//! A rule belongs to its source and has no access to the destination. The rule therefore returns
+//! [`Update`]s, which the caller applies.
+
+use crate::aggregate::Accumulator;
+use crate::reader::{Reader, Summation};
+use crate::{Aggregator, Buckets, Sample, Span};
+
+/// A change that a rule makes to its destination.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Change {
+    Put(Sample),
+    Delete(Span),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Update {
+    pub destination: Box<[u8]>,
+    pub change: Change,
+}
+
+/// The effects of a write on the destinations of its series.
+#[derive(Default)]
+pub struct Compaction {
+    /// In the order in which they must be applied.
+    pub updates: Vec<Update>,
+    /// The work of recomputing buckets.
+    pub samples_read: usize,
+}
+
+/// The bucket of the newest sample. The destination receives its value when a later bucket begins.
+#[derive(Clone, Copy)]
+pub(crate) struct OpenBucket {
+    pub start: u64,
+    pub accumulator: Accumulator,
+}
+
+impl OpenBucket {
+    fn sample(&self) -> Option<Sample> {
+        self.accumulator.value().map(|value| Sample { timestamp: self.start, value })
+    }
+}
+
+#[derive(Clone)]
+pub struct Rule {
+    pub(crate) destination: Box<[u8]>,
+    aggregator: Aggregator,
+    buckets: Buckets,
+    /// `None` until the source receives a sample.
+    pub(crate) open: Option<OpenBucket>,
+}
+
+impl Rule {
+    pub fn new(destination: &[u8], aggregator: Aggregator, buckets: Buckets) -> Rule {
+        Rule { destination: destination.into(), aggregator, buckets, open: None }
+    }
+
+    pub fn destination(&self) -> &[u8] {
+        &self.destination
+    }
+
+    pub fn aggregator(&self) -> Aggregator {
+        self.aggregator
+    }
+
+    pub fn buckets(&self) -> Buckets {
+        self.buckets
+    }
+
+    /// Returns the value that the open bucket has so far.
+    pub fn latest(&self) -> Option<Sample> {
+        self.open.as_ref()?.sample()
+    }
+
+    fn emit(&self, change: Change, updates: &mut Vec<Update>) {
+        updates.push(Update { destination: self.destination.clone(), change });
+    }
+
+    /// Handles a sample that is newer than all others.
+    pub(crate) fn on_append(&mut self, sample: Sample, updates: &mut Vec<Update>) {
+        let start = self.buckets.containing(sample.timestamp).from;
+        if let Some(open) = self.open.as_mut().filter(|open| open.start >= start) {
+            return open.accumulator.add(sample);
+        }
+        let mut accumulator = Accumulator::new(self.aggregator);
+        if let Some(mut closed) = self.open {
+            let next = Some(sample).filter(|sample| !sample.value.is_nan());
+            closed.accumulator.end_before(next, self.buckets.containing(closed.start).to + 1);
+            closed.sample().into_iter().for_each(|sample| self.emit(Change::Put(sample), updates));
+            accumulator.start_after(closed.accumulator.last_sample(), start);
+        }
+        accumulator.add(sample);
+        self.open = Some(OpenBucket { start, accumulator });
+    }
+
+    fn recompute(&self, reader: &mut Reader<'_>, timestamp: u64) -> OpenBucket {
+        let bucket = self.buckets.containing(timestamp);
+        let accumulator = reader.aggregate(self.aggregator, bucket, bucket.to + 1, Summation::Reproducible);
+        OpenBucket { start: bucket.from, accumulator }
+    }
+
+    /// Handles a sample that was inserted or changed at `timestamp`. `newest` is the last timestamp.
+    pub(crate) fn on_upsert(
+        &mut self,
+        reader: &mut Reader<'_>,
+        timestamp: u64,
+        newest: u64,
+        updates: &mut Vec<Update>,
+    ) {
+        let bucket = self.recompute(reader, timestamp);
+        if bucket.start == self.buckets.containing(newest).from {
+            self.open = Some(bucket);
+        } else if let Some(sample) = bucket.sample() {
+            self.emit(Change::Put(sample), updates);
+        }
+    }
+
+    /// Handles the deletion of the samples in `deleted`, which ends at or before the former last timestamp.
+    /// `newest` is the last timestamp that remains.
+    pub(crate) fn on_delete(
+        &mut self,
+        reader: &mut Reader<'_>,
+        deleted: Span,
+        newest: Option<u64>,
+        updates: &mut Vec<Update>,
+    ) {
+        let start_of = |timestamp| self.buckets.containing(timestamp).from;
+        let (first, last, open) = (start_of(deleted.from), start_of(deleted.to), newest.map(start_of));
+        // If the deletion has emptied the open bucket, an earlier one reopens and leaves the destination.
+        let from = open.map_or(first, |open| open.min(first));
+        self.emit(Change::Delete(Span { from, to: last }), updates);
+        let edges = [first].into_iter().chain((last != first).then_some(last));
+        for start in edges.filter(|start| Some(*start) < open) {
+            if let Some(sample) = self.recompute(reader, start).sample() {
+                self.emit(Change::Put(sample), updates);
+            }
+        }
+        if open <= Some(last) {
+            self.open = open.map(|start| self.recompute(reader, start));
+        }
+    }
+}

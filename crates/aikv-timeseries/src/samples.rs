@@ -1,0 +1,224 @@
+//! [`Samples`], the samples of a series in the order of their timestamps.
+
+use crate::block::{Block, MAX_BLOCK_SAMPLES};
+use crate::{Encoding, Sample, Span};
+use aikv_collections::defrag::{defrag_deque, defrag_vec};
+use aikv_sys::alloc::size_class;
+use aikv_sys::defrag::Defragger;
+use std::collections::VecDeque;
+use std::ops::Range;
+
+/// A full tail is merged into the last block, so each sample is encoded 4.5 times on average. A longer tail
+/// would save some of that work, but takes 16 bytes per sample.
+const MAX_TAIL_SAMPLES: usize = 32;
+/// The tail grows in small steps, because many series never have more than a few samples.
+const TAIL_GROWTH: usize = 2;
+const BLOCKS_PER_DEFRAG_STEP: usize = 256;
+
+/// Describes a block or the tail, for `TS.INFO DEBUG`.
+pub struct BlockInfo {
+    /// `None` if there are no samples.
+    pub span: Option<Span>,
+    pub samples: usize,
+    pub bytes: usize,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Samples {
+    blocks: VecDeque<Block>,
+    /// The newest samples. The tail is empty only if there are no blocks either.
+    tail: Vec<Sample>,
+}
+
+impl Samples {
+    #[inline]
+    pub fn last(&self) -> Option<Sample> {
+        self.tail.last().copied()
+    }
+
+    pub fn blocks(&self) -> &VecDeque<Block> {
+        &self.blocks
+    }
+
+    pub fn tail(&self) -> &[Sample] {
+        &self.tail
+    }
+
+    /// Returns the positions of the blocks that overlap `span`.
+    pub fn overlapping(&self, span: Span) -> Range<usize> {
+        let start = self.blocks.partition_point(|block| block.span().to < span.from);
+        start..self.blocks.partition_point(|block| block.span().from <= span.to).max(start)
+    }
+
+    /// Appends a sample that is newer than all others. Returns true if the blocks have changed.
+    #[inline]
+    pub fn push(&mut self, sample: Sample, encoding: Encoding) -> bool {
+        let is_full = self.tail.len() >= MAX_TAIL_SAMPLES;
+        if is_full {
+            self.seal_tail(encoding);
+        }
+        self.reserve_tail();
+        self.tail.push(sample);
+        is_full
+    }
+
+    #[inline]
+    fn reserve_tail(&mut self) {
+        if self.tail.len() == self.tail.capacity() {
+            self.tail.reserve_exact(TAIL_GROWTH);
+        }
+    }
+
+    /// Like [`Samples::push`], but encodes each sample only once. Call [`Samples::finish_loading`] afterward.
+    pub fn push_loaded(&mut self, sample: Sample, encoding: Encoding) {
+        if self.tail.len() == MAX_BLOCK_SAMPLES {
+            self.seal_tail(encoding);
+        }
+        self.tail.push(sample);
+    }
+
+    pub fn finish_loading(&mut self, encoding: Encoding) {
+        self.limit_tail(encoding);
+        self.tail.shrink_to_fit();
+    }
+
+    fn limit_tail(&mut self, encoding: Encoding) {
+        if self.tail.len() > MAX_TAIL_SAMPLES
+            && let Some(last) = self.tail.pop()
+        {
+            self.seal_tail(encoding);
+            self.tail.push(last);
+        }
+    }
+
+    /// Empties the tail, into the last block if that has room.
+    fn seal_tail(&mut self, encoding: Encoding) {
+        let has_room = |last: &Block| last.len() + self.tail.len() <= MAX_BLOCK_SAMPLES;
+        let merged = self.blocks.back().filter(|last| has_room(last));
+        let mut samples = merged.map_or_else(Vec::new, Block::decode);
+        let replaced = self.blocks.len() - usize::from(merged.is_some())..self.blocks.len();
+        samples.append(&mut self.tail);
+        self.replace_blocks(replaced, &samples, encoding);
+    }
+
+    /// Replaces a range of blocks with as few blocks of about equal size as `samples` needs.
+    fn replace_blocks(&mut self, range: Range<usize>, samples: &[Sample], encoding: Encoding) {
+        let count = samples.len().div_ceil(MAX_BLOCK_SAMPLES);
+        let runs = samples.chunks(samples.len().div_ceil(count.max(1)).max(1));
+        for (at, run) in (range.start..).zip(runs) {
+            if at < range.end {
+                self.blocks[at] = Block::new(run, encoding);
+                continue;
+            }
+            if self.blocks.len() == self.blocks.capacity() {
+                self.blocks.reserve_exact(1 + self.blocks.len() / 8);
+            }
+            self.blocks.insert(at, Block::new(run, encoding));
+        }
+        self.remove_blocks(range.end.min(range.start + count)..range.end);
+    }
+
+    fn remove_blocks(&mut self, range: Range<usize>) {
+        self.blocks.drain(range);
+        if self.blocks.len() < self.blocks.capacity() / 4 {
+            self.blocks.shrink_to_fit();
+        }
+    }
+
+    /// Inserts a sample at any position. If its timestamp is taken, `resolve` receives the old value and
+    /// returns the value to store.
+    ///
+    /// # Errors
+    /// Returns the error of `resolve`. Nothing has changed in that case.
+    pub fn upsert<E>(
+        &mut self,
+        sample: Sample,
+        encoding: Encoding,
+        resolve: impl FnOnce(f64) -> Result<f64, E>,
+    ) -> Result<(), E> {
+        let upsert_into = |run: &mut Vec<Sample>| {
+            match run.binary_search_by_key(&sample.timestamp, |other| other.timestamp) {
+                Ok(at) => run[at].value = resolve(run[at].value)?,
+                Err(at) => run.insert(at, sample),
+            }
+            Ok(())
+        };
+        let at = self.blocks.partition_point(|block| block.span().to < sample.timestamp);
+        if let Some(block) = self.blocks.get(at) {
+            let mut run = block.decode();
+            upsert_into(&mut run)?;
+            self.replace_blocks(at..at + 1, &run, encoding);
+        } else {
+            self.reserve_tail();
+            upsert_into(&mut self.tail)?;
+            self.limit_tail(encoding);
+        }
+        Ok(())
+    }
+
+    /// Deletes the samples in `span` and returns their number.
+    pub fn delete(&mut self, span: Span, encoding: Encoding) -> usize {
+        let range = self.overlapping(span);
+        let (mut examined, mut kept) = (self.tail.len(), Vec::new());
+        for block in self.blocks.range(range.clone()) {
+            examined += block.len();
+            if span.intersection(block.span()) != block.span() {
+                block.decode_into(&mut kept);
+            }
+        }
+        kept.retain(|sample| !span.contains(sample.timestamp));
+        self.tail.retain(|sample| !span.contains(sample.timestamp));
+        let deleted = examined - kept.len() - self.tail.len();
+        self.replace_blocks(range, &kept, encoding);
+        if self.tail.is_empty()
+            && let Some(block) = self.blocks.pop_back()
+        {
+            self.tail = block.decode();
+            self.finish_loading(encoding);
+        }
+        deleted
+    }
+
+    /// Frees the blocks that have only samples before `timestamp`.
+    pub fn drop_blocks_before(&mut self, timestamp: u64) {
+        self.remove_blocks(0..self.blocks.partition_point(|block| block.span().to < timestamp));
+    }
+
+    pub fn describe_blocks(&self) -> impl Iterator<Item = BlockInfo> {
+        let describe = |block: &Block| BlockInfo {
+            span: Some(block.span()),
+            samples: block.len(),
+            bytes: block.data_bytes(),
+        };
+        let ends = self.tail.first().zip(self.tail.last());
+        let span = ends.map(|(first, last)| Span { from: first.timestamp, to: last.timestamp });
+        let tail = BlockInfo { span, samples: self.tail.len(), bytes: self.tail_bytes() };
+        self.blocks.iter().map(describe).chain([tail])
+    }
+
+    fn tail_bytes(&self) -> usize {
+        self.tail.capacity() * size_of::<Sample>()
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        let headers = self.blocks.capacity() * size_of::<Block>();
+        let data = self.blocks.iter().map(Block::data_bytes);
+        data.chain([headers, self.tail_bytes()]).map(allocated_bytes).sum()
+    }
+
+    /// Defragments some blocks, starting at `cursor`. Returns the next cursor, or `None` when done.
+    pub fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
+        let blocks = self.blocks.iter_mut().skip(cursor).take(BLOCKS_PER_DEFRAG_STEP);
+        blocks.for_each(|block| block.defrag(defragger));
+        defrag_vec(&mut self.tail, defragger);
+        if self.blocks.len() <= BLOCKS_PER_DEFRAG_STEP {
+            defrag_deque(&mut self.blocks, defragger);
+        }
+        Some(cursor + BLOCKS_PER_DEFRAG_STEP).filter(|next| *next < self.blocks.len())
+    }
+}
+
+/// Returns the memory that a vector or boxed slice of this size takes.
+pub(crate) fn allocated_bytes(bytes: usize) -> usize {
+    if bytes == 0 { 0 } else { size_class(bytes) }
+}

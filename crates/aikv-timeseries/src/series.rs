@@ -1,0 +1,353 @@
+//! [`Series`], the value of a time series key.
+
+use crate::reader::Reader;
+use crate::samples::{Samples, allocated_bytes};
+use crate::{Aggregator, BlockInfo, Change, Compaction, Direction, Labels, Rule, Sample, Span};
+use aikv_collections::defrag::{defrag_box, defrag_slice};
+use aikv_sys::defrag::Defragger;
+use std::convert::Infallible;
+use std::ops::RangeInclusive;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    Compressed,
+    /// Values take eight bytes each.
+    Uncompressed,
+}
+
+/// The value to keep if a sample has the timestamp of an existing one. The order is that of the numbers in
+/// files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DuplicatePolicy {
+    /// The new sample is rejected.
+    Block,
+    Last,
+    First,
+    Min,
+    Max,
+    Sum,
+}
+
+impl DuplicatePolicy {
+    /// All policies with their names, in the order of the variants.
+    pub const NAMES: &[(&str, DuplicatePolicy)] = &[
+        ("block", DuplicatePolicy::Block),
+        ("last", DuplicatePolicy::Last),
+        ("first", DuplicatePolicy::First),
+        ("min", DuplicatePolicy::Min),
+        ("max", DuplicatePolicy::Max),
+        ("sum", DuplicatePolicy::Sum),
+    ];
+
+    fn resolve(self, old: f64, new: f64) -> Result<f64, AddError> {
+        use DuplicatePolicy::*;
+        Ok(match self {
+            Block => return Err(AddError::Duplicate),
+            Min | Max | Sum if old.is_nan() != new.is_nan() => return Err(AddError::Duplicate),
+            _ if new.is_nan() => old,
+            _ if old.is_nan() => new,
+            First => old,
+            Min if old < new => old,
+            Max if old > new => old,
+            Last | Min | Max => new,
+            Sum => old + new,
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Settings {
+    /// The highest age of a sample, measured from the newest one. 0 keeps all samples.
+    pub retention_ms: u64,
+    /// The size of the chunks in files.
+    pub chunk_bytes: u32,
+    pub encoding: Encoding,
+    /// `None`, which occurs in files of Redis Stack, selects the server's default.
+    pub duplicate_policy: Option<DuplicatePolicy>,
+    /// Under [`DuplicatePolicy::Last`], a sample is ignored if it is within both distances of the newest one.
+    pub ignore_time_diff_ms: u64,
+    pub ignore_value_diff: f64,
+}
+
+impl Settings {
+    /// A chunk size must also be a multiple of 8.
+    pub const CHUNK_BYTES: RangeInclusive<u32> = 48..=1_048_576;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Added {
+    Stored,
+    /// The sample is too close to the newest one, which has this timestamp.
+    Ignored(u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddError {
+    /// The sample is older than the retention period.
+    TooOld,
+    /// The duplicate policy rejects the sample.
+    Duplicate,
+}
+
+/// The names of the other keys that take part in compaction. Such a key can be deleted or replaced at any
+/// time, so a rule is in effect only while its destination names the source too.
+#[derive(Clone, Default)]
+struct Links {
+    source: Option<Box<[u8]>>,
+    rules: Vec<Rule>,
+}
+
+/// A time series. Samples outside the retention period are invisible at once, and are freed block by block.
+#[derive(Clone)]
+pub struct Series {
+    settings: Settings,
+    labels: Labels,
+    pub(crate) samples: Samples,
+    links: Option<Box<Links>>,
+}
+
+impl Series {
+    pub fn new(settings: Settings, labels: Labels) -> Series {
+        Series { settings, labels, samples: Samples::default(), links: None }
+    }
+
+    #[inline]
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Changes all settings except the encoding.
+    pub fn configure(&mut self, settings: Settings) {
+        self.purge_expired();
+        self.settings = Settings { encoding: self.settings.encoding, ..settings };
+        self.samples.drop_blocks_before(self.retained().from);
+    }
+
+    pub fn labels(&self) -> Labels<&[u8]> {
+        self.labels.view()
+    }
+
+    /// Returns the old labels. The caller must update the label index.
+    pub fn replace_labels(&mut self, labels: Labels) -> Labels {
+        std::mem::replace(&mut self.labels, labels)
+    }
+
+    // ---- Reading ----
+
+    /// Returns the timestamps that are within the retention period.
+    #[inline]
+    pub fn retained(&self) -> Span {
+        let last = self.last().filter(|_| self.settings.retention_ms > 0);
+        Span {
+            from: last.map_or(0, |last| last.timestamp.saturating_sub(self.settings.retention_ms)),
+            ..Span::ALL
+        }
+    }
+
+    pub(crate) fn reader(&self) -> Reader<'_> {
+        Reader::new(&self.samples, self.retained())
+    }
+
+    pub fn first(&self) -> Option<Sample> {
+        self.reader().find(Span::ALL, Direction::Forward, |_| true)
+    }
+
+    #[inline]
+    pub fn last(&self) -> Option<Sample> {
+        self.samples.last()
+    }
+
+    /// Takes time in proportion to the number of blocks.
+    pub fn sample_count(&self) -> usize {
+        self.reader().count(Aggregator::CountAll)
+    }
+
+    /// Includes the tail.
+    pub fn block_count(&self) -> usize {
+        self.samples.blocks().len() + 1
+    }
+
+    pub fn describe_blocks(&self) -> impl Iterator<Item = BlockInfo> {
+        self.samples.describe_blocks()
+    }
+
+    // ---- Writing ----
+
+    /// Adds a sample, and records the effects of the rules in `compaction`.
+    ///
+    /// # Errors
+    /// Fails without a change if the sample is too old or a rejected duplicate.
+    #[inline]
+    pub fn add(
+        &mut self,
+        sample: Sample,
+        policy: DuplicatePolicy,
+        compaction: &mut Compaction,
+    ) -> Result<Added, AddError> {
+        match self.last() {
+            Some(last) if policy == DuplicatePolicy::Last && self.is_negligible(last, sample) => {
+                return Ok(Added::Ignored(last.timestamp));
+            }
+            Some(last) if sample.timestamp <= last.timestamp => {
+                self.upsert(sample, policy, last.timestamp, compaction)?;
+            }
+            _ => {
+                self.append(sample);
+                let rules = self.links.iter_mut().flat_map(|links| &mut links.rules);
+                rules.for_each(|rule| rule.on_append(sample, &mut compaction.updates));
+            }
+        }
+        Ok(Added::Stored)
+    }
+
+    fn is_negligible(&self, last: Sample, new: Sample) -> bool {
+        new.timestamp.checked_sub(last.timestamp).is_some_and(|ms| ms <= self.settings.ignore_time_diff_ms)
+            && (new.value - last.value).abs() <= self.settings.ignore_value_diff
+    }
+
+    #[inline]
+    fn append(&mut self, sample: Sample) {
+        if self.samples.push(sample, self.settings.encoding) {
+            self.samples.drop_blocks_before(self.retained().from);
+        }
+    }
+
+    fn upsert(
+        &mut self,
+        sample: Sample,
+        policy: DuplicatePolicy,
+        newest: u64,
+        compaction: &mut Compaction,
+    ) -> Result<(), AddError> {
+        if !self.retained().contains(sample.timestamp) {
+            return Err(AddError::TooOld);
+        }
+        self.samples.upsert(sample, self.settings.encoding, |old| policy.resolve(old, sample.value))?;
+        compaction.samples_read += self.for_each_rule(|rule, reader| {
+            rule.on_upsert(reader, sample.timestamp, newest, &mut compaction.updates);
+        });
+        Ok(())
+    }
+
+    /// Returns the number of samples that `update` has read.
+    fn for_each_rule(&mut self, mut update: impl FnMut(&mut Rule, &mut Reader<'_>)) -> usize {
+        let mut reader = Reader::new(&self.samples, self.retained());
+        self.links.iter_mut().flat_map(|links| &mut links.rules).for_each(|rule| update(rule, &mut reader));
+        reader.samples_read()
+    }
+
+    /// Deletes the samples in `span` and returns their number. Records the effects of the rules.
+    pub fn delete(&mut self, span: Span, compaction: &mut Compaction) -> usize {
+        let Some(last) = self.last() else { return 0 };
+        self.purge_expired();
+        let deleted = self.samples.delete(span, self.settings.encoding);
+        if deleted > 0 {
+            let span = Span { to: span.to.min(last.timestamp), ..span };
+            let newest = self.last().map(|last| last.timestamp);
+            self.for_each_rule(|rule, reader| rule.on_delete(reader, span, newest, &mut compaction.updates));
+        }
+        deleted
+    }
+
+    /// Deletes the invisible samples. Call this before a change that could make them visible again, because
+    /// a replica may already have freed them.
+    fn purge_expired(&mut self) {
+        if let Some(to) = self.retained().from.checked_sub(1) {
+            self.samples.delete(Span { from: 0, to }, self.settings.encoding);
+        }
+    }
+
+    /// Applies a change from the rule of another series. The duplicate policy has no effect on it.
+    pub fn apply(&mut self, change: Change) {
+        match change {
+            Change::Put(sample) if self.last().is_none_or(|last| last.timestamp < sample.timestamp) => {
+                self.append(sample);
+            }
+            Change::Put(sample) => {
+                let replace = |_| Ok::<f64, Infallible>(sample.value);
+                let Ok(()) = self.samples.upsert(sample, self.settings.encoding, replace);
+            }
+            Change::Delete(span) => {
+                self.purge_expired();
+                self.samples.delete(span, self.settings.encoding);
+            }
+        }
+    }
+
+    // ---- Rules ----
+
+    /// Returns the key whose rule writes to this series.
+    pub fn source(&self) -> Option<&[u8]> {
+        self.links.as_ref()?.source.as_deref()
+    }
+
+    pub fn rules(&self) -> &[Rule] {
+        self.links.as_ref().map_or(&[], |links| &links.rules)
+    }
+
+    pub fn rule_to(&self, destination: &[u8]) -> Option<&Rule> {
+        self.rules().iter().find(|rule| rule.destination() == destination)
+    }
+
+    /// Returns the source and all destinations.
+    pub fn linked_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.source().into_iter().chain(self.rules().iter().map(Rule::destination))
+    }
+
+    fn change_links(&mut self, change: impl FnOnce(&mut Links)) {
+        change(self.links.get_or_insert_default());
+        self.links.take_if(|links| links.source.is_none() && links.rules.is_empty());
+    }
+
+    pub fn set_source(&mut self, source: Option<&[u8]>) {
+        self.change_links(|links| links.source = source.map(Box::from));
+    }
+
+    pub fn add_rule(&mut self, rule: Rule) {
+        self.change_links(|links| {
+            if links.rules.is_empty() {
+                links.rules.reserve_exact(1);
+            }
+            links.rules.push(rule);
+        });
+    }
+
+    /// Removes the source and the rules whose keys `is_kept` rejects.
+    pub fn retain_links(&mut self, is_kept: impl Fn(&[u8]) -> bool) {
+        self.change_links(|links| {
+            links.source.take_if(|source| !is_kept(source));
+            links.rules.retain(|rule| is_kept(rule.destination()));
+        });
+    }
+
+    /// Follows the renaming of the source or a destination.
+    pub fn rename_link(&mut self, from: &[u8], to: &[u8]) {
+        self.retain_links(|key| key != to);
+        self.change_links(|links| {
+            let keys =
+                links.source.iter_mut().chain(links.rules.iter_mut().map(|rule| &mut rule.destination));
+            keys.filter(|key| ***key == *from).for_each(|key| *key = to.into());
+        });
+    }
+
+    // ---- Memory ----
+
+    /// Includes the series itself, but not its share of the label index.
+    pub fn memory_bytes(&self) -> usize {
+        let links = self
+            .links
+            .iter()
+            .flat_map(|links| [size_of::<Links>(), links.rules.capacity() * size_of::<Rule>()]);
+        let sizes = links
+            .chain(self.linked_keys().map(<[u8]>::len))
+            .chain([size_of::<Series>(), self.labels.0.len()]);
+        self.samples.memory_bytes() + sizes.map(allocated_bytes).sum::<usize>()
+    }
+
+    /// Defragments a part, starting at `cursor` (initially 0). Returns the next cursor, or `None` when done.
+    pub fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
+        defrag_slice(&mut self.labels.0, defragger);
+        self.links.iter_mut().for_each(|links| defrag_box(links, defragger));
+        self.samples.defrag_step(cursor, defragger)
+    }
+}

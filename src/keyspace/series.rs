@@ -1,0 +1,65 @@
+//! Finding time series by their labels.
+//!
+//! Each [`Db`](super::Db) owns its label index and updates it whenever a series enters or leaves its tables.
+//! The index therefore follows loading, flushes, SWAPDB and slot migration, which the change log omits, and
+//! adding a sample records nothing. Without series, the cost is one comparison per new or deleted key.
+
+use super::{HashedKey, Keyspace};
+use crate::value::{Entry, module_type, timeseries};
+use aikv_collections::hash::hash_key;
+use aikv_timeseries::{LabelFilter, LabelIndex, Labels, Series};
+
+/// Call this for every entry that enters a database.
+#[inline]
+pub(super) fn index_entry(index: &mut LabelIndex, entry: &Entry) {
+    if let Some(series) = timeseries::view(entry) {
+        index.insert(hash_key(entry.key()), series.labels());
+    }
+}
+
+/// Call this for every entry that leaves a database.
+#[inline]
+pub(super) fn unindex_entry(index: &mut LabelIndex, entry: &Entry) {
+    if !index.is_empty()
+        && let Some(series) = timeseries::view(entry)
+    {
+        index.remove(hash_key(entry.key()), series.labels());
+    }
+}
+
+/// Returns the labels to remove from the index when the value of an entry is replaced. A series never
+/// replaces another value in place.
+pub(super) fn copy_labels(entry: &Entry) -> Option<Labels> {
+    Some(timeseries::view(entry)?.labels().iter().collect())
+}
+
+impl Keyspace {
+    /// Returns the key hashes of all series that match the filter, and possibly others.
+    pub(crate) fn series_candidates(&self, db: usize, filter: &LabelFilter) -> Vec<u64> {
+        self.dbs[db].labels.candidates(filter)
+    }
+
+    /// Visits the visible, unexpired series whose key has this hash. There is rarely more than one.
+    pub(crate) fn visit_series(&self, db: usize, hash: u64, mut visit: impl FnMut(&[u8], &Series)) {
+        self.dbs[db].get_by_hash(hash, |entry| {
+            let is_live = entry.expiry().is_none_or(|at| at > self.expiry_cutoff_ms());
+            if let Some(series) =
+                timeseries::view(entry).filter(|_| is_live && !self.is_key_invisible(entry.key()))
+            {
+                visit(entry.key(), series);
+            }
+            false
+        });
+    }
+
+    /// Replaces the labels of a series. The caller must record the change.
+    pub(crate) fn relabel_series(&mut self, db: usize, key: HashedKey<'_>, labels: Labels) {
+        let database = &mut self.dbs[db];
+        let replace =
+            |entry: &mut Entry| Some(module_type::view_mut::<Series>(entry)?.replace_labels(labels.clone()));
+        if let Some(old) = database.get_mut(key).and_then(|mut entry| replace(&mut entry)) {
+            database.labels.remove(key.hash, old.view());
+            database.labels.insert(key.hash, labels.view());
+        }
+    }
+}
