@@ -21,6 +21,7 @@ pub(crate) mod redact;
 pub(crate) mod script_flags;
 pub(crate) mod search;
 pub(crate) mod set;
+pub(crate) mod sketch;
 pub(crate) mod spec;
 pub(crate) mod stream;
 pub(crate) mod string;
@@ -126,6 +127,11 @@ pub(crate) const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     vectorset::COMMANDS,
     json::COMMANDS,
     timeseries::COMMANDS,
+    sketch::bloom::COMMANDS,
+    sketch::cuckoo::COMMANDS,
+    sketch::count_min::COMMANDS,
+    sketch::top_k::COMMANDS,
+    sketch::t_digest::COMMANDS,
     search::manage::COMMANDS,
     search::info::COMMANDS,
     search::query::COMMANDS,

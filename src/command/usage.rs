@@ -109,6 +109,8 @@ const TYPES: &[(&str, &str)] = &[
     ("double", "component delta height latitude longitude radius score width"),
     ("double", "max-value max-value-diff min-value"),
     ("integer", "bucket-duration chunk-size max-time-diff min-count retention"),
+    ("double", "decay error-rate high-cut-quantile low-cut-quantile probability quantile"),
+    ("integer", "bucket-size capacity compression depth expansion iterator max-iterations topk"),
     ("pattern", "pattern"),
     ("unix-time", "unix-time-milliseconds unix-time-seconds"),
     (
@@ -135,6 +137,8 @@ const SPECIAL_TYPES: &[(&str, &str, &str)] = &[
     ("min-idle-time", "xpending", "integer"),
     ("value", "setbit bitfield", "integer"),
     ("value", "ts.add ts.madd", "double"),
+    ("value", "tdigest.add tdigest.cdf tdigest.rank tdigest.revrank", "double"),
+    ("width", "cms.initbydim topk.reserve", "integer"),
     ("num", "vadd vsim", "integer"),
     ("dim", "vadd", "integer"),
     ("numlinks", "vadd", "integer"),

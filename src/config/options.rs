@@ -441,6 +441,22 @@ options_with_ignored! {
         "hll-sparse-max-bytes" hll_sparse_max_bytes: usize = 3000, Memory { min: 0, max: SIGNED_MAX },
             MODIFIABLE,
             apply: ApplyHook::Encodings;
+        /// Error rate of a Bloom filter that is created without one. Rates above 0.25 count as 0.25.
+        "bf-error-rate" bf_error_rate: f64 = 0.01, Fraction, MODIFIABLE;
+        /// Capacity of a Bloom filter that is created without one.
+        "bf-initial-size" bf_initial_size: u64 = 100, int(1, 1 << 30), MODIFIABLE;
+        /// Default factor by which a full Bloom filter grows. 0 disables growth.
+        "bf-expansion-factor" bf_expansion_factor: u16 = 2, int(0, 32_768), MODIFIABLE;
+        /// Default number of items in each bucket of a cuckoo filter.
+        "cf-bucket-size" cf_bucket_size: u8 = 2, int(1, 255), MODIFIABLE;
+        /// Capacity of a cuckoo filter that is created without one. Must be at least twice the bucket size.
+        "cf-initial-size" cf_initial_size: u64 = 1024, int(4, 1 << 30), MODIFIABLE;
+        /// Default number of items that a cuckoo filter moves to make room, before it grows instead.
+        "cf-max-iterations" cf_max_iterations: u16 = 20, int(1, 65_535), MODIFIABLE;
+        /// Default factor by which a full cuckoo filter grows. 0 disables growth.
+        "cf-expansion-factor" cf_expansion_factor: u16 = 1, int(0, 32_768), MODIFIABLE;
+        /// Number of sub-filters at which a cuckoo filter rejects further items.
+        "cf-max-expansions" cf_max_expansions: usize = 32, int(1, 65_536), MODIFIABLE;
         /// Maximum size of a stream node. 0 means no limit.
         "stream-node-max-bytes" stream_node_max_bytes: usize = 4096, Memory { min: 0, max: SIGNED_MAX },
             MODIFIABLE, apply: ApplyHook::Encodings;

@@ -4,7 +4,7 @@
 
 use super::text;
 use aikv_sys::util::memsize::parse_memory;
-use aikv_sys::util::num::parse_i64;
+use aikv_sys::util::num::{parse_f64, parse_i64};
 use std::fmt::{self, Display};
 use std::path::{Component, Path, PathBuf};
 
@@ -256,6 +256,24 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Int {
         } else {
             format!("integer from {min} to {max}")
         }
+    }
+}
+
+/// A number that is greater than 0 and less than 1.
+pub(super) struct Fraction;
+
+impl Setting<f64> for Fraction {
+    fn parse(&self, args: &[&[u8]], _old: &f64, _occurrence: Occurrence) -> Result<f64, ValueError> {
+        let number = parse_f64(single(args)?).filter(|number| *number > 0.0 && *number < 1.0);
+        number.ok_or_else(|| ValueError::new("argument must be a number between 0 and 1, exclusive"))
+    }
+
+    fn show(&self, value: &f64) -> String {
+        value.to_string()
+    }
+
+    fn describe(&self) -> String {
+        "number between 0 and 1, exclusive".to_owned()
     }
 }
 

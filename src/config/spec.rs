@@ -103,7 +103,7 @@ impl Section {
         (Section::Metrics, "metrics", "Dashboard, Prometheus metrics and health checks"),
         (Section::Security, "security", "Passwords, ACL users and restricted commands"),
         (Section::Memory, "memory", "Memory limit, eviction, lazy freeing and defragmentation"),
-        (Section::Types, "types", "Compact encodings of the data types"),
+        (Section::Types, "types", "Compact encodings and defaults of the data types"),
         (Section::Search, "search", "Search indexes and queries"),
         (Section::Pubsub, "pubsub", "Keyspace notifications"),
         (Section::Lua, "lua", "Scripts and functions"),

@@ -9,6 +9,8 @@
 //!   keeps the highest observed position of the first set bit in the other 50 bits.
 //! - The estimator is from Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
 
+use super::murmur::murmur64a;
+
 /// Number of registers.
 pub(crate) const REGISTERS: usize = 1 << INDEX_BITS;
 /// Number of hash bits that select a register.
@@ -88,27 +90,6 @@ pub(crate) fn index_and_rank(element: &[u8]) -> (usize, u8) {
     // The sentinel bit caps the rank if all remaining bits are zero.
     let rest = hash >> INDEX_BITS | 1 << RANK_BITS;
     (index, rest.trailing_zeros() as u8 + 1)
-}
-
-/// MurmurHash64A, by Austin Appleby (public domain).
-fn murmur64a(bytes: &[u8], seed: u64) -> u64 {
-    const M: u64 = 0xc6a4_a793_5bd1_e995;
-    const R: u32 = 47;
-    let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(M);
-    let (words, tail) = bytes.as_chunks::<8>();
-    for word in words {
-        let mut k = u64::from_le_bytes(*word).wrapping_mul(M);
-        k ^= k >> R;
-        hash = (hash ^ k.wrapping_mul(M)).wrapping_mul(M);
-    }
-    if !tail.is_empty() {
-        let mut last = [0; 8];
-        last[..tail.len()].copy_from_slice(tail);
-        hash = (hash ^ u64::from_le_bytes(last)).wrapping_mul(M);
-    }
-    hash ^= hash >> R;
-    hash = hash.wrapping_mul(M);
-    hash ^ hash >> R
 }
 
 // ---- dense ----

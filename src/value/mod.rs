@@ -10,8 +10,10 @@ pub(crate) mod hyperloglog;
 pub(crate) mod json;
 pub(crate) mod list;
 pub(crate) mod module_type;
+mod murmur;
 mod packed;
 pub(crate) mod set;
+pub(crate) mod sketch;
 pub(crate) mod stream;
 pub(crate) mod string;
 pub(crate) mod suggestions;
@@ -53,6 +55,11 @@ pub enum ValueType {
     VectorSet,
     Suggestions,
     TimeSeries,
+    BloomFilter,
+    CuckooFilter,
+    CountMinSketch,
+    TopK,
+    TDigest,
 }
 
 /// The tag of all module types. Their variants of [`ValueType`] start at this number.
@@ -70,8 +77,17 @@ const CORE_TYPES: &[ValueType] = &[
 ];
 
 /// The built-in types that Redis ships as modules.
-pub(crate) const MODULE_TYPES: &[&ModuleType] =
-    &[&json::TYPE, &vectorset::TYPE, &suggestions::TYPE, &timeseries::TYPE];
+pub(crate) const MODULE_TYPES: &[&ModuleType] = &[
+    &json::TYPE,
+    &vectorset::TYPE,
+    &suggestions::TYPE,
+    &timeseries::TYPE,
+    &sketch::bloom::TYPE,
+    &sketch::cuckoo::TYPE,
+    &sketch::count_min::TYPE,
+    &sketch::top_k::TYPE,
+    &sketch::t_digest::TYPE,
+];
 
 /// The modules that `MODULE LIST` reports.
 pub(crate) const MODULES: &[Module] = &[

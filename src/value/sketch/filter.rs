@@ -1,0 +1,70 @@
+//! The interface that Bloom and cuckoo filters share. Both consist of sub-filters, each with one array, and
+//! grow by adding a sub-filter.
+//!
+//! SCANDUMP and LOADCHUNK transfer a header and then the arrays in chunks. The cursor of a chunk is 1 plus
+//! the number of array bytes up to its end, and the cursor of the header is 1.
+
+use super::{Failure, Limits, Sketch};
+
+pub(crate) const HEADER_CURSOR: i64 = 1;
+const MAX_CHUNK_BYTES: usize = 16 << 20;
+
+/// The reason why a chunk does not fit a filter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChunkError {
+    /// The cursor is less than the length of the chunk.
+    InvalidCursor,
+    OutsideArrays,
+    /// The chunk extends past the end of the array in which it starts.
+    TooLong,
+}
+
+pub(crate) trait Filter: Sketch {
+    /// The command that accepts the header and the chunks.
+    const LOAD_COMMAND: &'static str;
+
+    /// Returns true if the item was probably added, and false if it certainly was not.
+    fn contains(&self, item: &[u8]) -> bool;
+    /// Returns the approximate number of probes that a lookup needs.
+    fn probes(&self) -> usize;
+    /// Returns everything except the contents of the arrays.
+    fn header(&self) -> Vec<u8>;
+    /// Creates a filter with zeroed arrays from an untrusted header.
+    fn from_header(header: &[u8], limits: &dyn Limits) -> Result<Self, Failure>;
+    fn arrays(&self) -> impl Iterator<Item = &[u8]>;
+    fn arrays_mut(&mut self) -> impl Iterator<Item = &mut [u8]>;
+
+    /// Returns the chunk that follows the one with this cursor, or `None` at the end.
+    fn chunk_after(&self, cursor: i64) -> Option<&[u8]> {
+        let (array, offset) = locate(self.arrays(), cursor)?;
+        Some(&array[offset..array.len().min(offset + MAX_CHUNK_BYTES)])
+    }
+
+    fn load_chunk(&mut self, cursor: i64, chunk: &[u8]) -> Result<(), ChunkError> {
+        if cursor < HEADER_CURSOR.max(chunk.len() as i64) {
+            return Err(ChunkError::InvalidCursor);
+        }
+        let previous = cursor - chunk.len() as i64;
+        let (array, offset) = locate(self.arrays_mut(), previous).ok_or(ChunkError::OutsideArrays)?;
+        array.get_mut(offset..offset + chunk.len()).ok_or(ChunkError::TooLong)?.copy_from_slice(chunk);
+        Ok(())
+    }
+}
+
+/// Returns the array and the offset of the first byte after a cursor.
+fn locate<A: AsRef<[u8]>>(arrays: impl Iterator<Item = A>, cursor: i64) -> Option<(A, usize)> {
+    let mut offset = usize::try_from(cursor.checked_sub(HEADER_CURSOR)?).ok()?;
+    for array in arrays {
+        match offset.checked_sub(array.as_ref().len()) {
+            Some(rest) => offset = rest,
+            None => return Some((array, offset)),
+        }
+    }
+    None
+}
+
+/// Checks the total size of the arrays that a header describes.
+pub(super) fn check_total(sizes: impl Iterator<Item = u64>, limits: &dyn Limits) -> Result<(), Failure> {
+    let total = sizes.fold(0, u64::saturating_add);
+    if limits.can_allocate(total as usize) { Ok(()) } else { Err(Failure::OverLimit) }
+}
