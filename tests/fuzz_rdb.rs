@@ -78,6 +78,11 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
             let text = text(rng);
             return Entry::new(key, kind as u8, string::payload(&text, None), None);
         }
+        ValueType::BloomFilter
+        | ValueType::CuckooFilter
+        | ValueType::CountMinSketch
+        | ValueType::TopK
+        | ValueType::TDigest => return random_sketch(rng, key, kind, limits),
         ValueType::Suggestions => return random_suggestions(rng, key, count, limits),
         ValueType::Stream => {
             let stream = random_stream(rng, count);
@@ -186,6 +191,50 @@ fn random_series(rng: &mut Rng, key: &[u8], count: u64) -> Entry {
     }
     // All module types have the tag of JSON.
     Entry::new(key, ValueType::Json as u8, module_type::payload(series), None)
+}
+
+/// Returns a probabilistic value, loaded from the encoding of RedisBloom.
+fn random_sketch(rng: &mut Rng, key: &[u8], kind: ValueType, limits: &EncodingLimits) -> Entry {
+    const ID_CHARSET: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let small = |all: &[u8]| all.iter().flat_map(|n| [2, *n]).collect::<Vec<u8>>();
+    let double = |n: f64| [&[4][..], &n.to_le_bytes()].concat();
+    let mut bytes = |len: u8| [5, len].into_iter().chain((0..len).map(|_| rng.next_u64() as u8)).collect();
+    let (version, fields): (u64, Vec<Vec<u8>>) = match kind {
+        ValueType::BloomFilter => {
+            let shape = [small(&[3]), double(0.01), small(&[7]), double(9.6), small(&[32, 0])].concat();
+            (
+                4,
+                vec![
+                    small(&[4, 2, 5, 1]),
+                    shape.clone(),
+                    bytes(4),
+                    small(&[3]),
+                    shape,
+                    bytes(4),
+                    small(&[1]),
+                ],
+            )
+        }
+        ValueType::CuckooFilter => {
+            (4, vec![small(&[2, 2, 9, 1, 2, 20, 2, 2]), bytes(4), small(&[4]), bytes(8)])
+        }
+        ValueType::CountMinSketch => (0, vec![small(&[3, 2, 9]), bytes(24)]),
+        ValueType::TopK => {
+            (0, vec![small(&[2, 2, 1]), double(0.9), bytes(16), bytes(48), b"\x05\x02a\0\x05\x01\0".to_vec()])
+        }
+        _ => {
+            let [before, after] = [&[2.0, 1.0, 7.0][..], &[4.0, 0.0, 1.0, 2.5, 7.0, 1.0, 2.0, 1.0]]
+                .map(|numbers| numbers.iter().copied().flat_map(double).collect());
+            (0, vec![before, small(&[22, 3, 0, 1]), after])
+        }
+    };
+    let name =
+        kind.name().chars().fold(0, |id, c| id << 6 | ID_CHARSET.find(c).expect("a valid name") as u64);
+    let id = (name << 10 | version).to_be_bytes();
+    let payload = [&[7, 0x81][..], &id, &fields.concat(), &[0, 10, 0], &[0; 8]].concat();
+    dump::restore(&payload, key, None, limits)
+        .expect("the payload is valid")
+        .expect("a sketch is never empty")
 }
 
 fn random_stream(rng: &mut Rng, count: u64) -> Stream {

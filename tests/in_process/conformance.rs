@@ -49,6 +49,29 @@ const LEVEL_8_8: &[(&str, &str, &str)] = &[
     ("JSON.MGET", "key_specs", "index(index=1)>range(lastkey=-2,keystep=1,limit=0):RO"),
 ];
 
+const READS_FIRST_KEY: &str = "index(index=1)>range(lastkey=0,keystep=1,limit=0):RO";
+
+/// Values that RedisBloom declares wrongly or not at all, as (command, column, value).
+const REDISBLOOM_CORRECTIONS: &[(&str, &str, &str)] = &[
+    ("BF.DEBUG", "arity", "2"),
+    ("BF.DEBUG", "key_specs", READS_FIRST_KEY),
+    ("BF.SCANDUMP", "key_specs", READS_FIRST_KEY),
+    ("CF.COMPACT", "acl", "write,cuckoo"),
+    ("CF.COMPACT", "arity", "2"),
+    ("CF.COMPACT", "flags", "write,module,fast"),
+    ("CF.COMPACT", "key_specs", "index(index=1)>range(lastkey=0,keystep=1,limit=0):RW"),
+    ("CF.DEBUG", "arity", "2"),
+    ("CF.DEBUG", "key_specs", READS_FIRST_KEY),
+    ("CF.SCANDUMP", "key_specs", READS_FIRST_KEY),
+    ("CMS.MERGE", "flags", "write,denyoom,module,movablekeys"),
+    (
+        "CMS.MERGE",
+        "key_specs",
+        "index(index=1)>range(lastkey=0,keystep=1,limit=0):RW ; \
+         index(index=2)>keynum(keynumidx=0,firstkey=1,keystep=1):RO",
+    ),
+];
+
 /// Values that follow Valkey 9.2 because it has additional options, as (command, column, value).
 const VALKEY_9_2: &[(&str, &str, &str)] =
     &[("EXEC", "arity", "-1"), ("MOVE", "arity", "-3"), ("SISMEMBER", "arity", "-3")];
@@ -112,7 +135,7 @@ fn fixtures() -> BTreeMap<String, BTreeMap<String, String>> {
             fields.map(|(column, value)| (column.to_string(), value.to_string())).collect();
         fixtures.insert(fields["name"].clone(), fields);
     }
-    for (name, column, value) in LEVEL_8_8.iter().chain(VALKEY_9_2) {
+    for (name, column, value) in LEVEL_8_8.iter().chain(VALKEY_9_2).chain(REDISBLOOM_CORRECTIONS) {
         let fixture = fixtures
             .get_mut(*name)
             .and_then(|fields| fields.get_mut(*column))
@@ -167,8 +190,9 @@ fn categories_of(spec: &Spec) -> String {
 }
 
 fn key_specs_of(spec: &Spec) -> String {
-    // RedisJSON declares no logical access flags, so any key permission satisfies its ACL check.
-    let declared = if spec.group == "json" { access::RO | access::RW } else { u32::MAX };
+    // These modules declare no logical access flags, so any key permission satisfies their ACL check.
+    let is_undeclared = ["json", "bf", "cf", "cms", "topk", "tdigest"].contains(&spec.group);
+    let declared = if is_undeclared { access::RO | access::RW } else { u32::MAX };
     let text = |key: &KeySpec| key_spec_text(&KeySpec { access: key.access & declared, ..*key });
     spec.keys.iter().map(text).collect::<Vec<_>>().join(" ; ")
 }

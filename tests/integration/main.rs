@@ -30,5 +30,6 @@ mod replication;
 mod search_files;
 mod search_model;
 mod server;
+mod sketch_limits;
 mod snapshot;
 mod tls;

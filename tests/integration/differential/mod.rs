@@ -8,12 +8,14 @@
 
 mod array;
 mod command_list;
+mod all_types;
 mod json;
 mod multi_client;
 mod multi_script;
 mod newer;
 mod replicas;
 mod search;
+mod sketch;
 mod stream;
 mod timeseries;
 mod vectorset;

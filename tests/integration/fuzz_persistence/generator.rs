@@ -24,6 +24,11 @@ const DATA_TYPES: &[(&str, &[&str])] = &[
         &["ARINSERT % a 1 2.5", "ARSET % 4090 a b c d e f g h i j k l m n o p q r s t u v w x y z 1 2"],
     ),
     ("json", &[r#"JSON.SET % $ {"a":[1,2.5,[3]],"b":{"a":true,"c":"x"},"c":7}"#]),
+    ("bf", &["BF.INSERT % CAPACITY 2 ITEMS a b c"]),
+    ("cf", &["CF.INSERT % CAPACITY 8 ITEMS a a a b c 1 2 3 4 5"]),
+    ("cms", &["CMS.INITBYDIM % 5 2", "CMS.INCRBY % a 1 b 2"]),
+    ("topk", &["TOPK.RESERVE % 2 2 2 0.9", "TOPK.ADD % a b c a"]),
+    ("tdigest", &["TDIGEST.CREATE % COMPRESSION 2", "TDIGEST.ADD % 1 2 2 3 5 8 13 21 34 55 89"]),
     ("search", &["FT.SUGADD % a 1 PAYLOAD b", "FT.SUGADD % b 2.5"]),
     (
         "vector-set",
@@ -161,6 +166,10 @@ impl Generator {
                 requests.push(words(&format!("DEL {key}")));
             }
             requests.extend(lines.iter().map(|line| words(&line.replace('%', &key))));
+        }
+        // The commands that create sketches need an unused key.
+        if self.below(2) == 0 {
+            requests.push(words("DEL bf:1 cf:1 cms:1 topk:1 tdigest:1"));
         }
         // The index `i` and the alias `x` exist, and the names `j` and `y` are free.
         let indexes = ["FT.DROPINDEX j", "FT.CREATE i SCHEMA c TEXT", "FT.ALIASUPDATE x i", "FT.ALIASDEL y"];
@@ -316,6 +325,7 @@ impl Generator {
             ("vector-set", "attributes") => JSON_VALUES,
             ("vector-set", "expression") => ".a==1 | .a>",
             ("timeseries", _) => time_series_values(name),
+            ("bf" | "cf" | "cms" | "topk" | "tdigest", _) => sketch_values(name, kind),
             (_, "host") => "127.0.0.1",
             ("generic", "timeout") => "60000",
             (_, "timeout") => {
@@ -352,6 +362,22 @@ impl Generator {
             _ => return self.string(),
         };
         if list == STRINGS { self.string() } else { self.pick(list) }
+    }
+}
+
+/// Valid sizes are small, so that the test can compare the sketches quickly.
+fn sketch_values(name: &str, kind: &str) -> &'static str {
+    match name {
+        "capacity" => "8 9 20 | 1 0 9223372036854775807",
+        "expansion" => "1 2 0 | -1 32769",
+        "bucket-size" | "max-iterations" | "topk" | "compression" => "1 2 3 | 0 255 4294967296",
+        "width" | "depth" => "5 2 | 0 1 4294967296",
+        "error-rate" | "probability" | "decay" => "0.4 0.25 0.1 | 0 1 0.999999999 1e-320",
+        "iterator" => "2 3 5 | 0 1 -1 9223372036854775807",
+        "data" => "a bc | 0123456789",
+        "item" => STRINGS,
+        _ if kind == "double" => FLOATS,
+        _ => INTEGERS,
     }
 }
 

@@ -183,6 +183,10 @@ impl Inspector {
                 info.remove_fields(&["memoryUsage", "chunkCount", "sourceKey", "rules"]);
                 Value::Array(vec![info, read("TS.RANGE", "- +"), read("DEBUG DIGEST-VALUE", "")])
             }
+            // The digest covers every saved byte.
+            b"MBbloom--" | b"MBbloomCF" | b"CMSk-TYPE" | b"TopK-TYPE" | b"TDIS-TYPE" => {
+                read("DEBUG DIGEST-VALUE", "")
+            }
             b"trietype0" => {
                 call(client, &[&b"FT.SUGGET"[..], key, b"", b"MAX", b"99999", b"WITHSCORES", b"WITHPAYLOADS"])
             }

@@ -1,0 +1,68 @@
+//! Checks that filters and sketches respect `maxmemory` and the request budget, and that a replica without
+//! those limits still ends with the same data.
+
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+
+fn start(options: &str) -> ServerProcess {
+    let args: Vec<&str> =
+        options.split_whitespace().chain(["--save", "", "--enable-debug-command", "yes"]).collect();
+    ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving)
+}
+
+#[track_caller]
+fn assert_fails(client: &mut Client, line: &str, text: &str) {
+    let reply = client.line(line);
+    assert!(matches!(&reply, Reply::Error(error) if error.contains(text)), "{reply:?}");
+}
+
+/// Checks that an insertion adds its first item and refuses its last one.
+#[track_caller]
+fn assert_partly_refused(client: &mut Client, line: &str) {
+    let Reply::Array(results) = client.line(line) else { panic!("the reply must be an array") };
+    assert_eq!(results[0], Reply::Int(1));
+    assert!(matches!(results.last(), Some(Reply::Int(-1) | Reply::Error(_))), "{:?}", results.last());
+}
+
+#[test]
+fn sketches_larger_than_maxmemory_are_not_created() {
+    let server = start("--maxmemory 50mb");
+    let mut client = server.connect();
+    for policy in ["noeviction", "allkeys-lru"] {
+        client.line(&format!("CONFIG SET maxmemory-policy {policy}"));
+        assert_fails(&mut client, "BF.RESERVE k 0.01 100000000", "Insufficient memory");
+        assert_fails(&mut client, "CF.INSERT k CAPACITY 100000000 ITEMS a", "Insufficient memory");
+        assert_fails(&mut client, "CMS.INITBYDIM k 5000000 5", "Insufficient memory");
+        assert_fails(&mut client, "TOPK.RESERVE k 5000000", "Insufficient memory");
+        assert_fails(&mut client, "TDIGEST.CREATE k COMPRESSION 1000000", "allocation failed");
+    }
+    // Only eviction can make room for a second sketch of 32 MB.
+    client.line("CONFIG SET maxmemory-policy noeviction");
+    assert_eq!(client.line("CMS.INITBYDIM first 8000000 1"), Reply::Text("OK".into()));
+    assert_fails(&mut client, "CMS.INITBYDIM second 8000000 1", "Insufficient memory");
+    assert_eq!(client.line("DBSIZE"), Reply::Int(1));
+}
+
+#[test]
+fn refused_items_do_not_reach_a_replica() {
+    let primary = start("--maxmemory 50mb --request-work-limit 1000 --repl-diskless-sync-delay 0");
+    let replica = start(&format!("--replicaof 127.0.0.1 {} --cf-max-expansions 1", primary.port));
+    let (mut client, mut reader) = (primary.connect(), replica.connect());
+    wait_until("the full resync", || reader.info("master_link_status") == "up");
+
+    // Both filters would next grow to 64 MB or more.
+    client.line("CF.RESERVE cuckoo 2048 EXPANSION 32768");
+    assert_partly_refused(&mut client, "CF.INSERT cuckoo ITEMS a a a a a");
+    assert_fails(&mut client, "CF.ADD cuckoo a", "Insufficient memory");
+    let items: String = (0..1100).map(|number| format!(" {number}")).collect();
+    let line = format!("BF.INSERT bloom CAPACITY 1000 ERROR 0.001 EXPANSION 32768 ITEMS{items}");
+    assert_partly_refused(&mut client, &line);
+    // Each new sub-filter makes the remaining items more expensive.
+    assert_partly_refused(&mut client, &format!("CF.INSERT chain CAPACITY 4 ITEMS{}", " a".repeat(1000)));
+    assert_fails(&mut client, "CF.COMPACT chain", "request-work-limit");
+    client.line("CMS.INITBYDIM deep 1 2000");
+    assert_fails(&mut client, "CMS.INCRBY deep a 1", "request-work-limit");
+
+    assert_eq!(client.line("WAIT 1 0"), Reply::Int(1));
+    assert_eq!(reader.line("DEBUG DIGEST"), client.line("DEBUG DIGEST"));
+    assert_eq!(reader.info("unexpected_error_replies"), "0");
+}
