@@ -6,9 +6,9 @@
 //! `KNOWN_DIFFERENCES`. The submodule `replicas` compares primaries with their replicas, and `newer` compares
 //! with later Redis and Valkey versions.
 
+mod all_types;
 mod array;
 mod command_list;
-mod all_types;
 mod json;
 mod multi_client;
 mod multi_script;
