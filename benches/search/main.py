@@ -17,6 +17,7 @@ from pathlib import Path
 
 import chart
 import report
+import text
 import vectors
 from harness import Server
 
@@ -24,7 +25,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 # A suite has the lists ROWS and WORKLOADS. A workload is a function that takes a new server and the cache
 # directory, and returns a dictionary from row names to figures.
-SUITES = [vectors]
+SUITES = [vectors, text]
 
 
 def server_command(side):
