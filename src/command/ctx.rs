@@ -40,6 +40,16 @@ pub enum Propagate {
     Never,
 }
 
+impl Propagate {
+    /// Propagates `commands` instead of the original command, after those of earlier calls.
+    pub(crate) fn extend(&mut self, commands: impl IntoIterator<Item = OwnedArgs>) {
+        match self {
+            Propagate::As(earlier) => earlier.extend(commands),
+            _ => *self = Propagate::As(commands.into_iter().collect()),
+        }
+    }
+}
+
 /// The execution context of a data command: everything that its handler may access.
 pub struct Ctx<'a> {
     pub ks: &'a mut Keyspace,

@@ -12,8 +12,8 @@ pub(crate) use aikv_search::work::Progress;
 /// The remaining work of a command.
 ///
 /// The dataset can change between two steps, so a task holds names and IDs but no references. The server
-/// drops a task without notice if its client disconnects. A task must not change the dataset, because its
-/// steps are not propagated.
+/// drops a task without notice if its client disconnects. A task that changes the dataset must add the
+/// equivalent commands to `ctx.propagate`, and must check in each step that the server still accepts writes.
 pub trait Task {
     /// Does about `ctx.search.step_work()` units of work. Only the step that returns `Done` writes a reply.
     /// `ctx.args` holds the original arguments.
@@ -27,11 +27,12 @@ pub trait Task {
         None
     }
 
-    /// Writes the reply of a task that has run out of time.
+    /// Handles the end of the time limit, once. A task that needs further steps to write what it has found
+    /// returns `Pending`.
     ///
     /// # Errors
     /// An error becomes the reply.
-    fn on_timeout(&mut self, _ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+    fn on_timeout(&mut self, _ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         Err(TIMED_OUT)
     }
 }
@@ -59,5 +60,10 @@ impl TaskRun {
     pub(crate) fn new(task: Box<dyn Task>, now: MonoMs) -> TaskRun {
         let deadline = task.timeout_ms().map(|ms| now.plus_ms(ms));
         TaskRun { task, deadline, busy_ns: 0, allocated_bytes: 0 }
+    }
+
+    /// Returns true once, when the task has run out of time.
+    pub(crate) fn take_timeout(&mut self, now: MonoMs) -> bool {
+        self.deadline.take_if(|deadline| *deadline <= now).is_some()
     }
 }

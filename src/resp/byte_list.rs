@@ -5,20 +5,30 @@
 pub(crate) fn encode_list<T: AsRef<[u8]>>(items: impl IntoIterator<Item = T>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for item in items {
-        bytes.extend((item.as_ref().len() as u32).to_le_bytes());
+        bytes.extend(item_header(item.as_ref().len()));
         bytes.extend_from_slice(item.as_ref());
     }
     bytes
+}
+
+/// Returns the bytes that precede an item of `len` bytes.
+pub(crate) fn item_header(len: usize) -> [u8; 4] {
+    (len as u32).to_le_bytes()
 }
 
 /// Returns `None` if the last item is truncated.
 pub(crate) fn decode_list(mut bytes: &[u8]) -> Option<Vec<&[u8]>> {
     let mut items = Vec::new();
     while !bytes.is_empty() {
-        let (length, rest) = bytes.split_first_chunk()?;
-        let (item, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        items.push(item);
-        bytes = rest;
+        items.push(take_item(&mut bytes)?);
     }
     Some(items)
+}
+
+/// Removes the first item of a list. Returns `None` if it is missing or truncated.
+pub(crate) fn take_item<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    let (item, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    *bytes = rest;
+    Some(item)
 }

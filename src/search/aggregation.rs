@@ -20,6 +20,8 @@ use std::collections::{BTreeSet, HashSet};
 
 /// The work of reading one value.
 const VALUE_WORK: usize = 8;
+/// The work of opening a key.
+const KEY_WORK: usize = 40;
 
 /// The state of the server that is needed to read the documents of an index.
 #[derive(Clone, Copy)]
@@ -73,18 +75,35 @@ impl Hits {
         dataset: Dataset<'a>,
         work: &mut Work,
     ) -> Option<HitRow<'a>> {
+        let mut row = Row::new();
+        let hit = self.read_into(&mut row, plan, dataset, work)?;
+        let key = dataset.entry.index().key(hit.id);
+        Some(HitRow { row, key, score: hit.score, distance: self.distance(0, hit.id) })
+    }
+
+    #[inline]
+    fn read_into(
+        &mut self,
+        row: &mut Row,
+        plan: &Plan,
+        dataset: Dataset<'_>,
+        work: &mut Work,
+    ) -> Option<Hit> {
         let hit = *self.results.hits().get(self.position)?;
         self.position += 1;
         work.charge(VALUE_WORK * (1 + plan.inputs().len()));
         let index = dataset.entry.index();
-        let key = index.key(hit.id);
-        let id = if index.is_live(hit.id) { hit.id } else { index.doc_id(key)? };
-        if !index.is_visible(id, dataset.expiry_cutoff_ms) {
-            return None;
+        let id = if self.results.is_visible(index, hit.id, dataset.expiry_cutoff_ms) {
+            hit.id
+        } else {
+            index.doc_id(index.key(hit.id)).filter(|id| index.is_visible(*id, dataset.expiry_cutoff_ms))?
+        };
+        let reader = DocumentReader { hits: self, dataset, hit, id, document: OnceCell::new() };
+        plan.read_row(row, |source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
+        if reader.document.get().is_some() {
+            work.charge(KEY_WORK);
         }
-        let reader = DocumentReader { hits: self, dataset, hit, id, key, document: OnceCell::new() };
-        let row = plan.read_row(|source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
-        Some(HitRow { row, key, score: hit.score, distance: self.distance(0, hit.id) })
+        Some(hit)
     }
 }
 
@@ -94,15 +113,19 @@ struct DocumentReader<'a> {
     hit: Hit,
     /// The current ID of the document, which differs from that of `hit` after some updates.
     id: DocId,
-    key: &'a [u8],
     /// The key is opened only for values that have no column in the index.
     document: OnceCell<Option<KeyDocument<'a>>>,
 }
 
 impl<'a> DocumentReader<'a> {
+    fn key(&self) -> &'a [u8] {
+        self.dataset.entry.index().key(self.hit.id)
+    }
+
+    #[inline]
     fn read(&self, source: &Source) -> Option<Value> {
         match source {
-            Source::Key => Some(Value::string(self.key)),
+            Source::Key => Some(Value::string(self.key())),
             Source::Score => Some(Value::Number(self.hit.score)),
             Source::Yielded(position) => self.hits.distance(*position, self.hit.id).map(Value::Number),
             Source::MatchedTerms => Some(self.matched_terms()),
@@ -130,6 +153,7 @@ impl<'a> DocumentReader<'a> {
         self.dataset.entry.schema().key_type == KeyType::Json
     }
 
+    #[inline]
     fn uses_column(&self, source: &Source, id: FieldId) -> bool {
         let field = self.dataset.entry.schema().field(id);
         let is_implicit = matches!(source, Source::SortValue(_));
@@ -140,7 +164,7 @@ impl<'a> DocumentReader<'a> {
 
     fn document(&self) -> Option<&KeyDocument<'a>> {
         let Dataset { entry, ks, budget, .. } = self.dataset;
-        self.document.get_or_init(|| Some(entry.document(ks, self.key)?.with_budget(budget))).as_ref()
+        self.document.get_or_init(|| Some(entry.document(ks, self.key())?.with_budget(budget))).as_ref()
     }
 
     fn load(&self, identifier: &[u8]) -> Option<Value> {
@@ -185,8 +209,9 @@ impl RowSource for HitSource<'_> {
         self.hits.remaining()
     }
 
-    fn next_row(&mut self, work: &mut Work) -> Option<Row> {
-        self.hits.read(self.plan, self.dataset, work).map(|hit| hit.row)
+    #[inline]
+    fn next_row(&mut self, row: &mut Row, work: &mut Work) -> bool {
+        self.hits.read_into(row, self.plan, self.dataset, work).is_some()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Reads hashes and JSON values for the engine and for the replies of queries. Reading a key here has no side
 //! effects: it counts no hit, does not change the LRU or LFU field, and deletes nothing.
 
-use crate::budget::{Budget, BudgetLimits, Exceeded};
+use super::path_allowance::PathAllowance;
+use crate::budget::{Budget, Exceeded};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::hash::{self, HashView};
 use crate::value::json::{self, JsonPath, JsonView, Node, PrintOptions};
@@ -13,10 +14,6 @@ use aikv_search::document::{Attribute, Document, DocumentSource, Value};
 use aikv_search::schema::{KeyType, Schema};
 use aikv_sys::util::num;
 use std::borrow::Cow;
-
-/// The limits for evaluating one JSON path outside a request. They are fixed, so that a replica indexes the
-/// same documents as its primary.
-const PATH_LIMITS: BudgetLimits = BudgetLimits { memory_bytes: usize::MAX, steps: 30_000_000 };
 
 /// How a reply shows the matches of a JSON path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,13 +76,14 @@ enum Content<'a> {
 }
 
 /// The current value of a key that has the type of an index.
-#[derive(Clone, Copy)]
 pub(crate) struct KeyDocument<'a> {
     entry: DictRef<'a, Entry>,
     /// Hash fields that expire at or before this time are hidden.
     cutoff_ms: i64,
     paths: &'a SchemaPaths,
     budget: Option<&'a Budget>,
+    /// Limits the paths that are not charged to `budget`.
+    allowance: PathAllowance,
 }
 
 impl<'a> KeyDocument<'a> {
@@ -158,7 +156,7 @@ impl<'a> KeyDocument<'a> {
     fn select<'n>(&self, path: &JsonPath, root: &'n Node) -> Result<Vec<&'n Node>, Exceeded> {
         match self.budget {
             Some(budget) => path.select(root, budget),
-            None => path.select(root, &Budget::new(PATH_LIMITS)),
+            None => self.allowance.spend(root, |budget| path.select(root, budget)),
         }
     }
 
@@ -198,12 +196,11 @@ impl<'a> KeyDocument<'a> {
 
     fn json_values<'n>(&self, path: Option<&JsonPath>, root: &'n Node) -> Vec<Value<'n>> {
         let Some(path) = path else { return Vec::new() };
-        // A path such as `$..*` can match each array many times, so the copies need a limit too.
-        let budget = Budget::new(PATH_LIMITS);
-        let convert_all =
-            |nodes: Vec<&'n Node>| nodes.into_iter().map(|node| convert(node, &budget)).collect();
+        // A path such as `$..*` can match each array and string many times, so the values are charged too.
+        let read =
+            |budget: &Budget| path.select(root, budget)?.into_iter().map(|it| convert(it, budget)).collect();
         // No field type accepts an object, so the engine counts a path that is too expensive as a failure.
-        self.select(path, root).and_then(convert_all).unwrap_or_else(|_| vec![Value::Object])
+        self.allowance.spend(root, read).unwrap_or_else(|_| vec![Value::Object])
     }
 }
 
@@ -224,7 +221,10 @@ fn convert<'a>(node: &'a Node, budget: &Budget) -> Result<Value<'a>, Exceeded> {
         JsonView::Int(number) => Value::Number(number as f64),
         JsonView::UInt(number) => Value::Number(number as f64),
         JsonView::Float(number) => Value::Number(number),
-        JsonView::Text(text) => Value::String(Cow::Borrowed(text)),
+        JsonView::Text(text) => {
+            budget.charge(text.len())?;
+            Value::String(Cow::Borrowed(text))
+        }
         JsonView::Array(elements) => {
             budget.charge(elements.len() * STEPS_PER_ELEMENT)?;
             let mut values = Vec::with_capacity(elements.len());
@@ -268,8 +268,13 @@ impl<'a> KeyDocuments<'a> {
             KeyType::Hash => ValueType::Hash,
             KeyType::Json => ValueType::Json,
         };
-        let document =
-            KeyDocument { entry, cutoff_ms: self.ks.expiry_cutoff_ms(), paths: self.paths, budget: None };
+        let document = KeyDocument {
+            entry,
+            cutoff_ms: self.ks.expiry_cutoff_ms(),
+            paths: self.paths,
+            budget: None,
+            allowance: PathAllowance::new(),
+        };
         (has_type(&entry, value_type) && !document.is_empty()).then_some(document)
     }
 

@@ -166,7 +166,7 @@ impl CatalogEntry {
     pub(super) fn refresh(&mut self, ks: &Keyspace, key: &[u8]) {
         let key_type = self.schema().key_type;
         let document = KeyDocuments { ks, db: self.db, key_type, paths: &self.paths }.get_stored(key);
-        self.field_expiry.set(key, document.and_then(|document| document.next_field_expiry()));
+        self.field_expiry.set(key, document.as_ref().and_then(KeyDocument::next_field_expiry));
         match document.filter(|document| self.passes_filter(key, document)) {
             Some(document) => {
                 self.usage.idle_since = None;

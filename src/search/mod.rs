@@ -16,6 +16,7 @@ pub(crate) mod dictionary_rdb;
 mod document;
 mod entry;
 mod field_expiry;
+mod path_allowance;
 mod prefixes;
 pub(crate) mod saved;
 

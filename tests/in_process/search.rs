@@ -3,6 +3,7 @@
 use aikv::testing::client::{CloseMode, ConnInfo};
 use aikv::testing::client_id::ClientIndex;
 use aikv::testing::config::Config;
+use aikv::testing::propagation::SinkKind;
 use aikv::testing::server::{Server, command_table};
 use aikv_sys::util::rng::{Rng, test_seed};
 
@@ -119,7 +120,8 @@ fn query_waits_for_the_initial_scan() {
 fn dropping_the_documents_during_the_initial_scan_deletes_all() {
     let mut fixture = Fixture::new();
     fixture.start(CREATE);
-    assert_eq!(fixture.call("FT.DROPINDEX i DD\r\nDBSIZE"), "+OK :0");
+    assert_eq!(fixture.call("FT.DROPINDEX i DD"), "+OK");
+    assert_eq!(fixture.call("DBSIZE"), ":0");
     assert_eq!(fixture.finish(), "+OK");
 }
 
@@ -197,6 +199,86 @@ fn large_projection_is_charged_to_the_request_budget() {
     assert_eq!(fixture.call(&add(1_100)), ":1");
     fixture.call("CONFIG SET request-work-limit 1000");
     assert!(fixture.call(&add(1_100)).contains("request-work-limit"));
+}
+
+#[test]
+fn documents_of_a_large_index_are_deleted_and_propagated_in_steps() {
+    let mut fixture = Fixture::with_index();
+    let sink = fixture.server.add_sink(SinkKind::Replica);
+    fixture.start("FT.DROPINDEX i DD");
+    assert_eq!(fixture.call("DBSIZE"), ":299");
+    fixture.call("CLIENT PAUSE 1000 WRITE");
+    assert!(fixture.finish().starts_with("-ERR The server stopped accepting writes"));
+    assert_eq!(fixture.call("DBSIZE\r\nCLIENT UNPAUSE"), ":299 +OK");
+
+    fixture.start("FT.DROPINDEX i DD");
+    fixture.call("HSET d:new t word");
+    assert_eq!(fixture.finish(), "+OK");
+    assert_eq!(fixture.call("DBSIZE\r\nFT._LIST"), ":0 *0");
+    let chunks = std::iter::from_fn(|| fixture.server.repl_stream.read_chunk(sink, usize::MAX));
+    let stream = String::from_utf8(chunks.flat_map(|chunk| chunk.bytes.to_vec()).collect()).unwrap();
+    let count = |text| stream.matches(text).count();
+    assert_eq!([count("\r\nDEL\r\n"), count("DROPINDEX")], [DOCUMENTS + 1, 1]);
+}
+
+#[test]
+fn page_is_complete_whenever_its_documents_change() {
+    const BEFORE: &str = "*7 :4 e:1 *2 t <b>one</b> e:2 *2 t <b>one</b> e:3 *2 t <b>one</b>";
+    const AFTER: &str = "e:1 *2 t <b>one</b> e:3 *2 t <b>one</b> e:4 *2 t <b>one</b>";
+    let mut fixture = Fixture::new();
+    fixture.call("FT.CREATE e PREFIX 1 e: SCHEMA t TEXT n NUMERIC");
+    let mut rows_in_between = 0;
+    for slices in 0.. {
+        (1..=4).for_each(|n| _ = fixture.call(&format!("HSET e:{n} t one n {n}")));
+        fixture.start("FT.SEARCH e one SORTBY n LIMIT 0 3 RETURN 1 t HIGHLIGHT");
+        (0..slices).for_each(|_| _ = fixture.server.before_sleep());
+        if !fixture.server.clients.get(fixture.slow).unwrap().reply.is_empty() {
+            break;
+        }
+        fixture.call("HSET e:2 t other");
+        let reply = fixture.finish();
+        assert!(reply == BEFORE || (reply.starts_with("*7 ") && reply.ends_with(AFTER)), "{slices}: {reply}");
+        rows_in_between += usize::from(reply == BEFORE);
+    }
+    assert!(rows_in_between >= 3, "the rows were not read and written in separate slices");
+}
+
+#[test]
+fn large_replies_are_built_in_steps_and_sent_whole() {
+    let mut fixture = Fixture::new();
+    let value = |n| format!("{n:0>500}");
+    (0..DOCUMENTS).for_each(|n| _ = fixture.call(&format!("HSET d:{n} g {}", value(n))));
+    fixture.call("FT.CREATE i SCHEMA g TAG");
+    for request in
+        ["FT.SEARCH i * SORTBY g LIMIT 0 1000", "FT.AGGREGATE i * SORTBY 1 @g MAX 1000", "FT.TAGVALS i g"]
+    {
+        fixture.start(request);
+        let reply = fixture.finish();
+        let values = reply.split(' ').filter(|word| word.len() == 500);
+        assert!(values.eq((0..DOCUMENTS).map(value)), "{request}");
+    }
+}
+
+#[test]
+fn work_that_cannot_be_interrupted_fails_under_the_request_budget() {
+    let mut fixture = Fixture::with_index();
+    fixture.call("CONFIG SET request-work-limit 10000");
+    let clauses = format!("FT.SEARCH i {}", ["word"; 100].join("|"));
+    assert!(fixture.call(&clauses).contains("request-work-limit"));
+    let tags = |len| format!("FT.SEARCH i word HIGHLIGHT TAGS {} x", "x".repeat(len));
+    assert!(fixture.call(&tags(10_000)).starts_with("*21 :300"), "each slice has its own budget");
+    assert_eq!(fixture.call(&tags(50_000)), "-The highlighted text exceeds the request budget");
+}
+
+#[test]
+fn index_paths_share_a_limit_that_grows_with_the_document() {
+    let mut fixture = Fixture::new();
+    fixture.call("FT.CREATE cubic ON JSON PREFIX 1 deep SCHEMA $..*..*..*..x AS x TAG");
+    fixture.call("FT.CREATE linear ON JSON SCHEMA $..x AS x TAG $..y AS y TAG");
+    fixture.call(&format!("JSON.SET deep $ {}1{}", "[".repeat(60), "]".repeat(60)));
+    fixture.call(&format!("JSON.SET wide $ [{}1]", "1,".repeat(10_000)));
+    assert_eq!(fixture.call("FT.SEARCH cubic * NOCONTENT"), "*1 :0");
+    assert_eq!(fixture.call("FT.SEARCH linear * LIMIT 0 0"), "*1 :2");
 }
 
 #[test]

@@ -125,9 +125,8 @@ impl SpellCheck {
         options: SpellCheckOptions,
     ) -> Self {
         let excluded: Vec<_> = options.exclude.iter().filter_map(|name| dictionaries.get(name)).collect();
-        let is_known = |word: &[u8]| {
-            excluded.iter().any(|words| words.contains(word)) || index.term_document_count(word, None) > 0
-        };
+        let is_known =
+            |word: &[u8]| excluded.iter().any(|words| words.contains(word)) || index.has_word(word);
         let mut misspellings = Vec::new();
         for TextClause { kind, fields, .. } in text_clauses(query, index.schema()) {
             let unknown = kind.words().iter().filter(|word| !word.is_empty() && !is_known(word.as_bytes()));

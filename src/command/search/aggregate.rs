@@ -1,6 +1,8 @@
 //! FT.AGGREGATE and FT.CURSOR.
 
-use super::pipeline::{Completeness, LocalQuery, Page, PipelineRequest, new_aggregation};
+use super::pipeline::{
+    Completeness, LocalQuery, Page, PipelineRequest, new_aggregation, write_aggregate_row,
+};
 use super::{READS, READS_INDEX, allow_partial_result, find_index, index_entry};
 use crate::command::args::{self, ArgCursor};
 use crate::command::cluster_scope::ClusterScope;
@@ -118,6 +120,7 @@ impl AggregateCall {
             order: Order::Unordered,
             limit: usize::MAX,
             with_scores: self.request.adds_scores,
+            keeps_changed_hits: true,
             ..self.request.options.engine_request(self.query.clone(), ctx)
         }
     }
@@ -129,7 +132,7 @@ impl AggregateCall {
         let mut aggregation = new_aggregation(ctx, self.id, self.plan)?;
         input.into_iter().for_each(|input| aggregation.set_input(input));
         self.request.record(ctx, self.id);
-        let page = Some(Page::first(aggregation, self.request.cursor));
+        let page = Some(Page::first(ctx, aggregation, self.request.cursor));
         continue_with(PageTask { query, page, timeout_ms: self.request.timeout_ms(ctx.config) })
     }
 }
@@ -154,7 +157,7 @@ impl PageTask {
         if let Some(hits) = self.query.take().and_then(LocalQuery::into_hits) {
             page.aggregation.set_input(PipelineInput::Hits(Box::new(hits)));
         }
-        page.fill(ctx)
+        page.fill(ctx, write_aggregate_row)
     }
 
     fn reply(&mut self, ctx: &mut Ctx<'_>, completeness: Completeness) -> Result<(), CmdError> {
@@ -179,11 +182,11 @@ impl Task for PageTask {
         self.timeout_ms
     }
 
-    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         allow_partial_result(ctx)?;
         self.query.as_mut().map_or(Ok(()), |query| query.stop(ctx))?;
         // The reply has the rows that exist after one more step, whether or not the page is complete.
-        self.fill(ctx).and_then(|_| self.reply(ctx, Completeness::TimedOut))
+        self.fill(ctx).and_then(|_| self.reply(ctx, Completeness::TimedOut)).map(|()| Progress::Done)
     }
 }
 
@@ -211,7 +214,7 @@ fn read_cursor(ctx: &mut Ctx<'_>) -> CmdResult {
     let mut cursor = take_cursor(ctx, id).ok_or(CmdError::new("Cursor not found"))?;
     cursor.options.page_rows = page_rows.unwrap_or(cursor.options.page_rows);
     let timeout_ms = cursor.options.timeout_ms;
-    continue_with(PageTask { query: None, page: Some(Page::next(id, cursor)), timeout_ms })
+    continue_with(PageTask { query: None, page: Some(Page::next(ctx, id, cursor)), timeout_ms })
 }
 
 fn delete_cursor(ctx: &mut Ctx<'_>) -> CmdResult {

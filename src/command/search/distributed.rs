@@ -1,19 +1,24 @@
 //! FT.SEARCH in a sharded cluster. Each shard sends its rows up to the end of the requested page, and the
 //! coordinator sorts them together and cuts out the page.
 
+use super::index_entry;
+use super::merge::merge_rows;
 use super::query::{SearchPage, SearchRow, parse_search, start_search};
+use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
 use super::request::SearchRequest;
-use super::{index_entry, reply};
+use super::rows::EncodedRows;
 use crate::command::cluster_scope::{Distributed, INVALID_PART};
-use crate::command::{CmdError, CmdResult, Ctx, Outcome};
+use crate::command::task::{Progress, Task, continue_with};
+use crate::command::{CmdError, CmdResult, Ctx};
 use crate::resp::Reply;
-use crate::resp::byte_list::{decode_list, encode_list};
+use crate::resp::byte_list::{decode_list, encode_list, item_header, take_item};
 use crate::search::{IndexId, ReturnedField};
 use aikv_search::exec::{Direction, Explanation, SortKey, compare_sort_keys};
 use aikv_search::query::Knn;
 use bytes::Bytes;
 
 pub(super) const SEARCH: Distributed = Distributed { part, merge };
+const FOR_COORDINATOR: PageFormat = PageFormat { write_row, write_page };
 
 fn knn_clause(ctx: &Ctx<'_>, id: IndexId, request: &SearchRequest) -> Result<Option<Knn>, CmdError> {
     Ok(request.options.parse_query(&request.query, index_entry(ctx, id)?.index(), ctx.config)?.knn)
@@ -31,51 +36,69 @@ fn part(ctx: &mut Ctx<'_>) -> CmdResult {
         }
     }
     request.offset = 0;
-    start_search(ctx, id, request, write_part)
+    start_search(ctx, id, request, &FOR_COORDINATOR)
 }
 
 fn merge(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
     let (id, request) = parse_search(ctx)?;
-    let mut page = SearchPage::default();
-    for part in parts {
-        let SearchPage { total, rows, is_partial } = decode_part(part).ok_or(INVALID_PART)?;
-        page.total += total;
-        page.is_partial |= is_partial;
-        page.rows.extend(rows);
-        ctx.budget.reserve(0)?;
-    }
-    // The sorts are stable, so ties keep the order of the shards and consecutive pages do not overlap.
     let knn = knn_clause(ctx, id, &request)?;
-    if let Some(knn) = &knn {
-        page.rows.sort_by(|a, b| a.knn_distance.total_cmp(&b.knn_distance));
-        page.rows.truncate(knn.k);
-        page.total = page.total.min(knn.k as u64);
+    let (mut page, mut lists) = (SearchPage::default(), Vec::new());
+    for part in parts {
+        let items = decode_list(part).ok_or(INVALID_PART)?;
+        let [total, is_partial, rows, ..] = items[..] else { return Err(INVALID_PART) };
+        page.total += u64::from_le_bytes(total.try_into().map_err(|_| INVALID_PART)?);
+        page.is_partial |= is_partial != [0];
+        lists.push(part.slice_ref(rows));
+    }
+    merge_rows(lists, decode_row, move |ctx, mut rows| {
+        sort_rows(&mut rows, &request, knn.as_ref());
+        page.total = page.total.min(knn.map_or(u64::MAX, |knn| knn.k as u64));
+        let mut unwanted = rows.split_off(rows.len().min(request.offset + request.limit));
+        unwanted.extend(rows.drain(..rows.len().min(request.offset)));
+        let writer = PageWriter::new(ctx, SearchPage { rows, ..page }, &FOR_CLIENT);
+        continue_with(MergedPage { request, unwanted, writer })
+    })
+}
+
+/// The sorts are stable, so ties keep the order of the shards and consecutive pages do not overlap.
+fn sort_rows(rows: &mut Vec<SearchRow>, request: &SearchRequest, knn: Option<&Knn>) {
+    if let Some(knn) = knn {
+        rows.sort_by(|a, b| a.knn_distance.total_cmp(&b.knn_distance));
+        rows.truncate(knn.k);
     }
     if let Some(sort_by) = &request.sort_by {
-        page.rows
-            .sort_by(|a, b| compare_sort_keys(a.sort_key.as_ref(), b.sort_key.as_ref(), sort_by.direction));
+        rows.sort_by(|a, b| compare_sort_keys(a.sort_key.as_ref(), b.sort_key.as_ref(), sort_by.direction));
     } else if knn.is_none() {
-        page.rows.sort_by(|a, b| b.score.total_cmp(&a.score));
+        rows.sort_by(|a, b| b.score.total_cmp(&a.score));
     }
-    page.rows = page.rows.into_iter().skip(request.offset).take(request.limit).collect();
-    reply::write_page(ctx.reply, &request, &page);
-    Ok(Outcome::Done)
+}
+
+/// Frees the rows that are not on the page, and then writes the others.
+struct MergedPage {
+    request: SearchRequest,
+    unwanted: Vec<SearchRow>,
+    writer: PageWriter,
+}
+
+impl Task for MergedPage {
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        const FREE_ROW_WORK: usize = 40;
+        let kept = self.unwanted.len().saturating_sub(ctx.search.step_work().div_ceil(FREE_ROW_WORK));
+        self.unwanted.truncate(kept);
+        if kept > 0 { Ok(Progress::Pending) } else { self.writer.step(ctx, &self.request) }
+    }
 }
 
 // A part consists of nested byte lists. An optional value is a list of at most one item.
 
-fn write_part(reply: &mut Reply, _: &SearchRequest, page: &SearchPage) {
-    let rows = encode_list(page.rows.iter().map(encode_row));
-    reply.raw(&encode_list([&page.total.to_le_bytes()[..], &[page.is_partial.into()], &rows]));
+fn write_page(reply: &mut Reply, _: &SearchRequest, page: &SearchPage, rows: &EncodedRows) {
+    reply.raw(&encode_list([&page.total.to_le_bytes()[..], &[page.is_partial.into()]]));
+    reply.raw(&item_header(rows.size_bytes()));
+    rows.write(reply);
 }
 
-fn decode_part(bytes: &[u8]) -> Option<SearchPage> {
-    let [total, is_partial, rows, ..] = decode_list(bytes)?[..] else { return None };
-    Some(SearchPage {
-        total: u64::from_le_bytes(total.try_into().ok()?),
-        rows: decode_list(rows)?.into_iter().map(decode_row).collect::<Option<_>>()?,
-        is_partial: is_partial != [0],
-    })
+fn write_row(reply: &mut Reply, _: &SearchRequest, row: &SearchRow) {
+    reply.raw(&encode_list([encode_row(row)]));
 }
 
 fn encode_row(row: &SearchRow) -> Vec<u8> {
@@ -96,7 +119,8 @@ fn encode_row(row: &SearchRow) -> Vec<u8> {
     ])
 }
 
-fn decode_row(bytes: &[u8]) -> Option<SearchRow> {
+fn decode_row(rows: &mut &[u8]) -> Option<SearchRow> {
+    let bytes = take_item(rows)?;
     let [key, score, distance, sort_key, payload, explanation, fields, ..] = decode_list(bytes)?[..] else {
         return None;
     };

@@ -3,23 +3,16 @@
 
 use super::aggregate::AggregateCall;
 use super::hybrid::{Candidates, HybridCall};
+use super::merge::merge_rows;
 use super::pipeline::LocalQuery;
-use crate::command::cluster_scope::{Distributed, INVALID_PART};
+use crate::command::cluster_scope::Distributed;
 use crate::command::task::{Progress, Task, continue_with};
 use crate::command::{CmdError, CmdResult, Ctx};
-use aikv_search::aggregate::{Row, Value, decode_rows, encode_rows};
+use aikv_search::aggregate::{Value, decode_row, encode_rows};
 use bytes::Bytes;
 
 pub(super) const AGGREGATE: Distributed = Distributed { part: aggregate_part, merge: merge_aggregate };
 pub(super) const HYBRID: Distributed = Distributed { part: hybrid_part, merge: merge_hybrid };
-
-fn decode_parts(parts: &[Bytes]) -> Result<Vec<Row>, CmdError> {
-    let mut rows = Vec::new();
-    for part in parts {
-        rows.extend(decode_rows(part).ok_or(INVALID_PART)?);
-    }
-    Ok(rows)
-}
 
 fn aggregate_part(ctx: &mut Ctx<'_>) -> CmdResult {
     let call = AggregateCall::parse(ctx)?;
@@ -53,14 +46,15 @@ impl Task for AggregatePart {
 
 fn merge_aggregate(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
     let call = AggregateCall::parse(ctx)?;
-    let mut rows = decode_parts(parts)?;
-    // Each shard has sent its own k nearest.
-    if let Some(knn) = &call.query.knn {
-        rows.sort_by(|left, right| left.last().cmp(&right.last()));
-        rows.truncate(knn.k);
-        rows.iter_mut().for_each(|row| _ = row.pop());
-    }
-    call.start(ctx, Some(rows.into()))
+    merge_rows(parts.to_vec(), decode_row, move |ctx, mut rows| {
+        // Each shard has sent its own k nearest.
+        if let Some(knn) = &call.query.knn {
+            rows.sort_by(|left, right| left.last().cmp(&right.last()));
+            rows.truncate(knn.k);
+            rows.iter_mut().for_each(|row| _ = row.pop());
+        }
+        call.start(ctx, Some(rows.into()))
+    })
 }
 
 fn hybrid_part(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -85,6 +79,8 @@ impl Task for HybridPart {
 }
 
 fn merge_hybrid(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
-    let candidates = Candidates::new(Vec::new(), decode_parts(parts)?);
-    HybridCall::parse(ctx)?.start(ctx, candidates)
+    let call = HybridCall::parse(ctx)?;
+    merge_rows(parts.to_vec(), decode_row, move |ctx, rows| {
+        call.start(ctx, Candidates::new(Vec::new(), rows))
+    })
 }

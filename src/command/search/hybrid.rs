@@ -2,7 +2,9 @@
 //! follow Redis 8.4.
 
 use super::options::engine_error;
-use super::pipeline::{LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor};
+use super::pipeline::{
+    LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor, write_cells,
+};
 use super::{READS_INDEX, TIMEOUT_WARNING, allow_partial_result, find_index, index_entry};
 use crate::command::cluster_scope::ClusterScope;
 use crate::command::spec::Spec;
@@ -33,6 +35,9 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     },
     hybrid,
 )];
+
+/// The work of sorting, fusing and freeing one candidate.
+const FUSION_STEPS: usize = 50;
 
 pub(super) fn hybrid(ctx: &mut Ctx<'_>) -> CmdResult {
     let call = HybridCall::parse(ctx)?;
@@ -163,6 +168,8 @@ impl HybridTask {
     /// Does one step of the pipeline. With `warnings`, the reply is written even if it is incomplete.
     fn finish(&mut self, ctx: &mut Ctx<'_>, warnings: &[String]) -> Result<Progress, CmdError> {
         let HybridCall { id, clauses, request, plan, .. } = &self.call;
+        // The fusion cannot be interrupted. It takes all candidates, so later steps are not charged.
+        ctx.budget.charge(self.candidates.rows.len() * FUSION_STEPS)?;
         if let Some(options) = request.cursor {
             return self.reply_with_cursors(ctx, options, warnings).map(|()| Progress::Done);
         }
@@ -171,10 +178,10 @@ impl HybridTask {
             empty => {
                 let mut aggregation = new_aggregation(ctx, *id, plan.clone())?;
                 aggregation.set_input(clauses.fuse(self.candidates.take_rows(), plan).into());
-                empty.insert(Page::first(aggregation, None))
+                empty.insert(Page::first(ctx, aggregation, None))
             }
         };
-        if page.fill(ctx)? == Progress::Pending && warnings.is_empty() {
+        if page.fill(ctx, write_cells)? == Progress::Pending && warnings.is_empty() {
             return Ok(Progress::Pending);
         }
         ctx.reply.map(4);
@@ -182,7 +189,7 @@ impl HybridTask {
         ctx.reply.len_int(page.aggregation.total());
         ctx.reply.simple("results");
         ctx.reply.array(page.rows.len());
-        page.rows.iter().for_each(|row| page.write_row(ctx.reply, row));
+        page.rows.write(ctx.reply);
         write_warnings(ctx, warnings);
         ctx.reply.simple("execution_time");
         ctx.reply.double(clock::boot_time_us().saturating_sub(self.start_us).max(1) as f64 / 1000.0);
@@ -227,7 +234,7 @@ impl Task for HybridTask {
         self.timeout_ms
     }
 
-    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         allow_partial_result(ctx)?;
         let pending = self.candidates.pending.iter();
         let mut warnings: Vec<_> =
@@ -237,7 +244,7 @@ impl Task for HybridTask {
             None => warnings.push(TIMEOUT_WARNING.to_owned()),
         }
         self.candidates.read(ctx, &self.call)?;
-        self.finish(ctx, &warnings).map(|_| ())
+        self.finish(ctx, &warnings)
     }
 }
 

@@ -3,6 +3,7 @@
 //! A Redis primary replicates these commands in forms such as `FT._CREATEIFNX`, which succeed if they have
 //! nothing to do.
 
+use super::deletion::Deletion;
 use super::{
     READS, READS_INDEX, UNKNOWN_INDEX, WRITES, WRITES_INDEX, find_index, index_entry, prepare_index,
 };
@@ -206,9 +207,9 @@ impl Task for AwaitScan {
         Some(SCAN_WAIT_MS)
     }
 
-    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         ctx.reply.ok();
-        Ok(())
+        Ok(Progress::Done)
     }
 }
 
@@ -255,7 +256,7 @@ fn alter_if_missing(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// The treatment of the keys of a dropped index.
 #[derive(Clone, Copy)]
-enum Documents {
+pub(super) enum Documents {
     Keep,
     Delete,
 }
@@ -300,6 +301,13 @@ fn remove_index(ctx: &mut Ctx<'_>, documents: Documents) -> CmdResult {
         return Err(wrong_arity(ctx.name));
     }
     let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_TO_DROP)?;
+    match (documents, Deletion::new(ctx, id)) {
+        (Documents::Delete, Some(deletion)) => continue_with(deletion),
+        _ => drop_now(ctx, id, documents),
+    }
+}
+
+pub(super) fn drop_now(ctx: &mut Ctx<'_>, id: IndexId, documents: Documents) -> CmdResult {
     let name = index_entry(ctx, id)?.name().to_vec();
     let keys = match documents {
         Documents::Delete => ctx.search.remove_with_documents(ctx.ks, id),
@@ -309,7 +317,7 @@ fn remove_index(ctx: &mut Ctx<'_>, documents: Documents) -> CmdResult {
         }
     };
     if ctx.is_propagating() {
-        ctx.propagate = Propagate::As(drop_commands(&name, &keys));
+        ctx.propagate.extend(drop_commands(&name, &keys));
     }
     finish_change(ctx)
 }
@@ -321,7 +329,7 @@ pub(crate) fn drop_commands(name: &[u8], keys: &[Vec<u8>]) -> Vec<OwnedArgs> {
     std::iter::once(drop).chain(del_commands(keys)).collect()
 }
 
-fn del_commands(keys: &[Vec<u8>]) -> impl Iterator<Item = OwnedArgs> {
+pub(super) fn del_commands(keys: &[Vec<u8>]) -> impl Iterator<Item = OwnedArgs> {
     keys.chunks(KEYS_PER_DEL).map(|chunk| {
         let mut del = OwnedArgs::from_slices(&[b"DEL"]);
         chunk.iter().for_each(|key| del.push(key));

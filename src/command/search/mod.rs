@@ -5,6 +5,7 @@
 //! scanning the existing keys, so its result is never silently incomplete.
 
 pub(crate) mod aggregate;
+mod deletion;
 mod distributed;
 mod distributed_pipeline;
 pub(crate) mod explain;
@@ -12,11 +13,13 @@ pub(crate) mod extras;
 pub(crate) mod hybrid;
 pub(crate) mod info;
 pub(crate) mod manage;
+mod merge;
 pub(crate) mod options;
 mod pipeline;
 pub(crate) mod query;
 pub(crate) mod reply;
 pub(crate) mod request;
+mod rows;
 
 use super::cluster_scope::ClusterScope;
 use super::spec::{Acl, Flags, SPEC, Spec};

@@ -140,6 +140,7 @@ impl QueryOptions {
                 max_expansions: ctx.config.search_max_prefix_expansions,
                 min_prefix_len: ctx.config.search_min_prefix,
                 max_memory_bytes: ctx.budget.bytes_left(),
+                max_pause_work: ctx.budget.steps_left(),
             },
             ..Request::new(query)
         }

@@ -2,6 +2,7 @@
 //! pages of a result.
 
 use super::options::{QueryOptions, ValueFormat, engine_error};
+use super::rows::EncodedRows;
 use super::{TIMEOUT_WARNING, index_entry, prepare_index, timeout_ms};
 use crate::budget::BYTES_PER_STEP;
 use crate::command::args::ArgCursor;
@@ -178,7 +179,7 @@ impl LocalQuery {
 /// The results of an aggregation for one reply.
 pub(super) struct Page {
     pub aggregation: Aggregation,
-    pub rows: Vec<Row>,
+    pub rows: EncodedRows,
     /// `None` if the reply has the entire result.
     cursor: Option<CursorOptions>,
     /// The ID of an existing cursor.
@@ -187,16 +188,20 @@ pub(super) struct Page {
 }
 
 impl Page {
-    pub(super) fn first(aggregation: Aggregation, cursor: Option<CursorOptions>) -> Page {
-        Page { aggregation, rows: Vec::new(), cursor, cursor_id: None, is_last: false }
+    pub(super) fn first(ctx: &Ctx<'_>, aggregation: Aggregation, cursor: Option<CursorOptions>) -> Page {
+        Page { aggregation, rows: EncodedRows::new(ctx), cursor, cursor_id: None, is_last: false }
     }
 
-    pub(super) fn next(id: CursorId, cursor: Cursor) -> Page {
-        Page { cursor_id: Some(id), ..Page::first(cursor.aggregation, Some(cursor.options)) }
+    pub(super) fn next(ctx: &Ctx<'_>, id: CursorId, cursor: Cursor) -> Page {
+        Page { cursor_id: Some(id), ..Page::first(ctx, cursor.aggregation, Some(cursor.options)) }
     }
 
     /// Does one step of work. Returns `Done` when the page is complete.
-    pub(super) fn fill(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+    pub(super) fn fill(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        write: fn(&mut Reply, &Plan, &Row),
+    ) -> Result<Progress, CmdError> {
         if prepare_index(ctx, self.aggregation.index())? == Readiness::Building {
             return Ok(Progress::Pending);
         }
@@ -205,7 +210,10 @@ impl Page {
             let output = self.aggregation.poll(dataset, &mut work);
             ctx.budget.status()?;
             match output.map_err(engine_error)? {
-                Output::Row(row) => self.rows.push(row),
+                Output::Row(row) => {
+                    self.rows
+                        .push(ctx.budget, &mut work, |reply| write(reply, self.aggregation.plan(), &row))?;
+                }
                 Output::Pending => return Ok(Progress::Pending),
                 Output::Done => self.is_last = true,
             }
@@ -237,7 +245,7 @@ impl Page {
         if reply.proto != Proto::Resp3 {
             reply.array(1 + self.rows.len());
             reply.len_int(total);
-            return self.rows.iter().for_each(|row| self.write_row(reply, row));
+            return self.rows.write(reply);
         }
         reply.map(5);
         reply.simple("attributes");
@@ -248,27 +256,33 @@ impl Page {
         reply.simple("STRING");
         reply.simple("results");
         reply.array(self.rows.len());
-        for row in &self.rows {
-            reply.map(2);
-            reply.simple("extra_attributes");
-            self.write_row(reply, row);
-            reply.simple("values");
-            reply.array(0);
-        }
+        self.rows.write(reply);
         reply.simple("warning");
         reply.array(usize::from(completeness == Completeness::TimedOut));
         if completeness == Completeness::TimedOut {
             reply.simple(TIMEOUT_WARNING);
         }
     }
+}
 
-    pub(super) fn write_row(&self, reply: &mut Reply, row: &Row) {
-        let cells = self.aggregation.plan().cells(row);
-        reply.map(cells.len());
-        for cell in cells {
-            reply.bulk(cell.name);
-            write_value(reply, cell.value);
-        }
+/// Writes a row of FT.AGGREGATE or FT.CURSOR READ.
+pub(super) fn write_aggregate_row(reply: &mut Reply, plan: &Plan, row: &Row) {
+    if reply.proto != Proto::Resp3 {
+        return write_cells(reply, plan, row);
+    }
+    reply.map(2);
+    reply.simple("extra_attributes");
+    write_cells(reply, plan, row);
+    reply.simple("values");
+    reply.array(0);
+}
+
+pub(super) fn write_cells(reply: &mut Reply, plan: &Plan, row: &Row) {
+    let cells = plan.cells(row);
+    reply.map(cells.len());
+    for cell in cells {
+        reply.bulk(cell.name);
+        write_value(reply, cell.value);
     }
 }
 

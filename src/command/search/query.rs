@@ -1,21 +1,25 @@
-//! FT.SEARCH on the local index. The documents are read in the last step, so their contents are consistent
-//! with each other and with the result.
+//! FT.SEARCH on the local index. A search finds the hits, reads their documents and writes the reply, each in
+//! as many steps as it needs. A document is read only while it is still the version that has matched.
 
 use super::options::{ValueFormat, engine_error};
+use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
 use super::request::{Content, SearchRequest};
-use super::{READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, reply, timeout_ms};
+use super::{READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, timeout_ms};
 use crate::budget::BYTES_PER_STEP;
 use crate::command::cluster_scope::ClusterScope;
 use crate::command::spec::Spec;
 use crate::command::task::{Progress, Task, continue_with};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn};
-use crate::resp::{Proto, Reply};
+use crate::resp::Proto;
 use crate::search::{CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness, ReturnedField, quoted};
 use aikv_search::aggregate::format_number;
 use aikv_search::exec::{Execution, Explanation, Hit, Order, Request, Results, SortKey};
 use aikv_search::highlight::{Allowance, Highlighter};
+use aikv_search::index::DocId;
 use aikv_search::query::{Node, NodeKind, Query};
 use aikv_search::schema::{KeyType, Schema};
+use aikv_search::work::Work;
+use foldhash::HashMap;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
@@ -40,6 +44,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
 
 /// The work of looking up one field of a document.
 const FIELD_STEPS: usize = 4;
+/// The work of opening a key and allocating its row.
+const ROW_WORK: usize = 80;
 
 /// The requested part of a result.
 #[derive(Debug, Default)]
@@ -64,12 +70,9 @@ pub(crate) struct SearchRow {
     pub fields: Vec<ReturnedField>,
 }
 
-/// Writes a page for the client, or for the coordinator of a cluster.
-type PageWriter = fn(&mut Reply, &SearchRequest, &SearchPage);
-
 pub(super) fn search(ctx: &mut Ctx<'_>) -> CmdResult {
     let (id, request) = parse_search(ctx)?;
-    start_search(ctx, id, request, reply::write_page)
+    start_search(ctx, id, request, &FOR_CLIENT)
 }
 
 pub(super) fn parse_search(ctx: &mut Ctx<'_>) -> Result<(IndexId, SearchRequest), CmdError> {
@@ -90,81 +93,140 @@ pub(super) fn start_search(
     ctx: &mut Ctx<'_>,
     id: IndexId,
     request: SearchRequest,
-    write: PageWriter,
+    format: &'static PageFormat,
 ) -> CmdResult {
     ctx.search.stats.queries += 1;
     if let Some(entry) = ctx.search.get_mut(id) {
         entry.record_dialect(request.options.dialect_number(ctx.config));
     }
     let timeout_ms = timeout_ms(ctx.config, request.options.timeout_ms);
-    continue_with(SearchTask { search: LocalSearch::new(id, request), timeout_ms, write })
+    let phase = Phase::Waiting;
+    continue_with(SearchTask {
+        id,
+        request,
+        timeout_ms,
+        format,
+        phase,
+        first_attempt: None,
+        is_partial: false,
+    })
 }
 
+/// A search of the keys that this server holds.
 struct SearchTask {
-    search: LocalSearch,
+    id: IndexId,
+    request: SearchRequest,
     timeout_ms: Option<u64>,
-    write: PageWriter,
+    format: &'static PageFormat,
+    phase: Phase,
+    /// The rows of the first attempt, if documents changed before it had read them and the query runs again.
+    first_attempt: Option<Box<PageLoader>>,
+    is_partial: bool,
+}
+
+enum Phase {
+    /// The query starts when the index is ready.
+    Waiting,
+    Matching(Box<Execution>),
+    Loading(Box<PageLoader>),
+    Writing(PageWriter),
 }
 
 impl Task for SearchTask {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
-        let Some(page) = self.search.step(ctx)? else { return Ok(Progress::Pending) };
-        (self.write)(ctx.reply, &self.search.request, &page);
-        Ok(Progress::Done)
+        let needs_index = !matches!(self.phase, Phase::Writing(_));
+        if needs_index && prepare_index(ctx, self.id)? == Readiness::Building {
+            return Ok(Progress::Pending);
+        }
+        loop {
+            let progress = match &mut self.phase {
+                Phase::Waiting => Progress::Done,
+                Phase::Matching(execution) => {
+                    let entry = index_entry(ctx, self.id)?;
+                    execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
+                    let progress =
+                        execution.step(entry.index(), &entry.documents(ctx.ks), &mut ctx.search.work());
+                    progress.map_err(engine_error)?
+                }
+                Phase::Loading(loader) => loader.step(ctx, index_entry(ctx, self.id)?, &self.request)?,
+                Phase::Writing(writer) => return writer.step(ctx, &self.request),
+            };
+            if progress == Progress::Pending {
+                return Ok(Progress::Pending);
+            }
+            self.enter_next_phase(ctx)?;
+        }
     }
 
     fn timeout_ms(&self) -> Option<u64> {
         self.timeout_ms
     }
 
-    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+    /// Ends the matching. The hits that are known by then are still read and written.
+    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        if matches!(self.phase, Phase::Writing(_)) {
+            return Ok(Progress::Pending);
+        }
         allow_partial_result(ctx)?;
-        let page = self.search.partial(ctx)?;
-        (self.write)(ctx.reply, &self.search.request, &page);
+        self.is_partial = true;
+        match (std::mem::replace(&mut self.phase, Phase::Waiting), self.first_attempt.take()) {
+            (Phase::Loading(loader), _) | (_, Some(loader)) => self.start_writing(ctx, loader.into_page()),
+            (Phase::Matching(execution), None) => self.phase = Phase::Loading(self.loader(ctx, *execution)?),
+            _ => self.start_writing(ctx, SearchPage::default()),
+        }
+        Ok(Progress::Pending)
+    }
+}
+
+impl SearchTask {
+    fn enter_next_phase(&mut self, ctx: &Ctx<'_>) -> Result<(), CmdError> {
+        let entry = index_entry(ctx, self.id)?;
+        match std::mem::replace(&mut self.phase, Phase::Waiting) {
+            Phase::Waiting => {
+                let execution = Execution::new(entry.index(), self.engine_request(ctx, entry)?);
+                self.phase = Phase::Matching(Box::new(execution.map_err(engine_error)?));
+            }
+            Phase::Matching(execution) => {
+                let mut loader = self.loader(ctx, *execution)?;
+                if let Some(first_attempt) = self.first_attempt.take() {
+                    loader.complete_with(*first_attempt, ctx, entry, &self.request)?;
+                }
+                self.phase = Phase::Loading(loader);
+            }
+            Phase::Loading(loader) if loader.has_lost_hits && !self.is_partial => {
+                self.first_attempt = Some(loader);
+            }
+            Phase::Loading(loader) => self.start_writing(ctx, loader.into_page()),
+            writing @ Phase::Writing(_) => self.phase = writing,
+        }
         Ok(())
     }
-}
 
-/// A search of the keys that this server holds.
-pub(crate) struct LocalSearch {
-    id: IndexId,
-    request: SearchRequest,
-    /// `None` until the index is ready.
-    execution: Option<Execution>,
-}
-
-impl LocalSearch {
-    pub(crate) fn new(id: IndexId, request: SearchRequest) -> LocalSearch {
-        LocalSearch { id, request, execution: None }
+    fn start_writing(&mut self, ctx: &Ctx<'_>, page: SearchPage) {
+        let page = SearchPage { is_partial: self.is_partial, ..page };
+        self.phase = Phase::Writing(PageWriter::new(ctx, page, self.format));
     }
 
-    /// Does one step of work. Returns the page when the search is complete.
-    pub(crate) fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Option<SearchPage>, CmdError> {
-        if prepare_index(ctx, self.id)? == Readiness::Building {
-            return Ok(None);
+    fn loader(&self, ctx: &Ctx<'_>, execution: Execution) -> Result<Box<PageLoader>, CmdError> {
+        let (request, index) = (&self.request, index_entry(ctx, self.id)?.index());
+        let mut highlighter = None;
+        if request.markup.is_active() {
+            request.markup.validate(index.schema()).map_err(engine_error)?;
+            let query = request.options.parse_query(&request.query, index, ctx.config)?;
+            let language = request.options.language.unwrap_or(index.schema().language);
+            let language = (!request.options.verbatim).then_some(language);
+            highlighter = Some(Highlighter::new(request.markup.clone(), query, language));
         }
-        let entry = index_entry(ctx, self.id)?;
-        let mut execution = match self.execution.take() {
-            Some(execution) => execution,
-            None => Execution::new(entry.index(), self.engine_request(ctx, entry)?).map_err(engine_error)?,
-        };
-        execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
-        let progress = execution.step(entry.index(), &entry.documents(ctx.ks), &mut ctx.search.work());
-        if progress.map_err(engine_error)? == Progress::Pending {
-            self.execution = Some(execution);
-            return Ok(None);
-        }
-        self.load_page(ctx, entry, &execution.finish(entry.index())).map(Some)
-    }
-
-    /// Ends the search right after a step, and returns what it has found so far.
-    pub(crate) fn partial(&mut self, ctx: &mut Ctx<'_>) -> Result<SearchPage, CmdError> {
-        let entry = index_entry(ctx, self.id)?;
-        let page = match self.execution.take() {
-            Some(execution) => self.load_page(ctx, entry, &execution.finish(entry.index()))?,
-            None => SearchPage::default(),
-        };
-        Ok(SearchPage { is_partial: true, ..page })
+        let results = execution.finish(index);
+        let len = results.hits().len().saturating_sub(request.offset);
+        Ok(Box::new(PageLoader {
+            results,
+            highlighter,
+            position: request.offset,
+            ids: Vec::with_capacity(len),
+            rows: Vec::with_capacity(len),
+            has_lost_hits: false,
+        }))
     }
 
     fn engine_request(&self, ctx: &Ctx<'_>, entry: &CatalogEntry) -> Result<Request, CmdError> {
@@ -199,55 +261,85 @@ impl LocalSearch {
             Err(CmdError::text(format!("Property `{}` not loaded nor in schema", quoted(name))))
         }
     }
+}
 
-    fn load_page(
-        &self,
+/// Reads the documents of a page in steps.
+struct PageLoader {
+    /// While the results exist, the IDs in `ids` are not reused.
+    results: Results,
+    highlighter: Option<Highlighter>,
+    /// The position of the next hit in `results`.
+    position: usize,
+    /// Parallel to `rows`.
+    ids: Vec<DocId>,
+    rows: Vec<SearchRow>,
+    /// True if a document was changed, deleted or expired before its turn, and therefore has no row.
+    has_lost_hits: bool,
+}
+
+impl PageLoader {
+    fn step(
+        &mut self,
         ctx: &Ctx<'_>,
         entry: &CatalogEntry,
-        results: &Results,
-    ) -> Result<SearchPage, CmdError> {
-        let (request, index) = (&self.request, entry.index());
-        let columns = plan_columns(request, entry.schema(), results.distance_names());
-        let loader = RowLoader { ctx, entry, results, format: request.options.json_format(ctx.config) };
-        // The KNN clause has the first name.
-        let knn_position = (!results.distance_names().is_empty()).then_some(0);
-        let mut rows = Vec::new();
-        for (position, hit) in results.hits().iter().enumerate().skip(request.offset) {
-            rows.push(SearchRow {
-                key: index.key(hit.id).to_vec(),
-                score: hit.score,
-                knn_distance: knn_position.and_then(|at| results.distance(at, hit.id)).unwrap_or_default(),
-                explanation: request.explains_scores.then(|| results.explain(index, hit.id)),
-                payload: index.payload(hit.id).filter(|_| request.with_payloads).map(<[u8]>::to_vec),
-                sort_key: results.sort_key(position).cloned(),
-                fields: loader.load_fields(hit, &columns)?,
-            });
-        }
-        if request.markup.is_active() {
-            self.apply_markup(ctx, entry, &mut rows)?;
-        }
-        Ok(SearchPage { total: results.total(), rows, is_partial: false })
+        request: &SearchRequest,
+    ) -> Result<Progress, CmdError> {
+        self.load(ctx, entry, request, &mut ctx.search.work(), |_| None)
     }
 
-    fn apply_markup(
-        &self,
+    /// Reads the entire page without a pause, so that writes cannot delay the end again. Only the documents
+    /// that `earlier` lacks must be opened.
+    fn complete_with(
+        &mut self,
+        mut earlier: PageLoader,
         ctx: &Ctx<'_>,
         entry: &CatalogEntry,
-        rows: &mut [SearchRow],
+        request: &SearchRequest,
     ) -> Result<(), CmdError> {
-        let (request, index) = (&self.request, entry.index());
-        request.markup.validate(index.schema()).map_err(engine_error)?;
-        let query = request.options.parse_query(&request.query, index, ctx.config)?;
-        let language = request.options.language.unwrap_or(index.schema().language);
-        let language = (!request.options.verbatim).then_some(language);
-        let allowance = Allowance { work: ctx.budget.steps_left(), bytes: ctx.budget.bytes_left() };
-        let mut highlighter = Highlighter::new(&request.markup, index, &query, language, allowance);
-        for field in rows.iter_mut().flat_map(|row| &mut row.fields) {
-            if let Some(text) = &mut field.value {
-                highlighter.apply(&field.name, text).map_err(engine_error)?;
+        let positions: HashMap<DocId, usize> = earlier.ids.into_iter().zip(0..).collect();
+        let reuse = |id| Some(std::mem::take(&mut earlier.rows[*positions.get(&id)?]));
+        self.load(ctx, entry, request, &mut Work::unlimited(), reuse).map(|_| ())
+    }
+
+    fn load(
+        &mut self,
+        ctx: &Ctx<'_>,
+        entry: &CatalogEntry,
+        request: &SearchRequest,
+        work: &mut Work,
+        mut reuse: impl FnMut(DocId) -> Option<SearchRow>,
+    ) -> Result<Progress, CmdError> {
+        let (index, results) = (entry.index(), &self.results);
+        let columns = plan_columns(request, entry.schema(), results.distance_names());
+        let loader = RowLoader { ctx, entry, results, format: request.options.json_format(ctx.config) };
+        while let Some(hit) = results.hits().get(self.position) {
+            if work.is_exhausted() {
+                return Ok(Progress::Pending);
             }
+            let (position, steps_left) = (self.position, ctx.budget.steps_left());
+            self.position += 1;
+            work.charge(ROW_WORK);
+            let row = match reuse(hit.id) {
+                Some(row) => SearchRow { score: hit.score, ..row },
+                None if index.is_visible(hit.id, ctx.expiry_cutoff_ms()) => {
+                    let mut row = loader.load_row(position, request, &columns, work)?;
+                    self.highlighter.iter_mut().try_for_each(|it| loader.highlight(it, &mut row))?;
+                    row
+                }
+                None => {
+                    self.has_lost_hits = true;
+                    continue;
+                }
+            };
+            work.charge(steps_left.saturating_sub(ctx.budget.steps_left()));
+            self.ids.push(hit.id);
+            self.rows.push(row);
         }
-        Ok(ctx.budget.charge(allowance.work - highlighter.allowance().work)?)
+        Ok(Progress::Done)
+    }
+
+    fn into_page(self) -> SearchPage {
+        SearchPage { total: self.results.total(), rows: self.rows, is_partial: false }
     }
 }
 
@@ -312,6 +404,40 @@ struct RowLoader<'a> {
 }
 
 impl RowLoader<'_> {
+    /// Reads the hit at `position`. The work of reading its fields is charged to the request budget.
+    fn load_row(
+        &self,
+        position: usize,
+        request: &SearchRequest,
+        columns: &[Column<'_>],
+        work: &mut Work,
+    ) -> Result<SearchRow, CmdError> {
+        let (index, results) = (self.entry.index(), self.results);
+        let hit = &results.hits()[position];
+        // The KNN clause has the first name.
+        let knn_position = (!results.distance_names().is_empty()).then_some(0);
+        Ok(SearchRow {
+            key: index.key(hit.id).to_vec(),
+            score: hit.score,
+            knn_distance: knn_position.and_then(|at| results.distance(at, hit.id)).unwrap_or_default(),
+            explanation: request.explains_scores.then(|| results.explain(index, hit.id, work)),
+            payload: index.payload(hit.id).filter(|_| request.with_payloads).map(<[u8]>::to_vec),
+            sort_key: results.sort_key(position).cloned(),
+            fields: self.load_fields(hit, columns)?,
+        })
+    }
+
+    fn highlight(&self, highlighter: &mut Highlighter, row: &mut SearchRow) -> Result<(), CmdError> {
+        let (budget, index) = (self.ctx.budget, self.entry.index());
+        let mut allowance = Allowance { work: budget.steps_left(), bytes: budget.bytes_left() };
+        for field in &mut row.fields {
+            if let Some(text) = &mut field.value {
+                highlighter.apply(index, &field.name, text, &mut allowance).map_err(engine_error)?;
+            }
+        }
+        Ok(budget.charge(budget.steps_left() - allowance.work)?)
+    }
+
     fn load_fields(&self, hit: &Hit, columns: &[Column<'_>]) -> Result<Vec<ReturnedField>, CmdError> {
         let (mut fields, budget) = (Vec::new(), self.ctx.budget);
         if columns.is_empty() {
@@ -331,7 +457,9 @@ impl RowLoader<'_> {
                 Column::Key { name } => fields.push(field(name, key.to_vec())),
                 Column::Value { identifier, name } => {
                     fields.extend(
-                        document.and_then(|document| document.load_as(identifier, name, self.format)),
+                        document
+                            .as_ref()
+                            .and_then(|document| document.load_as(identifier, name, self.format)),
                     );
                 }
                 Column::Remaining => document.iter().for_each(|it| self.load_remaining(it, &mut fields)),

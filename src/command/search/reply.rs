@@ -4,7 +4,10 @@ use super::TIMEOUT_WARNING;
 use super::options::ValueFormat;
 use super::query::{SearchPage, SearchRow};
 use super::request::{Content, SearchRequest};
+use super::rows::EncodedRows;
 use crate::command::json::write_expanded;
+use crate::command::task::Progress;
+use crate::command::{CmdError, Ctx};
 use crate::resp::{Proto, Reply};
 use crate::search::ReturnedField;
 use crate::value::json;
@@ -51,7 +54,46 @@ impl RowPart {
     }
 }
 
-pub(crate) fn write_page(reply: &mut Reply, request: &SearchRequest, page: &SearchPage) {
+/// The encoding of a page, which is either for the client or for the coordinator of a cluster.
+pub(super) struct PageFormat {
+    pub write_row: fn(&mut Reply, &SearchRequest, &SearchRow),
+    /// Writes the entire reply. The rows of the page have been moved to the last argument.
+    pub write_page: fn(&mut Reply, &SearchRequest, &SearchPage, &EncodedRows),
+}
+
+pub(super) const FOR_CLIENT: PageFormat = PageFormat { write_row, write_page };
+
+/// Writes a page in steps.
+pub(super) struct PageWriter {
+    page: SearchPage,
+    rows: std::vec::IntoIter<SearchRow>,
+    encoded: EncodedRows,
+    format: &'static PageFormat,
+}
+
+impl PageWriter {
+    pub(super) fn new(ctx: &Ctx<'_>, mut page: SearchPage, format: &'static PageFormat) -> PageWriter {
+        let rows = std::mem::take(&mut page.rows).into_iter();
+        PageWriter { page, rows, encoded: EncodedRows::new(ctx), format }
+    }
+
+    pub(super) fn step(&mut self, ctx: &mut Ctx<'_>, request: &SearchRequest) -> Result<Progress, CmdError> {
+        let mut work = ctx.search.work();
+        while !work.is_exhausted()
+            && let Some(row) = self.rows.next()
+        {
+            self.encoded
+                .push(ctx.budget, &mut work, |reply| (self.format.write_row)(reply, request, &row))?;
+        }
+        if self.rows.len() > 0 {
+            return Ok(Progress::Pending);
+        }
+        (self.format.write_page)(ctx.reply, request, &self.page, &self.encoded);
+        Ok(Progress::Done)
+    }
+}
+
+fn row_parts(request: &SearchRequest) -> impl Iterator<Item = RowPart> + use<> {
     let parts = [
         (RowPart::Key, true),
         (RowPart::Score, request.with_scores),
@@ -59,37 +101,39 @@ pub(crate) fn write_page(reply: &mut Reply, request: &SearchRequest, page: &Sear
         (RowPart::SortKey, request.with_sort_keys),
         (RowPart::Fields, !matches!(request.content, Content::None)),
     ];
-    let parts: Vec<RowPart> = parts.into_iter().filter_map(|(part, is_on)| is_on.then_some(part)).collect();
-    let format = request.options.format;
-    if reply.proto == Proto::Resp3 {
-        return write_resp3(reply, page, &parts, format);
-    }
-    reply.array(1 + page.rows.len() * parts.len());
-    reply.len_int(page.total as usize);
-    for row in &page.rows {
-        parts.iter().for_each(|part| part.write(reply, row, format));
-    }
+    parts.into_iter().filter_map(|(part, is_on)| is_on.then_some(part))
 }
 
-fn write_resp3(reply: &mut Reply, page: &SearchPage, parts: &[RowPart], format: ValueFormat) {
+fn write_row(reply: &mut Reply, request: &SearchRequest, row: &SearchRow) {
+    let format = request.options.format;
+    if reply.proto != Proto::Resp3 {
+        return row_parts(request).for_each(|part| part.write(reply, row, format));
+    }
+    reply.map(row_parts(request).count() + 1);
+    for part in row_parts(request) {
+        reply.simple(part.name());
+        part.write(reply, row, format);
+    }
+    reply.simple("values");
+    reply.array(0);
+}
+
+fn write_page(reply: &mut Reply, request: &SearchRequest, page: &SearchPage, rows: &EncodedRows) {
+    if reply.proto != Proto::Resp3 {
+        reply.array(1 + rows.len() * row_parts(request).count());
+        reply.len_int(page.total as usize);
+        return rows.write(reply);
+    }
     reply.map(5);
     reply.simple("attributes");
     reply.array(0);
     reply.simple("total_results");
     reply.len_int(page.total as usize);
     reply.simple("format");
-    reply.simple(if format == ValueFormat::Expand { "EXPAND" } else { "STRING" });
+    reply.simple(if request.options.format == ValueFormat::Expand { "EXPAND" } else { "STRING" });
     reply.simple("results");
-    reply.array(page.rows.len());
-    for row in &page.rows {
-        reply.map(parts.len() + 1);
-        for part in parts {
-            reply.simple(part.name());
-            part.write(reply, row, format);
-        }
-        reply.simple("values");
-        reply.array(0);
-    }
+    reply.array(rows.len());
+    rows.write(reply);
     reply.simple("warning");
     reply.array(page.is_partial.into());
     if page.is_partial {

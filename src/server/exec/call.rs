@@ -61,12 +61,26 @@ impl Server {
         }
         let changed = self.keyspace.changes.dirty != dirty
             || matches!(propagate, Propagate::Always | Propagate::AlwaysAs(_));
-        if changed && self.is_propagating() && !self.unit.propagation_disabled {
-            self.repl_stream.propagate(&mut self.keyspace.changes, client.db, command, args, propagate);
-        } else if changed && self.is_writable_replica() && !self.lifecycle.is_applying() {
-            self.replication.has_local_writes = true;
+        if changed {
+            self.propagate_change(client.db, command, args, propagate);
         }
         outcome
+    }
+
+    /// Passes a command that has changed the dataset to the AOF and the replicas.
+    #[inline(always)]
+    pub(super) fn propagate_change(
+        &mut self,
+        db: usize,
+        command: &'static Command,
+        args: Args<'_>,
+        propagate: Propagate,
+    ) {
+        if self.is_propagating() && !self.unit.propagation_disabled {
+            self.repl_stream.propagate(&mut self.keyspace.changes, db, command, args, propagate);
+        } else if self.is_writable_replica() && !self.lifecycle.is_applying() {
+            self.replication.has_local_writes = true;
+        }
     }
 
     /// Counts a completed call and writes its error reply, if any. A blocked command, a task or a suspended

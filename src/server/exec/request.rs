@@ -34,7 +34,7 @@ pub(crate) enum RequestResult {
 
 /// How long a batch may run before a command with [`Flags::YIELDS`] ends it. While a search index
 /// exists, every command does.
-const BATCH_TIME_SLICE_NS: u64 = 1_000_000;
+const BATCH_TIME_SLICE_NS: u64 = super::tasks::DEFAULT_SLICE_NS;
 
 const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a transaction");
 

@@ -8,13 +8,14 @@ use crate::command::cluster_scope::KeyFilter;
 use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::command::task::{Progress, Task, TaskRun};
-use crate::command::{CmdError, Ctx, Outcome};
+use crate::command::{CmdError, Ctx, Outcome, Propagate};
 use crate::resp::Args;
 use crate::server::Server;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-const DEFAULT_SLICE_NS: u64 = 1_000_000;
+/// A request that arrives during one slice is answered after the next, so it can wait for two.
+pub(super) const DEFAULT_SLICE_NS: u64 = 400_000;
 
 /// The clients that are blocked on a task, in the order in which their tasks continue.
 pub(crate) struct TaskQueue {
@@ -152,7 +153,10 @@ impl Server {
     ) -> Progress {
         let (mark, start_ns) = (client.reply.mark(), self.time.now.mono_ns);
         client.reply.set_limit(slice.max_reply_bytes.min(client.output_max(&self.clients.limits.output)));
-        let progress = self.run_steps(client, command, args, run, slice);
+        let (progress, propagate) = self.run_steps(client, command, args, run, slice);
+        if matches!(propagate, Propagate::As(_)) {
+            self.propagate_change(client.db, command, args, propagate);
+        }
         let is_pending = progress == Ok(Progress::Pending);
         let mut result = progress.map(|_| Outcome::Done);
         self.enforce_budget(client, command, mark, slice.max_reply_bytes, &mut result);
@@ -173,7 +177,7 @@ impl Server {
         args: Args<'_>,
         run: &mut TaskRun,
         slice: Slice,
-    ) -> Result<Progress, CmdError> {
+    ) -> (Result<Progress, CmdError>, Propagate) {
         let readable_keys = readable_keys(client, command);
         let (ks, search, reply) = (&mut self.keyspace, &mut self.search, &mut client.reply);
         let mut ctx =
@@ -182,14 +186,14 @@ impl Server {
         ctx.in_script = client.role == ClientRole::Script;
         ctx.is_applying = self.budget.is_exempt();
         let start_ns = self.time.now.mono_ns;
-        loop {
+        let mut run_until_pause = || loop {
             self.budget.reserve(run.allocated_bytes)?;
             if run.task.step(&mut ctx)? == Progress::Done {
                 return Ok(Progress::Done);
             }
             self.time.refresh();
-            if run.deadline.is_some_and(|deadline| deadline <= self.time.now.mono()) {
-                return run.task.on_timeout(&mut ctx).map(|()| Progress::Done);
+            if run.take_timeout(self.time.now.mono()) && run.task.on_timeout(&mut ctx)? == Progress::Done {
+                return Ok(Progress::Done);
             }
             match slice.duration_ns {
                 Some(ns) if self.time.now.mono_ns - start_ns >= ns => return Ok(Progress::Pending),
@@ -198,6 +202,7 @@ impl Server {
                 None if command.has_flag(Flags::WRITE) => {}
                 None => self.budget.charge(ctx.search.step_work())?,
             }
-        }
+        };
+        (run_until_pause(), ctx.propagate)
     }
 }

@@ -63,14 +63,12 @@ fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-/// Returns `None` if `bytes` is not a result of [`encode_rows`].
-pub fn decode_rows(bytes: &[u8]) -> Option<Vec<Row>> {
+/// Removes one row from the front of `bytes`. Returns `None` if they are not a result of [`encode_rows`].
+pub fn decode_row(bytes: &mut &[u8]) -> Option<Row> {
     let mut decoder = Decoder { rest: bytes };
-    let mut rows = Vec::new();
-    while !decoder.rest.is_empty() {
-        rows.push(decoder.list(Decoder::cell)?);
-    }
-    Some(rows)
+    let row = decoder.list(Decoder::cell)?;
+    *bytes = decoder.rest;
+    Some(row)
 }
 
 struct Decoder<'a> {

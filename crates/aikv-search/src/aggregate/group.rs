@@ -5,11 +5,11 @@ use super::reducer::{Accumulator, Reducer};
 use super::sort::Sorter;
 use super::value::{cell, row_bytes};
 use super::{AggregateError, Limits, Row, Value};
-use crate::work::Work;
+use crate::work::{Progress, Work};
 use aikv_sys::util::rng::Rng;
-use hashbrown::HashMap;
-use std::collections::VecDeque;
-use std::sync::Arc;
+use hashbrown::{DefaultHashBuilder, HashTable};
+use std::collections::{VecDeque, btree_set};
+use std::hash::BuildHasher;
 
 /// A row belongs to one group for each combination of the elements of its array keys. One row is processed
 /// without a pause, so their number is limited.
@@ -19,6 +19,8 @@ const MAX_GROUPS_PER_ROW: usize = 1 << 16;
 const MAX_BYTES_PER_ROW: usize = 64 << 20;
 /// The work of finding a row's group.
 const LOOKUP_WORK: usize = 4;
+/// The work of creating or freeing a group or a distinct value, which includes a cache miss.
+const ALLOCATION_WORK: usize = 16;
 
 #[derive(Clone, Debug)]
 pub(super) struct Grouping {
@@ -27,17 +29,31 @@ pub(super) struct Grouping {
 }
 
 struct Group {
-    key: Arc<[Value]>,
+    key: Box<[Value]>,
     accumulators: Vec<Accumulator>,
+}
+
+/// An entry of the hash table. It has the hash, so that growing the table does not read the groups.
+struct GroupRef {
+    hash: u32,
+    position: u32,
+}
+
+/// The table takes the bucket from the low bits of a hash, and a tag from the high bits.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
 }
 
 pub(super) struct Grouper {
     grouping: Grouping,
     /// Maps each key to its position in `groups`. The positions are invalid after the first `pop`.
-    positions: HashMap<Arc<[Value]>, usize>,
+    positions: HashTable<GroupRef>,
+    hasher: DefaultHashBuilder,
     groups: VecDeque<Group>,
     /// The key of the current row. The buffer is reused.
     key: Vec<Value>,
+    /// The distinct values that the last group has counted, which may be too many to free in one step.
+    garbage: Vec<btree_set::IntoIter<Value>>,
     max_groups: usize,
     rng: Rng,
 }
@@ -46,10 +62,12 @@ impl Grouper {
     pub(super) fn new(grouping: Grouping, limits: &Limits) -> Grouper {
         Grouper {
             grouping,
-            positions: HashMap::new(),
+            positions: HashTable::new(),
+            hasher: DefaultHashBuilder::default(),
             groups: VecDeque::new(),
             key: Vec::new(),
-            max_groups: limits.max_groups,
+            garbage: Vec::new(),
+            max_groups: limits.max_groups.min(u32::MAX as usize),
             rng: Rng::from_seed(limits.seed),
         }
     }
@@ -58,7 +76,22 @@ impl Grouper {
         self.positions.len()
     }
 
+    #[inline]
     pub(super) fn push(
+        &mut self,
+        row: &Row,
+        memory: &mut Memory,
+        work: &mut Work,
+    ) -> Result<(), AggregateError> {
+        if let [column] = self.grouping.keys[..]
+            && let key @ [_] = key_values(row, column)
+        {
+            return self.add_to_group(key, row, memory, work);
+        }
+        self.push_combinations(row, memory, work)
+    }
+
+    fn push_combinations(
         &mut self,
         row: &Row,
         memory: &mut Memory,
@@ -72,48 +105,82 @@ impl Grouper {
         if combinations > 1 && passes.saturating_mul(row_bytes(row)) > MAX_BYTES_PER_ROW {
             return Err(AggregateError::TooComplex);
         }
+        let mut key = std::mem::take(&mut self.key);
         for mut combination in 0..combinations {
-            self.key.clear();
+            key.clear();
             for column in &self.grouping.keys {
                 let values = key_values(row, *column);
-                self.key.push(values[combination % values.len()].clone());
+                key.push(values[combination % values.len()].clone());
                 combination /= values.len();
             }
-            let position = match self.positions.get(self.key.as_slice()) {
-                Some(position) => *position,
-                None => self.add_group(memory)?,
-            };
-            work.charge(LOOKUP_WORK + self.key.len());
-            for (reducer, accumulator) in
-                self.grouping.reducers.iter().zip(&mut self.groups[position].accumulators)
-            {
-                reducer.add(accumulator, row, memory, &mut self.rng)?;
-                work.charge(1 + reducer.width());
+            self.add_to_group(&key, row, memory, work)?;
+        }
+        self.key = key;
+        Ok(())
+    }
+
+    #[inline]
+    fn add_to_group(
+        &mut self,
+        key: &[Value],
+        row: &Row,
+        memory: &mut Memory,
+        work: &mut Work,
+    ) -> Result<(), AggregateError> {
+        let hash = self.hasher.hash_one(key) as u32;
+        let has_key = |it: &GroupRef| it.hash == hash && *self.groups[it.position as usize].key == *key;
+        let position = match self.positions.find(widen(hash), has_key) {
+            Some(found) => found.position as usize,
+            None => {
+                work.charge(ALLOCATION_WORK);
+                self.add_group(key, hash, memory)?
             }
+        };
+        work.charge(LOOKUP_WORK + key.len());
+        let accumulators = &mut self.groups[position].accumulators;
+        for (reducer, accumulator) in self.grouping.reducers.iter().zip(accumulators) {
+            reducer.add(accumulator, row, memory, &mut self.rng)?;
+            let is_distinct = matches!(accumulator, Accumulator::Distinct(_));
+            work.charge(1 + reducer.width() + if is_distinct { 4 * ALLOCATION_WORK } else { 0 });
         }
         Ok(())
     }
 
-    fn add_group(&mut self, memory: &mut Memory) -> Result<usize, AggregateError> {
-        if self.groups.len() >= self.max_groups {
+    fn add_group(&mut self, key: &[Value], hash: u32, memory: &mut Memory) -> Result<usize, AggregateError> {
+        let position = self.groups.len();
+        if position >= self.max_groups {
             return Err(AggregateError::TooManyGroups);
         }
-        let key_bytes: usize = self.key.iter().map(Value::size_bytes).sum();
+        let key_bytes: usize = key.iter().map(Value::size_bytes).sum();
         let state_bytes = self.grouping.reducers.len() * (size_of::<Accumulator>() + size_of::<Sorter>());
         memory.reserve(2 * size_of::<Group>() + key_bytes + state_bytes)?;
-        let key: Arc<[Value]> = self.key.as_slice().into();
         let accumulators = self.grouping.reducers.iter().map(Reducer::start).collect();
-        self.positions.insert(key.clone(), self.groups.len());
-        self.groups.push_back(Group { key, accumulators });
-        Ok(self.groups.len() - 1)
+        let entry = GroupRef { hash, position: position as u32 };
+        self.positions.insert_unique(widen(hash), entry, |entry| widen(entry.hash));
+        self.groups.push_back(Group { key: key.into(), accumulators });
+        Ok(position)
+    }
+
+    /// Frees what the last [`Grouper::pop`] has left behind.
+    pub(super) fn free_garbage(&mut self, work: &mut Work) -> Progress {
+        while let Some(values) = self.garbage.last_mut() {
+            work.charge(ALLOCATION_WORK);
+            if values.next().is_none() {
+                self.garbage.pop();
+            } else if work.is_exhausted() {
+                return Progress::Pending;
+            }
+        }
+        Progress::Done
     }
 
     /// Returns the next group as a row: its keys and then the results of its reducers.
-    pub(super) fn pop(&mut self) -> Option<Row> {
+    pub(super) fn pop(&mut self, work: &mut Work) -> Option<Row> {
         let group = self.groups.pop_front()?;
+        work.charge(ALLOCATION_WORK);
         let results = self.grouping.reducers.iter().zip(group.accumulators);
-        let results = results.map(|(reducer, accumulator)| reducer.finish(accumulator));
-        Some(group.key.iter().cloned().chain(results).map(Some).collect())
+        let results = results.map(|(reducer, accumulator)| reducer.finish(accumulator, &mut self.garbage));
+        Some(group.key.into_iter().chain(results).map(Some).collect())
     }
 }
 

@@ -18,7 +18,7 @@ mod tests;
 mod value;
 
 pub use arguments::Arguments;
-pub use codec::{decode_rows, encode_rows};
+pub use codec::{decode_row, encode_rows};
 pub use hybrid::{Hybrid, Ranking};
 pub use pipeline::{Limits, Output, Pipeline, RowSource};
 pub use plan::{Cell, Input, Plan, Property, Source};

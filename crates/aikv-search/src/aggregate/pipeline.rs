@@ -8,7 +8,7 @@ use super::plan::{BoundExpr, Operation};
 use super::sort::{Sorter, Window};
 use super::value::{cell, set_cell};
 use super::{AggregateError, Plan, Row, Value, row_bytes};
-use crate::work::Work;
+use crate::work::{Progress, Work};
 
 /// The work of moving one row through one stage.
 const STAGE_WORK: usize = 4;
@@ -33,8 +33,8 @@ pub trait RowSource {
     /// Returns the number of remaining calls of [`RowSource::next_row`].
     fn remaining(&self) -> usize;
 
-    /// Returns `None` for a document that no longer exists.
-    fn next_row(&mut self, work: &mut Work) -> Option<Row>;
+    /// Replaces `row`, whose allocation may be reused. Returns false for a document that no longer exists.
+    fn next_row(&mut self, row: &mut Row, work: &mut Work) -> bool;
 }
 
 impl RowSource for std::vec::IntoIter<Row> {
@@ -42,8 +42,8 @@ impl RowSource for std::vec::IntoIter<Row> {
         self.len()
     }
 
-    fn next_row(&mut self, _work: &mut Work) -> Option<Row> {
-        self.next()
+    fn next_row(&mut self, row: &mut Row, _work: &mut Work) -> bool {
+        self.next().map(|next| *row = next).is_some()
     }
 }
 
@@ -127,17 +127,19 @@ impl Pipeline {
     ///
     /// # Errors
     /// Fails if an expression fails or a limit is exceeded. The pipeline must not be used after that.
-    pub fn poll(&mut self, source: &mut dyn RowSource, work: &mut Work) -> Result<Output, AggregateError> {
+    pub fn poll(&mut self, source: &mut impl RowSource, work: &mut Work) -> Result<Output, AggregateError> {
+        let mut row = Row::new();
         while !work.is_exhausted() {
             work.charge(STAGE_WORK);
-            let row = match self.draining {
-                None => self.read(source, work),
-                Some(position) if position < self.stages.len() => self.drain(position, work),
+            let has_row = match self.draining {
+                None => self.read(source, &mut row, work),
+                Some(position) if position < self.stages.len() => {
+                    self.drain(position, work).map(|next| row = next).is_some()
+                }
                 Some(_) => return Ok(Output::Done),
             };
-            let Some(row) = row else { continue };
             let first_stage = self.draining.map_or(0, |position| position + 1);
-            if let Some(row) = self.process(first_stage, row, work)? {
+            if has_row && self.process(first_stage, &mut row, work)? {
                 self.output_rows += 1;
                 let is_allowed = self.output_rows <= self.max_rows;
                 return if is_allowed { Ok(Output::Row(row)) } else { Err(AggregateError::TooManyRows) };
@@ -146,18 +148,18 @@ impl Pipeline {
         Ok(Output::Pending)
     }
 
-    fn read(&mut self, source: &mut dyn RowSource, work: &mut Work) -> Option<Row> {
+    fn read(&mut self, source: &mut impl RowSource, row: &mut Row, work: &mut Work) -> bool {
         // If a LIMIT receives every row of the source, the rows beyond it only have to be counted.
         let first = self.stages.iter_mut().find(|stage| !matches!(stage, Stage::Apply { .. }));
         match first {
             Some(Stage::Limit { window, input_rows }) if *input_rows >= window.end() => {
                 *input_rows += source.remaining();
             }
-            _ if source.remaining() > 0 => return source.next_row(work),
+            _ if source.remaining() > 0 => return source.next_row(row, work),
             _ => {}
         }
         self.draining = Some(0);
-        None
+        false
     }
 
     fn drain(&mut self, position: usize, work: &mut Work) -> Option<Row> {
@@ -169,7 +171,12 @@ impl Pipeline {
                 }
                 sorter.pop()
             }
-            Stage::Group(grouper) => grouper.pop(),
+            Stage::Group(grouper) => {
+                if grouper.free_garbage(work) == Progress::Pending {
+                    return None;
+                }
+                grouper.pop(work)
+            }
             _ => None,
         };
         if row.is_none() {
@@ -178,45 +185,46 @@ impl Pipeline {
         row
     }
 
-    /// Returns the row if it passes the last stage.
+    /// Returns true if the row passes the last stage.
+    #[inline]
     fn process(
         &mut self,
         first_stage: usize,
-        mut row: Row,
+        row: &mut Row,
         work: &mut Work,
-    ) -> Result<Option<Row>, AggregateError> {
-        let mut bytes = row_bytes(&row);
+    ) -> Result<bool, AggregateError> {
+        let mut bytes = row_bytes(row);
         work.charge(bytes / BYTES_PER_WORK_UNIT);
         for stage in &mut self.stages[first_stage..] {
             work.charge(STAGE_WORK);
             match stage {
                 Stage::Apply { expr, column } => {
-                    let value = evaluate(expr, &row, work)?;
+                    let value = evaluate(expr, row, work)?;
                     bytes += value.size_bytes();
                     if bytes > self.memory.available_bytes {
                         return Err(AggregateError::OutOfMemory);
                     }
-                    set_cell(&mut row, *column, Some(value));
+                    set_cell(row, *column, Some(value));
                 }
                 Stage::Filter(expr) => {
-                    if !evaluate(expr, &row, work)?.is_true() {
-                        return Ok(None);
+                    if !evaluate(expr, row, work)?.is_true() {
+                        return Ok(false);
                     }
                 }
                 Stage::Limit { window, input_rows } => {
                     *input_rows += 1;
                     if *input_rows <= window.offset || *input_rows > window.end() {
-                        return Ok(None);
+                        return Ok(false);
                     }
                 }
-                Stage::Group(grouper) => return grouper.push(&row, &mut self.memory, work).map(|()| None),
+                Stage::Group(grouper) => return grouper.push(row, &mut self.memory, work).map(|()| false),
                 Stage::Sort(sorter) => {
                     work.charge(SORT_WORK);
-                    return sorter.push(row, &mut self.memory).map(|()| None);
+                    return sorter.push(std::mem::take(row), &mut self.memory).map(|()| false);
                 }
             }
         }
-        Ok(Some(row))
+        Ok(true)
     }
 }
 

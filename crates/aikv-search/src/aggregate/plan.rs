@@ -133,13 +133,15 @@ impl Plan {
         &self.inputs
     }
 
-    /// Returns the input row of one document.
-    pub fn read_row(&self, mut read: impl FnMut(&Source) -> Option<Value>) -> Row {
-        let mut row = vec![None; self.inputs.last().map_or(0, |input| input.column + 1)];
+    /// Replaces `row` with the input row of one document.
+    #[inline]
+    pub fn read_row(&self, row: &mut Row, mut read: impl FnMut(&Source) -> Option<Value>) {
+        row.clear();
         for input in &self.inputs {
-            row[input.column] = read(&input.source);
+            // The inputs are in the order of their columns.
+            row.resize_with(input.column, || None);
+            row.push(read(&input.source));
         }
-        row
     }
 
     /// Returns the properties of a result, in the order of the reply.

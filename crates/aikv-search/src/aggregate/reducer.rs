@@ -6,7 +6,7 @@ use super::sort::{SortKey, Sorter, Window};
 use super::value::cell;
 use super::{AggregateError, AggregateError::Malformed, MapEntry, Row, Value};
 use aikv_sys::util::rng::Rng;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, btree_set};
 use std::sync::Arc;
 
 const MAX_SAMPLE_SIZE: usize = 1000;
@@ -216,6 +216,7 @@ impl Reducer<usize> {
         }
     }
 
+    #[inline]
     pub(super) fn add(
         &self,
         accumulator: &mut Accumulator,
@@ -267,7 +268,12 @@ impl Reducer<usize> {
         matches!(self.function, Function::CountDistinct | Function::CountDistinctish)
     }
 
-    pub(super) fn finish(&self, accumulator: Accumulator) -> Value {
+    /// Values that are not a part of the result are moved to `garbage`, for the caller to free in steps.
+    pub(super) fn finish(
+        &self,
+        accumulator: Accumulator,
+        garbage: &mut Vec<btree_set::IntoIter<Value>>,
+    ) -> Value {
         match accumulator {
             Accumulator::Count(count) => Value::Number(count as f64),
             Accumulator::Moments(moments) => Value::Number(moments.result(self.function)),
@@ -277,7 +283,11 @@ impl Reducer<usize> {
                 let position = rank.clamp(1, numbers.len()) - 1;
                 Value::Number(*numbers.select_nth_unstable_by(position, f64::total_cmp).1)
             }
-            Accumulator::Distinct(set) if self.is_counting() => Value::Number(set.len() as f64),
+            Accumulator::Distinct(set) if self.is_counting() => {
+                let count = Value::Number(set.len() as f64);
+                garbage.push(set.into_iter());
+                count
+            }
             Accumulator::Distinct(set) => Value::Array(set.into_iter().collect()),
             Accumulator::Sample { values, .. } => Value::Array(values.into()),
             Accumulator::Rows(sorter) if self.function == Function::Collect => {

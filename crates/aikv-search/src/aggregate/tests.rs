@@ -48,6 +48,12 @@ fn show(value: &Value) -> String {
     }
 }
 
+fn read_row(plan: &Plan, read: impl FnMut(&Source) -> Option<Value>) -> Row {
+    let mut row = Row::new();
+    plan.read_row(&mut row, read);
+    row
+}
+
 /// Returns the total, followed by the rows.
 fn run_rows(plan: &Plan, rows: Vec<Row>) -> Result<String, AggregateError> {
     let (mut pipeline, mut source, mut text) =
@@ -75,7 +81,10 @@ fn run(command: &str, documents: &[[Option<Value>; 2]]) -> Result<String, Aggreg
         }
         _ => None,
     };
-    run_rows(&plan, documents.iter().map(|document| plan.read_row(|source| read(document, source))).collect())
+    run_rows(
+        &plan,
+        documents.iter().map(|document| read_row(&plan, |source| read(document, source))).collect(),
+    )
 }
 
 #[track_caller]
@@ -202,7 +211,7 @@ fn fuse(clauses: &str) -> Result<String, AggregateError> {
     // The hits are out of order, as they are when several shards supply them.
     let hits = [(Ranking::Text, "b", 1.0), (Ranking::Vector, "c", 0.25), (Ranking::Text, "a", 2.0)];
     let candidates = hits.into_iter().chain([(Ranking::Vector, "b", 0.5)]).map(|(ranking, key, score)| {
-        Hybrid::candidate(plan.read_row(|_| Some(Value::string(key))), ranking, key.as_bytes(), score)
+        Hybrid::candidate(read_row(&plan, |_| Some(Value::string(key))), ranking, key.as_bytes(), score)
     });
     run_rows(&plan, hybrid.fuse(candidates.collect(), &plan))
 }
@@ -276,4 +285,8 @@ fn random_arguments_never_panic() {
         successes += usize::from(fuse(&format!("SEARCH x VSIM @v $b {}", words.join(" "))).is_ok());
     }
     assert!(successes > 1_000);
+}
+
+fn decode_rows(mut bytes: &[u8]) -> Option<Vec<Row>> {
+    std::iter::from_fn(|| (!bytes.is_empty()).then(|| decode_row(&mut bytes))).collect()
 }

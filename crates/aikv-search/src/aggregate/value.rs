@@ -73,14 +73,19 @@ impl Value {
     }
 
     /// Returns the size that the value would have if none of its parts were shared.
+    #[inline]
     pub fn size_bytes(&self) -> usize {
         size_of::<Value>()
-            + match self {
-                Value::Null | Value::Number(_) => 0,
-                Value::String(bytes) => bytes.len(),
-                Value::Array(items) => items.iter().map(Value::size_bytes).sum(),
-                Value::Map(entries) => entries.iter().map(|it| it.name.len() + it.value.size_bytes()).sum(),
-            }
+            + if matches!(self, Value::Null | Value::Number(_)) { 0 } else { self.heap_bytes() }
+    }
+
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Value::Null | Value::Number(_) => 0,
+            Value::String(bytes) => bytes.len(),
+            Value::Array(items) => items.iter().map(Value::size_bytes).sum(),
+            Value::Map(entries) => entries.iter().map(|it| it.name.len() + it.value.size_bytes()).sum(),
+        }
     }
 
     fn rank(&self) -> u8 {
@@ -135,23 +140,32 @@ impl PartialOrd for Value {
 }
 
 impl PartialEq for Value {
+    #[inline]
     fn eq(&self, other: &Value) -> bool {
-        self.cmp(other).is_eq()
+        matches!((self, other), (Value::Number(left), Value::Number(right)) if left == right)
+            || self.cmp(other).is_eq()
     }
 }
 
 impl Eq for Value {}
 
 impl Hash for Value {
+    #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
         match self {
             Value::Null => state.write_u8(0),
             Value::Number(number) => canonical(*number).to_bits().hash(state),
             Value::String(bytes) => bytes.hash(state),
-            Value::Array(items) => items.hash(state),
-            Value::Map(entries) => entries.hash(state),
+            Value::Array(items) => hash_nested(items, state),
+            Value::Map(entries) => hash_nested(entries, state),
         }
     }
+}
+
+/// Keeps the recursion out of [`Value::hash`], so that it can be inlined.
+#[inline(never)]
+fn hash_nested(items: &impl Hash, state: &mut impl Hasher) {
+    items.hash(state);
 }
 
 /// Formats a number as Redis does in query results: a 64-bit integer in full, and others like `%.12g`.

@@ -1,10 +1,29 @@
 //! Languages, stemming and phonetic codes.
 
+use std::cell::RefCell;
+
 use rphonetic::{DoubleMetaphone, Encoder};
 use snowball_stemmers_rs::{Algorithm, Stemmer};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::index::small_bytes::SmallBytes;
 
 /// Longer tokens are not words, and some stemmers need more than linear time.
 const MAX_WORD_BYTES: usize = 256;
+/// The size of the stem cache, which takes about 230 KB once a word has been stemmed.
+const CACHED_STEMS: usize = 4_096;
+
+#[derive(Clone)]
+struct CachedStem {
+    word: SmallBytes,
+    language: Language,
+    stem: Option<SmallBytes>,
+}
+
+thread_local! {
+    /// A direct-mapped cache that all indexes share. Stemming a word costs as much as indexing it.
+    static STEMS: RefCell<Vec<Option<CachedStem>>> = RefCell::new(vec![None; CACHED_STEMS]);
+}
 
 keyword_enum! {
     /// The languages that Redis accepts. A language selects only the stemmer.
@@ -80,9 +99,22 @@ impl Language {
 
 /// Returns the stem of a lowercase word, or `None` if the word is its own stem.
 pub fn stem(word: &[u8], language: Language) -> Option<Vec<u8>> {
-    let word = str::from_utf8(word).ok().filter(|word| word.len() <= MAX_WORD_BYTES)?;
+    if word.len() > MAX_WORD_BYTES {
+        return None;
+    }
+    STEMS.with_borrow_mut(|stems| {
+        let slot = &mut stems[xxh3_64(word) as usize % CACHED_STEMS];
+        slot.take_if(|cached| cached.language != language || *cached.word != *word);
+        let compute =
+            || CachedStem { word: SmallBytes::new(word), language, stem: run_stemmer(word, language) };
+        slot.get_or_insert_with(compute).stem.as_deref().map(<[u8]>::to_vec)
+    })
+}
+
+fn run_stemmer(word: &[u8], language: Language) -> Option<SmallBytes> {
+    let word = str::from_utf8(word).ok()?;
     let stem = Stemmer::create(language.algorithm()?).stem(word);
-    (stem != word).then(|| stem.into_owned().into_bytes())
+    (stem != word).then(|| SmallBytes::new(stem.as_bytes()))
 }
 
 /// Returns the primary Double Metaphone code of a word, or `None` if the word has no Latin letters.

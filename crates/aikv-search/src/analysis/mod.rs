@@ -5,7 +5,7 @@ mod patterns;
 mod tokenizer;
 
 pub use language::{Language, phonetic_code, stem};
-pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher};
+pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher, Matcher};
 pub use patterns::{is_within_distance, matches_wildcard};
 pub use tokenizer::{CjkRuns, Token, fold_case, is_cjk, tokenize};
 pub(crate) use tokenizer::{cjk_pair, split_query_word, whole_words};

@@ -1,11 +1,44 @@
 //! Wildcard and fuzzy matching of terms.
 
 use super::tokenizer::first_char;
+use crate::query::PatternKind;
 
 /// The largest supported edit distance. Queries allow 3 and FT.SPELLCHECK allows 4.
 const MAX_DISTANCE: usize = 4;
 /// A distance that exceeds every limit and leaves room for additions.
 const FAR: usize = usize::MAX / 2;
+
+/// Selects the terms or tags that match a pattern.
+pub(crate) enum Matcher {
+    Pattern { kind: PatternKind, text: Vec<u8> },
+    Fuzzy(FuzzyMatcher),
+}
+
+impl Matcher {
+    /// Returns the bytes with which every match starts.
+    pub(crate) fn prefix(&self) -> &[u8] {
+        match self {
+            Matcher::Pattern { kind: PatternKind::Prefix, text } => text,
+            Matcher::Pattern { kind: PatternKind::Wildcard, text } => {
+                text.split(|byte| b"*?\\".contains(byte)).next().unwrap_or_default()
+            }
+            _ => &[],
+        }
+    }
+
+    pub(crate) fn check(&self, term: &[u8]) -> FuzzyMatch {
+        let is_match = match self {
+            Matcher::Fuzzy(matcher) => return matcher.check(term),
+            Matcher::Pattern { kind, text } => match kind {
+                PatternKind::Prefix => term.starts_with(text),
+                PatternKind::Suffix => term.ends_with(text),
+                PatternKind::Infix => text.is_empty() || term.windows(text.len()).any(|part| part == text),
+                PatternKind::Wildcard => matches_wildcard(text, term),
+            },
+        };
+        if is_match { FuzzyMatch::Yes } else { FuzzyMatch::No }
+    }
+}
 
 /// Returns true if `text` matches a pattern in which `?` is one character, `*` is any number of characters
 /// and `\` escapes. The time is at most the product of both lengths.
@@ -47,8 +80,12 @@ pub fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
 pub(crate) enum FuzzyMatch {
     Yes,
     No,
-    /// No term that starts with this many bytes of the candidate matches.
-    NoneWithPrefix(usize),
+    /// The candidate and the terms after it do not match, up to the string that consists of its first
+    /// `prefix_len` bytes and `next`. Without `next`, no later term with those first bytes matches.
+    NoneBefore {
+        prefix_len: usize,
+        next: Option<char>,
+    },
 }
 
 /// Compares terms with one word. Only a diagonal band of the Levenshtein matrix is computed, so a comparison
@@ -75,20 +112,27 @@ impl FuzzyMatcher {
         let (mut row, mut at) = (0, 0);
         while let Some((c, len)) = first_char(&term[at..]) {
             row += 1;
-            at += len;
-            let (mut left, mut best) = (FAR, FAR);
+            let (mut left, mut best, mut next) = (FAR, FAR, None::<char>);
             for k in 0..width {
                 left = match column(row, k) {
                     None => FAR,
                     Some(0) => row,
-                    Some(j) => (band[k] + usize::from(self.word[j - 1] != c)).min(band[k + 1].min(left) + 1),
+                    Some(j) => {
+                        // When all edits are used up, only a character of the word can continue a match.
+                        let wanted = self.word[j - 1];
+                        if band[k] <= self.max && wanted > c {
+                            next = Some(next.map_or(wanted, |next| next.min(wanted)));
+                        }
+                        (band[k] + usize::from(wanted != c)).min(band[k + 1].min(left) + 1)
+                    }
                 };
                 band[k] = left;
                 best = best.min(left);
             }
             if best > self.max {
-                return FuzzyMatch::NoneWithPrefix(at);
+                return FuzzyMatch::NoneBefore { prefix_len: at, next };
             }
+            at += len;
         }
         let distance = (self.word.len() + self.max).checked_sub(row).and_then(|k| band.get(k));
         if distance.is_some_and(|distance| *distance <= self.max) { FuzzyMatch::Yes } else { FuzzyMatch::No }

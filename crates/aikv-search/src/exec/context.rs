@@ -10,10 +10,16 @@ use crate::work::{Progress, Work};
 
 pub(super) type Step = Result<Progress, ExecError>;
 
+/// The work of collecting and sorting one word position.
+const POSITION_WORK: usize = 4;
+
 /// The unused part of a query's limits.
 pub(super) struct Budget {
     expansions: usize,
     memory_bytes: usize,
+    max_pause_work: usize,
+    /// An upper bound for the number of word positions that the query reads in one document.
+    positions: usize,
 }
 
 impl Budget {
@@ -22,7 +28,20 @@ impl Budget {
         Budget {
             expansions: limits.max_expansions,
             memory_bytes: limits.max_memory_bytes.min(i32::MAX as usize),
+            max_pause_work: limits.max_pause_work,
+            positions: 0,
         }
+    }
+
+    /// Checks the size of work that cannot be interrupted.
+    pub(super) fn check_pause(&self, work: usize) -> Result<(), ExecError> {
+        if work <= self.max_pause_work { Ok(()) } else { Err(ExecError::TooMuchWork) }
+    }
+
+    /// Accounts for a term that has at most `count` positions in any one document.
+    pub(super) fn add_positions(&mut self, count: usize) -> Result<(), ExecError> {
+        self.positions += count;
+        self.check_pause(self.positions * POSITION_WORK)
     }
 
     pub(super) fn add_expansion(&mut self) -> Result<(), ExecError> {

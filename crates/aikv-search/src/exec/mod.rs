@@ -2,8 +2,8 @@
 //!
 //! An [`Execution`] sees the documents that were live when it started. It computes the exact set of matches,
 //! narrows it to the nearest neighbors for KNN, and selects the best hits. A hit that was deleted, changed or
-//! expired in the meantime is replaced by the next one. The last slice then runs the query again on those
-//! hits and on the documents that have changed, so that a key is never lost because it was written.
+//! expired in the meantime is replaced by the next one. The last slice then runs the query again on the
+//! documents that have changed and merges those hits, so that a key is never lost because it was written.
 
 mod context;
 mod node;
@@ -73,6 +73,8 @@ pub struct Execution {
     budget: Budget,
     epoch: u64,
     state: State,
+    /// The finished pass over the older documents, if this execution only catches up with writes.
+    earlier: Option<Box<Execution>>,
 }
 
 struct State {
@@ -81,8 +83,6 @@ struct State {
     criterion: Criterion,
     request: Request,
     has_lost_hits: bool,
-    /// The matches that an earlier pass found and that are not among the candidates of this one.
-    earlier_matches: u64,
     phase: Phase,
     /// The documents that can match. `None` means the whole snapshot.
     candidates: Option<RoaringBitmap>,
@@ -110,7 +110,6 @@ impl Execution {
             scoring,
             criterion,
             has_lost_hits: false,
-            earlier_matches: 0,
             phase: Phase::Expire(None),
             candidates: request.in_keys.as_ref().map(ids),
             matches: RoaringBitmap::new(),
@@ -125,6 +124,7 @@ impl Execution {
             budget: Budget::new(state.request.limits),
             epoch: index.epoch(),
             state,
+            earlier: None,
         })
     }
 
@@ -179,47 +179,52 @@ impl Execution {
             return Ok(());
         }
         candidates |= &state.neighbors;
-        candidates.extend(state.ranked.hits.iter().map(|hit| hit.id.0));
-        let earlier_matches =
-            if state.plan.knn.is_some() { 0 } else { state.matches.difference_len(&candidates) };
         let placeholder = Request::new(Query { root: Node::new(NodeKind::Empty), knn: None });
-        *self = Execution::new(index, std::mem::replace(&mut state.request, placeholder))?;
+        let next = Execution::new(index, std::mem::replace(&mut state.request, placeholder))?;
+        let earlier = std::mem::replace(self, next);
+        // The neighbors are selected again from both sets. Other hits keep their ranks and are merged.
+        self.earlier = earlier.state.plan.knn.is_none().then(|| Box::new(earlier));
         if let Some(in_keys) = &self.state.candidates {
             candidates &= in_keys;
         }
         self.state.candidates = Some(candidates);
-        self.state.earlier_matches = earlier_matches;
-        self.step(index, source, &mut Work::unlimited()).map(|_| ())
+        match self.step(index, source, &mut Work::new(self.state.request.limits.max_pause_work as u64))? {
+            Progress::Done => Ok(()),
+            Progress::Pending => Err(ExecError::TooMuchWork),
+        }
     }
 
     /// Returns the results. All hits are live if this follows the last step directly. If the query is not
     /// done, the hits are the best of the matches that have been ranked so far.
-    pub fn finish(self, index: &Index) -> Results {
-        let mut state = self.state;
+    pub fn finish(mut self, index: &Index) -> Results {
+        let (limit, criterion, earlier) =
+            (self.state.request.limit, self.state.criterion, self.earlier.take());
+        let mut results = self.into_results(index);
+        if let Some(earlier) = earlier {
+            let mut earlier = earlier.into_results(index);
+            results.total += earlier.total;
+            results.ranked.merge(std::mem::take(&mut earlier.ranked), criterion);
+            results.earlier = Some(Box::new(earlier));
+        }
+        let ranked = &mut results.ranked;
+        ranked.hits.truncate(limit);
+        ranked.keys.truncate(if matches!(criterion, Criterion::Score) { 0 } else { limit });
+        if results.scoring.scorer() == Scorer::Bm25StdNorm && ranked.max_score > 0.0 {
+            ranked.hits.iter_mut().for_each(|hit| hit.score /= ranked.max_score);
+        }
+        results
+    }
+
+    /// Returns the results of this pass alone, with its spare hits.
+    fn into_results(self, index: &Index) -> Results {
+        let Execution { snapshot, needs, mut state, .. } = self;
         if matches!(state.phase, Phase::Rank) {
             state.take_ranked(index);
         }
         let total =
             if matches!(state.phase, Phase::Rank | Phase::Done) { state.result_set().len() } else { 0 };
-        let State { plan, scoring, mut ranked, request: Request { limit, .. }, earlier_matches, .. } = state;
-        let total = total + earlier_matches;
-        ranked.hits.truncate(limit);
-        ranked.keys.truncate(limit);
-        if scoring.scorer() == Scorer::Bm25StdNorm && ranked.max_score > 0.0 {
-            ranked.hits.iter_mut().for_each(|hit| hit.score /= ranked.max_score);
-        }
-        if matches!(state.criterion, Criterion::Score) {
-            ranked.keys.clear();
-        }
-        Results {
-            _snapshot: self.snapshot,
-            needs: self.needs,
-            plan,
-            scoring,
-            total,
-            ranked,
-            terms: OnceCell::new(),
-        }
+        let State { plan, scoring, ranked, .. } = state;
+        Results { snapshot, needs, plan, scoring, total, ranked, terms: OnceCell::new(), earlier: None }
     }
 }
 
@@ -286,6 +291,9 @@ impl State {
     /// matches must replace them.
     fn take_ranked(&mut self, index: &Index) -> bool {
         self.ranked = self.ranking.take();
+        if self.request.keeps_changed_hits && !self.plan.has_vector_search() {
+            return true;
+        }
         let has_expired = index
             .documents()
             .expiries(None)
@@ -334,13 +342,15 @@ fn remove_expired(
 
 /// The outcome of a query. While it exists, the index keeps its documents readable.
 pub struct Results {
-    _snapshot: Snapshot,
+    snapshot: Snapshot,
     needs: Needs,
     plan: Plan,
     scoring: Scoring,
     total: u64,
     ranked: Ranked,
     terms: OnceCell<Vec<Vec<u8>>>,
+    /// The pass that found the hits which did not change during the query, if others did.
+    earlier: Option<Box<Results>>,
 }
 
 impl Results {
@@ -364,13 +374,29 @@ impl Results {
 
     /// Returns `None` if the document matched through another clause than the named vector search.
     pub fn distance(&self, name_index: usize, id: DocId) -> Option<f64> {
-        self.plan.vector_leaf(name_index)?.distance(id)
+        self.pass_of(id).plan.vector_leaf(name_index)?.distance(id)
+    }
+
+    /// Returns true if the document of a hit is unchanged and expires after the cutoff.
+    #[inline]
+    pub fn is_visible(&self, index: &Index, id: DocId, expiry_cutoff_ms: i64) -> bool {
+        let documents = index.documents();
+        (std::ptr::eq(documents.live(), &*self.snapshot.live) && !documents.has_expiries())
+            || index.is_visible(id, expiry_cutoff_ms)
+    }
+
+    /// Returns the pass of the query that has found a hit.
+    fn pass_of(&self, id: DocId) -> &Results {
+        self.earlier.as_deref().filter(|earlier| earlier.snapshot.live.contains(id.0)).unwrap_or(self)
     }
 
     /// Explains the score of a hit. The explanation is empty if the request needed no scores.
-    pub fn explain(&self, index: &Index, id: DocId) -> Explanation {
+    pub fn explain(&self, index: &Index, id: DocId, work: &mut Work) -> Explanation {
+        const WORK_PER_CLAUSE: usize = 100;
+        let pass = self.pass_of(id);
+        work.charge(pass.plan.root.size() * WORK_PER_CLAUSE);
         if self.needs.scores {
-            self.scoring.explain(index, &self.plan.root, id)
+            pass.scoring.explain(index, &pass.plan.root, id)
         } else {
             Explanation::default()
         }
@@ -380,7 +406,8 @@ impl Results {
     pub fn matched_terms(&self) -> &[Vec<u8>] {
         self.terms.get_or_init(|| {
             let mut terms = Vec::new();
-            self.plan.root.visit(&mut |node| {
+            // The pass that catches up stops at the first clause that no changed document matches.
+            self.earlier.as_deref().unwrap_or(self).plan.root.visit(&mut |node| {
                 if let Kind::Terms(leaf) = &node.kind {
                     terms.extend(leaf.terms().iter().map(|term| display_term(&term.text).to_vec()));
                 }

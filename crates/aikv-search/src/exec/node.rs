@@ -58,6 +58,11 @@ impl Node {
         self.children().iter().for_each(|child| child.visit(visitor));
     }
 
+    /// Returns the number of nodes in the subtree.
+    pub(super) fn size(&self) -> usize {
+        1 + self.children().iter().map(Node::size).sum::<usize>()
+    }
+
     /// Computes the matches among `within`, which must be the same set in every call.
     pub(super) fn run(&mut self, cx: &mut Context<'_>, within: &RoaringBitmap) -> Step {
         if cx.work.is_exhausted() {
@@ -157,15 +162,22 @@ impl Intersection {
             return Ok(Progress::Done);
         };
         let mut lists = vec![Vec::new(); self.children.len()];
+        let mut status = Ok(());
         let progress = self.filter.run(&self.candidates, out, cx.work, |id, work| {
+            let mut cost = 0;
             for (child, list) in self.children.iter().zip(&mut lists) {
                 list.clear();
                 child.positions(DocId(id), list);
                 list.sort_unstable();
-                work.charge(4 + list.len() * self.children.len());
+                cost += 4 + list.len() * self.children.len();
             }
-            proximity.holds(&lists)
+            work.charge(cost);
+            if let Err(error) = cx.budget.check_pause(cost) {
+                status = Err(error);
+            }
+            status.is_ok() && proximity.holds(&lists)
         });
+        status?;
         if progress == Progress::Done {
             self.candidates.clear();
         }

@@ -2,11 +2,11 @@
 
 use super::node::{Intersection, Kind, Node, Union};
 use super::proximity::Proximity;
-use super::terms::{Matcher, Term, TermsLeaf};
+use super::terms::{Term, TermsLeaf};
 use super::values::{RangeLeaf, ShapeLeaf, TagQuery, TagsLeaf};
 use super::vector::{Target, VectorLeaf};
 use super::{ExecError, Request};
-use crate::analysis::{self, CjkRuns, FuzzyMatcher, fold_case, split_query_word};
+use crate::analysis::{self, CjkRuns, FuzzyMatcher, Matcher, fold_case, split_query_word};
 use crate::index::Index;
 use crate::index::postings::FieldMask;
 use crate::index::shape::Shape;
@@ -21,6 +21,8 @@ const MAX_PATTERN_BYTES: usize = 1_024;
 /// Planning cannot be interrupted, and these clauses can each refer to the same large parameter.
 const MAX_COSTLY_CLAUSES: usize = 256;
 const MAX_SHAPE_POINTS: usize = 8_192;
+const CLAUSE_WORK: usize = 300;
+const TAG_WORK: usize = 40;
 /// The search width without EF_RUNTIME. Redis' default of 10 misses about one neighbor in eight.
 const DEFAULT_EF: usize = 32;
 /// The estimates of clauses whose size is unknown, in the order in which they should run.
@@ -41,13 +43,17 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(index: &Index, request: &Request) -> Result<Plan, ExecError> {
-        let mut costly_clauses = 0;
+        let (mut costly_clauses, mut work) = (0, 0);
         request.query.root.visit(&mut |node| {
+            work += planning_work(&node.kind, index.schema().fields.len());
             costly_clauses +=
                 usize::from(matches!(node.kind, NodeKind::Shape { .. } | NodeKind::VectorRange(_)));
         });
         if costly_clauses > MAX_COSTLY_CLAUSES {
             return Err(ExecError::TooManyCostlyClauses);
+        }
+        if work > request.limits.max_pause_work {
+            return Err(ExecError::TooMuchWork);
         }
         let names = request.query.distance_names();
         for (position, name) in names.iter().enumerate() {
@@ -93,6 +99,20 @@ impl Plan {
         }
         found
     }
+}
+
+/// Estimates the work of parsing, planning and freeing one clause, without its children.
+fn planning_work(kind: &NodeKind, field_count: usize) -> usize {
+    // Each CJK character, which has three bytes, becomes a clause.
+    let pieces = |word: &String| if word.is_ascii() { 1 } else { word.len() / 3 + 1 };
+    let (clauses, tags) = match kind {
+        NodeKind::Term(text) | NodeKind::Pattern(Pattern { text, .. }) => (pieces(text), 0),
+        NodeKind::Phrase(words) => (words.iter().map(pieces).sum(), 0),
+        NodeKind::InFields { fields, .. } => (fields.len(), 0),
+        NodeKind::Tags { values, .. } => (1, values.len()),
+        _ => (1, 0),
+    };
+    clauses * (CLAUSE_WORK + field_count) + tags * TAG_WORK
 }
 
 /// The settings that text clauses inherit from their ancestors.

@@ -2,21 +2,24 @@
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
+use std::ops::RangeInclusive;
 
 use roaring::RoaringBitmap;
 
 use super::context::{Context, Step};
 use super::plan::Plan;
-use super::score::Scoring;
+use super::score::{Scoring, ScoringWork};
 use super::{Direction, ExecError, Hit, Order};
 use crate::document::{Attribute, Value};
 use crate::index::{ColumnValue, DocId, Index, record};
 use crate::schema::{FieldId, FieldKind};
-use crate::work::Progress;
+use crate::work::{Progress, Work};
 
 /// The work of opening a key and reading one field.
 const LOAD_WORK: usize = 50;
 const HEAP_WORK: usize = 10;
+/// The data of a batch with this many matches fits in the first-level cache.
+const MAX_BATCH_LEN: usize = 512;
 
 /// The value by which a hit was sorted.
 #[derive(Clone, Debug, PartialEq)]
@@ -165,14 +168,30 @@ impl Ranked {
         self.keys.retain(|_| hits.next().is_some_and(|hit| is_kept(hit.id)));
         self.hits.retain(|hit| is_kept(hit.id));
     }
+
+    /// Adds the hits of another ranking by the same criterion.
+    pub(super) fn merge(&mut self, other: Ranked, criterion: Criterion) {
+        self.max_score = self.max_score.max(other.max_score);
+        self.hits.extend(other.hits);
+        self.keys.extend(other.keys);
+        let comparison = criterion.comparison();
+        let keys = self.keys.drain(..).chain(std::iter::repeat(None));
+        let mut all: Vec<_> =
+            self.hits.drain(..).zip(keys).map(|(hit, key)| Candidate { key, hit, comparison }).collect();
+        // The sort finds the two runs, so it takes linear time.
+        all.sort();
+        (self.hits, self.keys) = all.into_iter().map(|candidate| (candidate.hit, candidate.key)).unzip();
+    }
 }
 
 /// A resumable selection of the first `capacity` matches.
 pub(super) struct Ranking {
     criterion: Criterion,
     capacity: usize,
-    /// `None` when all matches have been seen.
-    next_id: Option<u32>,
+    /// The IDs that remain to be ranked. `None` when all matches have been seen.
+    unseen: Option<RangeInclusive<u32>>,
+    /// `None` before the first batch.
+    scoring_work: Option<ScoringWork>,
     /// The worst candidate is on top.
     heap: BinaryHeap<Candidate>,
     /// Hits from the heap arrive worst first.
@@ -181,8 +200,8 @@ pub(super) struct Ranking {
 
 impl Ranking {
     pub(super) fn new(criterion: Criterion, capacity: usize) -> Ranking {
-        let next_id = (capacity > 0).then_some(0);
-        Ranking { criterion, capacity, next_id, heap: BinaryHeap::new(), ranked: Ranked::default() }
+        let (unseen, (heap, ranked)) = ((capacity > 0).then_some(0..=u32::MAX), Default::default());
+        Ranking { criterion, capacity, unseen, scoring_work: None, heap, ranked }
     }
 
     pub(super) fn capacity(&self) -> usize {
@@ -196,29 +215,82 @@ impl Ranking {
         scoring: &Scoring,
         matches: &RoaringBitmap,
     ) -> Step {
-        let mut work_per_match = 1;
-        if cx.needs.scores {
-            plan.root.visit(&mut |_| work_per_match += if scoring.uses_positions() { 6 } else { 2 });
-        }
-        let distances =
-            if let Criterion::Distance(name, _) = self.criterion { plan.vector_leaf(name) } else { None };
-        for id in self.next_id.into_iter().flat_map(|from| matches.range(from..)).map(DocId) {
+        let estimate = || {
+            if cx.needs.scores { ScoringWork::new(&plan.root, matches.len()) } else { ScoringWork::default() }
+        };
+        let ScoringWork { per_batch, per_match } = *self.scoring_work.get_or_insert_with(estimate);
+        let mut batch = Vec::with_capacity(MAX_BATCH_LEN.min(matches.len() as usize));
+        while let Some(unseen) = self.unseen.take() {
             if cx.work.is_exhausted() {
-                self.next_id = Some(id.0);
+                self.unseen = Some(unseen);
                 return Ok(Progress::Pending);
             }
-            cx.work.charge(work_per_match);
-            let score = if cx.needs.scores { scoring.score(cx.index, &plan.root, id) } else { 0.0 };
+            let allowance = cx.work.remaining().min(Work::QUANTUM) as usize;
+            let len = (allowance / (1 + per_match)).clamp(1, MAX_BATCH_LEN);
+            batch.clear();
+            // The IDs that win ties come first. Values often grow with the ID, as timestamps do, and then
+            // most matches never enter the heap.
+            if self.is_backward() {
+                batch.extend(matches.range(unseen).rev().take(len).map(DocId));
+                batch.reverse();
+            } else {
+                let mut ids = [0; MAX_BATCH_LEN];
+                batch.extend(matches.range(unseen).next_many(&mut ids[..len]).iter().copied().map(DocId));
+            }
+            let Some(last) = self.rank_batch(cx, plan, scoring, &batch)? else { break };
+            cx.work.charge(per_batch + batch.len() * (1 + per_match));
+            self.unseen = match self.criterion {
+                Criterion::Id if !cx.needs.scores && self.ranked.hits.len() == self.capacity => None,
+                _ if self.is_backward() => last.0.checked_sub(1).map(|end| 0..=end),
+                _ => Some(last.0 + 1..=u32::MAX),
+            };
+        }
+        while !cx.work.is_exhausted() && self.pop() {
+            cx.work.charge(HEAP_WORK);
+        }
+        Ok(if self.heap.is_empty() { Progress::Done } else { Progress::Pending })
+    }
+
+    fn is_backward(&self) -> bool {
+        self.criterion.comparison().ids == Direction::Descending
+    }
+
+    /// Ranks matches until the allowance runs out, but at least one. `batch` is in ascending order. Returns
+    /// the match that was ranked last.
+    fn rank_batch(
+        &mut self,
+        cx: &mut Context<'_>,
+        plan: &Plan,
+        scoring: &Scoring,
+        batch: &[DocId],
+    ) -> Result<Option<DocId>, ExecError> {
+        if batch.is_empty() || (matches!(self.criterion, Criterion::Id) && !cx.needs.scores) {
+            self.append(cx, batch.iter().map(|id| Hit { id: *id, score: 0.0 }))?;
+            return Ok(batch.last().copied());
+        }
+        let mut evaluation = scoring.evaluation(cx.index, &plan.root);
+        let clause_scores = if cx.needs.scores { evaluation.clause_scores(batch) } else { Vec::new() };
+        let distances =
+            if let Criterion::Distance(name, _) = self.criterion { plan.vector_leaf(name) } else { None };
+        let (is_backward, mut threshold, mut last) = (self.is_backward(), self.score_threshold(), None);
+        for step in 0..batch.len() {
+            if step > 0 && cx.work.is_exhausted() {
+                break;
+            }
+            let position = if is_backward { batch.len() - 1 - step } else { step };
+            let id = *last.insert(batch[position]);
+            let score =
+                clause_scores.get(position).map_or(0.0, |it| evaluation.total(id, *it, threshold, cx.work));
+            if threshold.is_some_and(|threshold| score <= threshold) {
+                continue;
+            }
             self.ranked.max_score = self.ranked.max_score.max(score);
             let stored;
             let key = match self.criterion {
-                Criterion::Id if self.ranked.hits.len() < self.capacity => {
-                    cx.budget.allocate(size_of::<Hit>())?;
-                    self.ranked.hits.push(Hit { id, score });
+                Criterion::Id => {
+                    self.append(cx, std::iter::once(Hit { id, score }))?;
                     continue;
                 }
-                Criterion::Id if cx.needs.scores => continue,
-                Criterion::Id => break,
                 Criterion::Score => Some(ColumnValue::Number(score)),
                 Criterion::Column(field, _) => cx.index.value(id, field),
                 Criterion::Stored(field, _) => {
@@ -228,12 +300,23 @@ impl Ranking {
                 Criterion::Distance(..) => distances.and_then(|it| it.distance(id)).map(ColumnValue::Number),
             };
             self.offer(cx, key, Hit { id, score })?;
+            threshold = self.score_threshold();
         }
-        self.next_id = None;
-        while !cx.work.is_exhausted() && self.pop() {
-            cx.work.charge(HEAP_WORK);
-        }
-        Ok(if self.heap.is_empty() { Progress::Done } else { Progress::Pending })
+        Ok(last)
+    }
+
+    /// Returns the score that a further match must exceed to become a hit, if there is one.
+    #[inline]
+    fn score_threshold(&self) -> Option<f64> {
+        let is_full = matches!(self.criterion, Criterion::Score) && self.heap.len() == self.capacity;
+        self.heap.peek().filter(|_| is_full).map(|worst| worst.hit.score)
+    }
+
+    /// Adds hits that need no sorting, up to the capacity.
+    fn append(&mut self, cx: &mut Context<'_>, hits: impl Iterator<Item = Hit>) -> Result<(), ExecError> {
+        let len = self.ranked.hits.len();
+        self.ranked.hits.extend(hits.take(self.capacity - len));
+        cx.budget.allocate((self.ranked.hits.len() - len) * size_of::<Hit>())
     }
 
     #[inline]

@@ -52,11 +52,19 @@ pub struct Limits {
     /// As in Redis, a prefix, suffix or infix with fewer bytes matches nothing.
     pub min_prefix_len: usize,
     pub max_memory_bytes: usize,
+    /// The limit for work that cannot be interrupted: planning, comparing the word positions of one document,
+    /// and catching up with writes. The unit is that of [`Work`](crate::work::Work).
+    pub max_pause_work: usize,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { max_expansions: 100_000, min_prefix_len: 2, max_memory_bytes: 1 << 30 }
+        Limits {
+            max_expansions: 100_000,
+            min_prefix_len: 2,
+            max_memory_bytes: 1 << 30,
+            max_pause_work: usize::MAX,
+        }
     }
 }
 
@@ -88,6 +96,9 @@ pub struct Request {
     pub key_filter: Option<KeyFilter>,
     /// Documents that expire at or before this Unix time are ignored.
     pub expiry_cutoff_ms: i64,
+    /// Set by a caller that reads the hits later and looks up changed documents by their keys. The query then
+    /// keeps such hits instead of replacing them, unless it has a vector search.
+    pub keeps_changed_hits: bool,
     pub limits: Limits,
 }
 
@@ -112,6 +123,7 @@ impl Request {
             payload: None,
             key_filter: None,
             expiry_cutoff_ms: i64::MIN,
+            keeps_changed_hits: false,
             limits: Limits::default(),
         }
     }
@@ -160,6 +172,8 @@ pub enum ExecError {
     TooManyExpansions,
     #[error("The query needs more memory than one request may use")]
     OutOfMemory,
+    #[error("ERR the request needs more work than request-work-limit allows")]
+    TooMuchWork,
     #[error("The index was emptied while the query was running")]
     IndexCleared,
 }

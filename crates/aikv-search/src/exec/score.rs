@@ -1,15 +1,27 @@
 //! The scorers, and the explanations of EXPLAINSCORE. The formulas and texts are those of Redis 8.
+//!
+//! The clauses are scored for a batch of documents at a time, so a union spends no time on the children that
+//! a document does not match. An explanation is the trace of a batch with one document.
+
+use roaring::RoaringBitmap;
 
 use super::node::{Kind, Node};
 use super::proximity::distance_penalty;
+use super::terms::TermsLeaf;
+use super::values::TagsLeaf;
 use super::{Request, Scorer};
 use crate::index::text::display_term;
 use crate::index::{DocId, Index};
+use crate::work::Work;
 
 /// Redis has this constant in single precision, which shows in the last digits of a score.
 const K1: f32 = 1.2;
 const BM25_B: f64 = 0.5;
 const BM25_STD_B: f64 = 0.75;
+/// The work of scoring one clause for one document.
+const SCORE_WORK: usize = 2;
+/// The work of finding out whether a clause matches any document of a batch.
+const CLAUSE_WORK: usize = 8;
 
 /// One step in the calculation of a score.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,23 +76,70 @@ impl Scoring {
         !self.is_knn && matches!(self.scorer, Scorer::TfIdf | Scorer::TfIdfDocNorm | Scorer::Bm25)
     }
 
-    #[inline]
-    pub(super) fn score(&self, index: &Index, root: &Node, id: DocId) -> f64 {
-        Evaluation { scoring: self, index, id, trace: None }.total(root)
+    pub(super) fn evaluation<'a>(&'a self, index: &'a Index, root: &'a Node) -> Evaluation<'a> {
+        Evaluation { scoring: self, index, root, trace: None }
     }
 
     pub(super) fn explain(&self, index: &Index, root: &Node, id: DocId) -> Explanation {
-        let mut evaluation = Evaluation { scoring: self, index, id, trace: Some(Vec::new()) };
-        evaluation.total(root);
+        let mut evaluation = Evaluation { trace: Some(Vec::new()), ..self.evaluation(index, root) };
+        let words = evaluation.clause_scores(&[id])[0];
+        evaluation.total(id, words, None, &mut Work::unlimited());
         evaluation.trace.and_then(|mut trace| trace.pop()).unwrap_or_default()
     }
 }
 
-/// The scoring of one document.
-struct Evaluation<'a> {
+/// The work of [`Evaluation::clause_scores`].
+#[derive(Clone, Copy, Default)]
+pub(super) struct ScoringWork {
+    pub(super) per_batch: usize,
+    /// The average over all matches.
+    pub(super) per_match: usize,
+}
+
+impl ScoringWork {
+    pub(super) fn new(root: &Node, match_count: u64) -> ScoringWork {
+        let per_match = scored_pairs(root, match_count).div_ceil(match_count.max(1)) as usize * SCORE_WORK;
+        ScoringWork { per_batch: root.size() * CLAUSE_WORK, per_match }
+    }
+}
+
+/// Returns at most how many pairs of a clause and a document are scored if `node` has `count` matches.
+fn scored_pairs(node: &Node, count: u64) -> u64 {
+    let count_of = |child: &Node| match node.kind {
+        Kind::And(_) => count,
+        _ => count.min(child.matches.len()),
+    };
+    count + node.children().iter().map(|child| scored_pairs(child, count_of(child))).sum::<u64>()
+}
+
+/// A document of a batch.
+#[derive(Clone, Copy)]
+struct Document {
+    id: DocId,
+    /// The part of the divisor of BM25STD that depends on the length of the document.
+    length_term: f64,
+}
+
+/// Returns the positions of the documents that are in `ids`.
+fn positions_in(ids: &RoaringBitmap, documents: &[Document]) -> Vec<usize> {
+    let (Some(first), Some(last)) = (documents.first(), documents.last()) else { return Vec::new() };
+    let range = first.id.0..=last.id.0;
+    let count = ids.range_cardinality(range.clone()) as usize;
+    let mut positions = Vec::with_capacity(count.min(documents.len()));
+    if count > documents.len() {
+        positions.extend((0..documents.len()).filter(|position| ids.contains(documents[*position].id.0)));
+    } else if count > 0 {
+        let find = |id| documents.binary_search_by_key(&id, |document| document.id.0).ok();
+        positions.extend(ids.range(range).filter_map(find));
+    }
+    positions
+}
+
+/// The scoring of the matches of a query.
+pub(super) struct Evaluation<'a> {
     scoring: &'a Scoring,
     index: &'a Index,
-    id: DocId,
+    root: &'a Node,
     /// The explanations that have no parent yet, if the score is being explained.
     trace: Option<Vec<Explanation>>,
 }
@@ -91,55 +150,76 @@ impl Evaluation<'_> {
     }
 
     /// Adds an explanation whose children are those added since `mark`.
-    #[inline]
+    #[inline(always)]
     fn explain_since(&mut self, mark: usize, text: impl FnOnce() -> String) {
-        if let Some(trace) = &mut self.trace {
+        #[cold]
+        fn push(trace: &mut Vec<Explanation>, mark: usize, text: impl FnOnce() -> String) {
             let children = trace.split_off(mark);
             trace.push(Explanation { text: text(), children });
         }
+        if let Some(trace) = &mut self.trace {
+            push(trace, mark, text);
+        }
     }
 
-    #[inline]
+    #[inline(always)]
     fn explain(&mut self, text: impl FnOnce() -> String) {
         self.explain_since(self.mark(), text);
     }
 
-    fn total(&mut self, root: &Node) -> f64 {
-        let document = self.index.document_score(self.id);
+    /// Returns for each match the combined score of its clauses. `ids` must be in ascending order.
+    pub(super) fn clause_scores(&mut self, ids: &[DocId]) -> Vec<f64> {
+        if matches!(self.scoring.scorer, Scorer::DocScore | Scorer::Hamming) {
+            return vec![0.0; ids.len()];
+        }
+        let average = self.scoring.average_length;
+        let document = |id: &DocId| {
+            let length = f64::from(self.index.documents().norms(*id).length);
+            let relative = if average > 0.0 { BM25_STD_B * length / average } else { 0.0 };
+            Document { id: *id, length_term: f64::from(K1) * (1.0 - BM25_STD_B + relative) }
+        };
+        let documents: Vec<Document> = ids.iter().map(document).collect();
+        self.node(self.root, &documents)
+    }
+
+    /// Returns the score of a match whose clauses have the score `words`. If that score is at most
+    /// `threshold`, the result may be any other number that is at most `threshold`.
+    #[inline]
+    pub(super) fn total(&mut self, id: DocId, words: f64, threshold: Option<f64>, work: &mut Work) -> f64 {
+        let document = self.index.document_score(id);
         match self.scoring.scorer {
-            Scorer::TfIdf | Scorer::TfIdfDocNorm => self.total_tf_idf(root, document),
+            Scorer::TfIdf | Scorer::TfIdfDocNorm => self.total_tf_idf(id, words, threshold, work),
             Scorer::Bm25 => {
-                let (words, slop) = (self.node(root), self.slop(root));
+                let slop = self.slop_above(id, document * words, threshold, work);
                 self.explain_since(0, || {
                     format!("Final BM25 : words BM25 {words:.2} * document score {document:.2} / slop {slop}")
                 });
                 document * words / slop as f64
             }
             Scorer::Bm25Std | Scorer::Bm25StdNorm | Scorer::Bm25StdTanh => {
-                let words = self.node(root);
-                self.explain_since(0, || {
+                self.explain_since(0, move || {
                     format!("Final BM25 : words BM25 {words:.2} * document score {document:.2}")
                 });
                 let (score, factor) = (document * words, self.scoring.tanh_factor);
                 if self.scoring.scorer != Scorer::Bm25StdTanh {
                     return score;
                 }
-                self.explain_since(0, || {
+                self.explain_since(0, move || {
                     format!("Final Normalized BM25 : tanh(stretch factor 1/{factor} * Final BM25 {score:.2})")
                 });
                 (score / factor).tanh()
             }
-            Scorer::DisMax => self.node(root),
+            Scorer::DisMax => words,
             Scorer::DocScore => {
                 self.explain(|| format!("Document's score is {document:.2}"));
                 document
             }
-            Scorer::Hamming => self.hamming(),
+            Scorer::Hamming => self.hamming(id),
         }
     }
 
-    fn total_tf_idf(&mut self, root: &Node, document: f64) -> f64 {
-        let norms = self.index.documents().norms(self.id);
+    fn total_tf_idf(&mut self, id: DocId, words: f64, threshold: Option<f64>, work: &mut Work) -> f64 {
+        let (document, norms) = (self.index.document_score(id), self.index.documents().norms(id));
         let (norm, norm_name) = match self.scoring.scorer {
             Scorer::TfIdf => (norms.max_frequency, "max frequency"),
             _ => (norms.length, "length"),
@@ -148,19 +228,19 @@ impl Evaluation<'_> {
             self.explain(|| format!("Document {} is 0", if document == 0.0 { "score" } else { norm_name }));
             return 0.0;
         }
-        let (words, slop) = (self.node(root), self.slop(root));
+        let score = document * words / f64::from(norm);
+        let slop = self.slop_above(id, score, threshold, work);
         self.explain_since(0, || {
             let factors = format!("document score {document:.2} / norm {norm} / slop {slop}");
             format!("Final TFIDF : words TFIDF {words:.2} * {factors}")
         });
-        document * words / f64::from(norm) / slop as f64
+        score / slop as f64
     }
 
-    fn hamming(&mut self) -> f64 {
+    fn hamming(&mut self, id: DocId) -> f64 {
         let query = &self.scoring.payload;
         let len = query.len();
-        let Some(payload) = self.index.payload(self.id).filter(|payload| payload.len() == len && len > 0)
-        else {
+        let Some(payload) = self.index.payload(id).filter(|payload| payload.len() == len && len > 0) else {
             self.explain(|| "Payloads provided to scorer vary in length".to_owned());
             return 0.0;
         };
@@ -172,9 +252,18 @@ impl Evaluation<'_> {
         score
     }
 
+    /// Returns the number by which `score` is divided. The division only lowers a score, so the positions of
+    /// a match that is already below `threshold` are not read.
+    fn slop_above(&self, id: DocId, score: f64, threshold: Option<f64>, work: &mut Work) -> u64 {
+        if threshold.is_some_and(|threshold| (0.0..=threshold).contains(&score)) {
+            return 1;
+        }
+        work.charge(self.root.size() * CLAUSE_WORK);
+        self.slop(self.root, id, work)
+    }
+
     /// Returns the penalty for the distance between the top-level clauses.
-    fn slop(&self, root: &Node) -> u64 {
-        let id = self.id;
+    fn slop(&self, root: &Node, id: DocId, work: &mut Work) -> u64 {
         let positions = |node: &Node| {
             let mut list = Vec::new();
             node.positions(id, &mut list);
@@ -183,7 +272,9 @@ impl Evaluation<'_> {
         };
         let lists: Vec<Vec<u32>> = match &root.kind {
             _ if self.scoring.is_knn => return 1,
-            Kind::Optional(_) => return root.matching_children(id).next().map_or(1, |it| self.slop(it)),
+            Kind::Optional(_) => {
+                return root.matching_children(id).next().map_or(1, |it| self.slop(it, id, work));
+            }
             Kind::And(_) => root.children().iter().map(positions).collect(),
             Kind::Or(_) if root.matching_children(id).count() > 1 => {
                 root.matching_children(id).map(positions).collect()
@@ -198,86 +289,136 @@ impl Evaluation<'_> {
             }
             _ => return 1,
         };
+        work.charge(lists.iter().map(Vec::len).sum());
         if lists.len() > 1 { distance_penalty(&lists) } else { 1 }
     }
 
-    /// Scores a node that matches the document.
-    fn node(&mut self, node: &Node) -> f64 {
-        let (id, mark, weight) = (self.id, self.mark(), node.weight);
-        let is_max = self.scoring.scorer == Scorer::DisMax;
-        let unite = |total: f64, score: f64| if is_max { total.max(score) } else { total + score };
-        let children = match &node.kind {
+    /// Scores a node that matches all of `documents`.
+    fn node(&mut self, node: &Node, documents: &[Document]) -> Vec<f64> {
+        let (mark, weight, count) = (self.mark(), node.weight, documents.len());
+        let mut scores = match &node.kind {
             // As in Redis, a single term is not wrapped in a union.
-            Kind::Terms(leaf) => {
-                let is_single = leaf.terms().len() == 1;
-                let total = leaf.scored_occurrences(id).iter().fold(0.0, |total, occurrence| {
-                    let (term, weight) = (leaf.term(occurrence), if is_single { weight } else { 1.0 });
-                    unite(total, self.term(&term.text, term.idf, occurrence.frequency, weight))
-                });
-                if is_single {
-                    return total;
-                }
-                total
+            Kind::Terms(leaf) if leaf.terms().len() == 1 => return self.terms(leaf, documents, weight),
+            Kind::Terms(leaf) => self.terms(leaf, documents, 1.0),
+            Kind::Tags(leaf) if leaf.found_count() == 1 => return self.tags(leaf, documents, weight),
+            Kind::Tags(leaf) => self.tags(leaf, documents, 1.0),
+            Kind::And(_) => self.intersection(node.children(), documents),
+            Kind::Or(_) => self.union(node.children(), documents),
+            Kind::Optional(child) if !positions_in(&child.matches, documents).is_empty() => {
+                return self.union(node.children(), documents).into_iter().map(|it| weight * it).collect();
             }
-            Kind::Tags(leaf) => {
-                let (is_single, mut total) = (leaf.found_count() == 1, 0.0);
-                leaf.for_each_tag(self.index, id, |tag, idf| {
-                    total = unite(total, self.term(tag, idf, 1, if is_single { weight } else { 1.0 }));
-                });
-                if is_single {
-                    return total;
-                }
-                total
-            }
-            Kind::And(_) => node.children().iter().map(|child| self.node(child)).sum(),
-            Kind::Or(_) => node.matching_children(id).fold(0.0, |total, it| unite(total, self.node(it))),
-            Kind::Optional(child) if child.matches.contains(id.0) => return weight * self.node(child),
-            Kind::All if self.scoring.is_knn => return self.filter(0, weight),
+            Kind::All if self.scoring.is_knn => return vec![self.filter(0, weight); count],
             Kind::All | Kind::Missing(_) if self.is_standard() => {
-                return self.term(b"*", Idf { classic: 1.0, standard: 1.0 }, 1, weight);
+                let idf = Idf { classic: 1.0, standard: 1.0 };
+                return documents.iter().map(|it| self.term(*it, || b"*", idf, 1, weight)).collect();
             }
-            Kind::All | Kind::Missing(_) | Kind::Range(_) | Kind::Shape(_) => return self.filter(1, weight),
+            Kind::All | Kind::Missing(_) | Kind::Range(_) | Kind::Shape(_) => {
+                return vec![self.filter(1, weight); count];
+            }
             Kind::Nothing | Kind::Not(_) | Kind::Optional(_) | Kind::Vector(_) => {
-                return self.filter(0, weight);
+                return vec![self.filter(0, weight); count];
             }
         };
-        let (score, scorer) = (weight * children, self.scoring.scorer);
-        self.explain_since(mark, || match scorer {
-            Scorer::TfIdf | Scorer::TfIdfDocNorm => {
-                format!("(Weight {weight:.2} * total children TFIDF {children:.2})")
+        let scorer = self.scoring.scorer;
+        self.explain_since(mark, || {
+            let (children, score) = (scores[0], weight * scores[0]);
+            match scorer {
+                Scorer::TfIdf | Scorer::TfIdfDocNorm => {
+                    format!("(Weight {weight:.2} * total children TFIDF {children:.2})")
+                }
+                Scorer::DisMax => format!("{score:.2} = Weight {weight:.2} * children DISMAX {children:.2}"),
+                _ => format!("(Weight {weight:.2} * children BM25 {children:.2})"),
             }
-            Scorer::DisMax => format!("{score:.2} = Weight {weight:.2} * children DISMAX {children:.2}"),
-            _ => format!("(Weight {weight:.2} * children BM25 {children:.2})"),
         });
-        score
+        scores.iter_mut().for_each(|score| *score *= weight);
+        scores
+    }
+
+    fn terms(&mut self, leaf: &TermsLeaf, documents: &[Document], weight: f64) -> Vec<f64> {
+        let score = |document: &Document| {
+            leaf.scored_occurrences(document.id).iter().fold(0.0, |total, occurrence| {
+                let term = leaf.term(occurrence);
+                let score = self.term(*document, || &term.text, term.idf, occurrence.frequency, weight);
+                self.unite(total, score)
+            })
+        };
+        documents.iter().map(score).collect()
+    }
+
+    fn tags(&mut self, leaf: &TagsLeaf, documents: &[Document], weight: f64) -> Vec<f64> {
+        let score = |document: &Document| {
+            let mut total = 0.0;
+            leaf.for_each_tag(self.index, document.id, |tag, idf| {
+                let score = self.term(*document, || tag, idf, 1, weight);
+                total = self.unite(total, score);
+            });
+            total
+        };
+        documents.iter().map(score).collect()
+    }
+
+    fn intersection(&mut self, children: &[Node], documents: &[Document]) -> Vec<f64> {
+        let mut totals = vec![0.0; documents.len()];
+        for child in children {
+            totals.iter_mut().zip(self.node(child, documents)).for_each(|(total, score)| *total += score);
+        }
+        totals
+    }
+
+    fn union(&mut self, children: &[Node], documents: &[Document]) -> Vec<f64> {
+        let mut totals = vec![0.0; documents.len()];
+        for child in children {
+            let positions = positions_in(&child.matches, documents);
+            if positions.is_empty() {
+                continue;
+            }
+            let matching: Vec<Document> = positions.iter().map(|position| documents[*position]).collect();
+            for (position, score) in positions.into_iter().zip(self.node(child, &matching)) {
+                totals[position] = self.unite(totals[position], score);
+            }
+        }
+        totals
+    }
+
+    #[inline]
+    fn unite(&self, total: f64, score: f64) -> f64 {
+        if self.scoring.scorer == Scorer::DisMax { total.max(score) } else { total + score }
     }
 
     fn is_standard(&self) -> bool {
         matches!(self.scoring.scorer, Scorer::Bm25Std | Scorer::Bm25StdNorm | Scorer::Bm25StdTanh)
     }
 
-    #[inline]
-    fn term(&mut self, text: &[u8], idf: Idf, frequency: u32, weight: f64) -> f64 {
-        let (f, average) = (f64::from(frequency), self.scoring.average_length);
+    #[inline(always)]
+    fn term<'t>(
+        &mut self,
+        document: Document,
+        text: impl FnOnce() -> &'t [u8],
+        idf: Idf,
+        frequency: u32,
+        weight: f64,
+    ) -> f64 {
+        let f = f64::from(frequency);
         match self.scoring.scorer {
             Scorer::TfIdf | Scorer::TfIdfDocNorm => {
                 let (score, idf) = (weight * f * idf.classic, idf.classic);
-                self.explain(|| format!("(TFIDF {score:.2} = Weight {weight:.2} * TF {f} * IDF {idf:.2})"));
+                self.explain(move || {
+                    format!("(TFIDF {score:.2} = Weight {weight:.2} * TF {f} * IDF {idf:.2})")
+                });
                 score
             }
             Scorer::Bm25 => self.bm25(Some(idf.classic), f, weight),
             Scorer::DisMax => self.filter(frequency, weight),
             _ => {
-                let (idf, length) = (idf.standard, self.index.documents().norms(self.id).length);
-                let relative = if average > 0.0 { BM25_STD_B * f64::from(length) / average } else { 0.0 };
-                let divisor = f + f64::from(K1) * (1.0 - BM25_STD_B + relative);
-                let score = weight * idf * f * f64::from(K1 + 1.0) / divisor;
-                self.explain(|| {
+                let (idf, index, average) = (idf.standard, self.index, self.scoring.average_length);
+                let score = weight * idf * f * f64::from(K1 + 1.0) / (f + document.length_term);
+                self.explain(move || {
+                    let length = index.documents().norms(document.id).length;
                     format!(
                         "{}: ({score:.2} = Weight {weight:.2} * IDF {idf:.2} * (F {f:.2} * (k1 1.2 + 1)) / \
                          (F {f:.2} + k1 1.2 * (1 - b 0.75 + b 0.75 * Doc Len {length} / Average Doc Len \
                          {average:.2})))",
-                        String::from_utf8_lossy(display_term(text))
+                        String::from_utf8_lossy(display_term(text()))
                     )
                 });
                 score

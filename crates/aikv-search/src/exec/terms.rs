@@ -5,53 +5,25 @@ use std::ops::Bound;
 
 use roaring::RoaringBitmap;
 
-use super::ExecError;
-use super::context::{Context, Step};
+use super::context::{Context, Needs, Step};
 use super::score::Idf;
-use crate::analysis::{FuzzyMatch, FuzzyMatcher, matches_wildcard};
+use crate::analysis::{FuzzyMatch, Matcher};
 use crate::index::DocId;
-use crate::index::postings::{Entry, FieldMask, Posting, Postings};
+use crate::index::postings::{Entries, Entry, FieldMask, Posting, Postings};
 use crate::index::small_bytes::SmallBytes;
 use crate::index::text::DERIVED_MARK;
-use crate::query::PatternKind;
 use crate::work::Progress;
 
 /// The occurrences are grouped by this many IDs, so that each group can be sorted in one step.
 const WINDOW_IDS: usize = 2_048;
+/// The work of finding a block of postings and reading its IDs.
+const BLOCK_WORK: usize = 80;
+/// With more IDs of a set for each entry of a block, looking up the entries is faster than merging.
+const MERGED_IDS_PER_ENTRY: u64 = 4;
+/// An upper bound for most blocks.
+const ENTRIES_PER_BLOCK: u64 = 200;
 /// The work of one lookup in a B-tree.
 pub(super) const LOOKUP_WORK: usize = 30;
-
-/// Selects the terms or tags that match a pattern.
-pub(super) enum Matcher {
-    Pattern { kind: PatternKind, text: Vec<u8> },
-    Fuzzy(FuzzyMatcher),
-}
-
-impl Matcher {
-    /// Returns the bytes with which every match starts.
-    pub(super) fn prefix(&self) -> &[u8] {
-        match self {
-            Matcher::Pattern { kind: PatternKind::Prefix, text } => text,
-            Matcher::Pattern { kind: PatternKind::Wildcard, text } => {
-                text.split(|byte| b"*?\\".contains(byte)).next().unwrap_or_default()
-            }
-            _ => &[],
-        }
-    }
-
-    pub(super) fn check(&self, term: &[u8]) -> FuzzyMatch {
-        let is_match = match self {
-            Matcher::Fuzzy(matcher) => return matcher.check(term),
-            Matcher::Pattern { kind, text } => match kind {
-                PatternKind::Prefix => term.starts_with(text),
-                PatternKind::Suffix => term.ends_with(text),
-                PatternKind::Infix => text.is_empty() || term.windows(text.len()).any(|part| part == text),
-                PatternKind::Wildcard => matches_wildcard(text, term),
-            },
-        };
-        if is_match { FuzzyMatch::Yes } else { FuzzyMatch::No }
-    }
-}
 
 pub(super) struct Term {
     pub(super) text: SmallBytes,
@@ -84,6 +56,8 @@ struct Expansion {
 #[derive(Default)]
 struct ListCursor {
     next_id: u32,
+    /// The size of the largest body that has been copied. A position takes at least one byte.
+    max_body_bytes: usize,
     /// The live documents so far, if the length of the list is not exact.
     counted: Option<u64>,
 }
@@ -174,10 +148,8 @@ impl TermsLeaf {
                 return Ok(Progress::Pending);
             }
             window.sort_by_key(|occurrence| occurrence.id);
-            for occurrence in window.iter() {
-                // The push fails only for a document that another term has already added.
-                let _ = out.try_push(occurrence.id);
-            }
+            let appended = out.append(window.chunk_by(|a, b| a.id == b.id).map(|same| same[0].id));
+            debug_assert!(appended.is_ok(), "the windows are in ascending order");
             cx.work.charge(window.len());
             self.sorted_windows += 1;
         }
@@ -203,10 +175,14 @@ impl TermsLeaf {
                     self.terms.push(Term::new(SmallBytes::new(word), *fields));
                 }
                 FuzzyMatch::No => {}
-                FuzzyMatch::NoneWithPrefix(len) => {
+                FuzzyMatch::NoneBefore { prefix_len, next } => {
                     cx.work.charge(LOOKUP_WORK);
                     from.clear();
-                    from.extend(word[..len].iter().chain(&[DERIVED_MARK]));
+                    from.extend_from_slice(&word[..prefix_len]);
+                    match next {
+                        Some(next) => from.extend_from_slice(next.encode_utf8(&mut [0; 4]).as_bytes()),
+                        None => from.push(DERIVED_MARK),
+                    }
                     words = dictionary.words(Bound::Included(from));
                 }
             }
@@ -224,69 +200,112 @@ impl TermsLeaf {
         within: &RoaringBitmap,
         out: &mut RoaringBitmap,
     ) -> Step {
-        let documents = cx.snapshot.live.len();
+        let (documents, length) = (cx.snapshot.live.len(), postings.len());
         let mut cursor = self.cursor.take().unwrap_or_else(|| {
-            self.terms[self.finished_terms].idf = Idf::new(documents, postings.len());
+            self.terms[self.finished_terms].idf = Idf::new(documents, length);
             let must_count = cx.needs.scores && !cx.index.has_exact_counts(cx.snapshot);
-            ListCursor { next_id: 0, counted: must_count.then_some(0) }
+            ListCursor { counted: must_count.then_some(0), ..ListCursor::default() }
         });
         let relevant = if cursor.counted.is_some() { &*cx.snapshot.live } else { within };
+        let selection = match relevant.len() {
+            len if len == documents && cx.index.has_exact_counts(cx.snapshot) => Selection::All,
+            len if len > MERGED_IDS_PER_ENTRY * length => Selection::Lookup(relevant),
+            _ => Selection::Merge(relevant),
+        };
+        let mut entries = Vec::with_capacity(length.min(ENTRIES_PER_BLOCK) as usize);
         while let Some(from) = relevant.range(cursor.next_id..).next() {
             if cx.work.is_exhausted() {
                 self.cursor = Some(cursor);
                 return Ok(Progress::Pending);
             }
-            let mut entry_count = 0;
-            for entry in postings.block_from(from) {
-                entry_count += 1;
-                cursor.next_id = entry.id + 1;
-                if let Some(count) = &mut cursor.counted {
-                    *count += u64::from(relevant.contains(entry.id));
-                }
-                if within.contains(entry.id) {
-                    self.add_entry(cx, entry, out)?;
-                }
+            let block = postings.block_at(from);
+            let Some(last_id) = selection.read_block(block, from, &mut entries) else { break };
+            cursor.next_id = last_id + 1;
+            cx.work.charge(BLOCK_WORK + 2 * entries.len());
+            if let Some(count) = &mut cursor.counted {
+                *count += entries.len() as u64;
+                entries.retain(|entry| within.contains(entry.id));
             }
-            if entry_count == 0 {
-                break;
+            if cx.needs.positions {
+                let sizes = entries.iter().map(|entry| entry.body.len());
+                cursor.max_body_bytes = sizes.fold(cursor.max_body_bytes, usize::max);
             }
-            cx.work.charge(20 + 2 * entry_count);
+            let bytes = self.add_entries(&entries, cx.needs, out);
+            cx.work.charge(bytes / 64);
+            cx.budget.allocate(bytes)?;
         }
         if let Some(count) = cursor.counted {
             self.terms[self.finished_terms].idf = Idf::new(documents, count);
         }
+        cx.budget.add_positions(cursor.max_body_bytes)?;
         Ok(Progress::Done)
     }
 
-    #[inline]
-    fn add_entry(
-        &mut self,
-        cx: &mut Context<'_>,
-        entry: Entry<'_>,
-        out: &mut RoaringBitmap,
-    ) -> Result<(), ExecError> {
-        let posting = Posting::decode(entry.body);
-        if posting.fields & self.terms[self.finished_terms].fields == 0 {
-            return Ok(());
+    /// Records the entries that are in the fields of the current term. Returns the bytes that this takes.
+    fn add_entries(&mut self, entries: &[Entry<'_>], needs: Needs, out: &mut RoaringBitmap) -> usize {
+        let (term, fields) = (self.finished_terms as u32, self.terms[self.finished_terms].fields);
+        if !needs.any() {
+            let is_in_fields = |entry: &&Entry<'_>| Posting::decode(entry.body).fields & fields != 0;
+            out.extend(entries.iter().filter(is_in_fields).map(|entry| entry.id));
+            return 0;
         }
-        if !cx.needs.any() {
-            out.insert(entry.id);
-            return Ok(());
+        let (window_count, body_bytes) = (self.windows.len(), self.bodies.len());
+        let needed = entries.last().map_or(0, |last| last.id as usize / WINDOW_IDS + 1);
+        self.windows.resize_with(needed.max(window_count), Vec::new);
+        let window_of = |entry: &Entry<'_>| entry.id as usize / WINDOW_IDS;
+        for run in entries.chunk_by(|a, b| window_of(a) == window_of(b)) {
+            let window = &mut self.windows[window_of(&run[0])];
+            window.reserve(run.len());
+            for Entry { id, body } in run.iter().copied() {
+                let posting = Posting::decode(body);
+                if posting.fields & fields == 0 {
+                    continue;
+                }
+                let (frequency, body_offset) = (posting.frequency, self.bodies.len() as u32);
+                window.push(Occurrence { id, term, frequency, body_offset });
+                if needs.positions {
+                    self.bodies.extend_from_slice(body);
+                }
+            }
         }
-        let window = entry.id as usize / WINDOW_IDS;
-        if self.windows.len() <= window {
-            cx.budget.allocate((window + 1 - self.windows.len()) * size_of::<Vec<Occurrence>>())?;
-            self.windows.resize_with(window + 1, Vec::new);
+        (self.windows.len() - window_count) * size_of::<Vec<Occurrence>>()
+            + entries.len() * size_of::<Occurrence>()
+            + (self.bodies.len() - body_bytes)
+    }
+}
+
+/// The way to select the entries of a posting list that are in a set.
+#[derive(Clone, Copy)]
+enum Selection<'a> {
+    /// The set has every document of the index.
+    All,
+    /// The set is much larger than the list, so each entry is looked up.
+    Lookup(&'a RoaringBitmap),
+    Merge(&'a RoaringBitmap),
+}
+
+impl Selection<'_> {
+    /// Replaces `out` with the selected entries of a block, starting at the member `from`. Returns the last
+    /// ID of the block, or `None` if that is below `from`.
+    fn read_block<'a>(self, block: Entries<'a>, from: u32, out: &mut Vec<Entry<'a>>) -> Option<u32> {
+        out.clear();
+        let mut last_id = None;
+        out.extend(block.inspect(|entry| last_id = Some(entry.id)).filter(|entry| entry.id >= from));
+        let last_id = last_id.filter(|id| *id >= from)?;
+        let max_merged = MERGED_IDS_PER_ENTRY * out.len() as u64;
+        match self {
+            Selection::All => {}
+            Selection::Merge(ids) if ids.range_cardinality(from..=last_id) <= max_merged => {
+                let (mut member, mut later) = (from, ids.range(from + 1..));
+                out.retain(|entry| {
+                    while member < entry.id {
+                        member = later.next().unwrap_or(u32::MAX);
+                    }
+                    member == entry.id
+                });
+            }
+            Selection::Lookup(ids) | Selection::Merge(ids) => out.retain(|entry| ids.contains(entry.id)),
         }
-        let body = if cx.needs.positions { entry.body } else { &[] };
-        cx.budget.allocate(size_of::<Occurrence>() + body.len())?;
-        self.windows[window].push(Occurrence {
-            id: entry.id,
-            term: self.finished_terms as u32,
-            frequency: posting.frequency,
-            body_offset: self.bodies.len() as u32,
-        });
-        self.bodies.extend_from_slice(body);
-        Ok(())
+        Some(last_id)
     }
 }

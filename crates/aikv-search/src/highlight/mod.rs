@@ -11,9 +11,15 @@ mod tests;
 use crate::index::Index;
 use crate::query::Query;
 use crate::schema::{Field, FieldId, FieldKind, IndexFlags, Language, Schema};
-use crate::text_clauses::{TextClause, text_clauses};
-use matcher::Matcher;
+use crate::text_clauses::text_clauses;
+use matcher::FieldMatcher;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::iter::Peekable;
+
+/// The work of preparing one word of the query for one field.
+const CLAUSE_WORK: usize = 100;
+/// The bytes of tags and separators that can be written in one unit of work. Each is copied several times.
+const BYTES_PER_WORK_UNIT: usize = 4;
 
 /// The HIGHLIGHT and SUMMARIZE options of a query.
 #[derive(Clone, Debug, Default)]
@@ -179,45 +185,35 @@ impl Allowance {
     }
 }
 
-/// Applies a [`Markup`] to the results of one query.
-pub struct Highlighter<'a> {
-    markup: &'a Markup,
-    index: &'a Index,
-    clauses: Vec<TextClause<'a>>,
+/// Applies a [`Markup`] to the results of one query. It holds no references, so it can outlast a time slice.
+pub struct Highlighter {
+    markup: Markup,
+    query: Query,
     /// The language for stemming. `None` under VERBATIM, which also disables the other expansions.
     language: Option<Language>,
-    /// The matchers of the fields that have occurred so far, by field ID.
-    matchers: Vec<Option<Matcher<'a>>>,
-    allowance: Allowance,
+    /// The matchers of the fields that have occurred so far.
+    matchers: BTreeMap<FieldId, FieldMatcher>,
 }
 
-impl<'a> Highlighter<'a> {
+impl Highlighter {
     /// `language` is `None` for a VERBATIM query.
-    pub fn new(
-        markup: &'a Markup,
-        index: &'a Index,
-        query: &'a Query,
-        language: Option<Language>,
-        allowance: Allowance,
-    ) -> Highlighter<'a> {
-        let mut clauses = text_clauses(query, index.schema());
-        clauses.retain(|clause| !clause.is_negated);
-        let matchers = index.schema().fields.iter().map(|_| None).collect();
-        Highlighter { markup, index, clauses, language, matchers, allowance }
-    }
-
-    /// Returns what remains of the allowance.
-    pub fn allowance(&self) -> Allowance {
-        self.allowance
+    pub fn new(markup: Markup, query: Query, language: Option<Language>) -> Highlighter {
+        Highlighter { markup, query, language, matchers: BTreeMap::new() }
     }
 
     /// Rewrites the value of a returned field if that field is a TEXT field that the markup covers.
     ///
     /// # Errors
     /// Fails if the allowance is used up.
-    pub fn apply(&mut self, name: &[u8], text: &mut Vec<u8>) -> Result<(), MarkupError> {
-        let fields = &self.index.schema().fields;
-        self.allowance.charge(fields.len() + self.markup.size(), 0)?;
+    pub fn apply(
+        &mut self,
+        index: &Index,
+        name: &[u8],
+        text: &mut Vec<u8>,
+        allowance: &mut Allowance,
+    ) -> Result<(), MarkupError> {
+        let fields = &index.schema().fields;
+        allowance.charge(fields.len() + self.markup.size(), 0)?;
         let found = fields.iter().enumerate().find_map(|(id, field)| match field.kind {
             FieldKind::Text(options) if has_name(field, name) => Some((FieldId(id), field, options)),
             _ => None,
@@ -228,19 +224,25 @@ impl<'a> Highlighter<'a> {
         if tags.is_none() && summary.is_none() {
             return Ok(());
         }
-        let matcher = self.matchers[id.0].get_or_insert_with(|| {
-            let applies =
-                |clause: &&TextClause<'_>| clause.fields.as_ref().is_none_or(|ids| ids.contains(&id));
-            let clauses = self.clauses.iter().filter(applies).map(|clause| clause.kind);
-            Matcher::new(self.index, options, self.language, clauses)
-        });
-        self.allowance.charge(matcher.work(text), 0)?;
-        let matches = matcher.find(text);
+        let matcher = match self.matchers.entry(id) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let mut clauses = text_clauses(&self.query, index.schema());
+                let words: usize = clauses.iter().map(|clause| clause.kind.words().len().max(1)).sum();
+                allowance.charge(words * CLAUSE_WORK, 0)?;
+                clauses.retain(|it| !it.is_negated && it.fields.as_ref().is_none_or(|ids| ids.contains(&id)));
+                let kinds = clauses.iter().map(|clause| clause.kind);
+                entry.insert(FieldMatcher::new(index, options, self.language, kinds))
+            }
+        };
+        allowance.charge(matcher.work(text), 0)?;
+        let matches = matcher.find(index, text);
         let no_tags = Tags::default();
         let tags = tags.unwrap_or(&no_tags);
         let separator_bytes = summary.map_or(0, |summary| summary.separator.len());
         let bytes_per_match = tags.open.len() + tags.close.len() + separator_bytes;
-        self.allowance.charge(0, matches.len().saturating_mul(bytes_per_match))?;
+        let added_bytes = matches.len().saturating_mul(bytes_per_match);
+        allowance.charge(added_bytes / BYTES_PER_WORK_UNIT, added_bytes)?;
         *text = match summary {
             Some(summary) => render::summarize(text, &matches, tags, summary),
             None => render::highlight(text, 0..text.len(), &matches, tags),

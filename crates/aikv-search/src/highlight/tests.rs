@@ -12,7 +12,7 @@ const LONG_TEXT: &str = "one two three four five six seven eight nine ten eleven
     zeta eta   theta iota kappa lambda dog.";
 
 /// Applies `options` to `text` as the value of the field `t`.
-fn try_mark(query: &str, options: &str, text: &str, allowance: Allowance) -> Result<String, MarkupError> {
+fn try_mark(query: &str, options: &str, text: &str, mut allowance: Allowance) -> Result<String, MarkupError> {
     let fields = [b"t", b"u"].map(|name| Field::new(name, FieldKind::Text(TextOptions::default()))).to_vec();
     let mut index = Index::new(Schema { fields, ..Schema::default() }, IndexSettings::default());
     index.add_synonyms(b"pets", &[b"cat", b"kitty"]);
@@ -28,7 +28,12 @@ fn try_mark(query: &str, options: &str, text: &str, allowance: Allowance) -> Res
     assert_eq!(args.next(), None);
     markup.validate(index.schema())?;
     let mut text = text.as_bytes().to_vec();
-    Highlighter::new(&markup, &index, &query, Some(Language::English), allowance).apply(b"t", &mut text)?;
+    Highlighter::new(markup, query, Some(Language::English)).apply(
+        &index,
+        b"t",
+        &mut text,
+        &mut allowance,
+    )?;
     Ok(String::from_utf8(text).expect("characters are never split"))
 }
 
@@ -96,6 +101,10 @@ fn invalid_or_expensive_markup_is_rejected() {
     assert_eq!(error("SUMMARIZE FIELDS 1 x", AMPLE), MarkupError::UnknownField("x".to_owned()));
     assert_eq!(error("HIGHLIGHT", Allowance { bytes: 6, ..AMPLE }), MarkupError::TooExpensive);
     assert_eq!(error("HIGHLIGHT", Allowance { work: 100, ..AMPLE }), MarkupError::TooExpensive);
+    let (huge_tags, limited) =
+        (format!("HIGHLIGHT TAGS {} x", "x".repeat(50_000)), Allowance { work: 10_000, ..AMPLE });
+    assert!(try_mark("one", "HIGHLIGHT", LONG_TEXT, limited).is_ok());
+    assert_eq!(error(&huge_tags, limited), MarkupError::TooExpensive);
 }
 
 #[test]

@@ -13,17 +13,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
-use hashbrown::HashTable;
 use roaring::RoaringBitmap;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::DocId;
 use super::column::{Column, btree_bytes};
+use super::id_table::IdTable;
 use super::small_bytes::SmallBytes;
 use crate::analysis::Language;
-
-/// The keys are spread over this many hash tables, so that growing one of them is a short pause.
-const KEY_TABLES: usize = 256;
 
 /// The measures of a document's text by which scorers normalize.
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -72,14 +68,12 @@ pub(crate) struct Expiry {
 }
 
 pub(crate) struct Documents {
-    seed: u64,
     live: Arc<RoaringBitmap>,
     /// Oldest first. A retired ID is purged when its generation and all older ones have no snapshots.
     generations: VecDeque<Generation>,
     free: RoaringBitmap,
     next_id: u32,
-    ids_by_key: Vec<HashTable<DocId>>,
-    key_table_bytes: usize,
+    ids_by_key: IdTable,
     keys: Column<SmallBytes>,
     text_fingerprints: Column<u64>,
     norms: Column<Norms>,
@@ -95,21 +89,14 @@ fn key_of(keys: &Column<SmallBytes>, id: DocId) -> &[u8] {
     keys.get(id).map_or(&[], |key| key)
 }
 
-/// Uses bits that the hash tables ignore.
-fn table_number(hash: u64) -> usize {
-    (hash >> 40) as usize % KEY_TABLES
-}
-
 impl Documents {
     pub(super) fn new(seed: u64) -> Documents {
         Documents {
-            seed,
             live: Arc::default(),
             generations: VecDeque::new(),
             free: RoaringBitmap::new(),
             next_id: 0,
-            ids_by_key: vec![HashTable::new(); KEY_TABLES],
-            key_table_bytes: KEY_TABLES * size_of::<HashTable<DocId>>(),
+            ids_by_key: IdTable::new(seed),
             keys: Column::default(),
             text_fingerprints: Column::default(),
             norms: Column::default(),
@@ -149,8 +136,7 @@ impl Documents {
     }
 
     pub(super) fn find(&self, key: &[u8]) -> Option<DocId> {
-        let hash = xxh3_64_with_seed(key, self.seed);
-        self.ids_by_key[table_number(hash)].find(hash, |id| self.key(*id) == key).copied()
+        self.ids_by_key.find(key, |id| self.key(DocId(id))).map(DocId)
     }
 
     /// Assigns the lowest free ID to a key that has none.
@@ -163,20 +149,13 @@ impl Documents {
         let stored = SmallBytes::new(key);
         self.heap_bytes += stored.heap_bytes();
         self.keys.set(id, stored);
-        let hash = xxh3_64_with_seed(key, self.seed);
-        let table = &mut self.ids_by_key[table_number(hash)];
-        self.key_table_bytes -= table.allocation_size();
-        table.insert_unique(hash, id, |id| xxh3_64_with_seed(key_of(&self.keys, *id), self.seed));
-        self.key_table_bytes += table.allocation_size();
+        self.ids_by_key.insert(id.0, |id| key_of(&self.keys, DocId(id)));
         id
     }
 
     /// Removes a live document. Returns its ID if the caller must purge it now, because no snapshot has it.
     pub(super) fn retire(&mut self, id: DocId) -> Option<DocId> {
-        let hash = xxh3_64_with_seed(self.key(id), self.seed);
-        if let Ok(entry) = self.ids_by_key[table_number(hash)].find_entry(hash, |other| *other == id) {
-            entry.remove();
-        }
+        self.ids_by_key.remove(key_of(&self.keys, id), id.0);
         self.total_length -= u64::from(self.norms(id).length);
         self.live_mut().remove(id.0);
         if !self.has_snapshots() {
@@ -257,6 +236,10 @@ impl Documents {
         self.expiries.extend(expire_ms.map(|at_ms| Expiry { at_ms, id }));
     }
 
+    pub(crate) fn has_expiries(&self) -> bool {
+        !self.expiries.is_empty()
+    }
+
     /// Returns the expiries after `after`, earliest first.
     pub(crate) fn expiries(&self, after: Option<Expiry>) -> impl Iterator<Item = Expiry> {
         self.expiries.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)).copied()
@@ -268,7 +251,7 @@ impl Documents {
     }
 
     pub(super) fn key_table_bytes(&self) -> usize {
-        self.key_table_bytes
+        self.ids_by_key.memory_bytes()
     }
 
     pub(super) fn table_bytes(&self) -> usize {

@@ -3,8 +3,10 @@
 //! The index stores keys and IDs but no pointers into the keyspace, and no second copy of the documents.
 
 mod column;
+mod dictionary;
 pub(crate) mod documents;
 mod field;
+mod id_table;
 pub(crate) mod postings;
 pub(crate) mod record;
 mod saved_graph;
@@ -105,7 +107,7 @@ impl Index {
             settings,
             synonyms: Synonyms::default(),
             documents: Documents::new(settings.seed),
-            text: TextIndex::default(),
+            text: TextIndex::new(settings.seed),
             fields: Vec::new(),
             garbage: Garbage::default(),
             failures: Failures::default(),
@@ -224,9 +226,16 @@ impl Index {
             as u64
     }
 
-    /// Returns the distinct tags of the live documents in byte order.
-    pub fn tag_values(&self, field: FieldId) -> impl Iterator<Item = &[u8]> {
-        let sets = self.field(field).tags().into_iter().flat_map(|tags| tags.sets());
+    /// Returns true if a live document has the word.
+    pub fn has_word(&self, word: &[u8]) -> bool {
+        self.text.postings(word).is_some_and(|postings| postings.iter().any(|it| self.is_live(DocId(it.id))))
+    }
+
+    /// Returns the distinct tags of the live documents in byte order, starting at `from`.
+    pub fn tag_values<'a>(&'a self, field: FieldId, from: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        let range = (Bound::Included(from), Bound::Unbounded);
+        let tags = self.field(field).tags();
+        let sets = tags.into_iter().flat_map(move |tags| tags.sets().range::<[u8], _>(range));
         sets.filter(|(_, ids)| ids.intersection_len(self.documents.live()) > 0).map(|(tag, _)| &**tag)
     }
 

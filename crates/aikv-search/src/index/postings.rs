@@ -6,6 +6,7 @@
 //! - `position << 3 | field << 1 | 1`, for one occurrence with frequency 1 in one of the first four fields.
 //! - `length << 1`, and then that many bytes: the field mask, the frequency and the position differences.
 
+use aikv_sys::prefetch::prefetch;
 use roaring::RoaringBitmap;
 
 use super::small_bytes::SmallBytes;
@@ -14,6 +15,9 @@ use super::small_bytes::SmallBytes;
 const BLOCK_BYTES: usize = 384;
 /// A list up to this size is one block in an exact allocation, or in none.
 const SHORT_BYTES: usize = 96;
+/// The last block grows in steps of this size. Doubling would leave a quarter of most lists unused.
+const GROWTH_BYTES: usize = 48;
+const MAX_ID_BYTES: usize = 5;
 
 /// One bit for each indexed text field.
 pub(crate) type FieldMask = u128;
@@ -28,13 +32,17 @@ fn push_varint(out: &mut Vec<u8>, value: impl Into<u128>) {
 }
 
 /// Reads a number from the front of `bytes`. Lists are never loaded from files, so they are well-formed.
-#[inline]
+#[inline(always)]
 fn read_varint(bytes: &mut &[u8]) -> u128 {
-    let (mut value, mut shift) = (0, 0);
-    if let [byte @ 0..0x80, rest @ ..] = *bytes {
-        *bytes = rest;
-        return u128::from(*byte);
+    // Numbers of one and of two bytes alternate unpredictably, so they share a path without a branch.
+    if let [first, second, ..] = **bytes
+        && first & second < 0x80
+    {
+        let has_second = first >> 7;
+        *bytes = &bytes[1 + usize::from(has_second)..];
+        return u128::from(u32::from(first & 0x7f) | u32::from(second * has_second) << 7);
     }
+    let (mut value, mut shift) = (0, 0);
     while let [byte, rest @ ..] = *bytes {
         *bytes = rest;
         value |= u128::from(byte & 0x7f) << shift;
@@ -86,7 +94,7 @@ pub(crate) struct Posting<'a> {
 
 impl<'a> Posting<'a> {
     /// Decodes the body at the start of `bytes`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn decode(mut bytes: &'a [u8]) -> Posting<'a> {
         let head = read_varint(&mut bytes) as u64;
         if head & 1 == 1 {
@@ -136,7 +144,7 @@ impl<'a> Entries<'a> {
 impl<'a> Iterator for Entries<'a> {
     type Item = Entry<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Entry<'a>> {
         if self.rest.is_empty() {
             return None;
@@ -183,7 +191,8 @@ impl Block {
                 other => break other,
             }
         };
-        let mut block = Block { last_id, bytes: Vec::with_capacity(bytes.len() + entry.body.len() + 5) };
+        let mut block =
+            Block { last_id, bytes: Vec::with_capacity(bytes.len() + entry.body.len() + MAX_ID_BYTES) };
         block.bytes.extend_from_slice(&bytes[..prefix_len]);
         std::iter::once(entry).chain(successor).for_each(|entry| block.push(entry));
         block.bytes.extend_from_slice(entries.rest);
@@ -227,6 +236,10 @@ impl LongList {
         if is_full {
             last.bytes.shrink_to_fit();
         } else {
+            let needed = entry.body.len() + MAX_ID_BYTES;
+            if last.bytes.capacity() - last.bytes.len() < needed {
+                last.bytes.reserve_exact(needed + GROWTH_BYTES);
+            }
             last.push(entry);
         }
         self.memory_bytes += last.memory_bytes();
@@ -305,14 +318,14 @@ impl Postings {
         }
     }
 
-    /// Returns the entries from `id` on in the first block that has any. An ID remains a valid cursor when
-    /// the list changes.
-    pub(crate) fn block_from(&self, id: u32) -> impl Iterator<Item = Entry<'_>> {
+    /// Returns all entries of the first block that can contain `id` or a higher ID. An ID remains a valid
+    /// cursor when the list changes.
+    pub(crate) fn block_at(&self, id: u32) -> Entries<'_> {
         let bytes: &[u8] = match self {
             Postings::Short(bytes) => bytes,
             Postings::Long(list) => list.blocks.get(list.position(id)).map_or(&[], |block| &block.bytes),
         };
-        Entries::new(bytes).skip_while(move |entry| entry.id < id)
+        Entries::new(bytes)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Entry<'_>> {
@@ -321,6 +334,15 @@ impl Postings {
             Postings::Long(list) => (&[], &list.blocks),
         };
         Entries::new(short).chain(blocks.iter().flat_map(|block| Entries::new(&block.bytes)))
+    }
+
+    /// Starts to load what an insertion reads first into the CPU cache.
+    #[inline]
+    pub(crate) fn prefetch(&self) {
+        match self {
+            Postings::Short(bytes) => prefetch(bytes.as_ptr()),
+            Postings::Long(list) => prefetch(std::ptr::from_ref(&**list)),
+        }
     }
 
     /// The list must not contain the ID yet.
@@ -425,7 +447,7 @@ mod tests {
             assert!(entries.eq(model.iter().map(|(id, body)| (*id, &body[..]))));
             assert_eq!(postings.len(), model.len() as u64);
             let from = rng.below(4_000) as u32;
-            let first = postings.block_from(from).next().map(|entry| entry.id);
+            let first = postings.block_at(from).map(|entry| entry.id).find(|id| *id >= from);
             assert_eq!(first, model.range(from..).next().map(|(id, _)| *id));
         }
         sweep(&mut postings, &model.keys().collect());

@@ -23,6 +23,14 @@ impl SmallBytes {
         SmallBytes::Inline { len: source.len() as u8, bytes }
     }
 
+    /// Returns the first eight bytes of an inline string, padded with zeros. Two heads that differ have the
+    /// order of their strings, which saves a call of `memcmp`.
+    #[inline]
+    fn head(&self) -> Option<u64> {
+        let SmallBytes::Inline { bytes, .. } = self else { return None };
+        bytes.first_chunk().copied().map(u64::from_be_bytes)
+    }
+
     pub(crate) fn heap_bytes(&self) -> usize {
         match self {
             SmallBytes::Inline { .. } => 0,
@@ -67,7 +75,10 @@ impl Eq for SmallBytes {}
 impl Ord for SmallBytes {
     #[inline]
     fn cmp(&self, other: &SmallBytes) -> Ordering {
-        (**self).cmp(&**other)
+        match (self.head(), other.head()) {
+            (Some(left), Some(right)) if left != right => left.cmp(&right),
+            _ => (**self).cmp(&**other),
+        }
     }
 }
 
@@ -80,5 +91,19 @@ impl PartialOrd for SmallBytes {
 impl Hash for SmallBytes {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (**self).hash(state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn order_is_that_of_the_bytes() {
+        let strings: [&[u8]; 8] =
+            [b"", b"\0", b"a", b"a\0", b"aaaaaaaa", &[b'a'; INLINE_BYTES + 1], b"aaaaaaaab", b"\xff"];
+        for (left, right) in strings.iter().flat_map(|left| strings.map(|right| (*left, right))) {
+            assert_eq!(SmallBytes::new(left).cmp(&SmallBytes::new(right)), left.cmp(right));
+        }
     }
 }

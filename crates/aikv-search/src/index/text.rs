@@ -3,13 +3,12 @@
 //! Besides its words, a document is indexed under their stems, phonetic codes and synonym groups. These
 //! derived terms start with a byte that UTF-8 never uses, so they sort after all words and differ from them.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use hashbrown::HashMap;
 use roaring::RoaringBitmap;
 
-use super::column::btree_bytes;
+use super::dictionary::{Dictionary, TermId};
 use super::documents::Norms;
 use super::postings::{Draft, Entry, FieldMask, Postings};
 use super::small_bytes::SmallBytes;
@@ -62,6 +61,15 @@ pub(super) struct DocumentTerms {
 }
 
 impl DocumentTerms {
+    /// Makes room for the terms of a short text, so that the table does not grow in several steps.
+    fn reserve_for(&mut self, text: &[u8]) {
+        const BYTES_PER_TERM: usize = 4;
+        const MIN_TERMS: usize = 24;
+        const MAX_TERMS: usize = 256;
+        let wanted = (text.len() / BYTES_PER_TERM).clamp(MIN_TERMS, MAX_TERMS);
+        self.drafts.reserve(wanted.saturating_sub(self.drafts.len()));
+    }
+
     /// Adds an occurrence at the current position, and returns its frequency. Redis truncates the weight.
     fn add(&mut self, term: SmallBytes, fields: FieldMask, weight: f64) -> u32 {
         let frequency = (weight as u32).max(1);
@@ -83,6 +91,7 @@ impl Analyzer<'_> {
         texts: &[impl AsRef<[u8]>],
     ) {
         for (number, text) in texts.iter().map(AsRef::as_ref).enumerate() {
+            self.output.reserve_for(text);
             if number > 0 {
                 // The gap keeps a phrase from matching across the elements of an array.
                 let gap = self.settings.multi_text_slop.saturating_sub(1);
@@ -134,9 +143,9 @@ impl Analyzer<'_> {
 }
 
 /// The position of a sweep in the dictionary.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct SweepCursor {
-    term: SmallBytes,
+    term: TermId,
     id: u32,
 }
 
@@ -161,27 +170,33 @@ impl TextCounters {
     }
 }
 
-/// The dictionary is one B-tree, which serves exact, prefix and fuzzy lookups and never has to rehash.
-#[derive(Default)]
 pub(crate) struct TextIndex {
-    terms: BTreeMap<SmallBytes, Postings>,
+    dictionary: Dictionary,
     counters: TextCounters,
 }
 
 impl TextIndex {
+    pub(super) fn new(seed: u64) -> TextIndex {
+        TextIndex { dictionary: Dictionary::new(seed), counters: TextCounters::default() }
+    }
+
     pub(crate) fn postings(&self, term: &[u8]) -> Option<&Postings> {
-        self.terms.get(term)
+        self.dictionary.find(term).map(|id| self.dictionary.postings(id))
     }
 
     /// Returns the words from `from` on, without derived terms and the empty word.
     pub(crate) fn words<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        let terms = self.terms.range::<[u8], _>((from, Bound::Unbounded)).map(|(term, _)| &**term);
-        terms.filter(|term| !term.is_empty()).take_while(|term| term[0] != DERIVED_MARK)
+        self.dictionary.words(from)
     }
 
     pub(super) fn insert(&mut self, id: DocId, document: DocumentTerms, flags: IndexFlags) -> Norms {
+        let DocumentTerms { mut drafts, norms, .. } = document;
+        // Most of the time goes to cache misses. They overlap if each stage is a short loop of its own.
+        drafts.keys().for_each(|term| self.dictionary.prefetch(term));
+        let drafts: Vec<_> =
+            drafts.iter_mut().map(|(term, draft)| (self.dictionary.find_or_add(term), draft)).collect();
         let mut body = Vec::new();
-        for (term, mut draft) in document.drafts {
+        for (term, draft) in drafts {
             if flags.contains(IndexFlags::NO_OFFSETS) {
                 draft.positions.clear();
             }
@@ -189,16 +204,12 @@ impl TextIndex {
                 draft.frequency = 1;
             }
             draft.encode(&mut body);
-            let term_bytes = term.heap_bytes();
-            let postings = self.terms.entry(term).or_insert_with(|| {
-                self.counters.heap_bytes += term_bytes;
-                Postings::default()
-            });
+            let postings = self.dictionary.postings_mut(term);
             self.counters.track(postings, |postings| postings.insert(Entry { id: id.0, body: &body }));
             self.counters.records += 1;
             self.counters.positions += draft.positions.len() as u64;
         }
-        document.norms
+        norms
     }
 
     /// Removes the documents in `dead` from all posting lists, and the terms that have no others.
@@ -209,38 +220,32 @@ impl TextIndex {
         work: &mut Work,
     ) -> Progress {
         let bytes_before = self.memory_bytes();
-        let mut emptied = Vec::new();
-        let mut progress = Progress::Done;
-        let start = std::mem::take(cursor);
-        'terms: for (term, postings) in self.terms.range_mut::<SmallBytes, _>(&start.term..) {
-            let mut next_id = Some(if *term == start.term { start.id } else { 0 });
-            while let Some(id) = next_id {
-                if work.is_exhausted() {
-                    *cursor = SweepCursor { term: term.clone(), id };
-                    progress = Progress::Pending;
-                    break 'terms;
-                }
-                let swept = self.counters.track(postings, |postings| postings.sweep_block(id, dead));
-                work.charge(4 + swept.visited * if swept.removed > 0 { 4 } else { 1 });
-                self.counters.records -= swept.removed;
-                self.counters.positions -= swept.removed_positions;
-                next_id = swept.next_id;
-            }
-            if postings.block_count() == 0 {
-                work.charge(30);
-                emptied.push(term.clone());
-            }
-        }
-        for term in emptied {
-            self.counters.heap_bytes -= term.heap_bytes();
-            self.terms.remove(&term);
+        while self.dictionary.has_slot(cursor.term) && !work.is_exhausted() {
+            *cursor = self.sweep_block(dead, *cursor, work);
         }
         self.counters.swept_bytes += bytes_before.saturating_sub(self.memory_bytes()) as u64;
-        progress
+        if self.dictionary.has_slot(cursor.term) { Progress::Pending } else { Progress::Done }
+    }
+
+    /// Sweeps the block at `cursor`, and returns the position of the next one.
+    fn sweep_block(&mut self, dead: &RoaringBitmap, cursor: SweepCursor, work: &mut Work) -> SweepCursor {
+        let postings = self.dictionary.postings_mut(cursor.term);
+        let swept = self.counters.track(postings, |postings| postings.sweep_block(cursor.id, dead));
+        work.charge(4 + swept.visited * if swept.removed > 0 { 4 } else { 1 });
+        self.counters.records -= swept.removed;
+        self.counters.positions -= swept.removed_positions;
+        if swept.removed > 0 && postings.block_count() == 0 {
+            work.charge(50);
+            self.dictionary.remove(cursor.term);
+        }
+        match swept.next_id {
+            Some(id) => SweepCursor { id, ..cursor },
+            None => SweepCursor { term: cursor.term.next(), id: 0 },
+        }
     }
 
     pub(super) fn term_count(&self) -> usize {
-        self.terms.len()
+        self.dictionary.len()
     }
 
     pub(super) fn counters(&self) -> TextCounters {
@@ -248,6 +253,6 @@ impl TextIndex {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        btree_bytes::<(SmallBytes, Postings)>(self.terms.len()) + self.counters.heap_bytes
+        self.dictionary.memory_bytes() + self.counters.heap_bytes
     }
 }

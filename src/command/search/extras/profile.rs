@@ -64,7 +64,16 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
     let parsing_us = boot_time_us() - start_us;
     let (result, execution, counted) = (None, None, 0);
     let report = Report { parsing_us, total_us: parsing_us, clauses };
-    continue_with(Profile { id, command: *command, options, result, execution, counted, report })
+    continue_with(Profile {
+        id,
+        command: *command,
+        options,
+        result,
+        execution,
+        counted,
+        report,
+        warning: None,
+    })
 }
 
 /// Extracts the options that determine the matches. The profiled command validates all options.
@@ -184,6 +193,7 @@ struct Profile {
     execution: Option<Execution>,
     counted: usize,
     report: Report,
+    warning: Option<&'static str>,
 }
 
 impl Profile {
@@ -232,7 +242,7 @@ impl Profile {
         Ok(())
     }
 
-    fn write_reply(&self, ctx: &mut Ctx<'_>, warning: Option<&str>) {
+    fn write_reply(&self, ctx: &mut Ctx<'_>) {
         let (reply, result) = (&mut *ctx.reply, self.result.as_deref().unwrap_or_default());
         let layout = match (ctx.config.is_announced_at_least(8, 0), reply.proto) {
             (false, Proto::Resp2) => Layout::Pairs,
@@ -257,7 +267,7 @@ impl Profile {
             reply.simple("Shards");
             reply.array(1);
         }
-        self.report.write(reply, layout, warning);
+        self.report.write(reply, layout, self.warning);
         if layout == Layout::Shards {
             reply.simple("Coordinator");
             reply.map(0);
@@ -272,7 +282,7 @@ impl Task for Profile {
         } else if self.counted < self.report.clauses.len() {
             self.count_clause(ctx)?;
         } else {
-            self.write_reply(ctx, None);
+            self.write_reply(ctx);
             return Ok(Progress::Done);
         }
         Ok(Progress::Pending)
@@ -282,15 +292,15 @@ impl Task for Profile {
         self.command.timeout_ms()
     }
 
-    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         if self.result.is_none() {
-            self.run_command(ctx, |command, ctx| command.on_timeout(ctx).map(|()| Progress::Done))?;
+            self.run_command(ctx, |command, ctx| command.on_timeout(ctx))?;
         } else {
             allow_partial_result(ctx)?;
         }
         self.report.clauses.clear();
-        self.write_reply(ctx, Some(TIMEOUT_WARNING));
-        Ok(())
+        self.warning = Some(TIMEOUT_WARNING);
+        Ok(Progress::Pending)
     }
 }
 

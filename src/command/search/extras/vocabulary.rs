@@ -3,6 +3,7 @@
 use crate::command::args::ArgCursor;
 use crate::command::cluster_scope::ClusterScope;
 use crate::command::error::{CmdError, CmdResult};
+use crate::command::search::rows::EncodedRows;
 use crate::command::search::{READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, prepare_index};
 use crate::command::spec::{Acl, Flags, Spec};
 use crate::command::task::{self, Progress, Task};
@@ -61,13 +62,16 @@ fn tagvals(ctx: &mut Ctx<'_>) -> CmdResult {
     if !matches!(schema.field(field).kind, FieldKind::Tag(_)) {
         return Err(CmdError::new("Not a tag field"));
     }
-    task::continue_with(TagValues { id, field })
+    task::continue_with(TagValues { id, field, from: Vec::new(), rows: EncodedRows::new(ctx) })
 }
 
 /// Waits for the initial scan, and then lists the values.
 struct TagValues {
     id: IndexId,
     field: FieldId,
+    /// The next tag to list.
+    from: Vec<u8>,
+    rows: EncodedRows,
 }
 
 impl Task for TagValues {
@@ -76,9 +80,16 @@ impl Task for TagValues {
             return Ok(Progress::Pending);
         }
         let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.index();
-        let values: Vec<&[u8]> = index.tag_values(self.field).collect();
-        ctx.reply.set(values.len());
-        values.iter().for_each(|value| ctx.reply.bulk(value));
+        let (from, mut work) = (std::mem::take(&mut self.from), ctx.search.work());
+        for value in index.tag_values(self.field, &from) {
+            if work.is_exhausted() {
+                self.from = value.to_vec();
+                return Ok(Progress::Pending);
+            }
+            self.rows.push(ctx.budget, &mut work, |reply| reply.bulk(value))?;
+        }
+        ctx.reply.set(self.rows.len());
+        self.rows.write(ctx.reply);
         Ok(Progress::Done)
     }
 }

@@ -225,7 +225,8 @@ impl Server {
         // A part does not depend on the protocol. RESP3 permits all options, which the coordinator checks.
         let (args, mut reply) = (job.args.as_args(), Reply::new(Proto::Resp3));
         self.budget.set_exempt(false);
-        reply.set_limit(self.budget.memory_limit().min(MAX_PART_BYTES));
+        let max_bytes = self.budget.memory_limit().min(MAX_PART_BYTES);
+        reply.set_limit(max_bytes);
         let (keyspace, search, name) = (&mut self.keyspace, &mut self.search, job.command.spec.name);
         let mut ctx = Ctx::new(keyspace, search, 0, args, &mut reply, &self.config, &self.budget, name);
         ctx.key_filter = key_filter.as_ref();
@@ -244,7 +245,7 @@ impl Server {
         }
         match (self.budget.take_exceeded(), progress?) {
             (Some(limit), _) => Err(limit.into()),
-            _ if reply.is_full() => Err(Exceeded::Memory.into()),
+            _ if reply.is_full() || reply.shared_bytes() > max_bytes => Err(Exceeded::Memory.into()),
             (None, Progress::Done) => Ok(Some(reply.take().into())),
             (None, Progress::Pending) => {
                 job.run.iter_mut().for_each(|run| run.allocated_bytes += self.budget.allocated_bytes());
@@ -321,8 +322,8 @@ pub(super) fn step_job(
         return run.task.step(ctx);
     };
     ctx.budget.reserve(run.allocated_bytes)?;
-    if run.deadline.is_some_and(|deadline| deadline <= now) {
-        return run.task.on_timeout(ctx).map(|()| Progress::Done);
+    if run.take_timeout(now) {
+        return run.task.on_timeout(ctx);
     }
     run.task.step(ctx)
 }

@@ -31,7 +31,7 @@ fn scorers_match_redis() {
     assert!((best("far", Scorer::Bm25) - 2.0 / (1.0 + 1.2 * (0.5 + 8.0 / 3.0))).abs() < 1e-6);
 
     let results = db.run(Request { scorer: Scorer::TfIdf, explain_scores: true, ..db.request("dogs") });
-    let top = results.explain(&db.index, results.hits()[0].id);
+    let top = results.explain(&db.index, results.hits()[0].id, &mut Work::unlimited());
     assert_eq!(top.text, "Final TFIDF : words TFIDF 16.00 * document score 1.00 / norm 6 / slop 1");
     assert_eq!(top.children[0].text, "(Weight 1.00 * total children TFIDF 16.00)");
     assert_eq!(top.children[0].children[1].text, "(TFIDF 4.00 = Weight 1.00 * TF 2 * IDF 2.00)");

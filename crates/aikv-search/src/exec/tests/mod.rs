@@ -3,6 +3,7 @@
 mod features;
 mod guarantees;
 mod model;
+mod pauses;
 
 use std::collections::BTreeMap;
 

@@ -1,0 +1,113 @@
+//! The shortcuts that make queries fast, and the limits for work that cannot be interrupted.
+
+use aikv_sys::util::rng::{Rng, test_seed};
+
+use super::*;
+use crate::analysis::is_within_distance;
+
+fn pause_limit(max_pause_work: usize) -> Limits {
+    Limits { max_pause_work, ..Limits::default() }
+}
+
+fn finish_in_steps(db: &Db, mut execution: Execution, step_work: u64) -> Result<Results, ExecError> {
+    while execution.step(&db.index, db, &mut Work::new(step_work))? == Progress::Pending {}
+    Ok(execution.finish(&db.index))
+}
+
+#[test]
+fn best_hits_do_not_depend_on_batches_or_on_the_limit() {
+    let mut rng = Rng::from_seed(test_seed());
+    let mut db = Db::new(vec![text("t"), tag("g"), numeric("n")]);
+    for key in 0..700 {
+        // The words differ in frequency, so that sparse and dense sets meet.
+        let words: Vec<_> =
+            (0..=rng.below(6)).map(|_| format!("w{}", rng.below(1 << 12).trailing_zeros())).collect();
+        let (tag, number) = (rng.below(3).to_string(), rng.below(9).to_string());
+        db.set(key, &[("t", &words.join(" ")), ("g", &tag), ("n", &number)]);
+    }
+    let descending = Order::Field { field: FieldId(2), direction: Direction::Descending };
+    for query in ["w0|w2|w6", "w5 (w0|w1)", "w0 ~w3 @g:{1|2}"] {
+        for (scorer, order) in [
+            (Scorer::Bm25Std, Order::Score),
+            (Scorer::TfIdf, Order::Score),
+            (Scorer::DisMax, descending.clone()),
+        ] {
+            let request = |limit| Request {
+                scorer,
+                limit,
+                order: order.clone(),
+                with_scores: true,
+                ..db.request(query)
+            };
+            let one_by_one =
+                finish_in_steps(&db, Execution::new(&db.index, request(700)).unwrap(), 1).unwrap();
+            assert_eq!(db.run(request(700)).hits(), one_by_one.hits(), "{query} {scorer:?}");
+            assert!(one_by_one.hits().starts_with(db.run(request(5)).hits()), "{query} {scorer:?}");
+        }
+    }
+}
+
+#[test]
+fn fuzzy_search_skips_no_word_within_the_distance() {
+    let mut rng = Rng::from_seed(test_seed());
+    let mut word =
+        || -> String { (0..=rng.below(5)).map(|_| ['x', 'y', 'z', 'é'][rng.below(4) as usize]).collect() };
+    let mut db = Db::new(vec![text("t")]);
+    for word in (0..300).map(|_| word()) {
+        db.set(&word, &[("t", &word)]);
+    }
+    for distance in [1, 2, 3].repeat(10) {
+        let (word, marks) = (word(), "%".repeat(distance));
+        let expected =
+            db.docs.keys().filter(|key| is_within_distance(word.as_bytes(), key.as_bytes(), distance));
+        let total = db.run(db.request(&format!("{marks}{word}{marks}"))).total();
+        assert_eq!(total, expected.count() as u64, "{marks}{word}");
+    }
+}
+
+#[test]
+fn query_fails_if_planning_or_one_document_needs_too_much_work() {
+    let mut db = Db::new(vec![text("t")]);
+    db.set("a", &[("t", &"word ".repeat(1_000))]);
+    let request = |query: &str, scorer| Request { scorer, limits: pause_limit(100_000), ..db.request(query) };
+    let (many, several) = (["absent"; 1_000].join("|"), ["word"; 50].join("|"));
+    assert_eq!(db.error(request(&many, Scorer::Bm25Std)), ExecError::TooMuchWork);
+    assert_eq!(db.ranked(request(&several, Scorer::Bm25Std)), "a");
+    assert_eq!(db.error(request(&several, Scorer::TfIdf)), ExecError::TooMuchWork);
+    let phrase = |len| format!("\"{}\"", "word ".repeat(len));
+    assert_eq!(db.ranked(request(&phrase(5), Scorer::Bm25Std)), "a");
+    assert_eq!(db.error(request(&phrase(20), Scorer::Bm25Std)), ExecError::TooMuchWork);
+}
+
+/// Returns the results of a query for 500 documents, of which `changed` get a new number after it has begun.
+fn run_with_writes(db: &mut Db, request: Request, changed: usize) -> Result<Results, ExecError> {
+    (0..500).for_each(|key| _ = db.set(key, &[("n", &key.to_string())]));
+    let execution = Execution::new(&db.index, request).unwrap();
+    (0..changed).for_each(|key| _ = db.set(key, &[("n", "2.5")]));
+    finish_in_steps(db, execution, 100)
+}
+
+#[test]
+fn catching_up_with_writes_ranks_only_the_changed_documents() {
+    let mut db = Db::new(vec![numeric("n")]);
+    let request = |db: &Db| {
+        let order = Order::Field { field: FieldId(0), direction: Direction::Ascending };
+        Request { order, limit: 500, with_scores: true, limits: pause_limit(400), ..db.request("*") }
+    };
+    let first = request(&db);
+    let results = run_with_writes(&mut db, first, 1).unwrap();
+    assert_eq!((results.total(), results.hits().len()), (500, 500));
+    assert_eq!(db.keys(&results)[..4], ["1", "2", "0", "3"]);
+    assert_eq!(results.sort_key(2), Some(&SortKey::Number(2.5)));
+    let second = request(&db);
+    assert_eq!(run_with_writes(&mut db, second, 400).err(), Some(ExecError::TooMuchWork));
+}
+
+#[test]
+fn query_that_keeps_changed_hits_does_not_catch_up() {
+    let mut db = Db::new(vec![numeric("n")]);
+    let request =
+        Request { limit: 500, keeps_changed_hits: true, limits: pause_limit(400), ..db.request("*") };
+    let results = run_with_writes(&mut db, request, 400).unwrap();
+    assert_eq!(results.hits().iter().filter(|hit| !db.index.is_live(hit.id)).count(), 400);
+}

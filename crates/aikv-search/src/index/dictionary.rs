@@ -1,0 +1,163 @@
+//! The terms of the text index, each with its posting list.
+//!
+//! Indexing looks up every word of a document, so exact lookups use a hash table. Only prefix and fuzzy
+//! searches need the B-tree, which changes only when a word appears or disappears.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use aikv_sys::prefetch::prefetch;
+use roaring::RoaringBitmap;
+
+use super::column::btree_bytes;
+use super::id_table::IdTable;
+use super::postings::Postings;
+use super::small_bytes::SmallBytes;
+use super::text::DERIVED_MARK;
+
+/// The slots grow in chunks, so that no write copies all of them.
+const CHUNK_LEN: usize = 1024;
+
+/// The position of a term in the dictionary. The slot of a removed term is reused.
+#[derive(Clone, Copy, Default)]
+pub(super) struct TermId(u32);
+
+impl TermId {
+    pub(super) fn next(self) -> TermId {
+        TermId(self.0 + 1)
+    }
+}
+
+#[derive(Default)]
+struct Slot {
+    term: SmallBytes,
+    postings: Postings,
+}
+
+#[derive(Default)]
+struct Slots {
+    chunks: Vec<Vec<Slot>>,
+    len: u32,
+}
+
+impl Slots {
+    #[inline]
+    fn get(&self, id: u32) -> &Slot {
+        &self.chunks[id as usize / CHUNK_LEN][id as usize % CHUNK_LEN]
+    }
+
+    #[inline]
+    fn get_mut(&mut self, id: u32) -> &mut Slot {
+        &mut self.chunks[id as usize / CHUNK_LEN][id as usize % CHUNK_LEN]
+    }
+
+    /// Appends an empty slot and returns its ID.
+    fn grow(&mut self) -> u32 {
+        let (id, number) = (self.len, self.len as usize / CHUNK_LEN);
+        self.chunks.resize_with(number + 1, Vec::new);
+        self.chunks[number].push(Slot::default());
+        self.len += 1;
+        id
+    }
+}
+
+pub(super) struct Dictionary {
+    slots: Slots,
+    free: RoaringBitmap,
+    ids: IdTable,
+    /// All terms except the derived ones and the empty word.
+    words: BTreeSet<SmallBytes>,
+    term_heap_bytes: usize,
+}
+
+fn is_word(term: &[u8]) -> bool {
+    term.first().is_some_and(|byte| *byte != DERIVED_MARK)
+}
+
+/// Returns the heap memory of all copies of a term.
+fn heap_bytes(term: &SmallBytes) -> usize {
+    term.heap_bytes() * (1 + usize::from(is_word(term)))
+}
+
+impl Dictionary {
+    pub(super) fn new(seed: u64) -> Dictionary {
+        let (slots, free, words) = Default::default();
+        Dictionary { slots, free, ids: IdTable::new(seed), words, term_heap_bytes: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len as usize - self.free.len() as usize
+    }
+
+    #[inline]
+    pub(super) fn find(&self, term: &[u8]) -> Option<TermId> {
+        self.ids.find(term, |id| &self.slots.get(id).term).map(TermId)
+    }
+
+    /// Starts to load the slot of a term into the CPU cache.
+    #[inline]
+    pub(super) fn prefetch(&self, term: &[u8]) {
+        if let Some(slot) = self.ids.guess(term).map(|id| self.slots.get(id)) {
+            prefetch(std::ptr::from_ref(&slot.term));
+            prefetch(std::ptr::from_ref(&slot.postings));
+        }
+    }
+
+    /// Returns the ID of a term that is about to get a posting, and adds the term if it is new.
+    pub(super) fn find_or_add(&mut self, term: &SmallBytes) -> TermId {
+        let id = self.find(term).unwrap_or_else(|| self.add(term.clone()));
+        self.postings(id).prefetch();
+        id
+    }
+
+    fn add(&mut self, term: SmallBytes) -> TermId {
+        let id = self.free.min().unwrap_or_else(|| self.slots.grow());
+        self.free.remove(id);
+        self.term_heap_bytes += heap_bytes(&term);
+        if is_word(&term) {
+            self.words.insert(term.clone());
+        }
+        self.slots.get_mut(id).term = term;
+        self.ids.insert(id, |id| &self.slots.get(id).term);
+        TermId(id)
+    }
+
+    pub(super) fn remove(&mut self, id: TermId) {
+        let Slot { term, .. } = std::mem::take(self.slots.get_mut(id.0));
+        self.term_heap_bytes -= heap_bytes(&term);
+        self.words.remove(&term);
+        self.ids.remove(&term, id.0);
+        self.free.insert(id.0);
+        if self.len() == 0 {
+            (self.slots, self.free) = Default::default();
+            self.ids.clear();
+        }
+    }
+
+    /// Returns false beyond the last slot. A slot without a term has an empty posting list.
+    pub(super) fn has_slot(&self, id: TermId) -> bool {
+        id.0 < self.slots.len
+    }
+
+    pub(super) fn postings(&self, id: TermId) -> &Postings {
+        &self.slots.get(id.0).postings
+    }
+
+    pub(super) fn postings_mut(&mut self, id: TermId) -> &mut Postings {
+        &mut self.slots.get_mut(id.0).postings
+    }
+
+    /// Returns the words from `from` on, in byte order.
+    pub(super) fn words<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        // `SmallBytes` compares faster than a slice does.
+        self.words.range::<SmallBytes, _>((from.map(SmallBytes::new), Bound::Unbounded)).map(|word| &**word)
+    }
+
+    /// Excludes what the posting lists own.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.slots.len as usize * size_of::<Slot>()
+            + self.ids.memory_bytes()
+            + btree_bytes::<SmallBytes>(self.words.len())
+            + self.term_heap_bytes
+    }
+}

@@ -1,0 +1,68 @@
+//! A hash table from byte strings to 32-bit IDs. The caller stores the strings, so an entry has five bytes.
+
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// The IDs are spread over this many tables, so that growing one of them is a short pause.
+const TABLES: usize = 256;
+
+pub(super) struct IdTable {
+    seed: u64,
+    /// Empty until the first insertion.
+    tables: Vec<HashTable<u32>>,
+    heap_bytes: usize,
+}
+
+/// Uses bits that the hash tables ignore.
+fn table_number(hash: u64) -> usize {
+    (hash >> 40) as usize % TABLES
+}
+
+impl IdTable {
+    pub(super) fn new(seed: u64) -> IdTable {
+        IdTable { seed, tables: Vec::new(), heap_bytes: 0 }
+    }
+
+    /// `name_of` returns the string of an ID in the table.
+    #[inline]
+    pub(super) fn find<'a>(&self, name: &[u8], name_of: impl Fn(u32) -> &'a [u8]) -> Option<u32> {
+        let hash = xxh3_64_with_seed(name, self.seed);
+        self.tables.get(table_number(hash))?.find(hash, |id| name_of(*id) == name).copied()
+    }
+
+    /// Returns an ID that probably belongs to `name`, without reading any string.
+    #[inline]
+    pub(super) fn guess(&self, name: &[u8]) -> Option<u32> {
+        let hash = xxh3_64_with_seed(name, self.seed);
+        self.tables.get(table_number(hash))?.find(hash, |_| true).copied()
+    }
+
+    /// Adds an ID whose string is not in the table yet.
+    pub(super) fn insert<'a>(&mut self, id: u32, name_of: impl Fn(u32) -> &'a [u8]) {
+        self.tables.resize_with(TABLES, HashTable::new);
+        let hash_of = |id: &u32| xxh3_64_with_seed(name_of(*id), self.seed);
+        let hash = hash_of(&id);
+        let table = &mut self.tables[table_number(hash)];
+        self.heap_bytes -= table.allocation_size();
+        table.insert_unique(hash, id, hash_of);
+        self.heap_bytes += table.allocation_size();
+    }
+
+    pub(super) fn remove(&mut self, name: &[u8], id: u32) {
+        let hash = xxh3_64_with_seed(name, self.seed);
+        if let Some(table) = self.tables.get_mut(table_number(hash))
+            && let Ok(entry) = table.find_entry(hash, |other| *other == id)
+        {
+            entry.remove();
+        }
+    }
+
+    /// Removes all IDs and frees the memory.
+    pub(super) fn clear(&mut self) {
+        *self = IdTable::new(self.seed);
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of_val(self.tables.as_slice()) + self.heap_bytes
+    }
+}

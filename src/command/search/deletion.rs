@@ -1,0 +1,76 @@
+//! FT.DROPINDEX DD on a large index, which deletes the documents in steps and then drops the index.
+//!
+//! Other clients and the replicas see the documents disappear gradually. If the client disconnects or the
+//! server stops accepting writes, the index remains with the other documents. The command can be repeated.
+
+use super::manage::{Documents, del_commands, drop_now};
+use super::{index_entry, prepare_index};
+use crate::command::task::{Progress, Task};
+use crate::command::{CmdError, Ctx};
+use crate::search::{IndexId, Readiness, delete_keys};
+use aikv_search::index::DocId;
+
+/// An index up to this size is dropped with its documents in one atomic step.
+const MAX_ATOMIC_DOCUMENTS: usize = 250;
+/// The work of deleting a key and removing its document.
+const DOCUMENT_WORK: usize = 400;
+
+const INTERRUPTED: CmdError = CmdError::new(
+    "ERR The server stopped accepting writes before all documents were deleted; repeat the command",
+);
+
+pub(super) struct Deletion {
+    id: IndexId,
+    last: Option<DocId>,
+    /// The documents that steps may still delete. The limit keeps writers from delaying the end forever.
+    /// `None` until the index is ready.
+    remaining: Option<usize>,
+}
+
+/// A server that may delete expired keys on its own is a primary whose writes are not paused.
+fn accepts_writes(ctx: &Ctx<'_>) -> bool {
+    ctx.ks.expire_policy.deletes_on_access()
+}
+
+impl Deletion {
+    /// Returns `None` if the index must be dropped at once.
+    pub(super) fn new(ctx: &Ctx<'_>, id: IndexId) -> Option<Deletion> {
+        let entry = ctx.search.get(id)?;
+        let is_large = entry.index().len() > MAX_ATOMIC_DOCUMENTS
+            || (entry.is_building() && ctx.ks.db(ctx.db).len() > MAX_ATOMIC_DOCUMENTS);
+        (is_large && accepts_writes(ctx) && !ctx.is_applying).then_some(Deletion {
+            id,
+            last: None,
+            remaining: None,
+        })
+    }
+}
+
+impl Task for Deletion {
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        if !accepts_writes(ctx) {
+            return Err(INTERRUPTED);
+        }
+        if prepare_index(ctx, self.id)? == Readiness::Building {
+            return Ok(Progress::Pending);
+        }
+        let entry = index_entry(ctx, self.id)?;
+        // The commands are propagated for the client's database, and SWAPDB moves an index to another one.
+        if entry.db() != ctx.db {
+            return Err(super::INDEX_DROPPED);
+        }
+        let index = entry.index();
+        let remaining = self.remaining.get_or_insert(index.len());
+        let count = ctx.search.step_work().div_ceil(DOCUMENT_WORK).min(*remaining);
+        let ids = std::iter::successors(index.next_document(self.last), |id| index.next_document(Some(*id)));
+        let ids = ids.take(count).inspect(|id| self.last = Some(*id));
+        let keys: Vec<_> = ids.map(|id| index.key(id).to_vec()).collect();
+        if keys.is_empty() {
+            return drop_now(ctx, self.id, Documents::Delete).map(|_| Progress::Done);
+        }
+        *remaining -= keys.len();
+        let deleted = delete_keys(ctx.ks, ctx.db, keys);
+        ctx.propagate.extend(del_commands(&deleted));
+        Ok(Progress::Pending)
+    }
+}

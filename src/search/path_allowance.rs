@@ -1,0 +1,70 @@
+//! Limits the work of reading the JSON paths of a schema from one document.
+//!
+//! A write cannot fail or pause because of an index, and a path such as `$..*..*..*` needs time that grows
+//! exponentially with its length. The limit depends only on the document, so that a replica indexes the same
+//! documents as its primary.
+
+use crate::budget::{Budget, BudgetLimits, Exceeded};
+use crate::value::json::{JsonView, Node};
+use std::cell::Cell;
+
+/// The work that is allowed without measuring the document. Ordinary paths need a small part of it.
+const BASE_STEPS: usize = 50_000;
+/// Enough for about a hundred paths that each visit the entire document.
+const STEPS_PER_NODE: usize = 1_000;
+const MAX_NODE_STEPS: usize = 30_000_000;
+/// The number of times that the paths together may match all text of the document.
+const STEPS_PER_TEXT_BYTE: usize = 16;
+
+/// The work that all paths may still do in one document.
+pub(super) struct PathAllowance {
+    steps: Cell<usize>,
+    /// True once the allowance for the size of the document has been granted.
+    is_extended: Cell<bool>,
+}
+
+impl PathAllowance {
+    pub(super) fn new() -> PathAllowance {
+        PathAllowance { steps: Cell::new(BASE_STEPS), is_extended: Cell::new(false) }
+    }
+
+    /// Runs `read` on the document `root`, and repeats it once if the base allowance is not enough.
+    ///
+    /// # Errors
+    /// Fails if the allowance for this document is used up.
+    pub(super) fn spend<T>(
+        &self,
+        root: &Node,
+        read: impl Fn(&Budget) -> Result<T, Exceeded>,
+    ) -> Result<T, Exceeded> {
+        loop {
+            let budget = Budget::new(BudgetLimits { memory_bytes: usize::MAX, steps: self.steps.get() });
+            let result = read(&budget);
+            self.steps.set(if result.is_ok() { budget.steps_left() } else { 0 });
+            if result.is_ok() || self.is_extended.replace(true) {
+                return result;
+            }
+            let mut size = Size::default();
+            size.add(root);
+            let node_steps = (size.nodes * STEPS_PER_NODE).min(MAX_NODE_STEPS);
+            self.steps.set(BASE_STEPS + node_steps + size.text_bytes * STEPS_PER_TEXT_BYTE);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Size {
+    nodes: usize,
+    text_bytes: usize,
+}
+
+impl Size {
+    /// The recursion is limited by the maximum depth of a JSON document.
+    fn add(&mut self, node: &Node) {
+        self.nodes += 1;
+        if let JsonView::Text(text) = node.view() {
+            self.text_bytes += text.len();
+        }
+        node.children().iter().for_each(|child| self.add(child));
+    }
+}
