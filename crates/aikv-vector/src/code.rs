@@ -13,6 +13,8 @@ const MIN_QUANTIZED_DIMENSIONS: usize = 32;
 const ROUNDING: f32 = 1e-5;
 /// The hardware prefetcher follows a longer code by itself.
 const PREFETCHED_BYTES: usize = 512;
+/// How many nodes ahead of a comparison the codes are prefetched.
+const PREFETCH_DISTANCE: usize = 3;
 
 /// A distance function. Smaller distances mean more similar vectors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -233,7 +235,7 @@ impl Codes {
         self.scales.len()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn get(&self, id: NodeId) -> Code<'_> {
         Code { bytes: self.components.row(id), scale: self.scales.row(id)[0] }
     }
@@ -249,15 +251,33 @@ impl Codes {
         self.scales.swap_remove(id);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn prefetch(&self, id: NodeId) {
         let bytes = self.components.row(id);
         prefetch_bytes(&bytes[..bytes.len().min(PREFETCHED_BYTES)]);
         prefetch(self.scales.row(id).as_ptr());
     }
 
-    /// Estimates the distance between the vectors that two codes stand for.
+    /// Compares `query` with each of `ids`. In a large index, waiting for memory takes most of that time.
     #[inline]
+    pub(crate) fn compare_each(&self, query: Code<'_>, ids: &[NodeId], mut visit: impl FnMut(Neighbor)) {
+        // Touching every code first lets the address translations overlap. Requesting all their cache lines
+        // at once would be slower, because the CPU tracks only a few outstanding loads.
+        for id in ids {
+            prefetch(self.components.row(*id).as_ptr());
+            prefetch(self.scales.row(*id).as_ptr());
+        }
+        ids.iter().take(PREFETCH_DISTANCE).for_each(|id| self.prefetch(*id));
+        for (position, id) in ids.iter().enumerate() {
+            if let Some(later) = ids.get(position + PREFETCH_DISTANCE) {
+                self.prefetch(*later);
+            }
+            visit(self.neighbor(query, *id));
+        }
+    }
+
+    /// Estimates the distance between the vectors that two codes stand for.
+    #[inline(always)]
     pub(crate) fn distance(&self, a: Code<'_>, b: Code<'_>) -> f32 {
         without_nan(match (self.quantization, self.metric) {
             (Quantization::Float, Metric::L2) => simd::squared_distance_f32(a.bytes, b.bytes),

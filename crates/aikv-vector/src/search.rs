@@ -4,8 +4,10 @@
 //! that the error bound of the codes cannot exclude. A scan is therefore exact.
 
 use crate::code::OwnedCode;
-use crate::traversal::{Nearest, Traversal};
+use crate::traversal::{Nearest, Packed, Traversal};
 use crate::{Metric, Neighbor, NodeId, Quantization, VectorIndex};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
 /// Scanning up to this many known matches of a filter is faster than traversing the graph.
 pub const SCAN_LIMIT: usize = 5_000;
@@ -16,8 +18,11 @@ const RESCORE_COST: usize = 20;
 /// Expanding a node costs about as much as scanning this many. A traversal whose filter is going to reject
 /// this fraction of the index is replaced by a scan.
 const EXPANSION_COST: usize = 64;
-/// How many nodes ahead of a list the codes are prefetched.
-const PREFETCH_DISTANCE: usize = 4;
+/// How many nodes ahead of a scan the codes are prefetched.
+const PREFETCH_DISTANCE: u8 = 6;
+/// A scan collects this many contenders and then examines the most promising ones first. Those exclude most
+/// of the others, which would cost an exact distance each if they were examined as they are found.
+const CONTENDER_BATCH: usize = 256;
 /// A traversal is discarded if an estimate is off by this fraction of the distance that it covered. That
 /// happens if the vectors differ by less than the codes can resolve.
 const MAX_RELATIVE_ERROR: f32 = 0.25;
@@ -97,6 +102,10 @@ pub struct Search {
     unlinked: Vec<NodeId>,
     /// The number of nodes that a traversal may still visit, if the caller has limited it.
     visits_left: Option<usize>,
+    /// The nodes that a scan could not exclude, with the lower bounds of their distances.
+    contenders: BinaryHeap<Reverse<Packed>>,
+    /// True while the scan pauses to examine `contenders`.
+    is_examining: bool,
     results: Nearest,
 }
 
@@ -109,6 +118,8 @@ impl Search {
             phase: Phase::Scan { next: 0 },
             unlinked: Vec::new(),
             visits_left: None,
+            contenders: BinaryHeap::new(),
+            is_examining: false,
             results: Nearest::new(options.limit),
         };
         match options.strategy {
@@ -151,24 +162,30 @@ impl Search {
         let unit = options.quantization.code_bytes(options.dim).div_ceil(BYTES_PER_WORK_UNIT);
         loop {
             let comparisons = match &mut self.phase {
+                _ if self.is_examining => self.examine_next_contender(index, source),
                 Phase::Done => return true,
                 Phase::Scan { next } if (*next as usize) < index.codes().rows() => {
                     let id = NodeId(*next);
                     *next += 1;
-                    self.examine(index, source, id)
+                    let later = NodeId(id.0.saturating_add(PREFETCH_DISTANCE.into()));
+                    if index.contains(later) {
+                        index.codes().prefetch(later);
+                    }
+                    self.scan(index, id)
                 }
                 Phase::Among(ids) if !ids.is_empty() => {
                     let id = ids.swap_remove(ids.len() - 1);
                     if let Some(later) =
-                        ids.iter().nth_back(PREFETCH_DISTANCE).filter(|id| index.contains(**id))
+                        ids.iter().nth_back(PREFETCH_DISTANCE.into()).filter(|id| index.contains(**id))
                     {
                         index.codes().prefetch(*later);
                     }
-                    self.examine(index, source, id)
+                    self.scan(index, id)
                 }
                 Phase::Scan { .. } | Phase::Among(_) => {
                     self.phase = Phase::Done;
-                    return true;
+                    self.is_examining = true;
+                    1
                 }
                 Phase::Traverse(_) => self.visit_next(index, source),
                 Phase::Rescore { .. } => self.rescore_next(index, source),
@@ -185,16 +202,49 @@ impl Search {
         self.results.take_sorted()
     }
 
-    /// Returns true unless the error bound proves that a node is not among the results.
     #[inline]
+    fn lower_bound(&self, index: &VectorIndex, estimate: Neighbor) -> f32 {
+        index.codes().lower_bound(self.query.as_code(), index.code(estimate.id), estimate.distance)
+    }
+
+    /// Returns the distance beyond which a node is not among the results.
+    #[inline]
+    fn cutoff(&self) -> f32 {
+        self.results.threshold().min(self.radius)
+    }
+
+    /// Returns true unless the error bound proves that a node is not among the results.
     fn is_contender(&self, index: &VectorIndex, estimate: Neighbor) -> bool {
-        let bound =
-            index.codes().lower_bound(self.query.as_code(), index.code(estimate.id), estimate.distance);
-        bound <= self.results.threshold().min(self.radius)
+        self.lower_bound(index, estimate) <= self.cutoff()
     }
 
     /// Scans one node and returns the cost.
     #[inline]
+    fn scan(&mut self, index: &VectorIndex, id: NodeId) -> usize {
+        if index.contains(id) {
+            let distance = self.lower_bound(index, index.codes().neighbor(self.query.as_code(), id));
+            if distance <= self.cutoff() {
+                self.contenders.push(Reverse(Packed::new(Neighbor { id, distance })));
+                self.is_examining = self.contenders.len() >= CONTENDER_BATCH;
+            }
+        }
+        1
+    }
+
+    /// Examines the contender with the lowest bound, or ends the batch. Returns the cost.
+    fn examine_next_contender(&mut self, index: &VectorIndex, source: &mut dyn Source) -> usize {
+        match self.contenders.pop().map(|bound| bound.0.unpack()) {
+            Some(bound) if bound.distance <= self.cutoff() => self.examine(index, source, bound.id),
+            _ => {
+                self.contenders.clear();
+                self.is_examining = false;
+                1
+            }
+        }
+    }
+
+    /// Compares a node again, because it may have changed since it was scanned, and adds it to the results if
+    /// it qualifies. Returns the cost.
     fn examine(&mut self, index: &VectorIndex, source: &mut dyn Source, id: NodeId) -> usize {
         if !index.contains(id) {
             return 1;

@@ -161,6 +161,17 @@ fn scans_are_exact_and_rescore_few_vectors() {
 }
 
 #[test]
+fn scan_rescores_few_vectors_although_each_is_nearer_than_the_last() {
+    let mut model = Model::new(Metric::L2, 8, 0);
+    let vectors = (0..200).rev().map(|x| vec![x as f32; 32]);
+    model.vectors = vectors.map(|vector| (model.index.insert(&vector), vector)).collect();
+    let query = [0.0; 32];
+    let mut search = Search::new(&model.index, &query, nearest(10, Strategy::Scan));
+    assert!(search.step(&model.index, &mut Exact { model: &model, query: &query, divisor: 1 }, &mut 500));
+    assert_eq!(search.into_neighbors(), model.brute_force(&query, 10, 1));
+}
+
+#[test]
 fn traversals_have_high_recall_with_any_filter() {
     for metric in METRICS {
         let mut model = Model::new(metric, 16, 2_000);

@@ -8,7 +8,7 @@ use std::collections::BinaryHeap;
 
 /// A [`Neighbor`] as an integer with the same order, which a heap can compare in one instruction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Packed(i64);
+pub(crate) struct Packed(i64);
 
 impl Packed {
     /// Converts between the bits of a float and an integer with the order of [`f32::total_cmp`], in either
@@ -19,12 +19,12 @@ impl Packed {
     }
 
     #[inline]
-    fn new(neighbor: Neighbor) -> Packed {
+    pub(crate) fn new(neighbor: Neighbor) -> Packed {
         Packed((i64::from(Packed::flip(neighbor.distance.to_bits() as i32)) << 32) | i64::from(neighbor.id.0))
     }
 
     #[inline]
-    fn unpack(self) -> Neighbor {
+    pub(crate) fn unpack(self) -> Neighbor {
         Neighbor {
             id: NodeId(self.0 as u32),
             distance: f32::from_bits(Packed::flip((self.0 >> 32) as i32) as u32),
@@ -143,17 +143,14 @@ impl Traversal {
             self.batch[unseen] = link;
             unseen += usize::from(self.mark(link));
         }
-        let batch = &self.batch[..unseen];
-        batch.iter().for_each(|link| codes.prefetch(*link));
         if let Some(Reverse(likely_next)) = self.frontier.peek() {
             graph.prefetch_links(likely_next.unpack().id);
         }
-        for &link in batch {
-            let neighbor = codes.neighbor(query, link);
+        codes.compare_each(query, &self.batch[..unseen], |neighbor| {
             if neighbor.distance <= threshold {
                 self.frontier.push(Reverse(Packed::new(neighbor)));
             }
-        }
+        });
         unseen
     }
 }

@@ -179,6 +179,10 @@ impl VectorSet {
         self.element_bytes += name_bytes(name);
         let name: Arc<[u8]> = name.into();
         self.ids.insert(name.clone(), id);
+        if self.elements.len() == self.elements.capacity() {
+            // Doubling would leave up to 24 bytes per element unused.
+            self.elements.reserve_exact(1 + self.elements.len() / 8);
+        }
         self.elements.push(Element { name, attributes: None });
     }
 

@@ -22,11 +22,16 @@ impl Graph {
     pub(crate) fn descend(&self, codes: &Codes, query: Code<'_>, level: usize) -> Option<Neighbor> {
         let mut nearest = codes.neighbor(query, self.entry()?);
         for level in (level + 1..self.levels(nearest.id)).rev() {
-            while let Some(next) =
-                self.links(nearest.id, level).iter().map(|id| codes.neighbor(query, *id)).min()
-                && next.distance < nearest.distance
-            {
-                nearest = next;
+            loop {
+                let current = nearest.id;
+                codes.compare_each(query, self.links(current, level), |next| {
+                    if next.distance < nearest.distance {
+                        nearest = next;
+                    }
+                });
+                if nearest.id == current {
+                    break;
+                }
             }
         }
         Some(nearest)
@@ -108,9 +113,10 @@ impl Graph {
         if self.has_room(candidate.id, level) {
             return true;
         }
-        let code = codes.get(candidate.id);
-        let links = self.links(candidate.id, level).iter().map(|link| codes.neighbor(code, *link));
-        let mut longer: Vec<Neighbor> = links.filter(|link| link.distance > candidate.distance).collect();
+        let mut longer = Vec::with_capacity(self.capacity(level));
+        codes.compare_each(codes.get(candidate.id), self.links(candidate.id, level), |link| {
+            longer.extend((link.distance > candidate.distance).then_some(link));
+        });
         longer.sort_unstable();
         let redundant = longer.iter().rev().find(|link| {
             self.links(link.id, level).len() > self.min_degree() && codes.between(id, link.id) < link.distance
@@ -138,6 +144,10 @@ impl Graph {
     pub(crate) fn remove(&mut self, codes: &Codes, id: NodeId) {
         for level in 0..self.levels(id) {
             let neighbors = self.links(id, level).to_vec();
+            for neighbor in &neighbors {
+                self.prefetch_links(*neighbor);
+                codes.prefetch(*neighbor);
+            }
             neighbors.iter().for_each(|neighbor| self.disconnect(id, *neighbor, level));
             // Consecutive groups share a node, which keeps them connected.
             for start in (0..neighbors.len()).step_by(REPAIR_GROUP - 1) {
@@ -152,7 +162,7 @@ impl Graph {
     /// that got no replacement for their lost link in this way.
     fn repair(&mut self, codes: &Codes, group: &[NodeId], level: usize) {
         let mut components: Vec<usize> = (0..group.len()).collect();
-        let mut pairs = Vec::new();
+        let mut pairs = Vec::with_capacity(group.len() * group.len() / 2);
         for (a, id) in group.iter().enumerate() {
             let links = self.links(*id, level);
             for (b, other) in group[..a].iter().enumerate() {
