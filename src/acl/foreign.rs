@@ -8,8 +8,8 @@ use super::catalog::CommandCatalog;
 
 const COMMANDS: &str = "cluster|flushslot cluster|syncslots clusterscan trimslots";
 
-/// The parts of module command names before the dot.
-const MODULE_PREFIXES: &str = "_ft bf cf cms ft search tdigest timeseries topk ts";
+/// The parts before the dot of those module commands that AiKv may lack.
+const MODULE_PREFIXES: &str = "_ft ft search timeseries ts";
 
 /// Returns true if `name`, a command in lowercase, exists only in other servers.
 pub(super) fn is_foreign(name: &[u8], catalog: &CommandCatalog) -> bool {

@@ -61,7 +61,7 @@ fn newer_features_table<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
 
 /// Features of Redis 8.12 and Valkey 9.2 that AiKv does not support, each with a reason or an alternative.
 const UNSUPPORTED: &[(&str, &str)] = &[
-    ("FT.ADD, FT.DEBUG", "Obsolete or internal. Write hashes or JSON keys instead."),
+    ("FT.ADD, FT.SAFEADD, FT.SYNADD, FT.DEBUG", "Obsolete or internal. Write hashes or JSON keys instead."),
     ("PH* (path hashes; Valkey 9.2)", "A separate data type."),
     (
         "CLUSTER SYNCSLOTS (Redis 8.4, Valkey 9.0)",
