@@ -169,7 +169,8 @@ impl Loader {
         Ok((self.config, self.warnings))
     }
 
-    /// Changes the defaults that `cluster-mode single` implies.
+    /// With `cluster-mode single`, enables cluster mode and failover on SIGTERM, unless those options are
+    /// set.
     fn apply_single_mode_defaults(&mut self) {
         if !self.config.is_single_mode() {
             return;
@@ -201,7 +202,7 @@ impl Loader {
         config.check_distinct_files()
     }
 
-    /// Checks the options of declarative bootstrap.
+    /// Checks `cluster-seeds` and the related options, with which nodes form a cluster automatically.
     fn check_seeds(&mut self) -> Result<(), Conflict> {
         let config = &self.config;
         let (seeds, nodes, shards) =
@@ -297,7 +298,7 @@ impl Config {
         Config::load_with(line, cwd, &Variables::new(std::env::vars_os()), &mut std::io::stdin().lock())
     }
 
-    /// Like [`Config::load`], with the given environment and the input for `-` in `stdin`.
+    /// Like [`Config::load`], but takes the environment variables and standard input as parameters.
     fn load_with(
         line: &CommandLine,
         cwd: &Path,

@@ -3,7 +3,7 @@
 use crate::block::Block;
 use crate::{Sample, Span};
 
-/// A function that combines the samples of a bucket. The order is that of the numbers in files.
+/// A function that combines the samples of a bucket. RDB files number the variants in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Aggregator {
     Min,

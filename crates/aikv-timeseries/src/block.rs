@@ -131,8 +131,8 @@ impl Summary {
     }
 }
 
-/// Fills `integers` with the values times the lowest power of ten from which they are restored bit for bit.
-/// Returns `None` if there is no such power.
+/// Multiplies the values by a power of ten and stores the results in `integers`. Uses the lowest power for
+/// which division restores every value bit for bit. Returns `None` if there is no such power.
 fn scale_to_integers(samples: &[Sample], integers: &mut [i64]) -> Option<ValueFormat> {
     let places = POWERS_OF_TEN.iter().position(|factor| {
         samples.iter().zip(integers.iter_mut()).all(|(sample, integer)| {

@@ -25,7 +25,7 @@ const NAN_VERSION: u16 = 9;
 
 const UNCOMPRESSED: u64 = 1;
 const COMPRESSED: u64 = 2;
-/// The start of the open bucket of a rule that has none.
+/// Saved in place of the bucket start if a rule has no open bucket.
 const NO_BUCKET: u64 = u64::MAX;
 const MIN_CHUNK_BYTES: usize = *Settings::CHUNK_BYTES.start() as usize;
 /// The size of a compressed sample whose value has random bits. Most samples are smaller.

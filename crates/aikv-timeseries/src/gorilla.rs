@@ -3,7 +3,8 @@
 
 use crate::bits::{BitReader, BitWriter};
 
-/// The widths of a change of the timestamp delta. A prefix of up to six 1 bits is the index.
+/// The bit widths in which a change of the timestamp delta can be stored. Each change is preceded by up to
+/// six 1 bits, whose number is the index into this table.
 const CHANGE_WIDTHS: [u32; 7] = [0, 5, 8, 11, 15, 32, 64];
 const LEADING_BITS: u32 = 5;
 const LENGTH_BITS: u32 = 6;

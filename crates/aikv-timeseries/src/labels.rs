@@ -1,6 +1,6 @@
 //! The labels of a series, and the filters that select series by them.
 
-/// A length of this many bytes or more is written as this byte and eight more.
+/// A length below this value takes one byte. Any other length is written as this marker plus eight bytes.
 const LONG_LENGTH: u8 = u8::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -110,7 +110,8 @@ impl Matcher {
         labels.iter().any(|label| *label.name == *self.name && is_listed(label.value)) == self.is_required
     }
 
-    /// Returns the labels of which each matching series has one, if there is such a list.
+    /// Returns a list of labels such that every matching series has at least one of them, or `None` if the
+    /// expression requires no specific value.
     pub fn required_labels(&self) -> Option<impl Iterator<Item = Label<'_>>> {
         let values = self.values.as_ref().filter(|_| self.is_required)?;
         Some(values.iter().map(|value| Label { name: &self.name, value }))

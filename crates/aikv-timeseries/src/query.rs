@@ -76,8 +76,8 @@ impl RangeQuery {
     /// bucket of the rule that writes to the series, if the query includes it.
     ///
     /// # Errors
-    /// The number of empty buckets does not depend on the size of the series. A query that reports them first
-    /// passes its number of rows to `admit`, and returns the error of that function.
+    /// The number of empty buckets does not depend on the size of the series. A query that reports empty
+    /// buckets therefore calls `admit` with its number of rows in advance, and fails if `admit` fails.
     pub fn run<E>(
         &self,
         series: &Series,

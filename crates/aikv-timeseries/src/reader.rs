@@ -38,7 +38,7 @@ impl SampleFilter {
     }
 }
 
-/// The nearest samples on both sides of a point in time that are not NaN.
+/// The nearest non-NaN samples before and after a point in time.
 #[derive(Clone, Copy)]
 pub(crate) struct Neighbors {
     pub before: Option<Sample>,

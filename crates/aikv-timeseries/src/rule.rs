@@ -127,7 +127,8 @@ impl Rule {
     ) {
         let start_of = |timestamp| self.buckets.containing(timestamp).from;
         let (first, last, open) = (start_of(deleted.from), start_of(deleted.to), newest.map(start_of));
-        // If the deletion has emptied the open bucket, an earlier one reopens and leaves the destination.
+        // If the deletion has emptied the open bucket, an earlier bucket reopens, and its sample is deleted
+        // from the destination.
         let from = open.map_or(first, |open| open.min(first));
         self.emit(Change::Delete(Span { from, to: last }), updates);
         let edges = [first].into_iter().chain((last != first).then_some(last));

@@ -15,8 +15,8 @@ pub enum Encoding {
     Uncompressed,
 }
 
-/// The value to keep if a sample has the timestamp of an existing one. The order is that of the numbers in
-/// files.
+/// The value to keep if a sample has the timestamp of an existing one. RDB files number the variants in this
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DuplicatePolicy {
     /// The new sample is rejected.
@@ -320,7 +320,7 @@ impl Series {
         });
     }
 
-    /// Follows the renaming of the source or a destination.
+    /// Updates the links after the source or a destination has been renamed.
     pub fn rename_link(&mut self, from: &[u8], to: &[u8]) {
         self.retain_links(|key| key != to);
         self.change_links(|links| {

@@ -268,7 +268,8 @@ fn parse_limit(text: &[u8]) -> Result<usize, CmdError> {
     }
 }
 
-/// Writes an index or a length. RESP integers are signed, so the upper half is sent as a big number.
+/// Writes an index or a length. RESP integers are signed, so a value above `i64::MAX` is sent as a big
+/// number.
 #[inline]
 fn reply_index(reply: &mut Reply, index: u64) {
     match i64::try_from(index) {

@@ -8,8 +8,8 @@ use aikv_sys::util::glob::Case;
 
 /// Size limit of a compiled expression.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
-/// Upper bound of the positions within that limit. A position is a byte or class of the expression after its
-/// counted repetitions are written out.
+/// The most positions that can fit in [`COMPILED_BYTES_MAX`]. A position is a byte or class of the expression
+/// after its counted repetitions are written out.
 const POSITIONS_MAX: usize = COMPILED_BYTES_MAX / 16;
 const COMPILE_STEPS: usize = 4_000;
 const COMPILE_STEPS_PER_POSITION: usize = 100;

@@ -67,7 +67,7 @@ pub(super) fn insert<I: Insertion>(
     Ok(results)
 }
 
-/// The first item is not charged, so that a new filter always receives one.
+/// The first item is not charged to the request budget, so that a new filter always receives an item.
 fn add_items<I: Insertion>(
     insertion: &I,
     filter: &mut I::Filter,
@@ -85,7 +85,7 @@ fn add_items<I: Insertion>(
     Ok(results.collect())
 }
 
-/// `results` belong to the last arguments.
+/// The items are the last arguments, and `results` has one entry for each item.
 fn without_refused_items(args: Args<'_>, results: &[AddResult]) -> OwnedArgs {
     let first_item = args.len() - results.len();
     let mut command = OwnedArgs::default();

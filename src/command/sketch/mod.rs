@@ -29,7 +29,8 @@ const WRITE: Spec = Spec {
     ..SPEC
 };
 
-/// Adds a command to `@fast`. For these commands, the category is independent of the flag.
+/// Adds a command to the ACL category `@fast`. For sketch commands, that category is independent of the
+/// command flag `fast`.
 const fn fast(spec: Spec) -> Spec {
     Spec { acl: spec.acl.with(Acl::FAST), ..spec }
 }

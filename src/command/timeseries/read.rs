@@ -16,7 +16,8 @@ const BYTES_PER_CELL: usize = 24;
 /// A blocked TS.READ ends with `BLOCK milliseconds min-count`.
 pub(super) const BLOCKING_ARGS: usize = 3;
 
-/// Counts the read of a series. A query then uses `peek`, which leaves it free to look up a rule's other key.
+/// Records a read access to a series. The query can then borrow the series with `peek`, and look up the other
+/// key of a rule at the same time.
 pub(super) fn touch(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<(), CmdError> {
     series_of(ctx.ks.read(ctx.db, key).as_deref()).map(drop)
 }
@@ -216,7 +217,7 @@ pub(super) fn read(ctx: &mut Ctx<'_>) -> CmdResult {
         reply::result(ctx.reply, &result, 1);
         return Ok(Outcome::Done);
     };
-    // `+` and `$` must keep their current meaning.
+    // Block with the resolved timestamp, so that a retry does not evaluate `+` or `$` again.
     let rest = format!("{from} MAX_COUNT {max_count} BLOCK {timeout_ms} {min_count}");
     let argv: Vec<&[u8]> =
         [ctx.args.get(0), key.bytes].into_iter().chain(rest.split(' ').map(str::as_bytes)).collect();

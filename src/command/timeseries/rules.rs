@@ -78,8 +78,8 @@ struct Peers {
 }
 
 impl Peers {
-    /// Finds the keys that name the series at `key` as `known_as`. Expired keys are deleted first, because a
-    /// replica would still see them.
+    /// Finds the keys that link back to the series at `key`. Their links use the name `known_as`. Expired
+    /// keys are deleted first, because a replica would still see them.
     fn find(ctx: &mut Ctx<'_>, key: &[u8], known_as: &[u8]) -> Result<Peers, CmdError> {
         let key = HashedKey::new(key);
         let linked: Vec<Vec<u8>> =

@@ -174,7 +174,7 @@ fn add_listed_sample(
     let sample = parse_sample(ctx, at + 1)?;
     let written = add_sample(ctx, key, sample, None, ADD)?.ok_or(NOT_A_SERIES)?;
     if written.samples_read > 0 {
-        // The next sample reports a failure.
+        // If this exceeds the budget, the next sample fails.
         let _ = ctx.budget.charge(written.samples_read);
     }
     Ok((sample, written))

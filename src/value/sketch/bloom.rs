@@ -28,7 +28,8 @@ const NON_SCALING: u32 = 8;
 const LN_2: f64 = 0.693_147_180_559_945;
 const LN_2_SQUARED: f64 = 0.480_453_013_918_201;
 
-/// An error rate can be halved fewer than this many times, which limits both sub-filters and hashes.
+/// Any error rate reaches 0 before it has been halved this many times. This bounds the number of sub-filters
+/// and the number of hashes.
 const MAX_HALVINGS: usize = 1100;
 /// Limits loaded counts, so that their sums cannot overflow.
 const MAX_COUNT: u64 = 1 << 48;

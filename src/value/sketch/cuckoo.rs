@@ -148,7 +148,7 @@ impl SubFilter {
     }
 
     /// Moves as many fingerprints as possible to `older`. Returns true if none remains. No older sub-filter
-    /// has more buckets, so the bucket number contains all bits of the hash that they need.
+    /// has more buckets, so the bucket number contains all hash bits that the older sub-filters need.
     fn drain_into(&mut self, older: &mut [SubFilter]) -> bool {
         let mut is_empty = true;
         for (index, slot) in self.slots.iter_mut().enumerate().filter(|(_, slot)| **slot != FREE) {

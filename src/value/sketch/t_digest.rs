@@ -84,7 +84,8 @@ pub(crate) struct TDigest {
     max: f64,
     observations: u64,
     merges: u64,
-    /// The state after the last merge. A loaded digest counts as merged, so no contents may depend on this.
+    /// The state after the last merge. A loaded digest counts as merged, so this field must not influence the
+    /// centroids.
     merged: Totals,
     /// Grows on demand, up to [`TDigest::capacity`].
     centroids: Vec<Centroid>,

@@ -111,7 +111,7 @@ impl TopK {
         self.decay
     }
 
-    /// Returns the approximate number of probes for an addition with this increment, or for a lookup with 1.
+    /// Returns the approximate number of probes for an addition with this increment. For a lookup, pass 1.
     pub(crate) fn probes(&self, increment: u32) -> usize {
         let mut decrements = 1;
         if increment > 1 && self.decay < 1.0 {

@@ -19,7 +19,8 @@ pub struct SenderStatus {
     pub snapshot_index: LogIndex,
     /// From a leader, the lowest snapshot index among the data members. Otherwise 0.
     pub min_snapshot_index: LogIndex,
-    /// Index up to which the sender's state machine has applied the log, so that clients can read it.
+    /// Index up to which the sender's state machine has applied the log. Clients can read the writes up to
+    /// this index.
     pub applied_index: LogIndex,
     /// From a witness, its last compacted entry. `None` from any other member.
     pub witness_base: Option<LogId>,
@@ -41,7 +42,7 @@ pub enum MessageBody {
         /// The leader's last index. Recovery ends when the member has acknowledged it.
         last_index: LogIndex,
     },
-    /// The response to a recovery request from a member that does not vote.
+    /// The sender is not a voter. Sent in response to a recovery request.
     NotVoter,
     /// The receiver was removed from the group and may delete its log.
     MemberRemoved,

@@ -145,6 +145,6 @@ pub enum DictLookup<'a, E: DictElement> {
     /// No element has this key.
     Missing,
     Live(DictMut<'a, E>),
-    /// The element was dead and has been removed from the table.
+    /// `is_dead` returned true for the element, so the element has been removed from the table.
     Dead(E),
 }

@@ -10,7 +10,7 @@ use crate::index::small_bytes::SmallBytes;
 
 /// Longer tokens are not words, and some stemmers need more than linear time.
 const MAX_WORD_BYTES: usize = 256;
-/// The size of the stem cache, which takes about 230 KB once a word has been stemmed.
+/// The number of entries in the stem cache. The cache is allocated on first use and takes about 230 KB.
 const CACHED_STEMS: usize = 4_096;
 
 #[derive(Clone)]

@@ -63,7 +63,7 @@ impl<T: Default + PartialEq> Column<T> {
         self.set(id, T::default())
     }
 
-    /// Excludes what the values own.
+    /// Returns the memory of the column, without the heap allocations of its values.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.capacity * size_of::<T>() + self.chunks.capacity() * size_of::<Chunk<T>>()
     }

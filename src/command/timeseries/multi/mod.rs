@@ -45,7 +45,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Appends the field of a record that `write` appends the bytes of.
+/// Appends one field of a record: its length, followed by the bytes that `write` appends.
 fn push_field<T>(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
     let start = out.len() + LENGTH_BYTES;
     out.resize(start, 0);

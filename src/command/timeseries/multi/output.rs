@@ -78,7 +78,7 @@ fn write_newest_samples(reply: &mut Reply, shown: &ShownLabels, records: &[Recor
     }
 }
 
-/// Writes a map with one entry, as RESP3 has them between the labels and the samples.
+/// Writes a map with one entry. RESP3 replies have such maps between the labels and the samples.
 fn write_metadata(reply: &mut Reply, name: &str, items: &[&[u8]]) {
     reply.map(1);
     reply.bulk_str(name);
