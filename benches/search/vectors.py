@@ -7,10 +7,11 @@ from report import Row
 
 K = 10
 # The search widths at which recall and CPU time are measured.
-EF_VALUES = [10, 14, 20, 28, 40, 56, 80, 120, 200, 320]
+EF_VALUES = [10, 14, 20, 28, 40, 56, 80, 120, 200]
 RECALL_LEVELS = [0.96, 0.99]
 # Queries run this many times and the lowest CPU time counts, which removes most noise from other processes.
 REPEATS = 3
+CURVE_REPEATS = 5
 # The number of queries in a workload that reads all vectors.
 SCAN_QUERIES = 100
 # The number of keys or elements that are changed or deleted.
@@ -115,7 +116,9 @@ def measure_curve(server, name, commands_for_ef, expected):
     """Measures each EF, and interpolates the CPU time at each recall level that the server reaches."""
     batches = [commands_for_ef(ef) for ef in EF_VALUES]
     recalls = [recall(server, commands, expected) for commands in batches]
-    times = [query_cpu_us(server, commands) for commands in batches]
+    # Each round covers all widths, so that a busy moment on the machine does not distort one of them.
+    rounds = [[server.cpu_us_per_command(commands) for commands in batches] for _ in range(CURVE_REPEATS)]
+    times = np.min(rounds, axis=0).tolist()
     results = {name: {"recall": recalls, "cpu_us": times}}
     for level in RECALL_LEVELS:
         if level <= max(recalls):

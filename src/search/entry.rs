@@ -267,7 +267,7 @@ impl CatalogEntry {
         Some(DocumentSweep { last: Some(id) })
     }
 
-    /// Indexes one key, takes the next batch, or finally applies the loaded graphs. Returns `None` at the end.
+    /// Indexes one key, takes the next batch, or applies the loaded graphs. Returns `None` at the end.
     fn scan_next(&mut self, mut scan: KeyScan, ks: &Keyspace, work: &mut Work) -> Option<KeyScan> {
         if let Some(key) = scan.batch.pop() {
             self.refresh(ks, &key);

@@ -125,7 +125,8 @@ fn dropping_the_documents_during_the_initial_scan_deletes_all() {
     assert_eq!(fixture.finish(), "+OK");
 }
 
-/// Returns a server with a vector set whose elements are the farther from [`NEAREST`] the higher their number.
+/// Returns a server with a vector set in which `e0` is nearest to the query of [`NEAREST`], then `e1`, and
+/// so on.
 fn with_vector_set() -> Fixture {
     let mut fixture = Fixture::new();
     for n in 0..100 {

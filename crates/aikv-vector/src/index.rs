@@ -207,7 +207,7 @@ impl VectorIndex {
     /// Restores the links of all vectors, in the order of their IDs.
     ///
     /// # Errors
-    /// Fails without a change if the links are inconsistent, a vector is linked already, or the IDs have gaps.
+    /// Fails without a change if the links are inconsistent, a vector is linked, or the IDs have gaps.
     pub fn restore_links(&mut self, saved: &[SavedNode]) -> Result<(), InvalidGraph> {
         let rows = self.codes.rows();
         let is_valid = self.unlinked.len() == rows && saved.len() == rows && saved::is_consistent(saved);

@@ -4,8 +4,8 @@
 //! replica has the same graph as its primary. The graph of a search index is only a cache, which is saved
 //! from a [`GraphSnapshot`] and restored node by node with a [`GraphImport`].
 //!
-//! The serialized form of a snapshot is a version byte, followed by the nodes. A node is its number of levels in one byte,
-//! and for each level a `u16` count and that many `u32` positions. All numbers are little-endian.
+//! The serialized form of a snapshot is a version byte, followed by the nodes. A node is its number of levels
+//! in one byte, and for each level a `u16` count and that many `u32` positions, all little-endian.
 
 use crate::code::Codes;
 use crate::graph::{Graph, MAX_LEVEL};
@@ -68,11 +68,11 @@ pub struct GraphImport {
     offset: usize,
     /// The position of the next node.
     position: usize,
-    /// The nodes that lack some of their saved links.
+    /// The nodes for which some saved links could not be restored.
     damaged: Vec<NodeId>,
 }
 
-/// What a call of [`GraphImport::step`] has done.
+/// The result of [`GraphImport::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImportStep {
     /// The links of one node were copied, which takes about a microsecond.

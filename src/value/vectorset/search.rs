@@ -2,7 +2,7 @@
 //!
 //! The search itself ignores changes. At its end, it looks up which IDs have changed since its start. If no
 //! result is among them, the results are the best of the unchanged elements, so comparing them with the
-//! changed ones gives the current answer. Otherwise the caller has to start again.
+//! changed ones yields the current results. Otherwise the caller has to start again.
 
 use super::filter::{Evaluator, Filter};
 use super::{Element, VectorSet, score};

@@ -147,7 +147,7 @@ impl PendingGraph {
         SavedGraph(Form::Encoded(Arc::clone(&self.data)))
     }
 
-    /// Gives a new vector the place of a saved node with the same fingerprint, if one is left.
+    /// Assigns a new vector to a saved node with the same fingerprint, if one is left.
     pub(super) fn claim(&mut self, node: NodeId, fingerprint: u64) {
         let Some(position) = self.unclaimed.remove(&fingerprint) else { return };
         self.unclaimed.extend(self.duplicates[position as usize].map(|other| (fingerprint, other)));

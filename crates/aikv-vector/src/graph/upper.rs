@@ -68,7 +68,7 @@ impl UpperLevels {
         }
     }
 
-    /// Gives the links of node `from` to node `to`, which must not be on this level.
+    /// Moves the links of node `from` to node `to`, which must not be on this level.
     pub(super) fn rename(&mut self, from: NodeId, to: NodeId, level: usize) {
         let Some(slot) = self.slots.remove(&Key::new(from, level)) else { return };
         self.slots.insert(Key::new(to, level), slot);
