@@ -4,7 +4,7 @@ import math
 
 PANEL_WIDTH, HEIGHT = 420, 340
 LEFT, RIGHT, TOP, BOTTOM = 64, 400, 44, 290
-RECALL_TICKS = [0.8, 0.85, 0.9, 0.95, 1.0]
+RECALL_TICKS = [0.85, 0.9, 0.95, 1.0]
 RATE_TICKS = [300, 1_000, 3_000, 10_000, 30_000, 100_000]
 COLORS = {"AiKv": "#1f6feb", "Redis": "#c9372c"}
 
