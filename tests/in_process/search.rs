@@ -463,3 +463,17 @@ fn vector_set_keeps_its_size_and_its_elements_under_churn() {
     live.sort_unstable();
     assert_eq!(found, live);
 }
+
+#[test]
+fn time_series_query_skips_series_that_are_deleted_or_relabeled_between_slices() {
+    let mut fixture = Fixture::new();
+    for n in 0..50 {
+        fixture.call(&format!("TS.ADD s:{n} 1 1 LABELS k v"));
+    }
+    fixture.start("TS.QUERYINDEX k=v");
+    for n in 0..50 {
+        fixture.call(&if n % 2 == 0 { format!("SET s:{n} 1") } else { format!("TS.ALTER s:{n} LABELS k w") });
+    }
+    // The first slice has read one series.
+    assert!(fixture.finish().starts_with("*1 s:"));
+}
