@@ -219,7 +219,7 @@ impl<S: Read + Write> Client<S> {
         let header = String::from_utf8_lossy(&frame).trim_end().to_owned();
         if let Some(len) = bulk_len(&header) {
             frame.extend(self.read_bytes(len + 2)?);
-        } else if let Some(count) = header.strip_prefix(['*', '%']) {
+        } else if let Some(count) = header.strip_prefix(['*', '%', '~']) {
             let frames_per_element = if header.starts_with('%') { 2 } else { 1 };
             for _ in 0..frames_per_element * count.parse::<i64>().expect("an aggregate length") {
                 frame.extend(self.read_frame()?);

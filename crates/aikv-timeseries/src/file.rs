@@ -30,6 +30,8 @@ const NO_BUCKET: u64 = u64::MAX;
 const MIN_CHUNK_BYTES: usize = *Settings::CHUNK_BYTES.start() as usize;
 /// The size of a compressed sample whose value has random bits. Most samples are smaller.
 const COMPRESSED_SAMPLE_BYTES: usize = 8;
+/// The typical size of the numbers before the data of a compressed chunk.
+const CHUNK_HEADER_BYTES: usize = 64;
 
 /// Receives the fields of a value.
 pub trait FieldSink {
@@ -217,9 +219,16 @@ fn sample_bytes(encoding: Encoding) -> usize {
     if encoding == Encoding::Compressed { COMPRESSED_SAMPLE_BYTES } else { size_of::<Sample>() }
 }
 
+/// Old files can have a chunk size below the minimum.
+fn samples_per_chunk(settings: &Settings) -> usize {
+    (settings.chunk_bytes as usize).max(MIN_CHUNK_BYTES) / sample_bytes(settings.encoding)
+}
+
 /// Returns the approximate size of the output of [`save`], which can be far more than the memory usage.
 pub fn saved_bytes(series: &Series) -> usize {
-    series.memory_bytes() + series.sample_count() * sample_bytes(series.settings().encoding)
+    let (settings, samples) = (series.settings(), series.sample_count());
+    let headers = samples.div_ceil(samples_per_chunk(settings)) * CHUNK_HEADER_BYTES;
+    series.memory_bytes() + headers + samples * sample_bytes(settings.encoding)
 }
 
 /// A chunk under construction.
@@ -277,8 +286,7 @@ impl Chunk {
 /// The number of chunks comes first. Counting samples instead of bytes makes that number known in advance,
 /// so that only one chunk is in memory at a time. Redis accepts chunks of any size.
 fn save_chunks(series: &Series, out: &mut dyn FieldSink) {
-    let Settings { encoding, chunk_bytes, .. } = *series.settings();
-    let samples_per_chunk = (chunk_bytes as usize).div_ceil(sample_bytes(encoding));
+    let (encoding, samples_per_chunk) = (series.settings().encoding, samples_per_chunk(series.settings()));
     out.unsigned(series.sample_count().div_ceil(samples_per_chunk).max(1) as u64);
     let mut chunk = Chunk::new(encoding, series.first().unwrap_or_default());
     series.reader().for_each(|sample| {

@@ -6,6 +6,8 @@ use crate::reader::{Neighbors, Reader, Summation};
 use crate::{Aggregator, Buckets, Direction, MAX_TIMESTAMP, Sample, SampleFilter, Series, Span};
 
 const CELL_BYTES: usize = 8;
+/// The caller can end a query once in this many rows.
+const ROWS_PER_CHECK: usize = 1024;
 
 /// The point of a bucket that its row reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,35 +78,43 @@ impl RangeQuery {
     /// bucket of the rule that writes to the series, if the query includes it.
     ///
     /// # Errors
-    /// The number of empty buckets does not depend on the size of the series. A query that reports empty
-    /// buckets therefore calls `admit` with its number of rows in advance, and fails if `admit` fails.
+    /// Returns the error of `admit`, which is called regularly because a result can be a hundred times larger
+    /// than its series. The argument is a number of rows whose work does not follow from the size of the
+    /// series: empty buckets, or rows with several values.
     pub fn run<E>(
         &self,
         series: &Series,
         latest: Option<Sample>,
         out: &mut Vec<u8>,
-        admit: impl FnOnce(usize) -> Result<(), E>,
+        mut admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<usize, E> {
         let is_newest = |latest: &Sample| series.last().is_none_or(|last| last.timestamp < latest.timestamp);
         let latest = latest.filter(|latest| is_newest(latest) && self.span.contains(latest.timestamp));
         let mut reader = series.reader().for_query(&self.filter, latest);
         match &self.aggregation {
             None => {
-                let mut rows_left = self.max_rows;
+                let (mut rows, mut status) = (0, Ok(()));
                 reader.find(self.span, self.direction, |sample| {
                     Row::push(out, *sample);
-                    rows_left -= 1;
-                    rows_left == 0
+                    rows += 1;
+                    if rows % ROWS_PER_CHECK == 0 {
+                        status = admit(0);
+                    }
+                    rows == self.max_rows || status.is_err()
                 });
+                status?;
             }
             Some(aggregation) if aggregation.reports_empty => {
                 if let Some(span) = self.span_with_empty_buckets(&mut reader) {
                     let buckets = (span.to - span.from) / aggregation.buckets.duration_ms + 2;
                     admit(self.max_rows.min(buckets as usize))?;
-                    self.push_buckets(aggregation, &mut reader, span, out);
+                    self.push_buckets(aggregation, &mut reader, span, out, || admit(0))?;
                 }
             }
-            Some(aggregation) => self.push_buckets(aggregation, &mut reader, self.span, out),
+            Some(aggregation) => {
+                let rows = if self.width() > 1 { ROWS_PER_CHECK } else { 0 };
+                self.push_buckets(aggregation, &mut reader, self.span, out, || admit(rows))?;
+            }
         }
         Ok(reader.samples_read())
     }
@@ -122,30 +132,35 @@ impl RangeQuery {
         (from <= to).then_some(Span { from, to })
     }
 
-    fn push_buckets(
+    fn push_buckets<E>(
         &self,
         aggregation: &Aggregation,
         reader: &mut Reader<'_>,
         mut rest: Span,
         out: &mut Vec<u8>,
-    ) {
-        let (mut rows_left, is_forward) = (self.max_rows, self.direction == Direction::Forward);
-        while rows_left > 0 && rest.from <= rest.to {
+        mut check: impl FnMut() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (mut rows, is_forward) = (0, self.direction == Direction::Forward);
+        while rows < self.max_rows && rest.from <= rest.to {
             let next = if aggregation.reports_empty {
                 Some(if is_forward { rest.from } else { rest.to })
             } else {
                 reader.find(rest, self.direction, |_| true).map(|sample| sample.timestamp)
             };
-            let Some(bucket) = next.map(|timestamp| aggregation.buckets.containing(timestamp)) else {
-                return;
-            };
-            rows_left -= usize::from(self.push_bucket(aggregation, reader, bucket, out));
+            let Some(bucket) = next.map(|timestamp| aggregation.buckets.containing(timestamp)) else { break };
+            if self.push_bucket(aggregation, reader, bucket, out) {
+                rows += 1;
+                if rows % ROWS_PER_CHECK == 0 {
+                    check()?;
+                }
+            }
             match bucket.from.checked_sub(1) {
                 _ if is_forward => rest.from = bucket.to + 1,
                 Some(to) => rest.to = to,
-                None => return,
+                None => break,
             }
         }
+        Ok(())
     }
 
     /// Appends the row of a bucket. Returns false if the bucket has no row, because all its values are NaN.

@@ -25,8 +25,6 @@ pub struct Update {
 pub struct Compaction {
     /// In the order in which they must be applied.
     pub updates: Vec<Update>,
-    /// The work of recomputing buckets.
-    pub samples_read: usize,
 }
 
 /// The bucket of the newest sample. The destination receives its value when a later bucket begins.
@@ -88,8 +86,8 @@ impl Rule {
             let next = Some(sample).filter(|sample| !sample.value.is_nan());
             closed.accumulator.end_before(next, self.buckets.containing(closed.start).to + 1);
             closed.sample().into_iter().for_each(|sample| self.emit(Change::Put(sample), updates));
-            accumulator.start_after(closed.accumulator.last_sample(), start);
         }
+        accumulator.start_after(self.open.and_then(|closed| closed.accumulator.last_sample()), start);
         accumulator.add(sample);
         self.open = Some(OpenBucket { start, accumulator });
     }
@@ -127,10 +125,7 @@ impl Rule {
     ) {
         let start_of = |timestamp| self.buckets.containing(timestamp).from;
         let (first, last, open) = (start_of(deleted.from), start_of(deleted.to), newest.map(start_of));
-        // If the deletion has emptied the open bucket, an earlier bucket reopens, and its sample is deleted
-        // from the destination.
-        let from = open.map_or(first, |open| open.min(first));
-        self.emit(Change::Delete(Span { from, to: last }), updates);
+        self.emit(Change::Delete(Span { from: first, to: last }), updates);
         let edges = [first].into_iter().chain((last != first).then_some(last));
         for start in edges.filter(|start| Some(*start) < open) {
             if let Some(sample) = self.recompute(reader, start).sample() {
@@ -138,6 +133,10 @@ impl Rule {
             }
         }
         if open <= Some(last) {
+            // An earlier bucket has reopened, so the destination must not have its sample yet.
+            if let Some(start) = open.filter(|start| *start < first) {
+                self.emit(Change::Delete(Span { from: start, to: start }), updates);
+            }
             self.open = open.map(|start| self.recompute(reader, start));
         }
     }

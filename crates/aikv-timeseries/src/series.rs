@@ -1,5 +1,6 @@
 //! [`Series`], the value of a time series key.
 
+use crate::block::MAX_BLOCK_SAMPLES;
 use crate::reader::Reader;
 use crate::samples::{Samples, allocated_bytes};
 use crate::{Aggregator, BlockInfo, Change, Compaction, Direction, Labels, Rule, Sample, Span};
@@ -7,6 +8,9 @@ use aikv_collections::defrag::{defrag_box, defrag_slice};
 use aikv_sys::defrag::Defragger;
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
+
+/// The work of updating one destination, in decoded samples.
+const WORK_PER_RULE: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
@@ -223,17 +227,15 @@ impl Series {
             return Err(AddError::TooOld);
         }
         self.samples.upsert(sample, self.settings.encoding, |old| policy.resolve(old, sample.value))?;
-        compaction.samples_read += self.for_each_rule(|rule, reader| {
+        self.for_each_rule(|rule, reader| {
             rule.on_upsert(reader, sample.timestamp, newest, &mut compaction.updates);
         });
         Ok(())
     }
 
-    /// Returns the number of samples that `update` has read.
-    fn for_each_rule(&mut self, mut update: impl FnMut(&mut Rule, &mut Reader<'_>)) -> usize {
+    fn for_each_rule(&mut self, mut update: impl FnMut(&mut Rule, &mut Reader<'_>)) {
         let mut reader = Reader::new(&self.samples, self.retained());
         self.links.iter_mut().flat_map(|links| &mut links.rules).for_each(|rule| update(rule, &mut reader));
-        reader.samples_read()
     }
 
     /// Deletes the samples in `span` and returns their number. Records the effects of the rules.
@@ -287,6 +289,15 @@ impl Series {
 
     pub fn rule_to(&self, destination: &[u8]) -> Option<&Rule> {
         self.rules().iter().find(|rule| rule.destination() == destination)
+    }
+
+    /// Estimates the work of the rules for a change at `timestamp`, as a number of samples to decode.
+    #[inline]
+    pub fn rule_work(&self, timestamp: u64) -> usize {
+        let is_append = self.last().is_none_or(|last| last.timestamp < timestamp);
+        let blocks = |rule: &Rule| self.samples.overlapping(rule.buckets().containing(timestamp)).len();
+        let work = |rule| WORK_PER_RULE + if is_append { 0 } else { blocks(rule) * MAX_BLOCK_SAMPLES };
+        self.rules().iter().map(work).sum()
     }
 
     /// Returns the source and all destinations.

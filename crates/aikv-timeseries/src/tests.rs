@@ -310,6 +310,19 @@ fn empty_buckets_are_reported_only_between_samples() {
 }
 
 #[test]
+fn caller_can_end_every_kind_of_query_early() {
+    let series = series_of((0..5000).map(|timestamp| Sample { timestamp, value: 0.0 }));
+    let buckets = Buckets { duration_ms: 1, alignment: 0 };
+    for aggregation in
+        [None, aggregation(Aggregator::Min, buckets, false), aggregation(Aggregator::Min, buckets, true)]
+    {
+        let (query, mut out) = (RangeQuery { aggregation, ..RangeQuery::new(Span::ALL) }, Vec::new());
+        assert_eq!(query.run(&series, None, &mut out, |_| Err(())), Err(()));
+        assert!(rows(&out, 1).len() <= 1024);
+    }
+}
+
+#[test]
 fn average_of_huge_values_does_not_overflow() {
     let series = series_of((0..600).map(|timestamp| Sample { timestamp, value: 1e308 }));
     let aggregation = aggregation(Aggregator::Avg, Buckets { duration_ms: 1000, alignment: 0 }, false);
@@ -347,6 +360,30 @@ fn destination_and_open_bucket_equal_the_aggregated_source() {
                 );
             }
         }
+    }
+}
+
+#[test]
+fn reopening_a_bucket_keeps_the_later_samples_of_the_destination() {
+    let sample = |timestamp| Sample { timestamp, value: 1.0 };
+    let (mut source, mut destination) = (series_of([sample(5)]), series_of([0, 1000, 2000].map(sample)));
+    let mut compaction = Compaction::default();
+    source.add_rule(Rule::new(b"to", Aggregator::Sum, Buckets { duration_ms: 1000, alignment: 0 }));
+    source.add(sample(5000), DuplicatePolicy::Block, &mut compaction).unwrap();
+    source.delete(Span { from: 5000, to: 5000 }, &mut compaction);
+    compaction.updates.iter().for_each(|update| destination.apply(update.change));
+    assert_eq!(contents(&destination), [1000, 2000].map(sample));
+    assert_eq!(source.rules()[0].latest(), Some(sample(0)));
+}
+
+#[test]
+fn open_bucket_with_only_nan_reloads_to_the_same_fields() {
+    for (_, aggregator) in Aggregator::NAMES {
+        let mut series = series_of([]);
+        series.add_rule(Rule::new(b"to", aggregator, Buckets { duration_ms: 10, alignment: 0 }));
+        let sample = Sample { timestamp: 791, value: f64::NAN };
+        series.add(sample, DuplicatePolicy::Block, &mut Compaction::default()).unwrap();
+        assert_eq!(save(&reload(&series)), save(&series), "{aggregator:?}");
     }
 }
 

@@ -37,8 +37,6 @@ struct Written {
     policy: DuplicatePolicy,
     /// True if that policy came from the configuration.
     has_default_policy: bool,
-    /// The work of the rules.
-    samples_read: usize,
 }
 
 impl Written {
@@ -61,13 +59,16 @@ fn add_sample(
     let written = {
         let Some(mut entry) = ctx.ks.write(ctx.db, key) else { return Ok(None) };
         let series: &mut Series = module_type::view_mut(&mut entry).ok_or(NOT_A_SERIES)?;
+        if !series.rules().is_empty() {
+            ctx.budget.charge(series.rule_work(sample.timestamp))?;
+        }
         let chosen = policy.or(series.settings().duplicate_policy);
         let policy = chosen.unwrap_or(ctx.config.ts_duplicate_policy);
         let added = series.add(sample, policy, &mut compaction).map_err(|error| match error {
             AddError::TooOld => TOO_OLD,
             AddError::Duplicate => DUPLICATE,
         })?;
-        Written { added, policy, has_default_policy: chosen.is_none(), samples_read: compaction.samples_read }
+        Written { added, policy, has_default_policy: chosen.is_none() }
     };
     if written.added == Added::Stored {
         compaction.updates.iter().for_each(|update| rules::update_destination(ctx, key.bytes, update));
@@ -163,20 +164,14 @@ pub(super) fn madd(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Adds one sample of TS.MADD. Each out-of-order sample can recompute large buckets, so the remaining samples
-/// fail once the request budget is used up.
+/// Adds one sample of TS.MADD.
 fn add_listed_sample(
     ctx: &mut Ctx<'_>,
     at: usize,
     key: HashedKey<'_>,
 ) -> Result<(Sample, Written), CmdError> {
-    ctx.budget.status()?;
     let sample = parse_sample(ctx, at + 1)?;
     let written = add_sample(ctx, key, sample, None, ADD)?.ok_or(NOT_A_SERIES)?;
-    if written.samples_read > 0 {
-        // If this exceeds the budget, the next sample fails.
-        let _ = ctx.budget.charge(written.samples_read);
-    }
     Ok((sample, written))
 }
 
@@ -226,6 +221,8 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
         if starts.any(|start| !series.retained().contains(start)) {
             return Err(DELETES_BEYOND_RETENTION);
         }
+        let newest = series.last().unwrap_or_default().timestamp;
+        ctx.budget.charge([span.from, span.to].map(|end| series.rule_work(end.min(newest))).iter().sum())?;
     }
     let mut compaction = Compaction::default();
     let deleted = series_of_mut(ctx.ks.write(ctx.db, key).as_deref_mut())?.delete(span, &mut compaction);

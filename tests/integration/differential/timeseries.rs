@@ -11,6 +11,8 @@ const AGGREGATORS: &str = "min max sum avg count first last range std.p std.s va
 const POLICIES: &str = "block last last first min max sum";
 /// `source` has a rule to `closed`, and `appended` has one to `weighted`. `recent` has a retention period.
 const ALL_KEYS: &str = "a b c source closed recent appended weighted";
+/// Redis does not update the last sample of `closed` if a late sample adds a bucket at its end.
+const KEYS_WITH_LAST_SAMPLE: &str = "a b c source recent appended weighted";
 const COMMANDS_PER_EPISODE: u64 = 250;
 
 fn reference() -> Option<(String, String)> {
@@ -64,8 +66,7 @@ impl Generator {
     }
 
     fn settings(&mut self) -> String {
-        let chunks =
-            self.pick("|CHUNK_SIZE 48|CHUNK_SIZE 128|ENCODING UNCOMPRESSED|uncompressed CHUNK_SIZE 64");
+        let chunks = self.pick("|CHUNK_SIZE 48|CHUNK_SIZE 128|ENCODING compressed");
         let ignore = self.pick("||||IGNORE 3 2.5");
         let labels = format!("all 1 kind {} {}", self.pick("x y z"), self.pick("|zone p|zone q|Zone r"));
         format!("{chunks} DUPLICATE_POLICY {} {ignore} LABELS {labels}", self.pick(POLICIES))
@@ -76,9 +77,12 @@ impl Generator {
         let mut lines =
             vec!["FLUSHALL".to_owned(), format!("HELLO {}", self.pick("2 3")), "SET text 1".to_owned()];
         lines.extend(
-            ["a", "source", "recent RETENTION 60"].map(|key| format!("TS.CREATE {key} {}", self.settings())),
+            ["a", "source", "recent RETENTION 60 UNCOMPRESSED"]
+                .map(|key| format!("TS.CREATE {key} {}", self.settings())),
         );
-        lines.extend(["closed", "appended", "weighted"].map(|key| format!("TS.CREATE {key} LABELS all 1")));
+        // Redis 1.12 can crash if TS.DEL reopens a bucket of a compressed destination.
+        lines.push("TS.CREATE closed UNCOMPRESSED".to_owned());
+        lines.extend(["appended", "weighted"].map(|key| format!("TS.CREATE {key} LABELS all 1")));
         let aggregator = self.pick(AGGREGATORS.trim_end_matches(" twa"));
         for rule in [
             format!("source closed AGGREGATION {aggregator}"),
@@ -89,17 +93,25 @@ impl Generator {
         lines
     }
 
-    /// Redis 1.12 reads the neighbors for `twa` without the filters. For other aggregators, it omits the
-    /// empty buckets at both ends of the range, and in reverse it fills `last` from the later bucket.
+    /// Avoids these defects of Redis 1.12:
+    ///
+    /// - `twa` reads its neighbors without the filters, and miscounts empty buckets with `BUCKETTIMESTAMP`.
+    /// - Other aggregators omit the empty buckets at both ends of the range.
+    /// - In reverse, `first` and `last` are swapped, `EMPTY` returns stale memory, and a `LATEST` sample
+    ///   outside the range empties the result.
     fn range(&mut self, is_reversed: bool) -> String {
-        let aggregator = if self.rng.below(3) == 0 { "" } else { self.pick(AGGREGATORS) };
-        let is_empty =
-            !aggregator.is_empty() && !(is_reversed && aggregator == "last") && self.rng.below(3) == 0;
-        let (from, length) = (self.past(), self.past());
+        let aggregator = match self.pick(AGGREGATORS) {
+            "first" | "last" if is_reversed => "",
+            _ if self.rng.below(3) == 0 => "",
+            name => name,
+        };
+        let is_empty = !aggregator.is_empty() && !is_reversed && self.rng.below(3) == 0;
+        // Redis 1.12 reports a wrong timestamp for an empty bucket that starts before 0.
+        let (from, length) = (self.past() + if is_empty { 25 } else { 0 }, self.past());
         let is_bounded = self.rng.below(3) > 0 && (aggregator == "twa" || !is_empty);
         let mut line = if is_bounded { format!("{from} {}", from + length) } else { "- +".to_owned() };
         if aggregator != "twa" {
-            line += self.pick("|| LATEST");
+            line += if is_reversed && is_bounded { "" } else { self.pick("|| LATEST") };
             line += &self.sometimes(5, |g| format!(" FILTER_BY_VALUE {} 10.1", g.value() - 0.01));
             line += &self.sometimes(8, |g| {
                 (0..20).fold(" FILTER_BY_TS".to_owned(), |all, _| format!("{all} {}", g.past()))
@@ -109,7 +121,9 @@ impl Generator {
         if !aggregator.is_empty() {
             line += self.pick("||| ALIGN -| ALIGN end| ALIGN 3| ALIGN 1000");
             line += &format!(" AGGREGATION {aggregator} {}", self.pick("1 3 10 25"));
-            line += self.pick("||| BUCKETTIMESTAMP ~| BUCKETTIMESTAMP end");
+            if !(is_empty && aggregator == "twa") {
+                line += self.pick("||| BUCKETTIMESTAMP ~| BUCKETTIMESTAMP end");
+            }
             line += if is_empty { " EMPTY" } else { "" };
         }
         line
@@ -123,9 +137,11 @@ impl Generator {
     fn write(&mut self) -> String {
         match self.rng.below(40) {
             0 => format!("TS.DEL {} {} {}", self.pick("a b source"), self.past(), self.past()),
-            1 => format!("TS.ALTER {} {}", self.pick("a b c"), self.settings()),
+            // Redis 1.12 can lose a sample after the chunk size has shrunk.
+            1 => format!("TS.ALTER {} CHUNK_SIZE 4096 {}", self.pick("a b c"), self.settings()),
             2 => format!("TS.CREATE {} {}", self.pick("a b c"), self.settings()),
-            3 => self.pick("DEL b|RENAME b c|RENAME c b|COPY a c REPLACE|DEL c").to_owned(),
+            // Redis 1.12 keeps the labels of an overwritten series in its index.
+            3 => self.pick("DEL b|RENAMENX b c|RENAMENX c b|COPY a c|DEL c").to_owned(),
             4..7 => {
                 let (name, key) = (self.pick("TS.INCRBY TS.DECRBY"), self.pick("a b source"));
                 format!("{name} {key} {} TIMESTAMP {}", self.value(), self.timestamp())
@@ -142,8 +158,8 @@ impl Generator {
         match self.rng.below(30) {
             0..4 => format!("TS.RANGE {} {}", self.pick(ALL_KEYS), self.range(false)),
             4..7 => format!("TS.REVRANGE {} {}", self.pick(ALL_KEYS), self.range(true)),
-            7 => format!("TS.GET {} {}", self.pick(ALL_KEYS), self.pick("|LATEST")),
-            8 => format!("TS.INFO {}", self.pick(ALL_KEYS)),
+            7 => format!("TS.GET {} {}", self.pick(KEYS_WITH_LAST_SAMPLE), self.pick("|LATEST")),
+            8 => format!("TS.INFO {}", self.pick(KEYS_WITH_LAST_SAMPLE)),
             9 => format!("TS.QUERYINDEX {}", self.filter()),
             10 => format!("TS.MGET {} {labels} FILTER {}", self.pick("|LATEST"), self.filter()),
             kind @ (11 | 12) => {
