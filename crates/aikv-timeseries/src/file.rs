@@ -159,9 +159,9 @@ fn save_rule(rule: &Rule, version: u16, out: &mut dyn FieldSink) {
         State::Moments { sum, squares } => emit(&[sum, squares], &[count]),
         State::Integral(Integral { area, from, to, previous }) => {
             let end = start.map_or(0, |start| buckets.containing(start).to + 1);
-            let (lacks_previous, previous) = (u64::from(previous.is_none()), previous.unwrap_or_default());
+            let (is_first_bucket, previous) = (u64::from(previous.is_none()), previous.unwrap_or_default());
             emit(&[area], &[previous.timestamp]);
-            emit(&[previous.value], &[start.unwrap_or(0), end, from, to, lacks_previous, count, 0]);
+            emit(&[previous.value], &[start.unwrap_or(0), end, from, to, is_first_bucket, count, 0]);
         }
     }
 }
@@ -202,10 +202,10 @@ fn load_state(Accumulator { count, state, .. }: &mut Accumulator, input: &mut dy
             let (area, previous) =
                 (input.double()?, Sample { timestamp: input.unsigned()?, value: input.double()? });
             let numbers: Vec<u64> = (0..7).map(|_| input.unsigned()).collect::<Option<_>>()?;
-            let [start, _end, from, to, lacks_previous, samples, _is_reversed] = numbers[..] else {
+            let [start, _end, from, to, is_first_bucket, samples, _is_reversed] = numbers[..] else {
                 return None;
             };
-            let previous = (samples > 0 || lacks_previous == 0).then_some(previous);
+            let previous = (samples > 0 || is_first_bucket == 0).then_some(previous);
             let (from, to) = if samples > 0 { (from, to) } else { (start, start) };
             (*integral, *count) = (Integral { area, from, to, previous }, samples);
         }

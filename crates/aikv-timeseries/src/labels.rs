@@ -73,7 +73,7 @@ pub enum FilterError {
 /// One expression of a filter.
 pub(crate) struct Matcher {
     name: Box<[u8]>,
-    /// In ascending order. `None` stands for any value.
+    /// In ascending order. `None` matches any value.
     values: Option<Vec<Box<[u8]>>>,
     /// Whether a series must have such a label, or must not have one.
     is_required: bool,
@@ -98,7 +98,7 @@ impl Matcher {
             values.dedup();
         }
         let is_valid = !name.is_empty() && values.iter().flatten().all(|value| !value.is_empty());
-        // `name=` selects the series that lack the label.
+        // `name=` selects the series without the label.
         let is_required = (name.len() == left.len()) == values.is_some();
         is_valid.then(|| Matcher { name: name.into(), values, is_required })
     }

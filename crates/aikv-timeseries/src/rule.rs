@@ -27,7 +27,7 @@ pub struct Compaction {
     pub updates: Vec<Update>,
 }
 
-/// The bucket of the newest sample. The destination receives its value when a later bucket begins.
+/// The bucket of the newest sample. The destination receives its value when a later bucket starts.
 #[derive(Clone, Copy)]
 pub(crate) struct OpenBucket {
     pub start: u64,

@@ -45,7 +45,7 @@ pub(super) fn alter(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Creates the missing series of a write, and the destinations that `ts-compaction-policy` asks for. The
+/// Creates the missing series of a write, and the destinations that `ts-compaction-policy` defines. The
 /// caller must record the write to `key`.
 ///
 /// # Errors

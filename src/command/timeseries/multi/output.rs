@@ -102,7 +102,7 @@ fn write_ranges(reply: &mut Reply, shown: &ShownLabels, ranges: &Ranges, records
     }
 }
 
-/// Series that lack the label of the grouping are left out.
+/// Series without the label of the grouping are omitted.
 fn write_groups(
     reply: &mut Reply,
     shown: &ShownLabels,

@@ -69,7 +69,7 @@ impl Request {
     }
 }
 
-/// Stands for one command, so that its handler and the two halves that run in a cluster share one parser.
+/// Identifies a command, so that its handler and the two halves that run in a cluster share one parser.
 pub(in crate::command::timeseries) trait Syntax {
     fn parse(ctx: &Ctx<'_>) -> Result<Request, CmdError>;
 }
