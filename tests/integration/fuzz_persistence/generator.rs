@@ -38,7 +38,11 @@ const DATA_TYPES: &[(&str, &[&str])] = &[
         "timeseries",
         &[
             "TS.ADD % 1 1.5 DUPLICATE_POLICY SUM LABELS a 1",
-            "TS.CREATERULE timeseries:0 timeseries:1 AGGREGATION avg 2",
+            // Both keys exist, and they have a rule in half of the batches.
+            "TS.CREATE timeseries:0",
+            "TS.CREATE timeseries:1",
+            "TS.CREATERULE % timeseries:1 AGGREGATION avg 2",
+            "TS.DELETERULE timeseries:0 %",
             "TS.MADD % 2 0.1 % 5 3 % 6 -1",
         ],
     ),
@@ -410,6 +414,7 @@ fn time_series_values(name: &str) -> &'static str {
         }
         "policy" => "last sum min | block first max",
         "chunk-size" => "48 4096 | 1048576 50",
+        "bucket-duration" => "1 2 3 10 | 0 9223372036854775807",
         "position" => "- + ~",
         "label" | "label-value" => STRINGS,
         "filter" => "a=1 a=(1,2,a) | b= b!= a!=1",
