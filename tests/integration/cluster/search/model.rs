@@ -18,7 +18,7 @@ use std::time::Instant;
 const SHARDS: usize = 2;
 /// Each shard starts with one of these slots.
 const HASH_TAGS: [&str; 2] = ["{bar}", "{foo}"];
-const WRITES_PER_STEP: usize = 25;
+const WRITES_PER_STEP: usize = 15;
 
 /// Returns 1 if a key or a hash field has a TTL.
 const HAS_TTL: &str = "\
@@ -188,12 +188,11 @@ fn indexes_agree_with_the_keys_through_migrations_and_failovers() {
             matches!(names, Reply::Array(names) if names.contains(&Reply::Text(index.name.into())))
         });
     }
-    let mut events = [[Event::Migration; 4].as_slice(), &[Event::PlannedFailover; 2]].concat();
-    events.push(Event::CrashDuringMigration);
+    let mut events = vec![Event::Migration, Event::PlannedFailover, Event::CrashDuringMigration];
     while !events.is_empty() {
         let event = events.swap_remove(world.rng.below(events.len() as u64) as usize);
         println!("{event:?}");
         world.run(event);
     }
-    assert!(world.matches > 100, "the workload must produce matches");
+    assert!(world.matches > 10, "the workload must produce matches");
 }

@@ -88,7 +88,7 @@ pub struct Generator {
     /// The index and the dialect of the current command.
     index: Index,
     dialect: u64,
-    /// Unique for each write, which gives SORTBY a total order.
+    /// Each write takes the next serial number, so that SORTBY has no ties.
     serial: u64,
     /// False if documents must have no vectors.
     pub has_vectors: bool,
