@@ -136,11 +136,11 @@ class Server:
         return cpu.value
 
     def wait_until_idle(self):
-        """Waits for background work to end, which is when the server uses under 3% of a core."""
+        """Waits until the server uses under 30% of a core. Background work uses more, the PING probe less."""
         while True:
             before = self.cpu_seconds()
             time.sleep(0.2)
-            if self.cpu_seconds() - before < 0.006:
+            if self.cpu_seconds() - before < 0.06:
                 return
 
     def wait_until_indexed(self, index):

@@ -24,7 +24,7 @@ CHURN_EF = 20
 CURVES = ["FT.SEARCH", "VSIM"]
 
 ROWS = [
-    Row("HSET into HNSW, with linking", "µs CPU", max_ratio=0.3),
+    Row("HSET into HNSW", "µs CPU", max_ratio=0.3),
     Row("VADD", "µs CPU", max_ratio=0.4),
     Row("FT.SEARCH at recall 0.96", "µs CPU", max_ratio=0.35),
     Row("FT.SEARCH at recall 0.99", "µs CPU", max_ratio=0.35),
@@ -134,6 +134,15 @@ def write_cpu_us(server, commands):
     return cpu.value
 
 
+def measure_load(server, name, commands):
+    """Measures CPU time for most commands and PING for the last ones, because PINGs cost CPU time too."""
+    cpu_us = write_cpu_us(server, commands[:-CHANGES])
+    with server.ping_p99_ms() as ping:
+        server.client.pipeline(commands[-CHANGES:])
+    server.wait_until_idle()
+    return {name: cpu_us, f"PING p99 during {name}": ping.value}
+
+
 def changed_positions(vectors):
     return range(0, len(vectors), len(vectors) // CHANGES)
 
@@ -148,9 +157,7 @@ def hnsw(server, cache):
     server.client.call("FLUSHALL", "SYNC")
 
     create_index(server, "HNSW")
-    with server.ping_p99_ms() as ping:
-        results["HSET into HNSW, with linking"] = write_cpu_us(server, writes)
-    results["PING p99 during HSET into HNSW"] = ping.value
+    results |= measure_load(server, "HSET into HNSW", writes)
     results["HNSW index with a tag and a number"] = (server.used_memory() - key_bytes) / len(writes)
 
     expected = exact_neighbors(data.vectors, data.queries)
@@ -193,9 +200,7 @@ def flat(server, cache):
 def vector_set(server, cache):
     data, results = load_embeddings(cache), {}
     empty_bytes = server.used_memory()
-    with server.ping_p99_ms() as ping:
-        results["VADD"] = write_cpu_us(server, vadd_commands(data.vectors))
-    results["PING p99 during VADD"] = ping.value
+    results |= measure_load(server, "VADD", vadd_commands(data.vectors))
     results["vector set"] = (server.used_memory() - empty_bytes) / len(data.vectors)
 
     # A set keeps only 8-bit codes, so recall refers to an exact search of those.
