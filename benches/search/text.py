@@ -1,8 +1,11 @@
 """The workloads for text, tags, numbers and aggregation, on WordNet and on small JSON documents."""
 
 import json
+import socket
+import time
 
 from dataset import read_synsets
+from harness import encode, pairs
 from report import Row
 
 GOAL = 0.4
@@ -56,13 +59,13 @@ HEAVY_QUERIES = {
 }
 
 ROWS = [
-    Row("HSET of a text document", "µs", max_ratio=GOAL),
+    Row("HSET of a text document", "µs CPU", max_ratio=GOAL),
     Row("Index size per text document", "bytes", max_ratio=GOAL),
-    *(Row(name, "µs", max_ratio=GOAL) for name in QUERIES),
-    Row("Save and load a text index", "s"),
-    Row("JSON.SET with two tags and a number", "µs", max_ratio=GOAL),
+    *(Row(name, "µs CPU", max_ratio=GOAL) for name in QUERIES),
+    Row("Save and load a text index", "s CPU"),
+    Row("JSON.SET with two tags and a number", "µs CPU", max_ratio=GOAL),
     Row("Index size per JSON document", "bytes"),
-    Row("Newest JSON document for a tag", "µs", max_ratio=GOAL),
+    Row("Newest JSON document for a tag", "µs CPU", max_ratio=GOAL),
     Row("PING during the initial scan", "ms, p99", max_value=PING_GOAL_MS),
     *(Row(name, "ms, p99", max_value=PING_GOAL_MS) for name in HEAVY_QUERIES),
 ]
@@ -118,15 +121,25 @@ def json_documents(server, _cache):
     }
 
 
+def run_without_parsing(server, commands):
+    """Discards the replies, because parsing large ones would keep a core from the server or the probe."""
+    with socket.create_connection(("127.0.0.1", server.port)) as connection:
+        connection.sendall(b"".join(map(encode, [*commands, ["QUIT"]])))
+        while connection.recv(1 << 20):
+            pass
+
+
 def latency(server, _cache):
     server.client.pipeline(text_writes())
     with server.ping_p99_ms() as ping:
         server.client.call(*CREATE)
-        server.wait_until_indexed("text")
+        # The PINGs keep the server from becoming idle, so `wait_until_indexed` might never return.
+        while int(pairs(server.client.call("FT.INFO", "text"))["indexing"]):
+            time.sleep(0.05)
     results = {"PING during the initial scan": ping.value}
     for name, commands in HEAVY_QUERIES.items():
         with server.ping_p99_ms() as ping:
-            server.client.pipeline(commands)
+            run_without_parsing(server, commands)
         results[name] = ping.value
     return results
 
