@@ -274,6 +274,13 @@ fn every_command_requires_matching_read_write_permissions() {
             reads = !WRITES_ONLY.contains(&name);
             writes = keys.iter().any(|spec| spec.has("RW"));
         }
+        if ["BF.", "CF.", "CMS.", "TOPK.", "TDIGEST."].iter().any(|prefix| name.starts_with(prefix)) {
+            // RedisBloom declares no access flags either, and declares some keys of reads as RW.
+            const RETURNS_DATA: &[&str] = &["CMS.INCRBY", "TDIGEST.MERGE", "TOPK.ADD", "TOPK.INCRBY"];
+            let is_dump = name.ends_with(".DEBUG") || name.ends_with(".SCANDUMP");
+            writes = !is_dump && keys.iter().any(|spec| spec.has("RW"));
+            reads = !writes || RETURNS_DATA.contains(&name.as_str());
+        }
         if name.starts_with('V') {
             // Redis requires write access even for the vector set commands that only read.
             writes = ["VADD", "VREM", "VSETATTR"].contains(&name.as_str());
@@ -322,6 +329,7 @@ const HIDDEN: &[&str] = &[
     "MSETNX allowed 1 forbidden 2",
     "BLMPOP 1 2 allowed forbidden LEFT",
     "PFMERGE allowed forbidden",
+    "CMS.MERGE allowed 2 allowed forbidden WEIGHTS 1 1",
     "LCS allowed forbidden",
     "OBJECT ENCODING forbidden",
     "MEMORY USAGE forbidden",

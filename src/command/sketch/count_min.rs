@@ -1,10 +1,10 @@
 //! The commands of count-min sketches.
 
 use super::{
-    RequestLimits, after_keyword, charge_item, check_arity, fast, parse_within, read, reply_map,
-    store_and_reply, write,
+    FIRST_SOURCE, MERGE_KEYS, READS_AND_UPDATES_KEY, RequestLimits, after_keyword, charge_item, check_arity,
+    fast, parse_within, read, reply_map, store_and_reply, write,
 };
-use crate::command::spec::{Acl, Spec, access, key, keynum};
+use crate::command::spec::{Acl, Spec};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn, error};
 use crate::resp::Args;
 use crate::value::module_type::{self, ModuleValue};
@@ -41,6 +41,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "cms.incrby",
             arity: -4,
+            keys: READS_AND_UPDATES_KEY,
             summary: "Increases the counts of items in a count-min sketch.",
             complexity: PER_ITEM,
             usage: "key item increment [item increment ...]",
@@ -63,7 +64,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "cms.merge",
             arity: -4,
-            keys: &[key(1, access::RW | access::UPDATE), keynum(2, access::RO | access::ACCESS)],
+            keys: MERGE_KEYS,
             summary: "Replaces the counts of a count-min sketch with the weighted sum of other sketches.",
             complexity: "O(N*C) for N sources with C counters each.",
             usage: "destination numkeys source [source ...] [WEIGHTS weight [weight ...]]",
@@ -85,8 +86,6 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 
 const MISSING: CmdError = CmdError::new("CMS: key does not exist");
 const INVALID_DIMENSIONS: CmdError = CmdError::new("CMS: invalid init arguments");
-/// The index of the first source of CMS.MERGE.
-const FIRST_SOURCE: usize = 3;
 
 fn parse_dimensions(args: Args<'_>) -> Result<Grid, CmdError> {
     let width = parse_within(args.get(2), 1..=u64::MAX).ok_or(CmdError::new("CMS: invalid width"))?;

@@ -32,7 +32,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "cf.reserve",
             arity: -3,
             summary: "Creates an empty cuckoo filter.",
-            usage: "key capacity [BUCKETSIZE bucket-size] [MAXITERATIONS max-iterations] [EXPANSION expansion]",
+            usage: "key capacity [BUCKETSIZE bucket-size] [MAXITERATIONS max-iterations] \
+                    [EXPANSION expansion]",
             ..fast(WRITE)
         },
         reserve,

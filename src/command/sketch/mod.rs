@@ -9,7 +9,7 @@ pub(crate) mod t_digest;
 pub(crate) mod top_k;
 
 use super::args::is_keyword;
-use super::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key};
+use super::spec::{Acl, Flags, KeySpec, READS_KEY, SPEC, Spec, access, key, keynum};
 use super::{CmdError, CmdResult, Ctx, Outcome, error};
 use crate::budget::{Budget, Exceeded};
 use crate::config::{Config, MaxmemoryPolicy};
@@ -23,11 +23,14 @@ use std::ops::RangeInclusive;
 
 const READ: Spec = Spec { flags: Flags::MODULE.with(Flags::READONLY), keys: READS_KEY, ..SPEC };
 const READ_FAST: Spec = Spec { flags: READ.flags.with(Flags::FAST), ..READ };
-const WRITE: Spec = Spec {
-    flags: Flags::MODULE.with(Flags::WRITE).with(Flags::DENYOOM),
-    keys: &[key(1, access::RW | access::ACCESS | access::UPDATE)],
-    ..SPEC
-};
+const WRITE: Spec =
+    Spec { flags: Flags::MODULE.with(Flags::WRITE).with(Flags::DENYOOM), keys: &[UPDATED_KEY], ..SPEC };
+const UPDATED_KEY: KeySpec = key(1, access::RW | access::UPDATE);
+/// The key specs of a write that returns stored counts or items.
+const READS_AND_UPDATES_KEY: &[KeySpec] = &[key(1, UPDATED_KEY.access | access::ACCESS)];
+const MERGE_KEYS: &[KeySpec] = &[UPDATED_KEY, keynum(2, access::RO | access::ACCESS)];
+/// The index of the first source of a merge command.
+const FIRST_SOURCE: usize = 3;
 
 /// Adds a command to the ACL category `@fast`. For sketch commands, that category is independent of the
 /// command flag `fast`.
@@ -102,7 +105,7 @@ impl Call<'_> {
     }
 }
 
-/// Runs a command that reads the sketch in its first argument. `missing` is the error if there is no such key.
+/// Runs a command that reads the sketch in its first argument. `missing` is the error for a missing key.
 #[inline]
 fn read<T: Sketch>(
     ctx: &mut Ctx<'_>,

@@ -1,9 +1,10 @@
 //! The commands of t-digests.
 
 use super::{
-    RequestLimits, after_keyword, check_arity, check_unused, fast, read, reply_map, store_and_reply, write,
+    FIRST_SOURCE, MERGE_KEYS, RequestLimits, after_keyword, check_arity, check_unused, fast, read, reply_map,
+    store_and_reply, write,
 };
-use crate::command::spec::{Acl, Spec, access, key, keynum};
+use crate::command::spec::{Acl, Spec};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, check_type, error};
 use crate::keyspace::TtlUpdate;
 use crate::keyspace::change_log::event;
@@ -59,7 +60,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "tdigest.merge",
             arity: -4,
-            keys: &[key(1, access::RW | access::UPDATE), keynum(2, access::RO | access::ACCESS)],
+            keys: MERGE_KEYS,
             summary: "Merges t-digests into another one. Creates the destination if it doesn't exist.",
             complexity: "O(N*C*log(C)) for N sources with C centroids each.",
             usage: "destination numkeys source [source ...] [COMPRESSION compression] [OVERRIDE]",
@@ -90,7 +91,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "tdigest.quantile",
-            summary: "Estimates the values below which given fractions of the observations of a t-digest lie.",
+            summary: "Estimates the values of a t-digest at given quantiles.",
             usage: "key quantile [quantile ...]",
             ..QUERY
         },
@@ -166,8 +167,6 @@ const WRONG_KEYWORD: CmdError = CmdError::new("ERR T-Digest: wrong keyword");
 const DEFAULT_COMPRESSION: u64 = 100;
 /// The rank of every value in an empty digest.
 const EMPTY_RANK: i64 = -2;
-/// The index of the first source of TDIGEST.MERGE.
-const FIRST_SOURCE: usize = 3;
 
 impl From<Overflow> for CmdError {
     fn from(_: Overflow) -> CmdError {

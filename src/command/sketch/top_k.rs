@@ -1,8 +1,8 @@
 //! The commands of top-k sketches.
 
 use super::{
-    Call, RequestLimits, charge_item, check_arity, fast, parse_within, read, reply_fields, store_and_reply,
-    write,
+    Call, READS_AND_UPDATES_KEY, RequestLimits, charge_item, check_arity, fast, parse_within, read,
+    reply_fields, store_and_reply, write,
 };
 use crate::command::spec::{Acl, Spec};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn};
@@ -30,6 +30,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "topk.add",
             arity: -3,
+            keys: READS_AND_UPDATES_KEY,
             summary: "Counts items in a top-k sketch. Returns the items that they expel from the list.",
             complexity: PER_ITEM,
             usage: "key item [item ...]",
@@ -41,6 +42,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "topk.incrby",
             arity: -4,
+            keys: READS_AND_UPDATES_KEY,
             summary: "Increases the counts of items in a top-k sketch. Returns the items that they expel.",
             complexity: PER_ITEM,
             usage: "key item increment [item increment ...]",

@@ -362,7 +362,7 @@ impl Sketch for TDigest {
             let weight = input.double().filter(|weight| *weight >= 0.0 && weight.fract() == 0.0)?;
             digest.check_room(weight as u64).ok()?;
             digest.observations += weight as u64;
-            // After Redis has loaded a digest with one observation, that digest has a centroid without weight.
+            // Redis creates a centroid without weight when it loads a single observation.
             digest.centroids.extend((weight > 0.0).then_some(Centroid { mean, weight }));
         }
         // Redis does not save the centroid of a single observation.

@@ -1,9 +1,9 @@
 //! Moves an RDB file with every data type from Redis to AiKv and back.
 //!
-//! Set `AIKV_REDIS_STACK=PROGRAM:MODULE:MODULE...` to a `redis-server` 8.8 and the modules RedisJSON,
-//! RedisBloom, RedisTimeSeries and RediSearch.
+//! Set `AIKV_REDIS_8` to a `redis-server` 8.8, and `AIKV_REDIS_MODULES` to the paths of RedisJSON, RediSearch,
+//! RedisBloom and RedisTimeSeries, separated by colons.
 
-use super::{Session, UNORDERED, normalize, same_numbers};
+use super::{Session, UNORDERED, normalize, redis_8, same_numbers, words};
 use crate::common::{AIKV, Readiness, Reply, ServerProcess};
 use aikv::testing::value::value_types;
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ const SAMPLES: &[Sample] = &[
     Sample { create: &[], add: &["HSET % field# #"], read: &["HGETALL %"] },
     Sample {
         create: &["HSET % lasting 1"],
-        add: &["HSET % field# #", "HEXPIREAT % 400000000# FIELDS 1 field#"],
+        add: &["HSET % field# #", "HEXPIREAT % 4000000000 FIELDS 1 field#"],
         read: &["HGETALL %", "HEXPIRETIME % FIELDS 3 lasting field1 field2"],
     },
     Sample {
@@ -118,7 +118,7 @@ fn write(session: &mut Session, round: usize) {
 fn assert_equal(when: &str, expected: &mut Session, found: &mut Session) {
     for (key, sample, _) in keys() {
         for line in ["TYPE %", "DBSIZE"].iter().chain(sample.read).map(|line| line.replace('%', &key)) {
-            let args: Vec<Vec<u8>> = line.split(' ').map(Vec::from).collect();
+            let args = words(&line);
             let name = line.split(' ').next().filter(|name| UNORDERED.contains(name)).unwrap_or_default();
             let [a, b] = [&mut *expected, &mut *found].map(|session| normalize(name, session.call(&args)));
             let is_equal = !a.starts_with(b"-") && (a == b || (a.is_ascii() && same_numbers(&a, &b)));
@@ -137,13 +137,11 @@ fn start_from_copy(source: &mut Session, program: &str, args: &[&str], dir: &Pat
 
 #[test]
 fn rdb_file_with_every_type_moves_to_aikv_and_back() {
-    let Ok(setting) = std::env::var("AIKV_REDIS_STACK") else {
-        println!("skipped: AIKV_REDIS_STACK=PROGRAM:MODULE:MODULE... is not set");
-        return;
+    let (Some(program), Ok(modules)) = (redis_8(), std::env::var("AIKV_REDIS_MODULES")) else {
+        return println!("skipped: AIKV_REDIS_8 and AIKV_REDIS_MODULES must be set");
     };
-    let (program, modules) = setting.split_once(':').expect("a program and modules");
     let args: Vec<&str> = modules.split(':').flat_map(|module| ["--loadmodule", module]).collect();
-    let mut original = Session::start_with(program, &args);
+    let mut original = Session::start_with(&program, &args);
     write(&mut original, 0);
     let types: BTreeSet<String> =
         keys().map(|(key, ..)| original.client.inline(&format!("TYPE {key}"))).collect();
@@ -157,7 +155,7 @@ fn rdb_file_with_every_type_moves_to_aikv_and_back() {
     write(&mut aikv, 1);
     assert_equal("after writes to AiKv", &mut original, &mut aikv);
 
-    let mut returned = start_from_copy(&mut aikv, program, &args, dirs[1].path());
+    let mut returned = start_from_copy(&mut aikv, &program, &args, dirs[1].path());
     assert_equal("back in Redis", &mut original, &mut returned);
     write(&mut original, 2);
     write(&mut returned, 2);

@@ -4,12 +4,8 @@
 //! Set `AIKV_REJSON=PROGRAM:MODULE` to a `redis-server` 7.2 or later and the RedisJSON module. Redis Stack
 //! has both.
 
-use super::{Session, format_command, from_env};
+use super::{Session, format_command, from_env, pick};
 use aikv_sys::util::rng::{Rng, test_seed};
-
-fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
-    all[rng.below(all.len() as u64) as usize]
-}
 
 const KEYS: &[&str] = &["a", "b", "c", "ab", "x y", "10", "0", "longer-than-fourteen", "q'q"];
 const SCALARS: &[&str] = &[

@@ -423,6 +423,14 @@ fn redis_8() -> Option<String> {
     std::env::var("AIKV_REDIS_8").inspect_err(|_| println!("skipped: AIKV_REDIS_8 is not set")).ok()
 }
 
+fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
+    all[rng.below(all.len() as u64) as usize]
+}
+
+fn words(line: &str) -> Vec<Vec<u8>> {
+    line.split(' ').filter(|word| !word.is_empty()).map(Vec::from).collect()
+}
+
 fn from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }

@@ -3,7 +3,7 @@
 //!
 //! Set `AIKV_REDISBLOOM=PROGRAM:MODULE` to a `redis-server` 7.2 or later and RedisBloom 2.8 or later.
 
-use super::{Session, format_command, from_env};
+use super::{Session, format_command, from_env, pick, words};
 use crate::common::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
 
@@ -48,8 +48,10 @@ const CUCKOO: Family = Family {
     prefix: "CF",
     templates: &[
         "RESERVE K 4|8|8|20|100|3|x _|_|BUCKETSIZE,1|BUCKETSIZE,3|BUCKETSIZE,256|BUCKETSIZE,x \
-         _|_|MAXITERATIONS,1|MAXITERATIONS,7|MAXITERATIONS,0 _|EXPANSION,0|EXPANSION,2|EXPANSION,3|EXPANSION,-1|x",
-        "INSERT|INSERTNX K CAPACITY,4|CAPACITY,16|CAPACITY,3|CAPACITY,x _|_|_|NOCREATE|x ITEMS @|@,@,@,@,@,@|_",
+         _|_|MAXITERATIONS,1|MAXITERATIONS,7|MAXITERATIONS,0 \
+         _|EXPANSION,0|EXPANSION,2|EXPANSION,3|EXPANSION,-1|x",
+        "INSERT|INSERTNX K CAPACITY,4|CAPACITY,16|CAPACITY,3|CAPACITY,x \
+         _|_|_|NOCREATE|x ITEMS @|@,@,@,@,@,@|_",
         "INSERT|INSERTNX K NOCREATE ITEMS @ @ @ @ @ @",
         "ADD|ADDNX K @",
         "DEL K @",
@@ -130,10 +132,6 @@ const IGNORED_FIELDS: &[&str] = &[
 ];
 const KEYS: [&str; 3] = ["k0", "k1", "k2"];
 
-fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
-    all[rng.below(all.len() as u64) as usize]
-}
-
 fn expand(template: &str, rng: &mut Rng) -> Request {
     let mut request = Vec::new();
     for word in template.split_whitespace() {
@@ -151,10 +149,6 @@ fn expand(template: &str, rng: &mut Rng) -> Request {
         }
     }
     request
-}
-
-fn words(line: &str) -> Request {
-    line.split(' ').map(Vec::from).collect()
 }
 
 /// Returns the string at the end of a reply, after `lines` lines of framing.

@@ -2,7 +2,7 @@
 //!
 //! Set `AIKV_REDIS_8` to a `redis-server` 8.8.
 
-use super::{Session, format_command, redis_8};
+use super::{Session, format_command, pick, redis_8, words};
 use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess};
 use aikv_sys::util::rng::{Rng, test_seed};
 
@@ -15,10 +15,6 @@ const SETS: &[(&str, &str, &str)] = &[
     ("sparse", "", "M 4 EF 20"),
 ];
 const DIM: usize = 20;
-
-fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
-    all[rng.below(all.len() as u64) as usize]
-}
 
 fn vector(rng: &mut Rng) -> String {
     (0..DIM).fold(format!("VALUES {DIM}"), |text, _| format!("{text} {:.3}", rng.next_f64() * 8.0 - 4.0))
@@ -42,10 +38,6 @@ fn filter(rng: &mut Rng, depth: usize) -> String {
         1 => format!("!({text}\t)"),
         _ => text,
     }
-}
-
-fn words(line: &str) -> Vec<Vec<u8>> {
-    line.split(' ').filter(|word| !word.is_empty()).map(Vec::from).collect()
 }
 
 fn call(client: &mut Client, line: &str) -> Reply {
