@@ -185,7 +185,7 @@ const INVALID_POSITION: CmdError = CmdError::new("Invalid position");
 /// The lowest capacity that CF.INSERT accepts.
 const MIN_CAPACITY: u64 = 4;
 
-/// What an insertion does with an item that the filter seems to contain.
+/// The treatment of an item that the filter seems to contain.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Duplicates {
     Add,

@@ -94,12 +94,12 @@ struct Call<'a> {
 
 impl Call<'_> {
     /// Replies with an array that has one element for each argument after the key.
-    fn reply_per_item(self, probes: usize, answer: impl Fn(&[u8], &mut Reply)) -> Result<(), CmdError> {
+    fn reply_per_item(self, probes: usize, write: impl Fn(&[u8], &mut Reply)) -> Result<(), CmdError> {
         let items = self.args.skip(2);
         self.reply.array(items.len());
         for item in items.iter() {
             charge_item(self.budget, item, probes)?;
-            answer(item, self.reply);
+            write(item, self.reply);
         }
         Ok(())
     }

@@ -294,21 +294,21 @@ fn reply_estimate(reply: &mut Reply, estimate: Option<f64>) {
     reply.double(estimate.unwrap_or(f64::NAN));
 }
 
-/// Replies with an answer for each argument after the key. The answers for an empty digest are `None`.
-fn query<Q, A>(
+/// Replies with an estimate for each argument after the key. An empty digest has no estimates.
+fn query<I, E>(
     ctx: &mut Ctx<'_>,
-    parse: impl Fn(&[u8]) -> Result<Q, CmdError>,
-    answer: impl Fn(&Distribution, Q) -> A,
-    write_answer: impl Fn(&mut Reply, Option<A>),
+    parse: impl Fn(&[u8]) -> Result<I, CmdError>,
+    estimate: impl Fn(&Distribution, I) -> E,
+    write_estimate: impl Fn(&mut Reply, Option<E>),
 ) -> CmdResult {
     read::<TDigest>(ctx, MISSING, |digest, call| {
         let (distribution, arguments) = (digest.distribution(), call.args.skip(2));
         call.reply.array(arguments.len());
         for argument in arguments.iter() {
-            let question = parse(argument)?;
-            write_answer(
+            let input = parse(argument)?;
+            write_estimate(
                 call.reply,
-                distribution.as_ref().map(|distribution| answer(distribution, question)),
+                distribution.as_ref().map(|distribution| estimate(distribution, input)),
             );
         }
         Ok(())
@@ -333,17 +333,17 @@ fn cdf(ctx: &mut Ctx<'_>) -> CmdResult {
     query(ctx, parse, Distribution::cdf, reply_estimate)
 }
 
-fn rank(ctx: &mut Ctx<'_>, answer: fn(&Distribution, f64) -> i64) -> CmdResult {
+fn rank(ctx: &mut Ctx<'_>, estimate: fn(&Distribution, f64) -> i64) -> CmdResult {
     let parse = |bytes: &[u8]| parse_f64(bytes).ok_or(CmdError::new("ERR T-Digest: error parsing value"));
-    query(ctx, parse, answer, |reply, rank| reply.int(rank.unwrap_or(EMPTY_RANK)))
+    query(ctx, parse, estimate, |reply, rank| reply.int(rank.unwrap_or(EMPTY_RANK)))
 }
 
-fn by_rank(ctx: &mut Ctx<'_>, answer: fn(&Distribution, u64) -> f64) -> CmdResult {
+fn by_rank(ctx: &mut Ctx<'_>, estimate: fn(&Distribution, u64) -> f64) -> CmdResult {
     let parse = |bytes: &[u8]| {
         let rank = parse_i64(bytes).ok_or(CmdError::new("ERR T-Digest: error parsing rank"))?;
         u64::try_from(rank).map_err(|_| CmdError::new("ERR T-Digest: rank needs to be non negative"))
     };
-    query(ctx, parse, answer, reply_estimate)
+    query(ctx, parse, estimate, reply_estimate)
 }
 
 fn trimmed_mean(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -17,9 +17,9 @@ use aikv_sys::defrag::Defragger;
 pub(crate) static TYPE: ModuleType =
     ModuleType { kind: ValueType::BloomFilter, name: "MBbloom--", load: load::<BloomFilter> };
 
-/// Without this option, which only old filters lack, the number of bits is a power of two.
+/// Old filters do not have this option, and their number of bits is a power of two.
 const EXACT_SIZE: u32 = 1;
-/// Without this option, which only old filters lack, hashes have 32 bits.
+/// Old filters do not have this option, and their hashes have 32 bits.
 const HASH_64: u32 = 4;
 const NON_SCALING: u32 = 8;
 

@@ -163,7 +163,7 @@ impl SubFilter {
     }
 }
 
-/// How far a compaction goes.
+/// The extent of a compaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Compaction {
     /// Stops at the first sub-filter that cannot be removed.
