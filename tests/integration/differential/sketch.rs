@@ -243,7 +243,7 @@ impl Comparison {
         }
     }
 
-    /// Gives each server the value of the other one.
+    /// Moves the value of each server to the other one.
     fn exchange(&mut self, family: &Family, key: &str) {
         let is_chunked = matches!(family.prefix, "BF" | "CF") && self.rng.below(2) == 0;
         let [theirs, ours] = [&mut self.redis, &mut self.aikv].map(|session| {

@@ -37,7 +37,7 @@ const COMMON_OPTIONS: &str = "--enable-debug-command yes --appendonly yes \
     --appendfsync no --auto-aof-rewrite-percentage 0 --repl-diskless-sync-delay 0 --repl-ping-replica-period 9999 \
     --proto-max-bulk-len 1mb --stream-idmp-duration 86400";
 /// The primary leaves its compact encodings early and the replica does not, so no result may depend on them.
-/// The same goes for the defaults of filters.
+/// The two servers also have different defaults for filters.
 const PRIMARY_OPTIONS: &str = "--hash-max-listpack-entries 4 --set-max-listpack-entries 4 \
     --set-max-intset-entries 4 --zset-max-listpack-entries 4 --list-max-listpack-size 3 --list-compress-depth 1 \
     --stream-node-max-entries 3 --bf-error-rate 0.1 --bf-initial-size 3 --bf-expansion-factor 1 \
