@@ -59,17 +59,12 @@ pub(crate) fn write(
         if selected.replace(key.db) != Some(key.db) {
             out.command(&[b"SELECT", key.db.to_string().as_bytes()]);
         }
-        out.entry(key.entry);
+        out.entry(key.entry, sink, &options)?;
         keys += 1;
         if observer.key_saved(keys).is_break() {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        out.flush_pending(&options);
-        if out.buffer.len() >= WRITE_CHUNK_BYTES {
-            sink.write_all(&out.buffer)?;
-            out.buffer.clear();
-        }
-        Ok(())
+        out.write_if_full(sink, &options)
     })?;
     // Indexes follow the keys, so that they are built in the background after the load.
     for (db, command) in options.search.commands() {
@@ -125,6 +120,16 @@ impl CommandWriter {
         }
     }
 
+    /// Must be called between commands.
+    fn write_if_full(&mut self, sink: &mut impl Write, options: &RewriteOptions) -> io::Result<()> {
+        self.flush_pending(options);
+        if self.buffer.len() >= WRITE_CHUNK_BYTES {
+            sink.write_all(&self.buffer)?;
+            self.buffer.clear();
+        }
+        Ok(())
+    }
+
     fn header(&mut self, argc: usize) {
         push_header(&mut self.pending, argc);
     }
@@ -158,7 +163,30 @@ impl CommandWriter {
         }
     }
 
-    fn entry(&mut self, entry: &Entry) {
+    /// Writes the commands of a module type one at a time, so that a large value is not copied as a whole.
+    /// Uses RESTORE for a value that has no such commands.
+    fn other_value(
+        &mut self,
+        entry: &Entry,
+        sink: &mut impl Write,
+        options: &RewriteOptions,
+    ) -> io::Result<()> {
+        let mut result: Option<io::Result<()>> = None;
+        if let Some(value) = module_type::module_value(entry) {
+            value.rewrite(entry.key(), &mut |command| {
+                if !matches!(result, Some(Err(_))) {
+                    self.command(command);
+                    result = Some(self.write_if_full(sink, options));
+                }
+            });
+        }
+        result.unwrap_or_else(|| {
+            self.command(&[b"RESTORE", entry.key(), b"0", &dump::dump(entry, Compression::Off)]);
+            Ok(())
+        })
+    }
+
+    fn entry(&mut self, entry: &Entry, sink: &mut impl Write, options: &RewriteOptions) -> io::Result<()> {
         let key = entry.key();
         match entry_type(entry) {
             ValueType::String => {
@@ -188,10 +216,7 @@ impl CommandWriter {
             ValueType::Stream if can_rebuild_with_commands(stream::view(entry)) => {
                 self.stream(key, stream::view(entry));
             }
-            _ => match module_type::module_value(entry).and_then(|value| value.rewrite_command(key)) {
-                Some(command) => self.command(&command.iter().map(Vec::as_slice).collect::<Vec<_>>()),
-                None => self.command(&[b"RESTORE", key, b"0", &dump::dump(entry, Compression::Off)]),
-            },
+            _ => self.other_value(entry, sink, options)?,
         }
         if let Some(at) = entry.expiry() {
             self.header(3);
@@ -199,6 +224,7 @@ impl CommandWriter {
             self.arg(key);
             self.number(at);
         }
+        Ok(())
     }
 
     fn list(&mut self, key: &[u8], view: list::ListView<'_>) {

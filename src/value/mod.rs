@@ -256,13 +256,14 @@ pub(crate) enum MemberTable<'a> {
     Set(&'a set::SetTable),
     Hash(&'a Dict<HashField>),
     Zset(&'a Dict<sorted_set::ScoredMember>),
+    Bloom(&'a sketch::bloom::BloomFilter),
 }
 
 impl MemberTable<'_> {
     /// Returns true if lookups use a hash table.
     #[inline]
     pub(crate) fn is_hashed(self) -> bool {
-        !matches!(self, MemberTable::Short(_) | MemberTable::Inline(..) | MemberTable::Blob(..))
+        matches!(self, MemberTable::Set(_) | MemberTable::Hash(_) | MemberTable::Zset(_))
     }
 
     /// Prefetches one stage of the memory that a lookup of `member` will touch. `hash` is used only by hash
@@ -282,7 +283,8 @@ impl MemberTable<'_> {
             (MemberTable::Blob(ValueType::Hash, blob), PrefetchStage::Member) => {
                 hash::prefetch(blob.as_slice(), member)
             }
-            (MemberTable::Short(_) | MemberTable::Inline(..), _)
+            (MemberTable::Bloom(filter), PrefetchStage::Member) => filter.prefetch(member),
+            (MemberTable::Short(_) | MemberTable::Inline(..) | MemberTable::Bloom(_), _)
             | (MemberTable::Blob(..), PrefetchStage::Member) => {}
             (MemberTable::Blob(kind, blob), _) => prefetch_packed(kind, blob.as_slice()),
             (MemberTable::Set(table), stage) => stage.prefetch(table, hash),
@@ -344,6 +346,9 @@ pub(crate) fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Optio
             Some(MemberTable::Hash(table.fields()))
         }
         Payload::Object(Object::Zset(set)) => Some(MemberTable::Zset(set.table())),
+        Payload::Object(Object::Module(value)) if kind == ValueType::BloomFilter => {
+            (&**value as &dyn std::any::Any).downcast_ref().map(MemberTable::Bloom)
+        }
         _ => None,
     }
 }

@@ -32,11 +32,9 @@ pub trait ModuleValue: Any + Send + Sync {
     /// this can be much more than its memory usage.
     fn saved_bytes(&self) -> usize;
 
-    /// Returns a command that recreates the value under `key`, for AOF rewrites without an RDB preamble.
-    /// With `None`, the rewrite uses `RESTORE`.
-    fn rewrite_command(&self, _key: &[u8]) -> Option<Vec<Vec<u8>>> {
-        None
-    }
+    /// Emits commands that recreate the value under `key`, for AOF rewrites without an RDB preamble. If no
+    /// command is emitted, the rewrite uses `RESTORE`.
+    fn rewrite(&self, _key: &[u8], _emit: &mut dyn FnMut(&[&[u8]])) {}
 
     /// Emits the contents for `DEBUG DIGEST`. Equal values must emit equal bytes, even after a reload.
     fn digest(&self, emit: &mut dyn FnMut(&[u8])) {

@@ -2,6 +2,7 @@
 //! those limits still ends with the same data.
 
 use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+use std::io::Read;
 
 fn start(options: &str) -> ServerProcess {
     let args: Vec<&str> =
@@ -40,6 +41,44 @@ fn sketches_larger_than_maxmemory_are_not_created() {
     assert_eq!(client.line("CMS.INITBYDIM first 8000000 1"), Reply::Text("OK".into()));
     assert_fails(&mut client, "CMS.INITBYDIM second 8000000 1", "Insufficient memory");
     assert_eq!(client.line("DBSIZE"), Reply::Int(1));
+}
+
+#[test]
+fn repeated_growth_in_one_command_respects_maxmemory() {
+    for policy in ["noeviction", "volatile-lru"] {
+        let server = start(&format!("--maxmemory 20mb --maxmemory-policy {policy}"));
+        let mut client = server.connect();
+        // Each sub-filter takes 512 KiB, and holds two copies of an item.
+        client.line("CF.RESERVE k 524288 BUCKETSIZE 1");
+        assert_partly_refused(&mut client, &format!("CF.INSERT k ITEMS{}", " x".repeat(200)));
+        let Reply::Int(copies) = client.line("CF.COUNT k x") else { panic!("the count must be an integer") };
+        assert!(copies < 90, "{policy}: {copies}");
+    }
+}
+
+#[test]
+fn aof_rewrite_splits_large_filters_into_chunks() {
+    let server = start("--appendonly yes --appendfsync no --aof-use-rdb-preamble no");
+    let mut client = server.connect();
+    let is_idle = |client: &mut Client| {
+        client.info("aof_rewrite_in_progress") == "0" && client.info("aof_rewrite_scheduled") == "0"
+    };
+    client.line("BF.INSERT bloom CAPACITY 14000000 ITEMS a b c d e f g h");
+    client.line("CF.RESERVE cuckoo 64");
+    wait_until("the first AOF rewrite", || is_idle(&mut client));
+    client.line("BGREWRITEAOF");
+    wait_until("the AOF rewrite", || is_idle(&mut client));
+    client.line("DEBUG LOADAOF");
+    assert_eq!(client.line("BF.MEXISTS bloom a b c d e f g h"), Reply::Array(vec![Reply::Int(1); 8]));
+    assert_eq!(client.line("EXISTS cuckoo"), Reply::Int(1));
+
+    let dir = server.dir().join("appendonlydir");
+    let manifest = std::fs::read_to_string(dir.join("appendonly.aof.manifest")).unwrap();
+    let base = manifest.split_whitespace().find(|word| word.ends_with(".base.aof")).expect("a base");
+    let mut first_bytes = vec![0; 1000];
+    std::fs::File::open(dir.join(base)).unwrap().read_exact(&mut first_bytes).unwrap();
+    let expected = "BF.LOADCHUNK\r\n$5\r\nbloom\r\n$8\r\n16777217\r\n$16777216\r\n";
+    assert!(String::from_utf8_lossy(&first_bytes).contains(expected));
 }
 
 #[test]

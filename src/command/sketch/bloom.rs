@@ -36,6 +36,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "bf.add",
             arity: 3,
+            member: 2,
             summary: "Adds an item to a Bloom filter. Creates the key if it doesn't exist.",
             complexity: PER_ITEM,
             usage: "key item",
@@ -70,6 +71,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "bf.exists",
             arity: 3,
+            member: 2,
             summary: "Determines whether an item was probably added to a Bloom filter.",
             complexity: PER_ITEM,
             usage: "key item",

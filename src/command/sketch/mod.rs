@@ -43,8 +43,8 @@ const fn fast(spec: Spec) -> Spec {
 const FREE_PROBES: usize = 64;
 /// Number of bytes of an item that can be hashed in the time of one probe.
 const BYTES_PER_PROBE: usize = 64;
-/// Smaller allocations may exceed `maxmemory`, as those of other commands do.
-const LARGE_ALLOCATION_BYTES: usize = 1 << 20;
+/// A request that allocates less may exceed `maxmemory`, as other commands do.
+const LARGE_REQUEST_BYTES: usize = 1 << 20;
 
 /// Charges the budget for the work on one item.
 #[inline]
@@ -72,10 +72,15 @@ impl Limits for RequestLimits<'_> {
         if self.budget.is_exempt() {
             return true;
         }
+        // Eviction can free memory afterward, but not the memory that this request has allocated.
+        let request_bytes = self.budget.allocated_bytes().saturating_add(bytes);
         let can_evict = self.config.maxmemory_policy != MaxmemoryPolicy::Noeviction;
-        let occupied = if can_evict || bytes < LARGE_ALLOCATION_BYTES { 0 } else { used_memory() };
-        let fits =
-            self.config.maxmemory == 0 || bytes.saturating_add(occupied) as u64 <= self.config.maxmemory;
+        let needed_bytes = if can_evict || request_bytes < LARGE_REQUEST_BYTES {
+            request_bytes
+        } else {
+            used_memory().saturating_add(bytes)
+        };
+        let fits = self.config.maxmemory == 0 || needed_bytes as u64 <= self.config.maxmemory;
         fits && bytes <= self.budget.bytes_left()
     }
 

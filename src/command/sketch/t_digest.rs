@@ -306,10 +306,7 @@ fn query<I, E>(
         call.reply.array(arguments.len());
         for argument in arguments.iter() {
             let input = parse(argument)?;
-            write_estimate(
-                call.reply,
-                distribution.as_ref().map(|distribution| estimate(distribution, input)),
-            );
+            write_estimate(call.reply, distribution.map(|distribution| estimate(distribution, input)));
         }
         Ok(())
     })

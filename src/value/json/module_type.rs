@@ -75,8 +75,8 @@ impl ModuleValue for Node {
         super::cost::text_bytes(self)
     }
 
-    fn rewrite_command(&self, key: &[u8]) -> Option<Vec<Vec<u8>>> {
-        Some(vec![b"JSON.SET".to_vec(), key.to_vec(), b"$".to_vec(), to_json_text(self)])
+    fn rewrite(&self, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
+        emit(&[b"JSON.SET", key, b"$", &to_json_text(self)]);
     }
 }
 

@@ -4,7 +4,7 @@
 //! The RDB type `MBbloom--` has the number of items and of sub-filters, the options and the expansion. Each
 //! sub-filter has the fields of [`Shape`], its bits and its number of items.
 
-use super::filter::{Filter, check_total};
+use super::filter::{Filter, check_total, emit_chunks};
 use super::{
     Failure, Limits, Modulus, Sketch, emit_numbers, load, read_array, read_number, take, zeroed_array,
 };
@@ -12,6 +12,7 @@ use crate::value::ValueType;
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
 use crate::value::murmur::{murmur32, murmur64a};
 use aikv_collections::defrag::{defrag_slice, defrag_vec};
+use aikv_collections::prefetch;
 use aikv_sys::defrag::Defragger;
 
 pub(crate) static TYPE: ModuleType =
@@ -33,6 +34,8 @@ const LN_2_SQUARED: f64 = 0.480_453_013_918_201;
 const MAX_HALVINGS: usize = 1100;
 /// Limits loaded counts, so that their sums cannot overflow.
 const MAX_COUNT: u64 = 1 << 48;
+/// A smaller sub-filter is probably in the CPU cache, so prefetching would not repay hashing an item twice.
+const MIN_PREFETCHED_BYTES: usize = 256 << 10;
 
 /// The parameters of a new filter.
 #[derive(Clone, Copy)]
@@ -213,6 +216,15 @@ impl BloomFilter {
         ItemHash { start, step: murmur64a(item, start) }
     }
 
+    /// Prefetches the bits of an item in the newest sub-filter, which is the largest one.
+    pub(crate) fn prefetch(&self, item: &[u8]) {
+        if let Some(newest) = self.sub_filters.last().filter(|sub| sub.array.len() >= MIN_PREFETCHED_BYTES) {
+            newest
+                .positions(self.hash(item))
+                .for_each(|bit| prefetch(newest.array.as_ptr().wrapping_add(bit / 8)));
+        }
+    }
+
     /// Adds an item unless the filter seems to contain it. Returns true if it was added.
     pub(crate) fn add(&mut self, item: &[u8], limits: &dyn Limits) -> Result<bool, Failure> {
         let hash = self.hash(item);
@@ -292,6 +304,10 @@ impl Sketch for BloomFilter {
             defrag_vec(&mut self.sub_filters, defragger);
         }
         defrag_slice(&mut self.sub_filters[index].array, defragger);
+    }
+
+    fn emit_commands(&self, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
+        emit_chunks(self, key, emit);
     }
 }
 

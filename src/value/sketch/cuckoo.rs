@@ -4,7 +4,7 @@
 //! The RDB type `MBbloomCF` has the numbers of sub-filters, buckets, items and deletions, the bucket size,
 //! the maximum iterations and the expansion. Each sub-filter has its number of buckets and its slots.
 
-use super::filter::{Filter, check_total};
+use super::filter::{Filter, check_total, emit_chunks};
 use super::{Failure, Limits, Sketch, emit_numbers, load, read_array, read_number, take, zeroed_array};
 use crate::value::ValueType;
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
@@ -363,6 +363,10 @@ impl Sketch for CuckooFilter {
             defrag_vec(&mut self.sub_filters, defragger);
         }
         defrag_slice(&mut self.sub_filters[index].slots, defragger);
+    }
+
+    fn emit_commands(&self, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
+        emit_chunks(self, key, emit);
     }
 }
 

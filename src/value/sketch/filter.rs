@@ -4,7 +4,7 @@
 //! SCANDUMP and LOADCHUNK transfer a header and then the arrays in chunks. The cursor of a chunk is 1 plus
 //! the number of array bytes up to its end, and the cursor of the header is 1.
 
-use super::{Failure, Limits, Sketch};
+use super::{Failure, Limits, MAX_ARRAY_BYTES, Sketch};
 
 pub(crate) const HEADER_CURSOR: i64 = 1;
 const MAX_CHUNK_BYTES: usize = 16 << 20;
@@ -48,6 +48,23 @@ pub(crate) trait Filter: Sketch {
         let (array, offset) = locate(self.arrays_mut(), previous).ok_or(ChunkError::OutsideArrays)?;
         array.get_mut(offset..offset + chunk.len()).ok_or(ChunkError::TooLong)?.copy_from_slice(chunk);
         Ok(())
+    }
+}
+
+/// Emits the LOADCHUNK commands that recreate a filter. Replaying a single RESTORE instead would need several
+/// times the memory of the filter. Emits nothing for a filter from Redis whose header LOADCHUNK would reject.
+pub(super) fn emit_chunks<F: Filter>(filter: &F, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
+    if filter.arrays().any(|array| array.len() as u64 > MAX_ARRAY_BYTES) {
+        return;
+    }
+    let mut emit_chunk = |cursor: i64, data: &[u8]| {
+        emit(&[F::LOAD_COMMAND.as_bytes(), key, cursor.to_string().as_bytes(), data])
+    };
+    let mut cursor = HEADER_CURSOR;
+    emit_chunk(cursor, &filter.header());
+    for chunk in filter.arrays().flat_map(|array| array.chunks(MAX_CHUNK_BYTES)) {
+        cursor += chunk.len() as i64;
+        emit_chunk(cursor, chunk);
     }
 }
 

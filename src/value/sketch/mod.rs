@@ -35,6 +35,8 @@ pub(crate) trait Sketch: Clone + Send + Sync + 'static {
     /// Returns the number of parts, each of which has one or two allocations.
     fn parts(&self) -> usize;
     fn defrag_part(&mut self, index: usize, defragger: &mut Defragger);
+    /// See [`ModuleValue::rewrite`].
+    fn emit_commands(&self, _key: &[u8], _emit: &mut dyn FnMut(&[&[u8]])) {}
 }
 
 impl<T: Sketch> ModuleValue for T {
@@ -70,6 +72,10 @@ impl<T: Sketch> ModuleValue for T {
 
     fn saved_bytes(&self) -> usize {
         self.memory_bytes()
+    }
+
+    fn rewrite(&self, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
+        self.emit_commands(key, emit);
     }
 }
 

@@ -2,8 +2,9 @@
 //! own centroid. When the buffer is full, neighbors are merged, but less so near the extremes.
 //!
 //! Redis merges the buffer in place whenever it reads or saves a digest. AiKv merges only in writes, so the
-//! contents depend on nothing but the sequence of writes. A read merges a copy. A save writes all centroids
-//! in sorted order as if they were merged, which Redis accepts and which loses nothing.
+//! contents depend on nothing but the sequence of writes. A read merges a copy, which is kept until the
+//! next write. A save writes all centroids in sorted order as if they were merged, which Redis accepts and
+//! which loses nothing.
 //!
 //! The RDB type `TDIS-TYPE` has the compression, the minimum, the maximum, the capacity, the numbers of
 //! merged and unmerged centroids and of merges, the merged and unmerged weight, the means and the weights.
@@ -14,6 +15,7 @@ use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
 use aikv_collections::defrag::defrag_vec;
 use aikv_sys::defrag::Defragger;
 use std::f64::consts::TAU;
+use std::sync::OnceLock;
 
 pub(crate) static TYPE: ModuleType =
     ModuleType { kind: ValueType::TDigest, name: "TDIS-TYPE", load: load::<TDigest> };
@@ -89,6 +91,8 @@ pub(crate) struct TDigest {
     merged: Totals,
     /// Grows on demand, up to [`TDigest::capacity`].
     centroids: Vec<Centroid>,
+    /// Set by the first query after a change.
+    distribution: OnceLock<Distribution>,
 }
 
 impl TDigest {
@@ -108,6 +112,7 @@ impl TDigest {
             merges: 0,
             merged: Totals::default(),
             centroids: Vec::new(),
+            distribution: OnceLock::new(),
         }
     }
 
@@ -147,6 +152,7 @@ impl TDigest {
     /// Adds finite values. An overflow changes nothing.
     pub(crate) fn add(&mut self, values: &[f64]) -> Result<(), Overflow> {
         self.check_room(values.len() as u64)?;
+        self.distribution.take();
         values.iter().for_each(|value| self.push(Centroid { mean: *value, weight: 1.0 }));
         Ok(())
     }
@@ -154,6 +160,7 @@ impl TDigest {
     /// Adds the observations of another digest to a digest that is being built by one command.
     pub(crate) fn add_digest(&mut self, other: &TDigest) -> Result<(), Overflow> {
         self.check_room(other.observations)?;
+        self.distribution.take();
         if self.centroids.len() > self.merged.centroids {
             self.merge();
         }
@@ -214,14 +221,16 @@ impl TDigest {
     }
 
     /// Prepares the digest for queries. Returns `None` if it is empty.
-    pub(crate) fn distribution(&self) -> Option<Distribution> {
-        let mut start = 0.0;
-        let spans = self.merged_copy().into_iter().map(|Centroid { mean, weight }| {
-            start += weight;
-            Span { mean, start: start - weight, end: start }
-        });
+    pub(crate) fn distribution(&self) -> Option<&Distribution> {
         let (min, max) = (self.min()?, self.max()?);
-        Some(Distribution { spans: spans.collect(), min, max, total: self.observations as f64 })
+        Some(self.distribution.get_or_init(|| {
+            let mut start = 0.0;
+            let spans = self.merged_copy().into_iter().map(|Centroid { mean, weight }| {
+                start += weight;
+                Span { mean, start: start - weight, end: start }
+            });
+            Distribution { spans: spans.collect(), min, max, total: self.observations as f64 }
+        }))
     }
 }
 
@@ -250,8 +259,9 @@ impl Span {
 }
 
 /// The estimated distribution of at least one observation. Each query is a binary search.
+#[derive(Clone)]
 pub(crate) struct Distribution {
-    spans: Vec<Span>,
+    spans: Box<[Span]>,
     min: f64,
     max: f64,
     total: f64,
@@ -390,7 +400,9 @@ impl Sketch for TDigest {
     }
 
     fn heap_bytes(&self) -> usize {
-        self.centroids.capacity() * size_of::<Centroid>()
+        let cached_bytes =
+            self.distribution.get().map_or(0, |distribution| size_of_val(&*distribution.spans));
+        self.centroids.capacity() * size_of::<Centroid>() + cached_bytes
     }
 
     fn parts(&self) -> usize {
@@ -399,5 +411,6 @@ impl Sketch for TDigest {
 
     fn defrag_part(&mut self, _index: usize, defragger: &mut Defragger) {
         defrag_vec(&mut self.centroids, defragger);
+        self.distribution.take();
     }
 }

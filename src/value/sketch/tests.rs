@@ -230,7 +230,9 @@ fn t_digest_has_small_rank_errors() {
         assert!(found.abs_diff(rank) <= allowed, "{found} instead of {rank}");
         assert!((distribution.rank(values[rank]) as usize).abs_diff(rank) <= allowed, "{rank}");
     }
+    digest.add(&[2.0]).unwrap();
     assert!(digest.heap_bytes() <= 16 * digest.capacity());
+    assert_eq!(digest.distribution().unwrap().quantile(1.0), 2.0);
 }
 
 #[test]
@@ -239,7 +241,8 @@ fn t_digest_with_extreme_values_and_weights_stays_valid() {
     digest.add(&[f64::MIN, -1e308, 0.0, 1e308, f64::MAX]).unwrap();
     let overflow = (0..60).try_for_each(|_| digest.add_digest(&digest.clone()));
     assert_eq!(overflow, Err(Overflow));
-    let distribution = decode::<TDigest>(encode(&digest)).unwrap().distribution().unwrap();
+    let loaded: TDigest = decode(encode(&digest)).unwrap();
+    let distribution = loaded.distribution().unwrap();
     for fraction in [0.0, 0.1, 0.5, 0.9, 1.0] {
         assert!((0.0..=1.0).contains(&distribution.cdf(distribution.quantile(fraction))));
         assert!(distribution.quantile(fraction).is_finite());
