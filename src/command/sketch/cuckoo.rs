@@ -4,8 +4,7 @@ use super::filter::{
     self, AddResult, BAD_CAPACITY, Insertion, MAX_CAPACITY, MAX_EXPANSION, NO_MEMORY, NOT_FOUND,
     UNKNOWN_ARGUMENT,
 };
-use super::{FREE_PROBES, after_keyword, check_arity, fast, parse_within, read, reply_map, write};
-use crate::budget::Budget;
+use super::{after_keyword, check_arity, fast, parse_within, read, reply_map, write};
 use crate::command::args::ArgCursor;
 use crate::command::spec::{Acl, Flags, Spec};
 use crate::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, error};
@@ -323,12 +322,6 @@ fn count(ctx: &mut Ctx<'_>) -> CmdResult {
     })
 }
 
-/// Charges for a compaction, which is quadratic in the number of sub-filters.
-fn charge_compaction(filter: &CuckooFilter, budget: &Budget) -> Result<(), CmdError> {
-    let excess = filter.sub_filter_count().saturating_sub(FREE_PROBES);
-    Ok(budget.charge(filter.slots().saturating_mul(excess))?)
-}
-
 /// Runs a command that removes or moves fingerprints. As in Redis, a key of another type counts as missing.
 /// `run` returns true if it has changed the filter, and so does this function.
 fn shrink(
@@ -346,13 +339,8 @@ fn shrink(
 }
 
 fn del(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (item, budget) = (ctx.args.get(2), ctx.budget);
-    let is_removed = shrink(ctx, CmdError::new("Not found"), |filter| {
-        if filter.is_compaction_due() && filter.contains(item) {
-            charge_compaction(filter, budget)?;
-        }
-        Ok(filter.remove(item))
-    })?;
+    let item = ctx.args.get(2);
+    let is_removed = shrink(ctx, CmdError::new("Not found"), |filter| Ok(filter.remove(item)))?;
     ctx.reply.bool(is_removed);
     Ok(Outcome::Done)
 }
@@ -360,7 +348,7 @@ fn del(ctx: &mut Ctx<'_>) -> CmdResult {
 fn compact(ctx: &mut Ctx<'_>) -> CmdResult {
     let budget = ctx.budget;
     shrink(ctx, CmdError::new("Cuckoo filter was not found"), |filter| {
-        charge_compaction(filter, budget)?;
+        budget.charge(filter.compaction_probes())?;
         filter.compact(Compaction::Complete);
         Ok(true)
     })?;

@@ -22,6 +22,8 @@ const FREE: u8 = 0;
 const MAX_SUB_FILTERS: usize = u16::MAX as usize;
 /// A filter is compacted when the deletions exceed this fraction of the items.
 const COMPACTION_THRESHOLD: f64 = 0.1;
+/// A deletion starts no compaction that could take more probes. The limit must be the same on every replica.
+const MAX_AUTOMATIC_COMPACTION_PROBES: usize = 1 << 24;
 /// Number of slots that can be searched in the time of one probe.
 const SLOTS_PER_PROBE: usize = 16;
 
@@ -262,10 +264,16 @@ impl CuckooFilter {
         }
     }
 
-    /// Returns true if a successful [`CuckooFilter::remove`] would compact the filter.
-    pub(crate) fn is_compaction_due(&self) -> bool {
-        let (deletions, items) = (self.deletions.saturating_add(1), self.items.saturating_sub(1));
-        self.sub_filters.len() > 1 && deletions as f64 > items as f64 * COMPACTION_THRESHOLD
+    fn is_compaction_due(&self) -> bool {
+        self.sub_filters.len() > 1
+            && self.deletions as f64 > self.items as f64 * COMPACTION_THRESHOLD
+            && self.compaction_probes() <= MAX_AUTOMATIC_COMPACTION_PROBES
+    }
+
+    /// Returns the cost of a compaction in the worst case, in which no fingerprint finds a free slot.
+    pub(crate) fn compaction_probes(&self) -> usize {
+        let lookups = self.arrays().enumerate().map(|(older, slots)| older.saturating_mul(slots.len()));
+        lookups.fold(0, usize::saturating_add).saturating_mul(self.shape.probes_per_bucket())
     }
 
     /// Removes one occurrence of the item. Returns false if there is none.
@@ -274,17 +282,15 @@ impl CuckooFilter {
         if !self.sub_filters.iter_mut().rev().any(|sub| sub.replace(placement, placement.fingerprint, FREE)) {
             return false;
         }
+        self.items = self.items.saturating_sub(1);
+        self.deletions = self.deletions.saturating_add(1);
         if self.is_compaction_due() {
             self.compact(Compaction::WhileShrinking);
-        } else {
-            self.deletions = self.deletions.saturating_add(1);
         }
-        self.items = self.items.saturating_sub(1);
         true
     }
 
-    /// Moves fingerprints to older sub-filters, and frees the newest ones if they become empty. In the worst
-    /// case, this makes one lookup for each slot.
+    /// Moves fingerprints to older sub-filters, and frees the newest ones if they become empty.
     pub(crate) fn compact(&mut self, extent: Compaction) {
         for index in (1..self.sub_filters.len()).rev() {
             let (older, rest) = self.sub_filters.split_at_mut(index);
@@ -295,10 +301,6 @@ impl CuckooFilter {
             }
         }
         self.deletions = 0;
-    }
-
-    pub(crate) fn slots(&self) -> usize {
-        self.arrays().map(<[u8]>::len).sum()
     }
 
     /// Parses a SCANDUMP header. Returns a filter without sub-filters, and their number.
@@ -351,7 +353,7 @@ impl Sketch for CuckooFilter {
     }
 
     fn heap_bytes(&self) -> usize {
-        self.sub_filters.len() * size_of::<SubFilter>() + self.slots()
+        self.arrays().map(|slots| size_of::<SubFilter>() + slots.len()).sum()
     }
 
     fn parts(&self) -> usize {

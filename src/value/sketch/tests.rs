@@ -188,6 +188,15 @@ fn cuckoo_filter_never_loses_an_item_and_shrinks_when_emptied() {
 }
 
 #[test]
+fn deletion_does_not_compact_a_large_cuckoo_filter() {
+    let mut filter = cuckoo(1 << 20, 1);
+    (0..30).for_each(|_| filter.add(b"item", UNLIMITED).unwrap());
+    let sub_filters = filter.sub_filter_count();
+    assert!((0..30).all(|_| filter.remove(b"item")));
+    assert_eq!((filter.sub_filter_count(), filter.deletions()), (sub_filters, 30));
+}
+
+#[test]
 fn top_k_finds_frequent_items_among_rare_ones() {
     let (mut sketch, mut rng) = (top_k(3, 50, 4, 0.9), Rng::from_seed(test_seed()));
     for _ in 0..5_000 {
