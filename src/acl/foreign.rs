@@ -8,7 +8,7 @@ use super::catalog::CommandCatalog;
 
 const COMMANDS: &str = "cluster|flushslot cluster|syncslots clusterscan trimslots";
 
-/// The parts before the dot of those module commands that AiKv may lack.
+/// The parts before the dot of those module commands that AiKv may not implement.
 const MODULE_PREFIXES: &str = "_ft ft search timeseries ts";
 
 /// Returns true if `name`, a command in lowercase, exists only in other servers.

@@ -259,7 +259,8 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "search-fork-gc-sleep-before-exit" search_fork_gc_sleep_before_exit: u32 = 0, int(0, UINT_MAX),
             MODIFIABLE, note: NO_SEARCH_GC;
         /// Maximum number of buckets in the document table.
-        "search-max-doctablesize" search_max_doctablesize: u32 = 1_000_000, int(0, UINT_MAX), IMMUTABLE,
+        "search-max-doctablesize" search_max_doctablesize: u32 = 1_000_000, int(0, UINT_MAX),
+            IMMUTABLE | ALLOW_SAME_VALUE,
             note: NO_SEARCH_TUNING;
         /// Disable memory pools.
         "search-no-mem-pools" search_no_mem_pools: bool = false, YesNo, MODIFIABLE, note: NO_SEARCH_TUNING;

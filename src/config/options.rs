@@ -522,7 +522,8 @@ options_with_ignored! {
         "search-min-phonetic-term-len" search_min_phonetic_term_len: usize = 3, int(1, UINT_MAX), MODIFIABLE;
         /// Distance in words between the elements of a JSON array in a TEXT field.
         /// The distance keeps a phrase from matching across two elements.
-        "search-multi-text-slop" search_multi_text_slop: u32 = 100, int(1, UINT_MAX), IMMUTABLE;
+        "search-multi-text-slop" search_multi_text_slop: u32 = 100, int(1, UINT_MAX),
+            IMMUTABLE | ALLOW_SAME_VALUE;
         /// Divisor that the `BM25STD.TANH` scorer applies to a score before normalizing it.
         "search-bm25std-tanh-factor" search_bm25std_tanh_factor: u32 = 4, int(1, 10_000), MODIFIABLE;
         /// Maximum number of terms that a prefix, wildcard or fuzzy query may match.

@@ -288,7 +288,7 @@ impl PageLoader {
     }
 
     /// Reads the entire page without a pause, so that writes cannot delay the end again. Only the documents
-    /// that `earlier` lacks must be opened.
+    /// that are not in `earlier` must be opened.
     fn complete_with(
         &mut self,
         mut earlier: PageLoader,
