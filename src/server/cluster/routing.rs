@@ -18,6 +18,7 @@ use crate::server::cluster::state::ClusterState;
 use crate::server::commands::cluster::DISABLED;
 use crate::server::exec::admission::{Rejection, queued_commands};
 use crate::server::exec::held_replies::reveals_data;
+use crate::value::timeseries;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::NodeAddress;
 use aikv_sys::util::hash_slot::key_slot;
@@ -48,6 +49,9 @@ enum SlotAccess {
 
 /// The distinct keys of a request.
 struct KeyCounts {
+    /// True if the request writes to a time series, and the other key of one of its compaction rules is
+    /// missing. That key may be on the other shard, where the rule could not update it.
+    splits_rule: bool,
     /// Number of keys that do not exist on this node.
     missing: usize,
     total: usize,
@@ -302,8 +306,8 @@ impl Server {
         if owner == cluster.shard_id() {
             let Some(to) = topology.migrating.get(&slot) else { return Ok(()) };
             return match self.count_keys(request) {
-                KeyCounts { missing: 0, .. } => Ok(()),
-                KeyCounts { missing, total } if missing == total => {
+                KeyCounts { missing: 0, splits_rule: false, .. } => Ok(()),
+                KeyCounts { missing, total, splits_rule: false } if missing == total => {
                     // The target shard's primary may have changed since the migration started.
                     let primary = topology.nodes.get(to).and_then(|node| topology.primary_of(node.shard_id));
                     Err(self.redirect(RouteError::Ask, slot, primary.unwrap_or(to), client))
@@ -314,8 +318,12 @@ impl Server {
         if cluster.is_importing(slot)
             && (client.is_asking_for_next_command() || command.has_flag(Flags::ASKING))
         {
-            let KeyCounts { missing, total } = self.count_keys(request);
-            return if total > 1 && missing > 0 { Err(RouteError::TryAgain) } else { Ok(()) };
+            let KeyCounts { missing, total, splits_rule } = self.count_keys(request);
+            return if splits_rule || (total > 1 && missing > 0) {
+                Err(RouteError::TryAgain)
+            } else {
+                Ok(())
+            };
         }
         Err(self.redirect_to_owner(cluster, slot, client))
     }
@@ -417,7 +425,19 @@ impl Server {
             entry.is_some_and(|entry| entry.expiry().is_none_or(|at| at > self.time.now.wall_ms))
         };
         let is_missing = |key: &&&[u8]| !exists(key) && !is_declared(key);
-        KeyCounts { missing: keys.iter().filter(is_missing).count(), total: keys.len() }
+        let has_missing_peer = |key: &&[u8]| {
+            let entry = self.keyspace.peek(0, HashedKey::new(key));
+            let series = entry.as_deref().and_then(timeseries::view);
+            series.is_some_and(|series| series.linked_keys().any(|peer| is_missing(&&peer)))
+        };
+        // RESTORE-ASKING is the migration itself, which must be able to replace such a series.
+        let is_client_write =
+            matches!(request.access(), SlotAccess::Write) && !request.command.has_flag(Flags::ASKING);
+        KeyCounts {
+            splits_rule: is_client_write && keys.iter().any(has_missing_peer),
+            missing: keys.iter().filter(is_missing).count(),
+            total: keys.len(),
+        }
     }
 
     /// Returns a redirect of the given kind to a node, or CLUSTERDOWN if the node is unknown.

@@ -91,6 +91,11 @@ fn series_count_once_and_keep_their_rules_while_slots_move() {
     cluster.run_ok(0, &format!("CLUSTER SETSLOT {BUSY_SLOT} MIGRATING {}", names[1]));
     // One pair of keys is on the target, one key is on both shards, and the others are on the source.
     migrate("{bar}0", "");
+    // A sample that closes a bucket must wait until both keys of the rule are on one shard.
+    let mut target = cluster.nodes[1].connect();
+    target.line("ASKING");
+    assert_error(&mut target, "TS.ADD {bar}0 50 1", "TRYAGAIN");
+    assert_error(&mut cluster.nodes[0].connect(), "TS.ADD {bar}0:sum 50 1", "TRYAGAIN");
     migrate("{bar}0:sum", "");
     migrate("{bar}3", "COPY");
     fixture.assert_same_replies(0);
