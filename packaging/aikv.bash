@@ -47,6 +47,8 @@ _aikv() {
         --disable-thp) words='yes no' ;;
         --oom-score-adj) words='no yes absolute relative' ;;
         --activedefrag) words='yes no' ;;
+        --ts-duplicate-policy) words='block last first min max sum' ;;
+        --ts-encoding) words='compressed uncompressed' ;;
         --search-on-timeout) words='return fail' ;;
         --import-mode) words='yes no' ;;
         --replica-serve-stale-data) words='yes no' ;;
@@ -232,6 +234,14 @@ _aikv() {
             --zset-max-listpack-entries
             --zset-max-listpack-value
             --hll-sparse-max-bytes
+            --bf-error-rate
+            --bf-initial-size
+            --bf-expansion-factor
+            --cf-bucket-size
+            --cf-initial-size
+            --cf-max-iterations
+            --cf-expansion-factor
+            --cf-max-expansions
             --stream-node-max-bytes
             --stream-node-max-entries
             --array-slice-size
@@ -239,6 +249,13 @@ _aikv() {
             --array-sparse-kmin
             --stream-idmp-duration
             --stream-idmp-maxsize
+            --ts-retention-policy
+            --ts-duplicate-policy
+            --ts-encoding
+            --ts-chunk-size-bytes
+            --ts-ignore-max-time-diff
+            --ts-ignore-max-val-diff
+            --ts-compaction-policy
             --search-default-dialect
             --search-default-scorer
             --search-timeout
@@ -356,6 +373,7 @@ _aikv() {
             --activerehashing
             --active-defrag-cycle-us
             --key-memory-histograms
+            --ts-num-threads
             --vset-force-single-threaded-execution
             --dual-channel-replication-enabled
             --replica-full-sync-buffer-limit
