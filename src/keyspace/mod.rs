@@ -144,6 +144,8 @@ pub struct Keyspace {
     /// Hash slots whose keys are stored but invisible to clients, because they are being imported or already
     /// belong to another shard. Their keys are neither actively expired nor evicted.
     invisible_slots: Option<Box<[bool]>>,
+    /// `None` unless this server is exporting slots.
+    linked_writes: Option<series::LinkedWrites>,
     free_thread: LazyFreeHandle,
     pool: evict::EvictionPool,
     snapshots: Snapshots,
@@ -172,6 +174,7 @@ impl Keyspace {
             lazy_free: LazyFreeOptions::default(),
             list_plain_threshold: 0,
             invisible_slots: None,
+            linked_writes: None,
             free_thread,
             pool: evict::EvictionPool::default(),
             snapshots: Snapshots::default(),

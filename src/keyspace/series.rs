@@ -1,4 +1,4 @@
-//! Finding time series by their labels.
+//! Finds time series by their labels, and logs the writes that compaction rules make to other keys.
 //!
 //! Each [`Db`](super::Db) owns its label index and updates it whenever a series enters or leaves its tables.
 //! The index therefore follows loading, flushes, SWAPDB and slot migration, which the change log omits, and
@@ -8,6 +8,13 @@ use super::{HashedKey, Keyspace};
 use crate::value::{Entry, module_type, timeseries};
 use aikv_collections::hash::hash_key;
 use aikv_timeseries::{LabelFilter, LabelIndex, Labels, Series};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maps the key that a command named to the other keys that the command changed through compaction rules.
+///
+/// A slot export examines the commands of an event-loop iteration only after all of them have run. By then, a
+/// later command may have deleted the series and its rules, so the export cannot rely on the series alone.
+pub(super) type LinkedWrites = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
 
 /// Call this for every entry that enters a database.
 #[inline]
@@ -50,6 +57,27 @@ impl Keyspace {
             }
             false
         });
+    }
+
+    /// Starts an empty log of linked writes, which replaces the previous log.
+    pub(crate) fn restart_linked_write_log(&mut self) {
+        self.linked_writes = Some(LinkedWrites::new());
+    }
+
+    pub(crate) fn stop_linked_write_log(&mut self) {
+        self.linked_writes = None;
+    }
+
+    /// Logs that a command on `key` has also changed `linked_key`. Does nothing unless the log is started.
+    pub(crate) fn log_linked_write(&mut self, key: &[u8], linked_key: &[u8]) {
+        if let Some(log) = &mut self.linked_writes {
+            log.entry(key.to_vec()).or_default().insert(linked_key.to_vec());
+        }
+    }
+
+    /// Returns the other keys that the logged commands on `key` have changed.
+    pub(crate) fn logged_linked_writes(&self, key: &[u8]) -> impl Iterator<Item = &[u8]> {
+        self.linked_writes.as_ref().and_then(|log| log.get(key)).into_iter().flatten().map(Vec::as_slice)
     }
 
     /// Replaces the labels of a series. The caller must record the change.

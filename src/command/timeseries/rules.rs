@@ -65,6 +65,7 @@ pub(super) fn update_destination(ctx: &mut Ctx<'_>, source: &[u8], Update { dest
     {
         return;
     }
+    ctx.ks.log_linked_write(source, destination);
     match change {
         Change::Put(_) => ctx.ks.record_related_write(ctx.db, destination, event("ts.add:dest")),
         Change::Delete(_) => ctx.ks.record_silent_write(ctx.db, destination),
@@ -173,6 +174,7 @@ pub(in crate::command) fn follow_rename(ctx: &mut Ctx<'_>, from: &[u8], to: Hash
         for peer in peers.source.iter().chain(&peers.destinations) {
             change_series(ctx, peer, |series| series.rename_link(from, to.bytes));
             ctx.ks.record_silent_write(ctx.db, peer);
+            ctx.ks.log_linked_write(from, peer);
         }
     }
 }

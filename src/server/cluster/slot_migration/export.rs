@@ -27,10 +27,12 @@ const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Upper bound on the size of a RESTORE command without its key and payload.
 const RESTORE_OVERHEAD_BYTES: usize = 4096;
 
-/// Returns the keys that a write to `key` can change through compaction rules without naming them.
+/// Returns the keys that a write to `key` can change through compaction rules without naming them. The result
+/// includes keys that were changed in this event-loop iteration through a rule that no longer exists.
 fn linked_series(keyspace: &Keyspace, key: &[u8]) -> Vec<Vec<u8>> {
     let entry = keyspace.peek(0, HashedKey::new(key));
     let linked = entry.as_deref().and_then(timeseries::view).into_iter().flat_map(Series::linked_keys);
+    let linked = linked.chain(keyspace.logged_linked_writes(key));
     linked.filter(|other| key_slot(other) == key_slot(key)).map(Vec::from).collect()
 }
 
@@ -42,13 +44,19 @@ impl Server {
             .cluster
             .as_ref()
             .is_some_and(|cluster| cluster.is_primary() && !cluster.topology().migrations.is_empty());
-        if !has_migrations || self.scripting.is_suspended() {
+        if !has_migrations {
+            return self.keyspace.stop_linked_write_log();
+        }
+        if self.scripting.is_suspended() {
             return;
         }
         if self.slot_migrations.export.is_none() {
             self.start_slot_export();
         }
-        let Some(mut export) = self.slot_migrations.export.take() else { return };
+        let Some(mut export) = self.slot_migrations.export.take() else {
+            return self.keyspace.stop_linked_write_log();
+        };
+        self.keyspace.restart_linked_write_log();
         let target_len = (export.window.unacked().len() + BYTES_PER_ITERATION).min(WINDOW_BYTES);
         while export.window.unacked().len() < target_len
             && !export.state.has_failed()

@@ -1,6 +1,7 @@
 //! Tests of atomic slot migration on one server, with the other side simulated by the test.
 
 use super::export_state::CUTOVER_TIMEOUT_MS;
+use super::key_cursor::KeyCursor;
 use super::state::SlotExport;
 use crate::client::{ClientRole, Clients};
 use crate::config::{Config, WriteAcks};
@@ -21,7 +22,7 @@ use aikv_cluster::topology::slot_migration::{
 };
 use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, MonoMs, UnixMs};
-use aikv_sys::util::hash_slot::SLOTS;
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
 fn node(config: Config) -> Server {
     let clock = Clock::fake(1_767_225_600_000);
@@ -271,4 +272,39 @@ fn disabled_commands_are_still_applied_and_forwarded() {
     server.slot_migrations.export = Some(Box::new(export));
     server.track_writes_for_export(&requests(&["DEL a"]));
     assert_eq!(server.slot_migrations.export.unwrap().window.unacked(), requests(&["DEL a"]));
+}
+
+#[test]
+fn destination_of_a_rule_is_resent_if_its_unsent_source_is_written_and_deleted() {
+    for write in ["TS.ADD {x}source 20 1", "RENAME {x}source {x}renamed"] {
+        let mut server = node(Config::default());
+        let mut client = Clients::internal(MonoMs::default());
+        client.role = ClientRole::Primary;
+        let mut execute = |server: &mut Server, commands: &[u8]| {
+            let mut input = QueryBuffer::new();
+            input.feed(commands);
+            server.apply_replicated_batch(&mut client, &mut input);
+        };
+        let setup = [
+            "TS.CREATE {x}source",
+            "TS.CREATE {x}destination",
+            "TS.CREATERULE {x}source {x}destination AGGREGATION sum 10",
+            "TS.ADD {x}source 1 1",
+        ];
+        execute(&mut server, &requests(&setup));
+        let migration = prepare_import(&mut server);
+        server.slot_migrations.export = Some(Box::new(SlotExport::new(&migration, 1, MonoMs::default())));
+        server.advance_slot_export();
+        // This keyspace cannot list the keys of a slot, so the test positions the cursor itself.
+        let mut cursor = KeyCursor::new([key_slot(b"x")].into_iter());
+        let sent = cursor.next_key(|_| vec![b"{x}destination"[..].into(), b"{x}source"[..].into()]);
+        assert_eq!(sent.as_deref(), Some(&b"{x}destination"[..]));
+        server.slot_migrations.export.as_mut().unwrap().cursor = cursor;
+
+        let commands = requests(&[write, "DEL {x}source {x}renamed"]);
+        execute(&mut server, &commands);
+        server.track_writes_for_export(&commands);
+        let resent = server.slot_migrations.export.unwrap().cursor.take_keys_to_resend();
+        assert!(resent.contains(&b"{x}destination"[..]), "{write}");
+    }
 }
