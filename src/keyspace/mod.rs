@@ -185,7 +185,8 @@ impl Keyspace {
     /// Starts an execution unit. All of its commands see `now_ms` (Unix time in ms) as the current time.
     #[inline]
     pub fn begin(&mut self, now_ms: i64) {
-        if now_ms / 1000 != self.now_ms / 1000 {
+        // Most units start in the same millisecond as the previous one, and can skip the divisions.
+        if now_ms != self.now_ms && now_ms / 1000 != self.now_ms / 1000 {
             self.access.set_now(now_ms);
             self.snapshots.set_now(now_ms);
         }

@@ -269,7 +269,7 @@ impl MemberTable<'_> {
     /// Prefetches one stage of the memory that a lookup of `member` will touch. `hash` is used only by hash
     /// tables. Each stage reads what the previous one fetched, so callers should work on other members
     /// between stages.
-    #[inline]
+    #[inline(always)] // Callers pass a constant stage, so inlining removes most of the match.
     pub(crate) fn prefetch(self, stage: PrefetchStage, member: &[u8], hash: u64) {
         match (self, stage) {
             (MemberTable::Short(bytes), PrefetchStage::Directory) => {
