@@ -186,7 +186,10 @@ impl Loader {
         let config = &self.config;
         let reject = |option, reason: &str| Err(Conflict { option, reason: reason.to_owned() });
         if config.is_single_mode() && !config.cluster_enabled {
-            return reject("cluster-enabled", "cluster-mode single needs a cluster node. Remove this option");
+            return reject(
+                "cluster-enabled",
+                "cannot be disabled with cluster-mode single. Remove this option",
+            );
         }
         config.check_service_ports()?;
         if config.cluster_enabled && config.replicaof.is_some() {
@@ -219,7 +222,8 @@ impl Loader {
             (
                 !seeds.is_empty() && config.seed_port() == 0,
                 "cluster-seeds",
-                "nodes probe each other on port, or on tls-port with tls-cluster yes, but that port is 0",
+                "requires a port on which the nodes can probe each other. Set a nonzero 'port', or a nonzero \
+                 'tls-port' if tls-cluster is enabled",
             ),
             (shards > 1 && config.is_single_mode(), "cluster-shards", "must be 1 with cluster-mode single"),
             (nodes > 0 && shards > nodes, "cluster-shards", "must not exceed cluster-initial-nodes"),

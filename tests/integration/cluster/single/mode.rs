@@ -17,7 +17,7 @@ fn contradictory_options_are_rejected() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let cases = [
         ("--service-port 6380", "requires cluster-mode single"),
-        ("--cluster-mode single --cluster-enabled no", "needs a cluster node"),
+        ("--cluster-mode single --cluster-enabled no", "cannot be disabled with cluster-mode single"),
         ("--cluster-mode single --port 6380 --service-port 6380", "uses the same port"),
         ("--cluster-mode single --service-tls-port 6380", "requires tls-cluster yes"),
     ];
