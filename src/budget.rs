@@ -1,16 +1,17 @@
 //! The request budget, which limits the memory and the work of one command, transaction or script.
 //!
-//! A handler whose cost is proportional to its arguments plus the data that it reads needs no code for this.
-//! A handler whose cost can be the product of those two sizes must use [`Budget`] before it changes anything:
+//! Most handlers need no budget code, because their cost is proportional to the size of their arguments plus
+//! the size of the data that they read. For some handlers, the cost can be the product of those two sizes.
+//! Such a handler must use [`Budget`] before it changes anything:
 //!
 //! - [`Budget::charge`] counts work, in steps of about 10 ns.
 //! - [`Budget::reserve`] checks that an allocation fits, before it is made.
-//! - [`Estimate`] adds up both for changes that are planned first and applied afterward.
+//! - [`Estimate`] adds up work and memory for changes that are planned first and applied afterward.
 //!
-//! Memory that is already allocated is read from the allocator, so nothing has to be released. The server
-//! limits the reply (`server::exec::limits`). If a command that does not write exceeds its budget, the server
-//! also replaces the command's reply with the budget error. A callback that cannot return an error may
-//! therefore simply stop.
+//! The budget reads the current memory usage from the allocator, so a handler never has to release a
+//! reservation. The server limits the size of the reply (`server::exec::limits`). If a read-only command
+//! exceeds its budget, the server also replaces the command's reply with the budget error. In such a command,
+//! a callback that cannot return an error may therefore simply stop.
 
 use crate::config::Config;
 use aikv_sys::alloc::used_memory;
@@ -20,23 +21,23 @@ use std::cell::Cell;
 use std::sync::LazyLock;
 
 /// The automatic memory limit is this multiple of `maxmemory`. The multiple is above 1 because a reply is
-/// larger than the compact encoding of its data. While buffers grow, they can take five times the limit in
-/// address space.
+/// larger than the compact encoding of its data. Buffers that are growing can temporarily use address space
+/// of five times the limit.
 const MAXMEMORY_MULTIPLE: u64 = 3;
 /// Lower bound of the automatic memory limit.
 const AUTOMATIC_MIN_BYTES: u64 = 256 << 20;
 /// Each command of a transaction adds this many steps to the budget, so that a transaction can have any
 /// number of cheap commands.
 const STEPS_PER_COMMAND: usize = 5_000;
-/// For each queued byte of a transaction, this many bytes of memory are not counted. They cover storing and
-/// propagating the writes.
+/// A transaction gets this many bytes of extra memory for each byte that it has queued. The extra memory pays
+/// for storing and propagating its writes.
 const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
 /// [`Budget::charge`] also checks the memory, once in this many steps.
 const MEMORY_CHECK_STEPS: usize = 4096;
 /// Bytes that can be allocated and filled in one step.
 pub(crate) const BYTES_PER_STEP: usize = 16;
-/// A write can exist this many times at once: as the command, the value, the propagated command and a part
-/// of the replication stream.
+/// Number of copies of written data that can exist at once: in the command, in the stored value, in the
+/// propagated command and in the replication stream.
 pub(crate) const COPIES_OF_A_WRITE: usize = 4;
 /// A glob match may make this many comparisons per byte of the text before the budget is charged. Ordinary
 /// patterns need one or two.
@@ -149,8 +150,8 @@ impl Budget {
         self.exceeded.get().map_or(Ok(()), Err)
     }
 
-    /// Runs one pass over a stored value. The work of the first such pass of a request is not counted, so
-    /// that a value of any size can be read. Its memory is counted.
+    /// Runs one pass over a stored value. The first such pass in a request is not charged any steps, so that
+    /// a value of any size can be read. The memory that the pass allocates is still counted.
     pub(crate) fn free_pass<T>(&self, pass: impl FnOnce() -> T) -> T {
         if !self.has_free_pass.replace(false) {
             return pass();
@@ -229,8 +230,9 @@ impl Budget {
         self.has_free_pass.set(true);
     }
 
-    /// Starts a transaction whose queued commands have a total size of `queued_bytes`. Memory in proportion
-    /// to that size is not counted, so that a large transaction of ordinary writes runs completely.
+    /// Starts a transaction whose queued commands have a total size of `queued_bytes`. The transaction gets
+    /// extra memory in proportion to that size, so that a large transaction of ordinary writes can run to its
+    /// end.
     pub(crate) fn begin_transaction(&mut self, queued_bytes: usize) {
         self.baseline_bytes.set(Some(used_memory() + queued_bytes * FREE_BYTES_PER_QUEUED_BYTE));
     }

@@ -1,4 +1,4 @@
-//! The set of active admission checks. Each client has one, and so does the server. The checks are in
+//! The set of active admission checks. Each client has such a set, and so does the server. The checks are in
 //! `server::exec::admission`.
 
 bitflags::bitflags! {
@@ -37,7 +37,7 @@ bitflags::bitflags! {
         const IMPORT = 1 << 14;
         /// The client has announced the `redirect` capability.
         const REDIRECT = 1 << 15;
-        /// This node has seeds, but has not created or joined a cluster yet.
+        /// This node has `cluster-seeds`, but has not created or joined a cluster yet.
         const NO_CLUSTER = 1 << 16;
         /// A snapshot thread is running, so writes may have to wait for it.
         const SNAPSHOT = 1 << 20;

@@ -285,8 +285,8 @@ impl BlockedClients {
         self.last_seq
     }
 
-    /// Returns the first client that is woken by a value of type `found`, skipping clients with a sequence
-    /// number below `from`. `found` is `None` if the key does not exist.
+    /// Returns the longest-waiting client that the key's current value wakes. `found` is the type of that
+    /// value, or `None` if the key does not exist. Clients with a sequence number below `from` are skipped.
     pub(crate) fn next_waiter(
         &self,
         db_key: &DbKey,
@@ -309,8 +309,8 @@ impl BlockedClients {
         }
     }
 
-    /// Marks all blocked keys of a flushed or replaced database as ready, ordered by their longest-waiting
-    /// client.
+    /// Marks all blocked keys of a flushed or replaced database as ready. The key with the longest-waiting
+    /// client is queued first.
     fn mark_db_ready(&mut self, db: usize) {
         let Some(keys) = self.by_key.get(db) else { return };
         let first = |entry: &KeyWaiters| entry.waiters.keys().map(|(_, seq)| *seq).min();
@@ -381,8 +381,8 @@ impl BlockedClients {
 
     // ---- Keyspace changes ----
 
-    /// Handles a keyspace change: marks the clients that watch the key, and queues the key if clients are
-    /// blocked on it.
+    /// Handles a keyspace change: marks the clients that watch the key as dirty, and queues the key if
+    /// clients are blocked on it.
     pub(crate) fn on_change(&mut self, change: &KeyspaceChange, keyspace: &Keyspace) {
         match change {
             KeyspaceChange::Key { kind: ChangeKind::EventOnly | ChangeKind::MetadataOnly, .. }

@@ -8,7 +8,7 @@ use crate::tracking::Tracking;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
-/// The query buffer of a client that is idle for this long is shrunk.
+/// After a client has been idle for this long, its query buffer is shrunk.
 const IDLE_SHRINK_MS: u64 = 2000;
 /// Minimum size in bytes to which an output buffer is resized.
 const REPLY_BUFFER_MIN: usize = 1024;
@@ -20,13 +20,15 @@ const QUERY_BUF_SHRINK_THRESHOLD: usize = 32 * 1024;
 /// Output up to this size never counts as over a limit.
 pub(super) const UNLIMITED_OUTPUT_BYTES: usize = 16 * 1024;
 
-/// Length of a peak period. A peak is reported for one to two periods.
+/// Length of the periods over which buffer peaks are recorded. INFO reports the largest buffer of the current
+/// and the previous period.
 const PEAK_PERIOD_MS: u64 = 4000;
 
 /// The recent sizes of one client's buffers, which drive buffer resizing and the client limits.
 #[derive(Default)]
 pub struct BufferStats {
-    /// Length of the query buffer, saved while it is taken out to run requests.
+    /// Length of the query buffer. Saved here because the buffer is moved out of the client while requests
+    /// run.
     pub(super) saved_query_len: usize,
     /// Capacity of the query buffer, saved likewise.
     pub(super) saved_query_capacity: usize,
@@ -152,7 +154,8 @@ pub struct ClientMemory {
     changed: Vec<ClientIndex>,
 }
 
-/// Lower bound of `maxmemory-clients`. With less, no client could stay connected to raise the limit.
+/// Lower bound of `maxmemory-clients`. With a lower limit, no client could stay connected long enough to
+/// raise the limit again.
 const MIN_CLIENT_MEMORY_LIMIT: u64 = 128 * 1024;
 
 /// Returns `maxmemory-clients` in bytes, or 0 if there is no limit.
@@ -234,7 +237,7 @@ impl Clients {
     }
 
     /// Discards the output of a client that has reached the hard limit. Called between the commands of a
-    /// transaction, because the remaining commands must still run.
+    /// transaction. The remaining commands must still run, so the client cannot be closed yet.
     pub(crate) fn drop_excess_output(&mut self, client: &mut Client) {
         if self.is_over_output_limit(client) {
             self.check_output(client);

@@ -88,7 +88,7 @@ pub struct Client {
     held: VecDeque<HeldReply>,
     /// The replication offset just past this client's last write (`woff` in Redis).
     pub write_offset: ReplOffset,
-    /// ASKING applies as long as `commands` does not exceed this value.
+    /// The number of the last command to which ASKING applies, as counted by `commands`.
     asking_until: u64,
 }
 
@@ -153,9 +153,10 @@ pub enum BlockReason {
     /// The next request was postponed, for example by CLIENT PAUSE.
     Postponed,
     /// The next request is waiting for the writer of a snapshot. The request runs even if the client
-    /// disconnects, because it would already have run without the snapshot.
+    /// disconnects in the meantime. If there had been no snapshot, the request would have run before the
+    /// disconnect.
     Snapshot,
-    /// The command's garbage is being freed in the background. The reply will be OK.
+    /// The values that the command deleted are being freed in the background. The reply will be OK.
     LazyFree,
     /// The client's own script is busy and suspended.
     Script,
@@ -195,8 +196,8 @@ impl BlockReason {
         size_of::<BlockReason>() + args_bytes + blocked.on.keys.iter().map(key).sum::<usize>()
     }
 
-    /// Returns true if the wait depends on other clients or servers and may never end, as opposed to work
-    /// that this server is doing.
+    /// Returns true if the wait depends on other clients or servers, and so may never end. Returns false if
+    /// the client waits for work that this server is doing.
     pub(crate) fn is_indefinite(&self) -> bool {
         matches!(self, BlockReason::Keys(_) | BlockReason::Postponed | BlockReason::Acks(_))
     }
@@ -277,7 +278,8 @@ pub struct ConnInfo {
     pub is_tls: bool,
     /// Whether the connection comes from this host.
     pub is_local: bool,
-    /// Whether the client connected to the service port of this node or of a follower.
+    /// Whether the client connected to a service port: either this node's, or that of a follower that relays
+    /// the connection.
     pub is_service: bool,
 }
 
@@ -318,7 +320,8 @@ pub enum ReplyMode {
     SkipNext,
     /// The current command's reply is dropped.
     Skip,
-    /// The client is a replica, which would mistake a reply for the replication stream.
+    /// Replies are dropped because the client is a replica. It would read a reply as part of the replication
+    /// stream.
     Replica,
 }
 
@@ -441,8 +444,8 @@ impl Client {
         self.close = Some(CloseMode::Now);
     }
 
-    /// Marks the client for closing once its output has been sent. An immediate close stays in effect,
-    /// because part of the output may have been dropped.
+    /// Marks the client for closing once its output has been sent. If the client is already marked for
+    /// immediate closing, that mark stays, because part of the output may have been dropped.
     pub(crate) fn close_after_reply(&mut self) {
         self.close.get_or_insert(CloseMode::AfterReply);
     }
@@ -457,9 +460,9 @@ impl Client {
         self.user.as_ref().is_none_or(|user| user.can_read_all_keys())
     }
 
-    /// Returns true if this client may see the arguments of another client's command, which has these flags.
-    /// Any argument can hold a key name or a value. The arguments of pub/sub commands hold channels and
-    /// messages.
+    /// Returns true if this client may see the arguments of another client's command. `flags` are that
+    /// command's flags. This client needs read access to all keys, because any argument can hold a key name
+    /// or a value. For a pub/sub command, it also needs access to all channels.
     pub(crate) fn may_see_args(&self, flags: Flags) -> bool {
         let has_all_channels = || self.user.as_ref().is_none_or(|user| user.has_all_channels());
         self.can_read_all_keys() && (!flags.any(Flags::PUBSUB) || has_all_channels())
@@ -520,7 +523,8 @@ impl Client {
     /// Returns the `client-output-buffer-limit` for the client's class.
     pub(crate) fn output_limit(&self, limits: &BufferLimits) -> BufferLimit {
         match self.subscriptions {
-            // A replica's unsent data stays in the replication buffer, which enforces the limit.
+            // A replica's unsent data is in the replication buffer, not in its output buffer. The replication
+            // code therefore enforces its limit.
             _ if matches!(self.role, ClientRole::Replica | ClientRole::Primary) => BufferLimit::NONE,
             Some(_) => limits.pubsub,
             None => limits.normal,
@@ -554,13 +558,14 @@ impl Client {
         }
         match self.held.front() {
             None => usize::MAX,
-            // With TLS, part of a reply may have been sent before the rest was held.
+            // The subtraction can saturate: with TLS, part of a reply may have been sent before the reply was
+            // held.
             Some(held) => held.output_offset.saturating_sub(self.bytes_out) as usize,
         }
     }
 
-    /// Holds the output from `held.output_offset` on. Ranges that start later and wait for a lower offset are
-    /// merged into this one.
+    /// Holds the output from `held.output_offset` on. An existing range is merged into the new one if it
+    /// starts no earlier and waits for the same or a lower replication offset.
     fn hold(&mut self, mut held: HeldReply) {
         while let Some(last) = self.held.back()
             && last.output_offset >= held.output_offset

@@ -1,7 +1,7 @@
-//! The client registry. Code that modifies a client checks it out and checks it in again. Checking in is the
-//! one place that schedules the resulting I/O: output to write, requests to resume, or a connection to close.
-//! The `net` module drains these three lists. An entry that becomes stale stays in its list and is skipped
-//! when the list is drained.
+//! The client registry. To modify a client, code checks it out and then checks it in again. Checking in is
+//! the one place that schedules the resulting I/O. It adds the client to up to three lists: clients with
+//! output to write, clients with requests to resume, and clients to close. The `net` module drains these
+//! lists, and skips any entry that has become stale.
 
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
 use super::push::{EncodedPush, PendingPush};
@@ -45,8 +45,8 @@ pub struct Clients {
     /// Pushes for clients that are checked out.
     pending_pushes: Vec<PendingPush>,
     pending_push_bytes: u64,
-    /// Checked-out clients whose pending pushes exceeded the output limit. A script can generate pushes
-    /// without bound.
+    /// Checked-out clients whose pending pushes exceeded the output limit. Pending pushes need a limit,
+    /// because a script can generate any number of them.
     push_overflows: Vec<ClientIndex>,
     /// Clients with held output.
     held: BTreeSet<ClientIndex>,
@@ -197,7 +197,8 @@ impl Clients {
         }
     }
 
-    /// Schedules the close. A client that closes after its reply is scheduled only once its output is empty.
+    /// Adds the client to the list of clients to close. A client that must get its reply first is added once
+    /// its output is empty.
     #[cold]
     fn schedule_close(&mut self, client: &mut Client) {
         if client.close == Some(CloseMode::Now) || client.reply.is_empty() {
@@ -250,8 +251,8 @@ impl Clients {
         std::mem::replace(&mut self.pending_io.write, spare)
     }
 
-    /// Clears a client's pending-write mark and returns the client. A checked-out client is scheduled again
-    /// when it is checked in.
+    /// Clears a client's pending-write mark and returns the client. Returns `None` for a checked-out client,
+    /// whose write is scheduled again when it is checked in.
     #[inline]
     pub fn client_for_write(&mut self, index: ClientIndex) -> Option<&mut Client> {
         let entry = self.slab.get_mut(index.get())?;
@@ -377,9 +378,9 @@ impl Clients {
         self.held.iter().copied().collect()
     }
 
-    /// Returns the clients with an unacknowledged write. A client has one if the reply to a write is held for
-    /// an offset past `durable`. It also has one if it has pending output and its last write lies past
-    /// `written`.
+    /// Returns the clients with an unacknowledged write. There are two kinds. In the first, the reply to a
+    /// write is held for an offset past `durable`. In the second, the client has unsent output, and the
+    /// offset of its last write is past `written`.
     pub(crate) fn unacknowledged_writers(
         &self,
         durable: ReplOffset,

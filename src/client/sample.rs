@@ -16,12 +16,13 @@ const LARGE_CLIENT_BYTES: usize = 1024 * 1024;
 pub(super) struct ClientSample {
     /// Index at which the next call continues.
     cursor: usize,
-    /// The clients that the last call returned. If a new client has reused one of these indexes since, the
-    /// next call examines the new client.
+    /// The clients that the last call returned. An index may have been reused since then, in which case the
+    /// next call simply examines the new client.
     listed: Vec<ClientIndex>,
 }
 
-/// The position of a client in the list. The fields are compared in order, and the smallest rank is first.
+/// The position of a client in the list. The fields are compared in order, and the client with the smallest
+/// rank is listed first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     large_bytes: Reverse<Option<usize>>,
@@ -42,8 +43,9 @@ impl Rank {
 }
 
 impl Clients {
-    /// Returns the clients that use much memory, and then the most active ones. Each call compares its last
-    /// result with the next [`EXAMINED_MAX`] clients, so a full pass over 10,000 clients takes ten calls.
+    /// Returns the clients that use a lot of memory, followed by the most active ones. Each call ranks the
+    /// clients that the previous call returned together with the next [`EXAMINED_MAX`] clients of the
+    /// registry. A full pass over 10,000 clients therefore takes ten calls.
     pub(crate) fn sample_notable(&mut self, now: MonoMs) -> Vec<&Client> {
         let mut indexes = self.next_indexes(self.sample.cursor, EXAMINED_MAX);
         self.sample.cursor = indexes.last().map_or(0, |index| index.get() + 1);

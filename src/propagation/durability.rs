@@ -35,8 +35,9 @@ impl DurabilityPolicy {
         DurabilityPolicy { local, ..DurabilityPolicy::default() }
     }
 
-    /// Returns true if replies must be held to meet this policy. `Durability::Written` needs no holding: the
-    /// event loop writes the AOF before it sends replies, so that level matters only when the write fails.
+    /// Returns true if replies must be held to meet this policy. `Durability::Written` does not require that,
+    /// because the event loop writes the AOF before it sends replies. That level matters only if writing the
+    /// AOF fails.
     fn holds_replies(self) -> bool {
         self.local == Durability::Fsynced || self.replicas > 0 || self.quorum
     }

@@ -67,8 +67,8 @@ impl Sub for ReplOffset {
 /// A replication ID: 40 hex digits that identify one history of writes.
 pub(crate) type ReplId = String;
 
-/// A replica may start reading up to this many bytes before the oldest offset that a sink or the backlog
-/// needs, provided that those bytes are still in memory.
+/// How far a replica may start before the retained part of the stream, which is the part that a sink or the
+/// backlog still needs. The older bytes must still be in memory.
 const BACKLOG_SLACK_BYTES: u64 = 64 * 1024;
 
 /// The current and previous replication IDs. An offset is meaningful only together with an ID.
@@ -85,8 +85,8 @@ pub struct ReplIds {
 pub enum SinkKind {
     /// The local AOF.
     Aof,
-    /// A replica. Its unread bytes are retained without limit here; `replica_cron` enforces the output buffer
-    /// limit.
+    /// A replica. The stream retains any number of unread bytes for it. The output buffer limit is enforced
+    /// by `replica_cron`.
     Replica,
     /// The shard's Raft group, which acknowledges bytes once a quorum has committed them.
     RaftGroup,
@@ -155,7 +155,8 @@ pub struct ReplStream {
     durable_offset: ReplOffset,
     /// True if each reply must be held until the offset that it depends on is durable.
     holding_replies: bool,
-    /// True while the AOF cannot be written before the replies of this event-loop iteration are sent.
+    /// True while the AOF write is deferred. Normally, each event-loop iteration writes the AOF before it
+    /// sends replies.
     aof_write_deferred: bool,
 }
 
@@ -298,9 +299,10 @@ impl ReplStream {
         self.replid_shared || self.repl_ids.previous.is_some()
     }
 
-    /// Returns the replication ID and offset to send in `PSYNC`. The previous ID is preferred as long as the
-    /// current one has not been shared and nothing was written under it. Returns `None` if the stream has
-    /// neither a sink nor a backlog, because writes may then be missing from it.
+    /// Returns the replication ID and offset to send in `PSYNC`. Uses the previous ID if no other server
+    /// knows the current ID and nothing has been written under the current ID. Returns `None` if the stream
+    /// has neither a sink nor a backlog. Writes are not appended in that state, so the offset may not
+    /// describe the dataset.
     pub(crate) fn psync_point(&self) -> Option<(ReplId, ReplOffset)> {
         let end = self.end_offset();
         match &self.repl_ids.previous {
@@ -346,8 +348,8 @@ impl ReplStream {
     /// Registers a sink that starts reading at `from`, and forces a `SELECT` before the next command. Returns
     /// `None` if that offset is not in memory.
     pub fn add_sink(&mut self, kind: SinkKind, from: ReplOffset) -> Option<SinkId> {
-        // An oversized block can keep old bytes in memory by accident. A replica may use those bytes, but
-        // only as many as a normal block would hold.
+        // An oversized block can keep bytes in memory long after they have left the backlog. A replica may
+        // start in those old bytes, but at most `BACKLOG_SLACK_BYTES` before the retained part of the stream.
         let too_old = kind == SinkKind::Replica && from + BACKLOG_SLACK_BYTES < self.retained_from();
         if from < self.start_offset() || from > self.end_offset() || too_old {
             return None;
@@ -470,7 +472,7 @@ impl ReplStream {
     }
 
     /// Stops waiting for all writes made so far, because their policies can no longer be met. The caller must
-    /// disconnect the clients that wait for such a write instead of replying to them.
+    /// not reply to the clients that wait for such a write. It must disconnect them.
     pub(crate) fn abandon_pending_writes(&mut self) {
         self.policies.abandon_before(self.buffer.end());
         self.update_durable_offset();

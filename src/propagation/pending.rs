@@ -1,5 +1,5 @@
-//! Buffers the commands that the running execution unit propagates. When the unit ends, they are prefixed
-//! with `SELECT` and wrapped in `MULTI`/`EXEC` as needed. The Redis counterpart is
+//! Buffers the commands that the running execution unit propagates. When the unit ends, the commands are
+//! prefixed with `SELECT` and wrapped in `MULTI`/`EXEC` as needed. The Redis counterpart is
 //! `propagatePendingCommands`.
 
 use crate::command::Propagate;
@@ -16,8 +16,8 @@ const MAX_RETAINED_CAPACITY: usize = 1 << 20;
 pub(crate) enum Atomicity {
     /// Two or more commands are wrapped in `MULTI`/`EXEC`.
     Transaction,
-    /// Deletions caused by expiry or eviction are propagated one by one. A unit that also contains a command
-    /// is still wrapped.
+    /// Deletions caused by expiry or eviction are propagated one by one. If the unit also propagates a
+    /// command, it is wrapped in `MULTI`/`EXEC` after all.
     Individual,
 }
 

@@ -8,7 +8,7 @@ use aikv_collections::hash::hash_bytes;
 /// Table size. A collision only makes a read wait for another key's write, slightly longer than necessary.
 const BUCKETS: usize = 1 << 14;
 
-/// The replication offset of the last write to each key, approximated from above.
+/// For each key, an upper bound on the replication offset of its last write.
 #[derive(Default)]
 pub(super) struct UnsyncedKeys {
     /// Indexed by a hash of the database and key. Allocated on the first write.

@@ -6,8 +6,9 @@ use crate::propagation::{ReplId, ReplOffset};
 use crate::resp::push_request;
 use aikv_sys::log;
 
-/// The Valkey version whose RDB format AiKv understands, sent as `REPLCONF version`. Without it, Valkey sends
-/// the Redis 7.2 format and fails if any hash field has a TTL. Redis rejects the option, which is harmless.
+/// The Valkey version whose RDB format AiKv understands, sent as `REPLCONF version`. Without this option,
+/// Valkey sends the Redis 7.2 format and fails if any hash field has a TTL. Redis rejects the option, which
+/// is harmless.
 pub(crate) const VALKEY_VERSION: &[u8] = b"9.0.0";
 
 /// The handshake command whose reply is expected next, in protocol order.
@@ -26,7 +27,7 @@ pub(crate) enum HandshakeStep {
     Version,
     /// `PSYNC`, with the `FAILOVER` option during a failover.
     Psync,
-    /// A plain `PSYNC`, sent after `PSYNC ... FAILOVER` found the target already promoted.
+    /// A plain `PSYNC`. Sent if the target rejects `PSYNC ... FAILOVER` because it is already a primary.
     PsyncAfterFailover,
 }
 

@@ -59,7 +59,8 @@ pub struct Replication {
     pub has_local_writes: bool,
     /// True if `REPLCONF GETACK` should be sent to the replicas.
     pub getack_pending: bool,
-    /// AOF catch-up is not offered before this offset, because an earlier attempt failed there.
+    /// The lowest offset from which a replica may catch up by reading the AOF. Raised when such a read fails,
+    /// so that the replica does not retry from the same offset.
     pub min_catch_up_offset: ReplOffset,
     /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
     pub rdb_is_for_sync: bool,

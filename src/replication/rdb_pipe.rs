@@ -30,8 +30,8 @@ pub enum PipeRead {
 }
 
 impl RdbPipe {
-    /// Wraps a non-blocking pipe. Reading starts only after the first readiness event, which ensures that the
-    /// pipe stays open until the event loop has registered it.
+    /// Wraps a non-blocking pipe. Reading starts after the first readiness event. An earlier read could reach
+    /// the end of the pipe and close it before the event loop has registered the descriptor.
     pub fn new(pipe: PipeReader, eof_mark: String) -> RdbPipe {
         RdbPipe { pipe, eof_mark, tail: Vec::new(), readable: false }
     }

@@ -63,8 +63,9 @@ pub enum ReplicaState {
     AofCatchUp(Box<AofCatchUp>),
     /// The replica has been sent the dataset.
     Online {
-        /// True if the stream is being sent. After a diskless transfer, this waits for the first `REPLCONF
-        /// ACK`, so that the EOF mark is the last thing that the replica receives.
+        /// True if the stream is being sent. After a diskless transfer, streaming starts at the replica's
+        /// first `REPLCONF ACK`. The replica detects the end of the RDB by the EOF mark, so no bytes may
+        /// follow the mark before that acknowledgment.
         streaming: bool,
     },
 }
@@ -222,7 +223,8 @@ pub struct Replicas {
 
 /// Minimum interval between offset samples.
 const SAMPLE_INTERVAL_MS: u64 = 100;
-/// Maximum number of offset samples. Older samples are thinned out, so that they can cover long lags.
+/// Maximum number of offset samples. Older samples are thinned out, so that this many samples can span a long
+/// lag.
 const MAX_SAMPLES: usize = 1024;
 
 impl Replicas {

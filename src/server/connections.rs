@@ -29,7 +29,8 @@ impl Server {
             self.stats.counters.rejected_connections += 1;
             return Err(MAXCLIENTS_REACHED);
         }
-        // A TLS client cannot receive a reply before the handshake. `on_tls_established` checks it.
+        // A TLS client cannot receive a reply before its handshake, so `on_tls_established` checks protected
+        // mode for TLS clients.
         if !conn.is_tls && self.is_denied_by_protected_mode(&conn) {
             self.stats.counters.rejected_connections += 1;
             return Err(PROTECTED_MODE);
@@ -60,8 +61,8 @@ impl Server {
         self.config.protected_mode && self.acl.default_user().nopass && !conn.is_local && !conn.is_unix
     }
 
-    /// Finishes accepting a TLS client after its handshake. The client is authenticated as the first of
-    /// `names`, taken from its certificate, that is an enabled ACL user.
+    /// Finishes accepting a TLS client after its handshake. `names` are the names in the client's
+    /// certificate. The client is logged in under the first name that matches an enabled ACL user.
     pub(crate) fn on_tls_established(&mut self, index: ClientIndex, names: &[Vec<u8>]) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         if self.is_denied_by_protected_mode(&client.conn) {
@@ -78,9 +79,9 @@ impl Server {
         self.clients.check_in(client);
     }
 
-    /// Marks a client for closing. Does nothing if the client is checked out. Unless a reply must still be
-    /// sent first, the client is unblocked and unsubscribed immediately, so that it cannot consume an element
-    /// that another blocked client should get.
+    /// Marks a client for closing. Does nothing if the client is checked out. A client with no reply left to
+    /// send is unblocked and unsubscribed immediately. Otherwise it could consume an element that another
+    /// blocked client should get.
     pub fn close_client(&mut self, index: ClientIndex, mode: CloseMode) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         client.close = Some(mode);

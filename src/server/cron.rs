@@ -55,7 +55,8 @@ pub(crate) struct CronState {
 impl Server {
     /// Runs the jobs that are due.
     pub fn run_cron(&mut self) {
-        // A snapshot, eviction or expiry during a busy script would observe its partial writes.
+        // Run no jobs during a busy script, because a snapshot, eviction or expiry would observe the script's
+        // partial writes.
         if self.config.debug.pause_cron || self.scripting.is_suspended() {
             return;
         }

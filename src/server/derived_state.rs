@@ -1,6 +1,6 @@
 //! State that is derived from the configuration and the subsystems, and cached for the hot path: the active
-//! admission checks, the change log's observers, client limits and the expire policy. Call
-//! `Server::refresh_derived_state` after changing any input instead of writing these values directly.
+//! admission checks, the change log's observers, client limits and the expire policy. Never write these
+//! values directly. After changing any of their inputs, call `Server::refresh_derived_state`.
 
 use super::Server;
 use crate::budget::BudgetLimits;

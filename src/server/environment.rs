@@ -74,7 +74,7 @@ pub struct SeedRound {
     pub request: ProbeRequest,
 }
 
-/// Returns the address in `bound` that identifies this server to a peer at the loopback address `peer`. By
+/// Returns the source address, chosen from `bound`, for a connection to the loopback address `peer`. By
 /// default, the kernel gives every loopback connection the source address 127.0.0.1, even if the server
 /// listens on 127.0.0.2.
 pub(crate) fn loopback_alias(mut bound: impl Iterator<Item = IpAddr>, peer: IpAddr) -> Option<IpAddr> {
@@ -177,8 +177,8 @@ pub struct Environment {
     pub(crate) reserve_port: fn(&[SocketAddr], u16) -> std::io::Result<PortReservation>,
     /// `None` if clients have no real sockets, as in tests.
     pub open_blocking_socket: Option<OpenBlockingSocket>,
-    /// Shuts down a connection by descriptor, so that the other side notices before the iteration ends.
-    /// An I/O thread closes the descriptor only after its client has been removed.
+    /// Shuts down a connection by descriptor, so that the other side notices before the iteration ends. The
+    /// descriptor stays valid as long as its client exists, even if an I/O thread owns the socket.
     pub shutdown_socket: fn(i32),
     /// Opens a blocking connection to another server.
     pub dial: Dial,
@@ -212,7 +212,8 @@ impl Default for Environment {
 }
 
 impl ProcessInfo {
-    /// Returns the port to report where only one fits: the plaintext port, or else the TLS port.
+    /// Returns the port to report in places that can show only one port: the plaintext port, or else the TLS
+    /// port.
     pub(super) fn any_port(&self) -> u16 {
         if self.port > 0 { self.port } else { self.tls_port }
     }

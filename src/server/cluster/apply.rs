@@ -97,8 +97,8 @@ impl Server {
     }
 
     /// Reports to the Raft thread that clients are paused, which lets a leadership transfer proceed. In
-    /// single mode, the primary first waits until all its writes are committed, so that every executed
-    /// request has its reply before the clients are disconnected.
+    /// single mode, the transfer disconnects the clients. The primary therefore delays the report until all
+    /// its writes are committed, so that every executed request gets its reply first.
     fn maybe_report_pause(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
         let is_uncommitted = |sink| self.repl_stream.fsynced_offset(sink) < self.repl_stream.end_offset();
@@ -117,7 +117,8 @@ impl Server {
         self.repl_stream.set_quorum_required(has_sink && self.config.cluster_write_acks == WriteAcks::Quorum);
     }
 
-    /// Schedules trimming of migrated slots whose keys a previous primary may have left behind.
+    /// Schedules the deletion of keys in slots that have migrated to another shard. A previous primary may
+    /// have left such keys behind.
     fn find_slots_to_trim(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
         let is_migrated = |slot: &u16| cluster.can_trim_slot(*slot) && !cluster.may_hold_keys(*slot);
@@ -126,8 +127,9 @@ impl Server {
         cluster.schedule_trim(migrated.collect());
     }
 
-    /// Deletes the remaining keys of migrated slots if the given proposal is the trim barrier and was
-    /// applied. The trim barrier is a no-op proposal that ensures that the local topology is current.
+    /// Handles a proposal result, and deletes the remaining keys of migrated slots if the trim barrier has
+    /// been applied. The trim barrier is a no-op proposal. Once it is applied, the local topology is known to
+    /// be current.
     pub(super) fn trim_migrated_slots(&mut self, proposal_id: ProposalId, is_applied: bool) {
         let slots = self
             .cluster
@@ -250,7 +252,8 @@ impl Server {
         self.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });
     }
 
-    /// Ensures that the stream ends with an uncommitted command, whose commit can replace the lease.
+    /// Ensures that the stream ends with an uncommitted command, by appending a PING if necessary. When that
+    /// command commits, it proves that this node was still the leader, as a lease would have.
     pub(super) fn append_lease_probe(&mut self) {
         if self.repl_stream.durable_offset() >= self.repl_stream.end_offset() {
             self.repl_stream.append_control_command(&[b"PING"]);
@@ -263,7 +266,8 @@ impl Server {
     fn apply_entry(&mut self, entry: &Bytes) {
         let mut client = Clients::internal(self.time.now.mono());
         client.role = ClientRole::Primary;
-        // An entry starts without a SELECT if it uses the database that the previous entry left selected.
+        // Continue in the database that the previous entry selected, because an entry need not start with a
+        // SELECT.
         client.db = self.repl_stream.selected_db();
         let mut input = QueryBuffer::new();
         input.feed(entry);

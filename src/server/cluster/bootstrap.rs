@@ -103,8 +103,9 @@ struct ClientPorts {
 }
 
 impl Server {
-    /// Returns true if the server must start in cluster mode: either `cluster-enabled` is set, or it was a
-    /// cluster node when it last ran and is not configured as a replica.
+    /// Returns true if the server must start in cluster mode: either because `cluster-enabled` is set, or
+    /// because the server was a cluster node when it last ran. The second reason does not apply if
+    /// `replicaof` is set.
     pub(crate) fn should_start_in_cluster_mode(&self) -> bool {
         self.config.cluster_enabled
             || (self.config.replicaof.is_none() && node_file::has_node_file(self.identifying_port()))
@@ -113,7 +114,8 @@ impl Server {
     /// Starts this server in cluster mode.
     ///
     /// # Errors
-    /// Fails if the node directory is unusable, or a new node would ignore the files of a standalone server.
+    /// Fails if the node directory is unusable. Also fails if the node is new and the data directory holds a
+    /// standalone server's data, which the node would not load.
     pub(crate) fn start_as_node(&mut self) -> Result<(), String> {
         if !self.config.cluster_seeds.is_empty() {
             return self.start_with_seeds();
@@ -201,8 +203,8 @@ impl Server {
         Ok((NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: os_random_u64() }, integrity))
     }
 
-    /// Saves the functions and search indexes of a server that becomes a new node. They would be lost
-    /// otherwise, because a node has only the data in its Raft snapshot and log.
+    /// Saves the functions and search indexes of a server that becomes a new node. A node loads only its Raft
+    /// snapshot and log, so the functions and indexes would otherwise be lost.
     fn save_initial_snapshot(&mut self, dir: &Path) -> io::Result<()> {
         if self.scripting.scripts.functions.is_empty() && !self.search.has_definitions() {
             return Ok(());
@@ -290,8 +292,8 @@ impl Server {
     }
 
     /// Returns the cluster port for a client port. If `cluster-announce-bus-port` is set, the result is the
-    /// bus port that Redis would use. Such a deployment was written for Redis, so it forwards the announced
-    /// port to that bus port.
+    /// bus port that Redis would use. That option indicates a deployment that was set up for Redis, and such
+    /// a deployment forwards the announced port to Redis' bus port.
     fn derive_cluster_port(&self, port: u16) -> u16 {
         let redis_port = u16::try_from(u32::from(port) + REDIS_BUS_PORT_OFFSET).ok();
         redis_port
@@ -310,9 +312,10 @@ impl Server {
         }
     }
 
-    /// Reuses the previous cluster port if it is the default for the current plaintext or TLS client port.
-    /// The default depends on `tls-cluster`. Without this reuse, a change of that option would move every
-    /// node to another port at its next restart, and the nodes could not find each other.
+    /// Keeps the cluster port of the previous run, provided that it derives from the current plaintext or TLS
+    /// client port. Normally, `tls-cluster` decides which of those two ports the cluster port derives from.
+    /// Changing that option would then move every node to another cluster port at its next restart, and the
+    /// nodes could not find each other.
     fn restore_cluster_port(&mut self, dir: &Path, recorded: Option<&NodeAddress>) {
         // Older versions did not persist the port, so fall back to the topology. Skip the fallback if
         // `cluster-announce-bus-port` is set, because the announced port may differ from the listening port.

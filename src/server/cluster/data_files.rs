@@ -53,7 +53,7 @@ fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
         Ok(file) => file,
         Err(error) => return error.kind() != ErrorKind::NotFound,
     };
-    // An empty RDB is far smaller than this, so a large first value need not be decoded.
+    // Read at most this much, to avoid decoding a large first value. An empty RDB file is far smaller.
     const READ_BYTES_MAX: u64 = 1 << 20;
     let mut loader = RdbLoader::new(file.take(READ_BYTES_MAX), limits, ChecksumMode::Skip);
     let is_empty = matches!(loader.step(&mut RejectData, u64::MAX), Ok(RdbLoadStatus::Done));
@@ -85,7 +85,7 @@ impl Server {
     ///
     /// # Errors
     /// Fails if the node would be new and the directory has data that a node does not load. An existing node
-    /// only logs such files, because its own SAVE writes one.
+    /// logs a warning instead, because the file may come from the node's own SAVE.
     pub(crate) fn check_files_of_standalone_server(&self) -> Result<(), String> {
         let files = self.standalone_data_files();
         if files.is_empty() {
@@ -115,8 +115,8 @@ impl Server {
     /// Checks the data directory before the server starts standalone.
     ///
     /// # Errors
-    /// Fails if a node with `cluster-enabled yes` last ran here on the same port. Other node directories are
-    /// only logged, because several servers may share the data directory.
+    /// Fails if a node with `cluster-enabled yes` last ran here on the same port. Any other node directory is
+    /// logged but is not an error, because several servers may share the data directory.
     pub(crate) fn check_node_dirs(&self) -> Result<(), String> {
         for node in node_file::find_node_dirs() {
             let path = self.config.dir.join(&node.path);

@@ -91,8 +91,8 @@ impl ClusterState {
         self.outages().iter().map(|outage| outage.slots).sum()
     }
 
-    /// Returns the number of nodes that have the `fail` flag. While the metadata group is down, it cannot set
-    /// that flag, so its unreachable members count too.
+    /// Returns the number of nodes that have the `fail` flag. While the metadata group is down, no node can
+    /// be given that flag. The unreachable members of that group are then counted too.
     pub(crate) fn failed_node_count(&self) -> usize {
         let health = self.raft_status.health();
         let down_meta = health.groups.iter().filter(|(id, group)| id.is_meta() && !group.is_up());

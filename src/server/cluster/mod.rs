@@ -63,8 +63,8 @@ impl Server {
     /// Returns the client address of this shard's primary if this node is a replica and the primary is known.
     pub(super) fn shard_primary(&self) -> Option<PrimaryAddress> {
         let cluster = self.cluster.as_ref().filter(|cluster| cluster.shard.term().is_none())?;
-        // A node with a full disk cannot apply topology changes, so its topology may still list it as the
-        // primary. Use the Raft leader in that case.
+        // A node with a full disk cannot apply topology changes, so its topology may still list the node
+        // itself as the primary. Use the Raft leader in that case.
         let health = cluster.raft_status.health();
         let leader = || health.groups.get(&cluster.shard_id()?.group_id())?.leader.as_ref();
         let is_other = |name: &&NodeId| *name != cluster.my_id();

@@ -17,8 +17,9 @@ use aikv_sys::util::text::io_error_text;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-/// The minimum time for which the node of a two-node cluster keeps running after `CLUSTER RESET`. The node
-/// may be about to become a voter, or be one without knowing it yet.
+/// The minimum time for which a node keeps running after `CLUSTER RESET` if its cluster has two nodes. The
+/// other node may need this node's vote, because this node may be about to become a voter, or may be one
+/// without knowing it yet.
 const LEAVE_GRACE_MS: u64 = 1_000;
 /// The maximum time for which `CLUSTER RESET` waits for the other nodes to take over this node's votes.
 const LEAVE_TIMEOUT_MS: u64 = 10_000;
@@ -86,8 +87,8 @@ impl Server {
     }
 
     /// Disconnects the clients that use or watch a database other than 0, because cluster mode has only
-    /// database 0. They get an error if they reconnect and select another database. The calling client is
-    /// switched to database 0 instead.
+    /// database 0. Those clients get an error if they reconnect and select another database. The calling
+    /// client is switched to database 0 instead.
     fn disconnect_other_databases(&mut self, client: &mut Client) {
         let watches_others = |watching: &WatchedKeys| watching.databases().any(|db| db != 0);
         let uses_others =
@@ -114,10 +115,10 @@ impl Server {
 
     /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
     ///
-    /// If a node simply left a two-node cluster, the other node would lose its quorum. A node that serves no
-    /// slots therefore first removes itself from the topology. In a larger cluster, the remaining nodes can
-    /// replace this one without its help. If the topology no longer lists this node, the node keeps voting
-    /// until its Raft groups have removed it too.
+    /// If a node simply left a two-node cluster, the other node would lose its quorum. In a two-node cluster,
+    /// a node that serves no slots therefore first removes itself from the topology. In a larger cluster, the
+    /// remaining nodes can replace this node without its help. In a cluster of any size, a node that has been
+    /// removed from the topology keeps voting until its Raft groups have also removed it.
     pub(crate) fn begin_reset(&mut self, mode: ResetMode, proposal_id: ProposalId) {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = cluster.topology();
@@ -161,8 +162,9 @@ impl Server {
         }
     }
 
-    /// Checks that `CLUSTER RESET` would not delete the keys of a primary. The exception is a hard reset of a
-    /// forgotten node that accepts no writes, because FLUSHALL cannot delete its keys.
+    /// Checks that `CLUSTER RESET` would not delete the keys of a primary. A hard reset is still allowed on a
+    /// forgotten node that accepts no writes. FLUSHALL cannot run there, so the reset is the only way to
+    /// delete the keys.
     pub(crate) fn check_can_reset(&self, mode: ResetMode) -> Result<(), &'static str> {
         if !self.config.cluster_seeds.is_empty() && !self.standalone_data_files().is_empty() {
             return Err("ERR An empty node must not have data files; move the RDB file out of the data \
@@ -192,8 +194,8 @@ impl Server {
             && self.keyspace.has_keys()
     }
 
-    /// Returns true if this node is the recorded primary, or has been forgotten and still leads its shard
-    /// because no replica could take over.
+    /// Returns true if the topology records this node as its shard's primary. Also returns true for a
+    /// forgotten node that still leads its shard because no replica could take over.
     fn has_primary_copy(&self) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         if cluster.topology().nodes.contains_key(cluster.my_id()) {

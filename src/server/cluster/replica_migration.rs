@@ -1,6 +1,6 @@
 //! Replica migration (`cluster-allow-replica-migration`). The nodes of a shard that has lost its last slot
-//! become replicas of the shard that received it. A primary whose replicas have all failed gets one from
-//! another shard.
+//! become replicas of the shard that received it. A primary whose replicas have all failed is *orphaned*, and
+//! gets a replica from another shard.
 
 use crate::server::Server;
 use aikv_cluster::ids::NodeId;
@@ -53,8 +53,8 @@ impl Server {
         let is_idle = cluster.shard_id().is_some_and(|id| topology.is_idle(id));
         let mut new_shard = cluster.replica_migration.take_last_slot_target().filter(|_| is_idle);
         if self.keyspace.has_keys() {
-            // Changing shards would discard this node's keys, so wait until there are none. Keys in slots
-            // released with DELSLOTS exist nowhere else.
+            // Changing shards would discard this node's keys, so wait until the node has no keys. If a slot
+            // was released with DELSLOTS, this node may have the only copy of that slot's keys.
             cluster.replica_migration.set_last_slot_target(new_shard.take());
         }
         let primary = new_shard.and_then(|shard| topology.primary_of(shard)).or_else(|| {

@@ -1,8 +1,8 @@
 //! Replicates the ACL changes that clients make on the service port, so that a revoked user does not return
 //! after a failover.
 //!
-//! The primary propagates the result of a change as `REPLCONF ACL-USER <name> <rules>`, so its reply waits
-//! for the commit like that of any write. Raft snapshots contain all such changes as aux fields.
+//! The primary propagates the result of a change as `REPLCONF ACL-USER <name> <rules>`. As with any write,
+//! the reply to the client waits for the commit. Raft snapshots contain all such changes as aux fields.
 //!
 //! A node accepts clients on its own port before it has loaded its snapshot and applied its log. It therefore
 //! keeps a copy of the replicated users in its directory, and uses that copy until it has caught up.
@@ -34,8 +34,8 @@ impl Server {
         self.repl_stream.also_propagate(client.db, args);
     }
 
-    /// Applies a user from the Raft log. A standalone replica of a node ignores it, because Redis replicas
-    /// have their own users.
+    /// Applies a user from the Raft log. A standalone server that replicates from a cluster node ignores the
+    /// user, because in Redis each replica has its own users.
     pub(crate) fn apply_replicated_user(&mut self, name: &[u8], rules: &[u8]) {
         if self.config.is_single_mode() {
             self.acl.replicated.insert(name, rules);
@@ -81,7 +81,9 @@ impl Server {
         names.iter().for_each(|name| self.refresh_replicated_user(name));
     }
 
-    /// Ends the recovery if this node has caught up, and then keeps the copy in the node directory current.
+    /// Keeps the copy of the replicated users in the node directory current. After a restart, this function
+    /// first waits until the node has caught up, and then switches from the stored copy to the users from the
+    /// Raft log.
     pub(super) fn update_stored_users(&mut self) {
         match self.acl.stored {
             StoredUsers::Current => return,
@@ -106,8 +108,8 @@ impl Server {
         let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_in_data_shard()) else {
             return false;
         };
-        // `has_caught_up` is true for a leader as soon as it is elected. However, a leader is only sure to
-        // have applied its log once it is primary.
+        // `has_caught_up` is true for a leader as soon as it is elected. However, a new leader may not have
+        // applied its whole log yet, so a leader must also have become primary.
         let is_follower = || cluster.raft_status.leader_id() != Some(cluster.shard.member_id());
         cluster.is_primary() || (cluster.has_caught_up() && is_follower() && !self.is_loading())
     }
@@ -119,9 +121,9 @@ impl Server {
         match self.acl.resolve_user(name) {
             Some(user) if self.acl.user(name) == Some(&user) => {}
             Some(user) => {
-                // As in Redis, removing a password normally leaves its sessions open. During recovery,
-                // however, a client may have logged in with a password that the cluster had already revoked,
-                // so close the user's sessions.
+                // As in Redis, removing a password normally leaves the user's sessions open. While this node
+                // still uses its stored copy of the users, however, a client may have logged in with a
+                // password that the cluster had already revoked, so close the user's sessions.
                 let is_recovering = matches!(self.acl.stored, StoredUsers::Recovering(_));
                 if is_recovering && self.acl.user(name).is_some_and(|old| old.loses_password(&user)) {
                     self.close_sessions_of(name);
@@ -142,7 +144,7 @@ impl Server {
     }
 
     /// Implements ACL LOAD. On the service port, the file replaces the users of the whole cluster. On the
-    /// node's own port, it replaces only those that were never changed on the service port.
+    /// node's own port, the file replaces only the users that were never changed on the service port.
     pub(crate) fn load_users_from_file(&mut self, users: Users, client: &mut Client) {
         // Keep the replicated default user if the file defines none. Rebuilding that user from this node's
         // `requirepass` could bring back an old password, or remove the password.

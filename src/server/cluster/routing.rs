@@ -49,8 +49,9 @@ enum SlotAccess {
 
 /// The distinct keys of a request.
 struct KeyCounts {
-    /// True if the request writes to a time series, and the other key of one of its compaction rules is
-    /// missing. That key may be on the other shard, where the rule could not update it.
+    /// True if the request writes to a time series that a compaction rule links to a key that is missing
+    /// here. The linked key may already be on the other shard of the migration, where the rule could not
+    /// update it.
     splits_rule: bool,
     /// Number of keys that do not exist on this node.
     missing: usize,
@@ -181,7 +182,8 @@ impl Server {
     /// Routes a request with `cluster-mode single`, where the primary serves any combination of keys.
     fn route_in_single_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let RoutedRequest { client, command, .. } = request;
-        // Client libraries detect a standalone server by this error.
+        // The service port imitates a standalone server, so reject cluster commands. Client libraries use
+        // this error to detect standalone mode.
         if client.conn.is_service
             && !matches!(command.handler, Handler::Data(_))
             && command.spec.group == "cluster"
@@ -192,7 +194,8 @@ impl Server {
             return Ok(());
         }
         if client.conn.is_service {
-            // Leadership is being transferred. The client is disconnected if that succeeds.
+            // Leadership is being transferred. Postpone the request. If the transfer succeeds, the client is
+            // disconnected.
             self.with_cluster(|cluster| cluster.routing.record_postponed_client());
             return Err(Rejection::Postpone);
         }
@@ -297,8 +300,8 @@ impl Server {
                 Err(self.redirect_to_owner(cluster, slot, client))
             };
         }
-        // Allow MIGRATE for stray keys too. `redis-cli` moves them to the slot's owner without first setting
-        // the slot to `MIGRATING`.
+        // Also allow MIGRATE for stray keys, which are keys in a slot that this node does not serve.
+        // `redis-cli` moves such keys to the slot's owner without first setting the slot to `MIGRATING`.
         let has_keys = || !self.keyspace.is_slot_invisible(slot) && self.keyspace.db(0).slot_len(slot) > 0;
         if command.has_flag(Flags::MOVES_KEYS) && (cluster.owns_or_imports(slot) || has_keys()) {
             return Ok(());
@@ -378,8 +381,8 @@ impl Server {
         })
     }
 
-    /// Unblocks a client with a MOVED error if it is blocked on keys, or on a task with keys, whose slot has
-    /// moved. If the cluster is down, every such client gets CLUSTERDOWN.
+    /// Checks the clients that are blocked on keys or on a task with keys. A client whose slot has moved is
+    /// unblocked with a MOVED error. If the cluster is down, all of these clients get CLUSTERDOWN.
     pub(super) fn redirect_blocked_clients(&mut self) {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_sharded()) else { return };
         let is_up = self.is_cluster_up();
@@ -430,7 +433,8 @@ impl Server {
             let series = entry.as_deref().and_then(timeseries::view);
             series.is_some_and(|series| series.linked_keys().any(|peer| is_missing(&&peer)))
         };
-        // RESTORE-ASKING is the migration itself, which must be able to replace such a series.
+        // RESTORE-ASKING is exempt. It carries the migration itself, so it must be able to replace a series
+        // whose linked key is missing.
         let is_client_write =
             matches!(request.access(), SlotAccess::Write) && !request.command.has_flag(Flags::ASKING);
         KeyCounts {
@@ -464,7 +468,8 @@ impl Server {
         }
     }
 
-    /// Records the slot of a starting script and, unless the slot is stable, its declared keys.
+    /// Records the slot of a script that is starting. Also records the script's declared keys, unless this
+    /// shard owns the slot and the slot is not `MIGRATING`.
     pub(crate) fn record_script_keys(&mut self, command: &Command, args: &Args<'_>) {
         let (Some(cluster), Some(run)) = (&self.cluster, &mut self.scripting.scripts.run) else { return };
         run.slot = cluster.routing.script_slot();

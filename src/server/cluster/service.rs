@@ -13,8 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
-/// A relayed client that is younger than this stays connected even if its follower is not known to be
-/// running. A follower that has just started can relay clients before its first status report arrives.
+/// Grace period for a newly relayed client. During this time, the client stays connected even if the follower
+/// that relays it is not known to be running. A follower that has just started can relay clients before its
+/// first status report arrives.
 const FIRST_REPORT_MS: u64 = 2_000;
 
 /// Status that the relay thread and the main thread share. The relay thread writes all fields unless noted
@@ -107,8 +108,9 @@ impl Server {
         ))
     }
 
-    /// Disconnects the clients of the service port, after the replies that are no longer held. Their
-    /// transactions, subscriptions and tracked keys do not exist on the next leader, so they must reconnect.
+    /// Disconnects the clients of the service port, after sending the replies that are not held. The clients
+    /// must reconnect, because their transactions, subscriptions and tracked keys do not exist on the next
+    /// leader.
     pub(super) fn close_service_clients(&mut self) {
         let is_open = |client: &&Client| client.conn.is_service && client.close.is_none();
         let indexes: Vec<ClientIndex> =
@@ -139,8 +141,8 @@ impl Server {
         unreachable.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
     }
 
-    /// Returns why the service port can neither serve nor relay a client, or `None` if it can or the cluster
-    /// is sharded.
+    /// Returns why the service port can neither serve nor relay a client. Returns `None` if the port can do
+    /// either, or if the cluster is sharded.
     pub(super) fn service_failure(&self) -> Option<String> {
         let cluster = self.cluster.as_ref().filter(|_| self.config.is_single_mode())?;
         let reason = if !cluster.is_in_data_shard() {

@@ -1,5 +1,5 @@
-//! Stray keys are stored on this node in a slot that it does not serve, so no client can reach them. They may
-//! be the only copy, so the node keeps and reports them until an operator moves them.
+//! Stray keys: keys that this node stores in a slot that it does not serve, so that no client can reach them.
+//! This node may have the only copy, so it keeps and reports the keys until an operator moves them.
 
 use crate::server::Server;
 use aikv_sys::log;

@@ -1,5 +1,6 @@
-//! Transactions that change the topology. All other commands run during EXEC as usual. The changes are then
-//! proposed as one batch, and the client gets the reply once their results have been inserted into it.
+//! Transactions that change the topology. EXEC collects the topology changes, and runs all other commands as
+//! usual. The changes are then proposed as one batch. When their results arrive, they are inserted into the
+//! EXEC reply, and the reply is sent.
 
 use crate::client::multi::MultiQueue;
 use crate::client::{BlockReason, Client, CloseMode};
@@ -15,9 +16,9 @@ use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::{TopologyChange, TopologyError};
 
 impl Server {
-    /// Returns true if a transaction must run through [`Server::exec_topology_transaction`]. A transaction
-    /// with a script never does. If the script became busy, the first part of the EXEC reply would be sent
-    /// before the results could be inserted.
+    /// Returns true if a transaction must run through [`Server::exec_topology_transaction`]. Always returns
+    /// false for a transaction with a script. If the script became busy, the first part of the EXEC reply
+    /// would be sent before the results could be inserted.
     #[inline]
     pub(crate) fn may_change_topology(&self, queue: &MultiQueue) -> bool {
         let has = |flag| queue.iter().any(|(command, _)| command.has_flag(flag));
@@ -36,7 +37,8 @@ impl Server {
         let Some(transaction) = cluster.transactions.end() else { return outcome };
         let change = TopologyChange::Batch(transaction.changes);
         if client.close.is_some() {
-            // The output buffer limit may have discarded a part of the reply.
+            // The client is closing. Drop the reply, because the output buffer limit may already have
+            // discarded part of it.
             client.reply.clear();
             if transaction.reset.is_none() {
                 cluster.propose(change);
@@ -71,7 +73,8 @@ impl Server {
         let Some(reply) = cluster.transactions.take_deferred(proposal_id) else { return false };
         cluster.proposals.take(proposal_id);
         if reply.data_access.is_some_and(|access| access.term != cluster.shard.term()) {
-            // As with a held reply, it is unknown whether the transaction's writes have committed.
+            // This node's role or term has changed since EXEC, so it is unknown whether the transaction's
+            // writes have committed. Disconnect the client, as for a held reply.
             if let Some(index) = self.clients.index_of(reply.client_id) {
                 self.close_client(index, CloseMode::Now);
             }

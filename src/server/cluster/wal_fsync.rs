@@ -8,7 +8,7 @@ use aikv_cluster::raft_group::FsyncedOffsets;
 /// The primary's record of the fsyncs in its shard.
 #[derive(Default)]
 pub(crate) struct WalFsyncs {
-    /// A client waits for an fsync that no barrier covers yet.
+    /// True if a client waits for an fsync, and no fsync barrier has been appended for it yet.
     needs_barrier: bool,
     offsets: FsyncedOffsets,
 }
@@ -26,7 +26,7 @@ impl Server {
     }
 
     /// Appends a requested barrier. Must run immediately before the writes are submitted, so that the barrier
-    /// ends an entry.
+    /// is the last command of a Raft entry.
     pub(super) fn append_fsync_barrier(&mut self) {
         if let Some(cluster) = &mut self.cluster
             && std::mem::take(&mut cluster.wal_fsyncs.needs_barrier)

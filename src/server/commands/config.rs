@@ -125,9 +125,9 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     let (saved, saved_tls) = (ctx.server.config.clone(), ctx.server.env.tls.clone());
     let mut pending = ctx.server.config.set_for(&pairs, caller).map_err(|e| set_error(&e))?;
-    // Run the hooks that can fail before those that cannot be undone, such as disconnecting clients or
-    // trimming the slow log. `appendonly` is the last fallible hook, because a disabled AOF cannot be
-    // re-enabled immediately.
+    // Run the hooks that can fail first. The other hooks have effects that cannot be undone, such as
+    // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last:
+    // if a later hook failed, a disabled AOF could not be re-enabled immediately.
     pending.sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
     for (i, hook) in pending.iter().enumerate() {
         if let Err(reason) = ctx.server.apply_fallible(hook.apply) {

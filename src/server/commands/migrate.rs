@@ -1,5 +1,5 @@
-//! MIGRATE: moves or copies keys to another server. As in Redis, it blocks the whole server, so no key can
-//! change between being sent and being deleted, and the reply describes what actually happened.
+//! MIGRATE: moves or copies keys to another server. As in Redis, the command blocks the whole server. No key
+//! can therefore change between being sent and being deleted, and the reply describes what actually happened.
 
 use crate::command::args::{self, ArgCursor};
 use crate::command::error::{self, CmdError, CmdResult};
@@ -54,7 +54,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
 
 const KEY_AND_KEYS: CmdError =
     CmdError::new("ERR When using MIGRATE KEYS option, the key argument must be set to the empty string");
-/// The target is unreachable. The misleading text is Redis'.
+/// The target is unreachable. The text is misleading, but matches Redis.
 const CONNECT_FAILED: CmdError = CmdError::new("IOERR error or timeout connecting to the client");
 /// Sending failed, or the connection was refused.
 const WRITE_FAILED: CmdError = CmdError::new("IOERR error or timeout writing to target instance");
@@ -140,7 +140,8 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut removed = Vec::new();
     let mut job = MigrateJob { destination, remote_db, local_db, idle, options, keys, removed: &mut removed };
     let mut result = job.run(server);
-    // The target may have closed a cached connection, which shows only when it is used.
+    // Retry once. The target may have closed a cached connection, and this server notices that only when it
+    // uses the connection.
     if let Err(MigrateError { retryable: true, .. }) = result {
         result = job.run(server);
     }
@@ -215,7 +216,7 @@ impl MigrateJob<'_, '_> {
         let tls = server.env.tls.as_ref().filter(|_| server.config.tls_cluster);
         match (server.env.dial)(host, port.unwrap_or(0), self.idle, tls) {
             Ok(transport) => Ok(MigrateConn::new(transport)),
-            // Redis detects a refused connection only when it writes, so use that error.
+            // Report a write error, as Redis does. Redis notices a refused connection at its first write.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Err(failed(WRITE_FAILED)),
             Err(_) => Err(failed(CONNECT_FAILED)),
         }

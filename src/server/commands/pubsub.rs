@@ -295,8 +295,8 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
         // again.
         ctx.server.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
     } else if ctx.server.has_recent_replicas() && ctx.server.persistence.aof.failure().is_none() {
-        // Propagate the message for the subscribers on replicas. Propagated messages also go to the AOF.
-        // After an AOF failure they would accumulate in memory, so they are not propagated then.
+        // Propagate the message for the subscribers on replicas. Skip this after an AOF failure: propagated
+        // messages also go to the AOF, so they would accumulate in memory.
         ctx.propagate = Propagate::Always;
     }
     Ok(Outcome::Done)

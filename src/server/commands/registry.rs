@@ -1,5 +1,6 @@
-//! Builds the command table, including the server commands. The table is defined in a lower layer and cannot
-//! name their handlers, so it stores indexes into a handler list that the server keeps.
+//! Builds the command table, including the server commands. The table is defined in a lower layer, which
+//! cannot refer to the handlers of server commands. The server therefore keeps those handlers in a list, and
+//! the table stores indexes into that list.
 
 use crate::command::spec::Spec;
 use crate::command::table::{CommandTable, Handler, RenameError};

@@ -61,7 +61,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
 ];
 
-/// The old names that are not simply the rest of the option's name in upper case with underscores.
+/// The old names that do not follow the usual pattern. Usually, the old name is the option name without
+/// `search-`, in upper case and with underscores.
 const IRREGULAR_NAMES: &[(&str, &str)] = &[
     ("search-fork-gc-sleep-before-exit", "FORKGC_SLEEP_BEFORE_EXIT"),
     ("search-friso-ini", "FRISOINI"),

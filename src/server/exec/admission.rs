@@ -253,7 +253,8 @@ fn check_redirect(
     let is_primary_only = |command: &Command| command.spec.flags.any(primary_only);
     let needs_primary = is_primary_only(command) || any_queued(client, command, is_primary_only);
     match &server.config.replicaof {
-        // The failover target may still reject the promotion.
+        // Postpone the command instead of redirecting it, because the failover target may still reject the
+        // promotion.
         Some(_)
             if needs_primary && server.lifecycle.is_replica() && server.replication.failover.is_some() =>
         {

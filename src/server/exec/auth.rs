@@ -224,9 +224,9 @@ impl Server {
 
     // ---- Changing users ----
 
-    /// Stores a modified user and applies it to its clients. A client is disconnected if it has a
-    /// subscription or another feed that the user no longer allows. `running` is the checked-out client, if
-    /// any.
+    /// Stores a modified user and applies it to its clients. A client is disconnected if the user no longer
+    /// allows the client's subscriptions, MONITOR feed or replication stream. `running` is the checked-out
+    /// client, if any.
     pub(crate) fn change_user(&mut self, user: User, running: Option<&mut Client>) {
         let old = self.acl.user(&user.name).cloned();
         let new = self.acl.replace(user);
@@ -300,8 +300,8 @@ impl Server {
         if loses_channels || loses_feed { KeepClient::No } else { KeepClient::Yes }
     }
 
-    /// Returns true if the user may run this request. Its command is found by its original name, even if
-    /// `rename-command` has changed that.
+    /// Returns true if the user may run this request. The command is looked up by its original name, even if
+    /// `rename-command` has renamed it.
     pub(crate) fn may_run(&self, user: &User, argv: &[&[u8]]) -> bool {
         let args = OwnedArgs::from_slices(argv);
         let command = self.table.commands().iter().find(|command| command.spec.name.as_bytes() == argv[0]);

@@ -1,4 +1,5 @@
-//! The node that has the client: sends the command to other nodes, and replies when all have responded.
+//! The coordinator of a cluster-wide command, which is the node that the client is connected to. It sends the
+//! command to the other nodes, and replies to the client when all have responded.
 
 use crate::client::{BlockReason, Client};
 use crate::client_id::ClientId;
@@ -28,9 +29,10 @@ pub(super) struct ClusterCall {
 /// The step that follows when all nodes have responded.
 pub(super) enum Continuation {
     Merge(&'static Distributed),
-    /// The shards are prepared, so the change of the definitions can be proposed.
+    /// Propose the change to the index definitions. The shards have finished the work that must precede it.
     Define,
-    /// A change of the definitions is committed. This reply is sent even if a node has not confirmed it.
+    /// Send this reply. The change to the index definitions is committed, so the reply is sent even if some
+    /// node has not confirmed the change.
     Reply(Vec<u8>),
 }
 
@@ -47,7 +49,8 @@ impl Coordination {
     }
 }
 
-/// Writes the reply of a [`ClusterCall`]. As a task, it gets the request budget, time slices and statistics.
+/// Writes the reply of a [`ClusterCall`]. It runs as a task, so that the request budget, time slicing and
+/// command statistics apply to it.
 pub(super) enum Completion {
     Reply(Vec<u8>),
     Error(CmdError),
@@ -155,7 +158,8 @@ impl Server {
     pub(super) fn complete_call(&mut self, call: &ClusterCall, mut completion: Completion) {
         let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
             let args = call.args.as_args();
-            // The name may now belong to an index with other prefixes than those that were admitted.
+            // Run the admission checks again. While the client waited, the index may have been replaced by
+            // one with the same name but with key prefixes that the user may not read.
             if let Completion::Merge(..) = completion
                 && let Err(Rejection::Error(error)) = server.admit_again(client, call.command, args)
             {

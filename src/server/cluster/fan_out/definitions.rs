@@ -1,8 +1,9 @@
-//! Index definitions in a sharded cluster. The topology is their only source, and each node's catalog follows
-//! it. A command that changes them takes these steps:
+//! Index definitions in a sharded cluster. The topology holds the authoritative definitions, and each node
+//! updates its search catalog to match. A command that changes the definitions takes these steps:
 //!
-//! 1. Its ordinary handler runs on a copy of the definitions, which yields the reply and the change.
-//! 2. The shards do the work that the command needs first, if any, such as deleting documents.
+//! 1. The command's ordinary handler runs on a copy of the definitions, which yields the reply and the
+//!    change.
+//! 2. The shards do any work that must precede the change, such as deleting documents.
 //! 3. The node proposes the change. If another change has come first, the handler runs again.
 //! 4. The node waits until the other nodes have the change, so that the client can use any of them next.
 
@@ -25,7 +26,7 @@ use aikv_sys::log;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Number of times that a change may lose against another one before its client gets `TRYAGAIN`.
+/// Number of times that a change may conflict with a concurrent change before its client gets `TRYAGAIN`.
 const MAX_CONFLICTS: u32 = 100;
 
 const INVALID_ENTRY: &str = "The topology has an index definition that this release cannot read";
@@ -44,11 +45,11 @@ struct ProposedChange {
     conflicts: u32,
 }
 
-/// This node's changes of the definitions, and its progress in following them.
+/// The definition changes that this node has started, and the definitions that its catalog currently has.
 #[derive(Default)]
 pub(crate) struct DefinitionState {
     proposed: BTreeMap<ProposalId, ProposedChange>,
-    /// The topology whose definitions the catalog has.
+    /// The topology from which the catalog was last updated.
     applied: Option<Arc<Topology>>,
 }
 
@@ -113,7 +114,7 @@ impl Server {
         });
     }
 
-    /// Continues the command that waits for this proposal, if it is a change of the definitions.
+    /// If this proposal is a change to the definitions, continues the command that waits for it.
     pub(in crate::server::cluster) fn on_definition_result(
         &mut self,
         proposal_id: ProposalId,
@@ -135,7 +136,7 @@ impl Server {
         }
     }
 
-    /// Updates the catalog if the topology has other definitions than before.
+    /// Updates the catalog if the definitions in the topology have changed.
     pub(in crate::server::cluster) fn follow_definitions(&mut self) {
         let Some(cluster) = &self.cluster else { return };
         let is_current = |applied: &Arc<Topology>| applied.definitions == cluster.topology().definitions;
@@ -144,7 +145,7 @@ impl Server {
         }
     }
 
-    /// Makes the catalog match the topology, whatever a loaded file has put into it.
+    /// Makes the catalog match the topology. This overrides any definitions that were loaded from a file.
     pub(crate) fn impose_definitions(&mut self) {
         let is_sharded = self.is_sharded();
         let Some(cluster) = self.cluster.as_mut().filter(|_| is_sharded) else { return };
@@ -155,7 +156,8 @@ impl Server {
             .ok_or_else(|| INVALID_ENTRY.to_owned())
             .and_then(|wanted| wanted.impose_on(&mut self.search, &mut self.keyspace, &self.config));
         if let Err(error) = result {
-            // A query fails on a shard without its index, so no result is incomplete.
+            // It is safe to keep running. A query fails if any shard lacks the index, so clients never get an
+            // incomplete result.
             log::error!("{error}. Queries fail on this node; check that all nodes run the same release");
         }
     }

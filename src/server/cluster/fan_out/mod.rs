@@ -1,6 +1,6 @@
 //! Commands that involve all shards; see [`ClusterScope`]. The protocol is in `aikv_cluster::fan_out`.
 //!
-//! - `coordinator`: blocks the client, collects the parts and writes the reply.
+//! - `coordinator`: blocks the client, collects each shard's result (its *part*) and writes the reply.
 //! - `shard`: computes this primary's part.
 //! - `definitions`: changes the index definitions in the topology, and keeps the catalog equal to them.
 //!
@@ -27,7 +27,8 @@ use coordinator::Coordination;
 use shard::ShardWork;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Further messages are dropped, as if the network had lost them. The queue grows only during a busy script.
+/// Capacity of the message queue. Further messages are dropped, as if the network had lost them. The queue
+/// grows only during a busy script.
 const MAX_QUEUED_MESSAGES: usize = 1 << 16;
 
 const UNSUPPORTED: CmdError = CmdError::new(
@@ -51,7 +52,7 @@ impl FanOutState {
         self.inbox.is_empty() && self.coordinations.is_empty() && self.shard_work.is_empty()
     }
 
-    /// Returns true if there is work that waits for neither a message nor a timer.
+    /// Returns true if some work can run now, without waiting for a message or a timer.
     #[inline]
     pub(crate) fn has_urgent_work(&self) -> bool {
         !self.inbox.is_empty() || self.shard_work.has_running_jobs()
@@ -82,7 +83,8 @@ impl Server {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         match command.spec.cluster_scope {
             ClusterScope::Node => return Ok(()),
-            // In single mode, a change goes into the shard's log, which an older release could not apply.
+            // Single mode needs the version check below too. A definition change goes into the shard's Raft
+            // log, and a node with an older release could not apply it.
             ClusterScope::Definitions { .. } if !self.is_sharded() => {}
             _ if !self.is_sharded() => return Ok(()),
             ClusterScope::Unsupported => return Err(UNSUPPORTED),

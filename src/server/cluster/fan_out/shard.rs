@@ -1,6 +1,7 @@
-//! A primary's share of a command that involves all shards. Its part is as consistent as any other read: the
-//! primary must serve the requested slots during the whole computation, and sends the part only when it is
-//! known to depend on committed writes alone.
+//! A primary's share of a command that involves all shards. The result that the primary sends to the
+//! coordinator is called its *part*. A part is as consistent as any other read, because of two rules. The
+//! primary must serve the requested slots during the whole computation. It must also hold the part back until
+//! all writes that the part depends on are committed.
 
 use crate::budget::Exceeded;
 use crate::command::cluster_scope::KeyFilter;
@@ -28,7 +29,7 @@ use std::rc::Rc;
 
 /// Limit for the requests that are in progress on this node.
 const MAX_JOBS: usize = 4096;
-/// Limit for a part, well below that of a message.
+/// Maximum size of a part. This is well below the size limit for messages between nodes.
 const MAX_PART_BYTES: usize = 512 << 20;
 
 const UNKNOWN_REQUEST: CmdError =
@@ -99,7 +100,7 @@ impl Server {
             Scope::Node => {
                 return self.respond_to(requester, Body::Part { open_slots: Vec::new() }, Bytes::new());
             }
-            // The coordinator has started a new attempt.
+            // The coordinator may have started a new attempt. Drop the jobs of its earlier attempts.
             Scope::Owned(_) => self
                 .fan_out
                 .shard_work
@@ -150,8 +151,8 @@ impl Server {
         }
     }
 
-    /// Refuses the jobs that a new topology has invalidated. Without this check, a slot could leave and
-    /// return between two slices of a job.
+    /// Refuses the jobs that a new topology has invalidated. Without this check, a slot could move to another
+    /// shard and back, unnoticed, between two time slices of a job.
     pub(in crate::server::cluster) fn recheck_shard_jobs(&mut self) {
         for job in std::mem::take(&mut self.fan_out.shard_work.jobs) {
             match self.check_job(&job) {
@@ -190,10 +191,12 @@ impl Server {
         if writes && let Some(error) = self.write_rejection() {
             return self.fail_request(job.requester, &error);
         }
-        // The lists of keys in open slots must describe the same moment as the part.
+        // Run a write in one step. Do the same if any slot is migrating key by key: the response lists the
+        // keys of such slots, and the lists must describe the same moment as the part.
         let pacing = if writes || !open_slots.is_empty() { Pacing::Atomic } else { job.request.pacing };
         if pacing == Pacing::Atomic && self.search.iter().any(CatalogEntry::is_building) {
-            // Leave the scan to the background task, because finishing it here would block all clients.
+            // An index is still being built. Requeue the job and let the background task finish the index,
+            // because finishing it here would block all clients.
             return self.fan_out.shard_work.jobs.push_back(job);
         }
         for open in &mut open_slots {
@@ -219,10 +222,12 @@ impl Server {
     fn run_job_steps(&mut self, job: &mut Job, pacing: Pacing) -> Result<Option<Bytes>, CmdError> {
         let (key_filter, dirty) = (self.key_filter(&job.request.scope), self.keyspace.changes.dirty);
         if job.run.is_none() || (key_filter.is_some() && !job.is_filtered) {
-            // A task without a filter could see the keys of an import that began later, so it starts over.
+            // Start the task. Also restart a task that began without a key filter and now needs one.
+            // Otherwise it could see keys that have been imported since it began.
             (job.run, job.is_filtered) = (None, key_filter.is_some());
         }
-        // A part does not depend on the protocol. RESP3 permits all options, which the coordinator checks.
+        // Always use RESP3, which permits all options. The part is the same in both protocols, and the
+        // coordinator checks the options against the client's protocol.
         let (args, mut reply) = (job.args.as_args(), Reply::new(Proto::Resp3));
         self.budget.set_exempt(false);
         let max_bytes = self.budget.memory_limit().min(MAX_PART_BYTES);
@@ -273,8 +278,9 @@ impl Server {
         }))
     }
 
-    /// Returns the offset whose commit proves that a read that has just ended was linearizable. The rules are
-    /// those for a client's reply; see [`Server::hold_reply_without_lease`].
+    /// Returns the offset that must be committed before the result of the read that just ended may be sent.
+    /// Waiting for that commit makes the read linearizable. The rules are the same as for a client's reply;
+    /// see [`Server::hold_reply_without_lease`].
     fn offset_that_confirms_read(&mut self) -> ReplOffset {
         if self.config.cluster_write_acks != WriteAcks::Quorum {
             return ReplOffset::default();

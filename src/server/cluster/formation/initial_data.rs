@@ -18,7 +18,8 @@ use std::path::Path;
 /// A visitor that rejects what a node cannot or must not load.
 struct InitialDataCheck {
     databases: u32,
-    /// Only a Raft snapshot may define users, and an RDB file from elsewhere is untrusted.
+    /// True if the file defines ACL users. Such a file is rejected, because it comes from outside the cluster
+    /// and is not trusted to define users.
     has_users: bool,
 }
 
@@ -99,7 +100,8 @@ impl Server {
                 "the file defines ACL users. Load it into a standalone server and run SAVE to remove them",
             ));
         }
-        // Sending the snapshot to other nodes runs the same check, so detect a failure now.
+        // This check also runs when the snapshot is sent to another node. Run it now, to detect a failure
+        // before the cluster exists.
         wal::read_rdb_file(path, |_| Ok(()))
     }
 }

@@ -50,7 +50,8 @@ pub(crate) struct Formation {
     empty: Option<Box<EmptyState>>,
     /// `Some` until this node belongs to a cluster.
     waiting: Option<Waiting>,
-    /// Rounds never overlap. Each decision thus rests on replies that are newer than the previous decision.
+    /// True while a round is in progress. Rounds never overlap, so each decision is based on replies that are
+    /// newer than the previous decision.
     is_probing: bool,
     /// `None` before the first round.
     last_round: Option<FinishedRound>,
@@ -219,8 +220,8 @@ impl Server {
         Ok(())
     }
 
-    /// Connects to members that answered a probe but have not recently reported to the metadata group. Their
-    /// address may have changed.
+    /// Connects to each member that answered a probe but has not recently reported to the metadata group.
+    /// Such a member may have a new address.
     fn find_members(&mut self, round: &Round) {
         let Some(cluster) = &self.cluster else { return };
         let cluster_id = cluster.topology().cluster_id();
@@ -237,8 +238,8 @@ impl Server {
         }
     }
 
-    /// Updates the wait reason of a node that has Raft members. Such a node waits while its topology is
-    /// provisional.
+    /// Updates the wait reason of a node that has Raft members. Such a node keeps waiting as long as its
+    /// topology is provisional, that is, until its first contact with the cluster.
     pub(super) fn update_waiting_for_topology(&mut self) {
         let Some(topology) = self.cluster.as_ref().map(|cluster| cluster.topology()) else { return };
         let reason = topology.is_provisional().then(|| WaitReason::FirstContact(topology.cluster_id()));

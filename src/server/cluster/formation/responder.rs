@@ -15,7 +15,8 @@ use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_sys::process;
 use std::sync::atomic::Ordering;
 
-/// The admission check of a waiting node. Only the commands that need no dataset pass, as during a load.
+/// The admission check of a node that is waiting to create or join a cluster. As during a load, it rejects
+/// every command that needs the dataset.
 pub(crate) fn check_membership(
     server: &mut Server,
     _: &Client,

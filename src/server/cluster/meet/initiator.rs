@@ -41,10 +41,10 @@ enum Phase {
 /// The state of a handshake after a response.
 enum Outcome {
     Done,
-    /// The check has passed.
+    /// The initial check has shown that the two servers can form a cluster.
     Checked,
-    /// The check has passed, and this server has switched to cluster mode. The next request must wait until
-    /// the Raft thread has started, because only then is the cluster port final.
+    /// Like `Checked`, and this server has also switched to cluster mode. The next request must wait until
+    /// the Raft thread has started, because the cluster port can change until that start.
     Converted,
     Waiting,
 }

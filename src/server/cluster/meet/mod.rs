@@ -23,15 +23,15 @@ use std::sync::atomic::Ordering;
 /// How long `CLUSTER MEET` tries before it fails.
 const MEET_TIMEOUT_MS: u64 = 10_000;
 
-/// The handshakes of this server. They exist outside cluster mode too, because a standalone server switches
-/// only when the other server has passed all checks.
+/// The handshakes of this server. A standalone server can have handshakes too, because it switches to cluster
+/// mode after the other server has passed all checks.
 pub(crate) struct Meets {
     /// Random, and different for each process.
     process_id: String,
     pending: Vec<PendingMeet>,
     last_id: u64,
-    /// The future cluster port of a standalone server, which stays open until the given time so that an
-    /// initiator can test it.
+    /// The port that this standalone server will use as its cluster port. It is kept open until the given
+    /// time, so that the server that received `CLUSTER MEET` can test whether it is reachable.
     reserved_port: Option<(PortReservation, MonoMs)>,
     /// When the next failed authentication may be logged. `None` before the first one.
     next_warning: Option<MonoMs>,
@@ -69,7 +69,8 @@ impl Server {
         let cluster = self.cluster.as_ref()?;
         let mut topology = cluster.topology().as_ref().clone();
         if cluster.raft_status.is_forgotten.load(Ordering::Relaxed) {
-            // A removed node may never receive the entry that removed it.
+            // This node has been removed from the cluster, but may never receive the log entry that says so.
+            // Apply the removal to this copy of the topology.
             topology.nodes.remove(cluster.my_id());
             topology.forgotten.push(cluster.my_id().clone());
         }

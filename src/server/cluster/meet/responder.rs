@@ -18,10 +18,10 @@ const WARNING_INTERVAL_MS: u64 = 5_000;
 
 impl Server {
     /// Returns the secrets that let another server form a cluster with this one: the hash of `masterauth`,
-    /// and the password hashes of the administrators. An administrator without a password contributes its
-    /// user name, because a client needs no more than that to log in. User names come last in the list,
-    /// because they are not secret and so give no protection as encryption keys. If `cluster-secret-file` is
-    /// set, its secret is the only credential.
+    /// and the password hashes of the administrators. For an administrator without a password, the user name
+    /// is the credential, because a client needs nothing else to log in. User names come last in the list.
+    /// They are not secret, so they would give no protection if used as encryption keys. If
+    /// `cluster-secret-file` is set, its secret is the only credential.
     pub(in crate::server::cluster) fn meet_credentials(&self) -> Vec<Credential> {
         if !self.config.cluster_secret.is_empty() {
             return vec![Credential::new(format!("file {}", self.config.cluster_secret.reveal()))];
@@ -80,8 +80,9 @@ impl Server {
         let responder = Responder::new(&self.meet_credentials(), &self.meet_challenge(client), nonce);
         let proof = responder.prove(proofs).ok_or_else(|| self.reject_initiator(client))?;
         if !client.is_authenticated() {
-            // A topology exceeds the request size limit of an unauthenticated client. This user lifts the
-            // limit and grants no command.
+            // The next request contains a topology, which can exceed the request size limit for
+            // unauthenticated clients. Lift the limit by logging the client in as a user that may run no
+            // commands.
             let rules = RuleContext { catalog: self.acl.catalog(), all_channels: false };
             let user = Arc::new(User::new(INITIATOR_USER, rules));
             self.clients.set_user(client, user);
@@ -133,8 +134,8 @@ impl Server {
         })
     }
 
-    /// Opens the future cluster port of this standalone server for a while. Returns false if the port is in
-    /// use and the node would choose another one.
+    /// Temporarily opens the port that this standalone server will use as its cluster port. Returns false if
+    /// the port is in use but is not fixed, so that the server can choose another one.
     fn reserve_cluster_port(&mut self) -> Result<bool, MeetError> {
         let port = self.cluster_port();
         let held = self.meets.reserved_port.take().map(|(reservation, _)| Ok(reservation));
@@ -158,7 +159,8 @@ impl Server {
     ) -> Result<MeetResponse, MeetError> {
         if self.cluster.is_none() {
             self.try_enable_cluster_mode(client).map_err(|error| other_server_refuses(&error))?;
-            // The cluster port is final only when the Raft thread has started.
+            // Make the initiator retry, because the cluster port can change until the Raft thread has
+            // started.
             return Err(MeetError::NotReady("the other server is switching to cluster mode".to_owned()));
         }
         let host = host_of(&client.conn.addr);
@@ -168,7 +170,8 @@ impl Server {
     }
 }
 
-/// Rewords one of this server's error replies for the client that sent `CLUSTER MEET` to the initiator.
+/// Turns one of this server's error replies into a handshake error. The initiator shows it to the client that
+/// sent `CLUSTER MEET`, so the text calls this server "the other server".
 fn other_server_refuses(error: &str) -> MeetError {
     MeetError::Rejected(format!("the other server replied: {}", MeetError::rejected(&error)))
 }

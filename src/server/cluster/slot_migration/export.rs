@@ -21,14 +21,15 @@ use std::sync::Arc;
 
 /// Key data added to the stream per event loop iteration.
 const BYTES_PER_ITERATION: usize = 128 * 1024;
-/// If the target lags by this many bytes of forwarded commands, it is too slow or unreachable, and the export
-/// restarts.
+/// The export restarts if this many bytes of forwarded commands are unacknowledged. The target is then too
+/// slow or unreachable.
 const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Upper bound on the size of a RESTORE command without its key and payload.
 const RESTORE_OVERHEAD_BYTES: usize = 4096;
 
-/// Returns the keys that a write to `key` can change through compaction rules without naming them. The result
-/// includes keys that were changed in this event-loop iteration through a rule that no longer exists.
+/// Returns the time series that compaction rules link to `key`. A write to `key` can change these series,
+/// although the command does not name them. The result also covers rules that were used earlier in this
+/// event-loop iteration and no longer exist.
 fn linked_series(keyspace: &Keyspace, key: &[u8]) -> Vec<Vec<u8>> {
     let entry = keyspace.peek(0, HashedKey::new(key));
     let linked = entry.as_deref().and_then(timeseries::view).into_iter().flat_map(Series::linked_keys);
@@ -65,8 +66,8 @@ impl Server {
             self.export_key(&mut export, &key);
         }
         if export.cursor.has_sent_all_keys() && export.window.has_space() {
-            // Resend these keys in one step. A write that involves a queued key queues its other keys too, so
-            // the queue might otherwise never become empty.
+            // Resend all queued keys in one step. A write to a queued key also queues the other keys of that
+            // write. If the queue were drained gradually, it might never become empty.
             for key in export.cursor.take_keys_to_resend() {
                 if !export.state.has_failed() {
                     self.export_key(&mut export, &key);
@@ -97,7 +98,8 @@ impl Server {
         }
     }
 
-    /// Starts the first migration from this shard that is also first in line at its target.
+    /// Starts exporting the next migration from this shard. A target imports one migration at a time, so a
+    /// migration is skipped if its target has an earlier one.
     fn start_slot_export(&mut self) {
         let now = self.time.now.mono();
         let Some(cluster) = &mut self.cluster else { return };
@@ -132,8 +134,8 @@ impl Server {
         export.window.push_key(args.into_iter());
     }
 
-    /// Passes newly propagated commands to the export, which forwards a command if it affects keys that were
-    /// already sent.
+    /// Passes newly propagated commands to the export. The export forwards a command to the target if the
+    /// command affects keys that were already sent.
     pub(crate) fn track_writes_for_export(&mut self, commands: &[u8]) {
         let Some(export) = &mut self.slot_migrations.export else { return };
         let mut input = QueryBuffer::new();
@@ -193,7 +195,7 @@ impl Server {
     }
 
     /// Proposes invalidating the current cutover attempt. Requests stay postponed until the result is known,
-    /// because the target's cutover may still win.
+    /// because the target's cutover proposal may still be applied first.
     fn abort_cutover(&mut self, export: &mut SlotExport) {
         if let Some(cluster) = &mut self.cluster {
             let change = TopologyChange::NewCutoverAttempt {

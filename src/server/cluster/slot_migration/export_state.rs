@@ -39,7 +39,7 @@ pub(super) struct ExportState {
     phase: Phase,
     attempt: u64,
     /// Number of attempts that this stream has aborted. Aborts of earlier streams do not count toward the
-    /// backoff, because the target may have had another primary then.
+    /// backoff, because those streams may have gone to a different target primary.
     aborts: u64,
     needs_restart: bool,
     has_failed: bool,
@@ -73,7 +73,8 @@ impl ExportState {
         }
     }
 
-    /// Returns true unless a cutover is in progress. Only then may the export be dropped and restarted.
+    /// Returns true unless a cutover is in progress. The export must not be dropped or restarted during a
+    /// cutover.
     pub(super) fn is_streaming(&self) -> bool {
         self.earliest_cutover().is_some()
     }

@@ -101,7 +101,8 @@ impl Server {
                 return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
             }
             if import.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
-                // Reject the migration. After a cutover, the source would delete keys that are missing here.
+                // A command of the stream has failed, so keys may be missing here. Reject the migration,
+                // because a cutover would make the source delete its copies of those keys.
                 return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
             }
             if let Some(cutover) = chunk.cutover {
@@ -128,8 +129,8 @@ impl Server {
         fits
     }
 
-    /// Ends the allowance by which an import may exceed `maxmemory`. This waits until no import is active and
-    /// the keys of any failed import are deleted.
+    /// Resets the import headroom, which is the amount by which an import may exceed `maxmemory`. Does
+    /// nothing while an import is active, or while the keys of a failed import still await deletion.
     pub(super) fn release_import_headroom(&mut self) {
         let Some(cluster) = &self.cluster else { return };
         let mut targets = cluster.topology().active_migrations().map(|migration| migration.target.shard_id);
@@ -138,9 +139,10 @@ impl Server {
         }
     }
 
-    /// Proposes `BeginImport` and buffers chunks until it is applied. Imported keys are deleted if the
-    /// migration fails or restarts, so the topology must first record that they are only copies. The
-    /// migration is rejected if `new_slots` already have keys here, because those may exist nowhere else.
+    /// Proposes `BeginImport`, and buffers the chunks until the proposal is applied. The topology must record
+    /// that the keys in these slots are copies before any key arrives, because the keys are deleted if the
+    /// migration fails or restarts. The migration is rejected if this node already has keys in `new_slots`.
+    /// Those keys would be deleted too, and they may exist nowhere else.
     fn propose_begin_import(&mut self, from: &NodeId, chunk: MigrationChunk, new_slots: &[u16]) {
         if chunk.offset == 0 {
             self.slot_migrations.early_chunks.clear();

@@ -9,8 +9,8 @@ pub(super) struct KeyCursor {
     pending_slots: VecDeque<u16>,
     /// The slot whose keys are being sent.
     current_slot: Option<u16>,
-    /// The sorted keys of `current_slot` when its export started. The first `sent_keys` of them have been
-    /// sent.
+    /// The keys that `current_slot` had when its export started, in sorted order. The first `sent_keys` of
+    /// them have been sent.
     keys: Vec<Box<[u8]>>,
     sent_keys: usize,
     /// Keys to send again after all other keys. Each value is read when its key is resent.
@@ -41,15 +41,16 @@ impl KeyCursor {
         Some(self.keys[self.sent_keys - 1].clone())
     }
 
-    /// Returns true if `key` has yet to be sent. Its value at that time will include any earlier write.
+    /// Returns true if `key` has yet to be sent. A write to such a key need not be forwarded, because the
+    /// key's value is read when the key is sent.
     fn is_unsent(&self, key: &[u8]) -> bool {
         let (slot, left) = (key_slot(key), &self.keys[self.sent_keys..]);
         let is_listed = || left.binary_search_by(|other| (**other).cmp(key)).is_ok();
         self.pending_slots.contains(&slot) || (self.current_slot == Some(slot) && is_listed())
     }
 
-    /// Handles a write to `keys`. Returns true if the target has current values of all of them, so that the
-    /// write can be forwarded. Otherwise, any of `keys` that were already sent are marked for resending.
+    /// Handles a write to `keys`. Returns true if the target has current values of all these keys, so that
+    /// the write can be forwarded. Otherwise, any of `keys` that were already sent are marked for resending.
     pub(super) fn track_write(&mut self, keys: &[&[u8]]) -> bool {
         let sent_keys: Vec<&[u8]> = keys.iter().copied().filter(|key| !self.is_unsent(key)).collect();
         if sent_keys.len() == keys.len() && !sent_keys.iter().any(|key| self.keys_to_resend.contains(*key)) {

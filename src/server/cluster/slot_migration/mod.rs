@@ -53,8 +53,8 @@ impl Server {
         if let Some(migration) = self.slot_migrations.import.as_deref().and_then(migration_of)
             && migration.iter_slots().any(is_new)
         {
-            // This cluster merged into another one, which copied the topology before `BeginImport` was
-            // applied.
+            // Propose `BeginImport` again, because the topology has lost it. This happens if this cluster
+            // merged into another cluster that had copied the topology before `BeginImport` was applied.
             let change = TopologyChange::BeginImport(migration.id);
             cluster.propose(change);
         }
@@ -137,7 +137,7 @@ impl Server {
         }
         self.slot_migrations.is_trimming = true;
         self.keyspace.changes.record_db_change(KeyspaceChange::Flush(Some(0)));
-        // The search indexes keep the documents of all other slots.
+        // Hide the flush from the search indexes, which must keep the documents of all other slots.
         self.keyspace.changes.mark_indexed();
         self.search.sweep_all();
     }

@@ -16,10 +16,11 @@ use aikv_sys::util::hash_slot::key_slot;
 pub struct SlotMigrationState {
     pub(super) export: Option<Box<SlotExport>>,
     pub(super) import: Option<Box<SlotImport>>,
-    /// The first chunks of an import and their sender, buffered until the topology records `BeginImport`.
+    /// The first chunks of an import, each with its sender, buffered until the topology records
+    /// `BeginImport`.
     pub(super) early_chunks: Vec<(NodeId, MigrationChunk)>,
-    /// True if the pending flush notification comes from trimming slots, not from FLUSHALL, so it must not
-    /// restart the migrations.
+    /// True if the pending flush notification comes from deleting the keys of some slots, not from FLUSHALL.
+    /// Such a flush must not restart the migrations.
     pub(super) is_trimming: bool,
     pub(super) import_headroom_bytes: usize,
 }
@@ -74,14 +75,15 @@ impl SlotExport {
 }
 
 impl SlotMigrationState {
-    /// Returns the number of bytes by which an import may exceed `maxmemory` before this node can reject it.
-    /// Eviction tolerates this excess. Otherwise the node would evict its own keys to make room for imported
-    /// copies that are about to be deleted.
+    /// Returns the number of bytes by which an import may exceed `maxmemory` before this node can reject the
+    /// import. Eviction tolerates this excess. Otherwise the node would evict its own keys to make room for
+    /// imported copies that are about to be deleted.
     pub(crate) fn import_headroom_bytes(&self) -> usize {
         self.import_headroom_bytes
     }
 
-    /// Makes the headroom cover the chunks in transit, and one chunk that has allocated `chunk_bytes`.
+    /// Raises the import headroom to at least a full send window plus `chunk_bytes`. `chunk_bytes` is the
+    /// memory that was allocated by applying one chunk.
     pub(super) fn reserve_import_headroom(&mut self, chunk_bytes: usize) {
         self.import_headroom_bytes = self.import_headroom_bytes.max(WINDOW_BYTES + chunk_bytes);
     }

@@ -176,8 +176,9 @@ impl ClusterState {
         self.topology = Arc::new(topology);
     }
 
-    /// Proposes this node's address and `cluster-replica-no-failover` setting where they differ from the
-    /// topology. The local copy is updated at once, without waiting for the proposals.
+    /// Proposes a topology update for this node's address and for its `cluster-replica-no-failover` setting,
+    /// if they have changed. The local copy of the topology is updated at once, without waiting for the
+    /// proposals.
     pub(crate) fn announce(&mut self, address: NodeAddress, no_failover: bool) {
         let Some(myself) = self.topology.nodes.get(&self.my_id) else { return };
         if myself.address == address && myself.no_failover == no_failover {
@@ -277,8 +278,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns the slots whose keys can now be deleted. The list is empty unless the given proposal is the
-    /// trim barrier and was applied, and this node is still primary.
+    /// Returns the slots whose keys can now be deleted. The list is empty unless three conditions hold:
+    /// `proposal_id` is the trim barrier, the barrier was applied, and this node is still primary.
     pub(super) fn take_slots_to_trim(&mut self, proposal_id: ProposalId, is_applied: bool) -> Vec<u16> {
         if !self.trim.end_barrier(proposal_id) || !is_applied || !self.is_primary() {
             return Vec::new();
@@ -297,9 +298,10 @@ impl ClusterState {
     /// Proposes recording this node as the shard's primary for `term`. Returns false, without proposing, if
     /// this node is already primary in that term.
     ///
-    /// A new leader must wait for this proposal before it serves clients, for two reasons. Its topology may
-    /// be older than the entries that its shard has committed. And once the proposal is applied, a previous
-    /// primary can no longer give slots away.
+    /// A new leader must wait for this proposal before it serves clients, for two reasons. First, the
+    /// leader's topology may be older than the entries that its shard has committed, and applying the
+    /// proposal brings the topology up to date. Second, once the proposal is applied, a previous primary can
+    /// no longer give slots away.
     pub(super) fn propose_promotion(&mut self, term: Term) -> bool {
         let is_new = self.shard.term() != Some(term);
         if is_new {
@@ -316,8 +318,8 @@ impl ClusterState {
     }
 
     /// Handles a proposal result for the pending promotion. Returns the term in which this node may now serve
-    /// as primary, or `None` if the result is for another proposal. A failed promotion is proposed again and
-    /// also returns `None`.
+    /// as primary, or `None` if the result is for another proposal. If the promotion failed, proposes it
+    /// again and returns `None`.
     pub(super) fn on_promotion_result(&mut self, proposal_id: ProposalId, is_applied: bool) -> Option<Term> {
         let term = self.shard.promotion_term(proposal_id)?;
         if !is_applied {

@@ -11,7 +11,8 @@ pub struct RoutingCache {
     /// Argument index of the next request's first key, if the slot of that key is known.
     first_key_index: Option<NonZeroU32>,
     first_key_slot: u16,
-    /// Hash slot of the keys of the last routed request. A script started by that request is bound to it.
+    /// Hash slot of the keys of the last routed request. A script started by that request is bound to this
+    /// slot.
     script_slot: Option<u16>,
     /// Indexed by hash slot: true if this shard owns the slot and it is not `MIGRATING`. A primary serves
     /// such slots without further checks.

@@ -28,7 +28,8 @@ pub struct ShardState {
     member_id: MemberId,
     role: ShardRole,
     has_uncommitted_writes: bool,
-    /// The primary stepped down before its last writes were committed, and their fate is still unknown.
+    /// The primary stepped down before its last writes were committed, and it is still unknown whether they
+    /// will commit.
     has_unresolved_writes: bool,
     pending_promotion: Option<PendingPromotion>,
     leaderless_since: Option<MonoMs>,
@@ -155,8 +156,8 @@ impl ShardState {
         self.term_start_offset
     }
 
-    /// Returns true if this node was primary and may hold writes that its shard never committed. Replica
-    /// reads are not served until that is resolved.
+    /// Returns true if this node was primary and may hold writes that its shard never committed. This node
+    /// serves no replica reads until those writes have been committed or undone.
     #[inline]
     pub(crate) fn has_uncommitted_writes(&self) -> bool {
         self.has_uncommitted_writes
@@ -201,7 +202,8 @@ impl ShardState {
 
     pub(crate) fn push_apply_task(&mut self, task: ApplyTask) {
         if let ApplyTask::LoadSnapshot(_) = task {
-            // The snapshot supersedes these tasks, and an older snapshot file may already be deleted.
+            // Drop the queued entries and snapshots, because the new snapshot supersedes them. The file of an
+            // older snapshot may already have been deleted.
             self.apply_queue
                 .retain(|old| !matches!(old, ApplyTask::LoadSnapshot(_) | ApplyTask::Apply { .. }));
         }
@@ -212,8 +214,8 @@ impl ShardState {
         self.apply_queue.pop_front()
     }
 
-    /// Records that the keyspace reflects the log up to `index`. Earlier local writes are then either
-    /// committed or replaced by a snapshot.
+    /// Records that the keyspace reflects the log up to `index`. Any writes that this node made as a primary
+    /// have by now been committed, or undone by loading a snapshot.
     pub(crate) fn record_applied(&mut self, index: LogIndex) {
         self.applied_index = Some(index);
         self.has_uncommitted_writes = false;

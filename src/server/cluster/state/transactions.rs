@@ -22,7 +22,7 @@ pub(crate) struct OpenTransaction {
     start: ReplyMark,
     accesses_data: bool,
     pub changes: Vec<TopologyChange>,
-    /// A `CLUSTER RESET`, which excludes other changes.
+    /// Set if the transaction has run `CLUSTER RESET`. Such a transaction may make no other topology change.
     pub reset: Option<ResetMode>,
     /// For each change, the offset in the EXEC reply at which its result belongs.
     pub result_offsets: Vec<usize>,

@@ -149,7 +149,8 @@ pub(super) fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
             && !ctx.server.unit.deny_blocking
             && cluster_state(ctx)?.has_current_topology()
         {
-            // Resharding tools send this to every primary. Only the first needs a commit.
+            // The topology already has this change, so reply without a proposal. Resharding tools send the
+            // same command to every primary.
             ctx.client.reply.ok();
             return Ok(Outcome::Done);
         }

@@ -101,8 +101,9 @@ pub(super) fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Parses the slot argument of COUNTKEYSINSLOT or GETKEYSINSLOT. For an open slot, only a primary may
-/// reply: a resharding tool treats an empty result as the end of the migration, and a replica may be stale.
+/// Parses the slot argument of COUNTKEYSINSLOT or GETKEYSINSLOT. Only a primary may reply for a slot that is
+/// migrating key by key. A resharding tool treats an empty result as the end of the migration, and a stale
+/// replica could return an empty result too early.
 fn parse_key_query_slot(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
     let (cluster, slot) = (super::sharded_state(ctx)?, parse_slot(ctx.args.get(2))?);
     let is_open = cluster.topology().migrating.contains_key(&slot) || cluster.is_importing(slot);

@@ -256,7 +256,8 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let migration = new_migration(ctx, &owner, &my_id, slots)?;
     let name = format_id(migration.id);
     let change = TopologyChange::StartMigrations(vec![migration]);
-    // The reply is the migration ID, not the proposal result, so validate the change on a copy first.
+    // The reply is the migration ID, so it cannot report a rejected proposal. Validate the change on a copy
+    // of the topology first.
     topology.apply(topology.version + 1, &change)?;
     if let Some(cluster) = &mut ctx.server.cluster {
         cluster.propose(change);
@@ -266,7 +267,8 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 /// CLUSTER TRIMSLOTS: deletes all keys in the given slots. A primary propagates this command after a
-/// migration. Ordinary clients may use it only for slots that this node neither serves nor hides.
+/// migration. An ordinary client may not trim a slot that this node serves, or a slot whose keys are hidden
+/// because of a migration.
 pub(super) fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut index = 4;
     if !is_keyword(ctx.args.get(2), "ranges") {

@@ -578,8 +578,8 @@ fn readwrite(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
-    // In standalone mode, the setting applies to clients that have enabled redirects from replicas to the
-    // primary.
+    // In standalone mode, READONLY and READWRITE are allowed only for clients with the `redirect` capability.
+    // A replica redirects such clients to its primary.
     if !ctx.client.active_checks().contains(AdmissionFlags::REDIRECT) {
         cluster_state(ctx)?;
     }

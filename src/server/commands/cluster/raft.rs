@@ -54,7 +54,8 @@ fn member_line(topology: &Topology, member: &MemberHealth) -> String {
     format!("  {} {address} {kind} {state}{progress}\n", member.node_id)
 }
 
-/// Returns one line for each zone or host whose loss would stop a group, and one if zones are unknown.
+/// Returns one line for each zone or host whose loss would stop a group. Adds another line if zones are
+/// unknown.
 fn risk_lines(topology: &Topology) -> Vec<String> {
     let line = |risk: FailureRisk| {
         let meta = risk.stops_meta_group.then_some(GroupId::INITIAL_META);
@@ -90,7 +91,8 @@ pub(crate) fn info_fields(cluster: &ClusterState, add: &mut dyn FnMut(&str, &dyn
     let (health, stats) = (cluster.raft_status.health(), &cluster.stats);
     let members = health.nodes.get(cluster.my_id()).map_or(&[][..], |node| &node.members);
     if let [meta, data, witnesses @ ..] = members {
-        // A primary executes its writes before they are committed.
+        // A primary does not apply entries from the log, because it executes its writes before they are
+        // committed.
         let applied = cluster.shard.applied_index().filter(|_| !cluster.is_primary());
         let applied = applied.unwrap_or(data.commit_index);
         add("raft_shard", &group_label(data.group_id));

@@ -81,7 +81,7 @@ const SECTIONS: &[Section] = &[
     ("Keyspace", Inclusion::ByDefault, keyspace),
 ];
 
-/// The sections that contain key or index names. They are shown only to those who may read every key.
+/// The sections that contain key or index names. They are shown only to users who may read every key.
 const KEY_SECTIONS: [&str; 3] = ["hotkeys", "bigkeys", "indexes"];
 
 /// Builds the `name:value` lines of an INFO reply.
@@ -92,7 +92,7 @@ struct Fields {
 }
 
 impl Fields {
-    /// Adds a line. Clients choose some of the texts, so characters that could end the line are replaced.
+    /// Adds a line. Characters that could end the line are replaced, because some values come from clients.
     fn add(&mut self, name: impl Display, value: impl Display) {
         let start = self.text.len();
         write!(self.text, "{name}:{value}").expect("writing to a String cannot fail");
@@ -288,8 +288,8 @@ pub(crate) fn backlog_bytes(s: &Server) -> u64 {
     (s.repl_stream.end_offset() - s.repl_stream.start_offset()).min(s.repl_stream.backlog_size())
 }
 
-/// Returns the memory of the replica connections, plus the replication buffer that they pin beyond the
-/// backlog.
+/// Returns the memory of the replica connections, plus the part of the replication buffer that exceeds the
+/// backlog and is kept for replicas.
 pub(crate) fn replica_bytes(s: &Server) -> usize {
     let clients =
         s.replication.replicas.iter().filter_map(|(_, replica)| s.clients.get(replica.client_index));
