@@ -204,7 +204,7 @@ impl Lifecycle {
         match self.loading {
             Some(LoadSource::Aof | LoadSource::FullResync) => ExpirePolicy::Ignore,
             Some(LoadSource::Rdb) if self.is_replica => ExpirePolicy::Ignore,
-            // The key still existed when the primary ran the command.
+            // Ignore expiry, because the key still existed when the primary ran the command.
             _ if self.is_applying => ExpirePolicy::Ignore,
             // Deleting a key is a write, which neither a replica nor a paused server may make.
             _ if self.is_replica || self.pauses.iter().any(Option::is_some) => ExpirePolicy::Hide,

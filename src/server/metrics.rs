@@ -22,8 +22,8 @@ use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::key_slot;
 use std::sync::Arc;
 
-/// Maximum number of slow log entries in a snapshot. Also limits the keys of a slow command that are checked
-/// for size.
+/// Maximum number of slow log entries in a metrics snapshot. Also the maximum number of keys per slow command
+/// that are checked for being big keys.
 const SLOWLOG_ENTRIES_MAX: usize = 32;
 
 impl Server {

@@ -43,8 +43,8 @@ const READ_BYTES: usize = 4096;
 
 /// The key of the connection cache.
 ///
-/// The key includes the credentials, so that a MIGRATE without them cannot reuse a connection that another
-/// client authenticated.
+/// The cache key includes the credentials, so that a MIGRATE without credentials cannot reuse a connection
+/// that another client authenticated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct MigrateDestination {
     /// The host, exactly as passed to MIGRATE.
@@ -120,7 +120,8 @@ impl MigrateConn {
         Err(io::ErrorKind::InvalidData.into())
     }
 
-    /// Returns true if all received bytes were consumed. Otherwise replies no longer match requests.
+    /// Returns true if all received bytes were consumed. If bytes are left over, later replies would be
+    /// matched to the wrong requests.
     fn is_drained(&self) -> bool {
         self.consumed == self.input.len()
     }

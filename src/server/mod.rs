@@ -87,14 +87,15 @@ pub struct Server {
     pub keyspace: Keyspace,
     /// The search indexes.
     pub search: Catalog,
-    /// The lazy-free and fsync threads, shared only with `keyspace`. Dropping them waits for their queued
-    /// jobs, so this field must precede `persistence`, which holds the files and locks that the jobs rely on.
+    /// The lazy-free and fsync threads, shared only with `keyspace`. Dropping this field waits for the queued
+    /// jobs. Those jobs rely on files and locks that `persistence` holds, so this field must be declared, and
+    /// thus dropped, before `persistence`.
     pub background: Arc<Background>,
     pub clients: Clients,
     /// The command table.
     pub table: CommandTable,
-    /// Handlers of server commands. The command table refers to them by index, because it cannot name
-    /// [`ServerCtx`].
+    /// Handlers of server commands. The command table refers to them by index, because the table is defined
+    /// in a lower layer that cannot use [`ServerCtx`].
     handlers: Vec<ServerFn>,
     /// The current execution unit.
     pub unit: ExecutionUnit,

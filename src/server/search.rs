@@ -10,15 +10,16 @@ use crate::resp::Args;
 use crate::search::{IndexId, definition};
 
 impl Server {
-    /// Returns true if an index has background work that can run now. Keys that are being loaded bypass the
-    /// change log, so the indexes scan them after the load.
+    /// Returns true if an index has background work that can run now. Returns false during a load. Loaded
+    /// keys bypass the change log, so the indexes scan those keys after the load has finished.
     #[inline]
     pub(super) fn has_index_work(&self) -> bool {
         self.search.has_background_work() && !self.is_loading()
     }
 
-    /// Scans keys, links vectors and purges deleted documents for half a time slice. A query can use a whole
-    /// slice in the same event-loop iteration.
+    /// Runs background index work: scans keys, links vectors into their graph and purges deleted documents.
+    /// This gets only half a time slice, because a query can use a whole slice in the same event-loop
+    /// iteration.
     #[inline(never)]
     pub(super) fn run_index_slice(&mut self) {
         self.enter_unit();
@@ -40,8 +41,8 @@ impl Server {
         }
         self.search.cursors.expire(self.keyspace.now_ms());
         self.search.schedule_maintenance();
-        // As with keys, only a primary that accepts writes decides what expires. One shard of a cluster does
-        // not know whether the others are using an index.
+        // As with keys, only a primary that accepts writes may expire an index. In a sharded cluster, indexes
+        // never expire, because one shard does not know whether the other shards are using an index.
         if self.keyspace.expire_policy.deletes_on_access() && !self.is_loading() && !self.is_sharded() {
             for id in self.search.idle_indexes(self.time.now.mono()) {
                 self.drop_idle_index(id);
@@ -65,7 +66,8 @@ impl Server {
         self.leave_unit();
     }
 
-    /// Returns a denial if the command names an index that can cover keys which `user` may not access.
+    /// Returns a denial if the command names an index whose prefixes can match keys that `user` may not
+    /// access.
     pub(crate) fn find_index_denial(
         &self,
         user: &User,
@@ -86,8 +88,9 @@ impl Server {
         let allows_index = |id: Option<IndexId>| {
             id.and_then(|id| self.search.get(id)).is_none_or(|it| allows(&it.schema().prefixes, may_delete))
         };
-        // An index and an alias can have the same name. The alias commands then mean the alias, and a new
-        // index takes over the queries of the alias.
+        // Check the name both as an index and as an alias, because one name can be both. The alias commands
+        // then act on the alias. Also, creating an index under the name of an alias redirects that alias's
+        // queries to the new index.
         if !allows_index(self.search.find_name(db, name)) || !allows_index(self.search.find_alias(db, name)) {
             return denial(position);
         }

@@ -145,7 +145,8 @@ impl Server {
         let has_aof = self.config.writes_aof() && self.persistence.aof.state() == AofState::On;
         let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
             && (self.persistence.has_save_points(&self.config) || aof_incomplete);
-        // A node that waits for its cluster has not loaded the RDB file that a save would replace.
+        // A node that is still waiting for its cluster must not save. It has not loaded the existing RDB
+        // file, and a save would overwrite that file.
         let has_dataset = !self.is_loading() && !self.is_waiting_for_cluster();
         let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && has_dataset;
         // If the shutdown is going to fail, the server keeps writing to the AOF, so do not archive it.
@@ -163,16 +164,17 @@ impl Server {
             return false;
         }
         log::warn!("AiKv is now ready to exit, bye bye...");
-        // Commands later in this iteration would be acknowledged but not persisted.
+        // Pause all clients. Otherwise, commands later in this iteration would be acknowledged but not
+        // persisted.
         self.begin_pause(PauseReason::Shutdown, Pause { all: true, until: MonoMs::MAX });
         self.lifecycle.begin_exit();
         self.env.request(NetOp::Exit(0));
         true
     }
 
-    /// Flushes and fsyncs the AOF. Returns true if the AOF contains every acknowledged write. A write error
-    /// usually loses only writes that were rejected or never acknowledged, so the result can still be true.
-    /// Acknowledged writes can be missing if their flush had been postponed.
+    /// Flushes and fsyncs the AOF. Returns true if the AOF contains every acknowledged write. The result can
+    /// be true even after a write error, because such an error usually affects only writes that were never
+    /// acknowledged. The exception is a write that was acknowledged while its flush was postponed.
     fn final_aof_flush(&mut self) -> bool {
         if self.persistence.aof.is_open() {
             log::info!("Calling fsync() on the AOF file.");
@@ -196,8 +198,10 @@ impl Server {
     /// Returns true if the shutdown may kill or skip an AOF rewrite.
     ///
     /// The rewrite is needed if the AOF has no base file yet, or if it is missing writes that this server
-    /// made while it was a replica. Saving an RDB file can replace the rewrite, except under NOSAVE. With
-    /// NOSAVE, a script may be half done, or the operator may trust the AOF more than the dataset in memory.
+    /// made while it was a replica. The shutdown can usually save an RDB file instead of finishing the
+    /// rewrite. It does not do so if the first rewrite is already running, or under NOSAVE. NOSAVE must be
+    /// respected, because a script may be half done, or the operator may trust the AOF more than the dataset
+    /// in memory.
     fn can_abort_rewrite(&self, flags: ShutdownFlags) -> bool {
         let is_first = self.persistence.aof.state() == AofState::WaitRewrite;
         let is_needed = self.config.writes_aof() && self.persistence.aof.is_incomplete();

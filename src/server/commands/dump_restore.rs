@@ -94,8 +94,8 @@ fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Checks that serializing a value fits in the budget. Only a module value can be larger when serialized than
-/// in memory.
+/// Checks that serializing a value fits in the budget. Only a module value can be much larger when serialized
+/// than in memory.
 pub(super) fn reserve_payload(budget: &Budget, entry: &Entry) -> Result<(), Exceeded> {
     // Reserve twice the size, because the value is serialized first and then copied into the payload.
     budget.reserve(module_value(entry).map_or(0, |value| 2 * value.saved_bytes()))

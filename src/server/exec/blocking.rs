@@ -1,6 +1,7 @@
-//! Blocking commands. A handler blocks by returning `Outcome::Block`. Its arguments are stored, and it runs
-//! again when one of its keys is ready; if it blocks again, it keeps its queue position and deadline.
-//! Timeouts and all other kinds of blocking end through `Server::unblock_with_reply`.
+//! Blocking commands. A handler blocks by returning `Outcome::Block`. The command's arguments are stored, and
+//! the command runs again when one of its keys is ready. If the command blocks again, the client keeps its
+//! queue position and deadline. Timeouts and all other kinds of blocking end through
+//! `Server::unblock_with_reply`.
 
 use super::admission::Rejection;
 use crate::client::blocked::{BlockSeq, DbKey};
@@ -21,7 +22,8 @@ use aikv_sys::clock::MonoMs;
 
 /// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.
 pub(crate) const UNBLOCKED: CmdError = CmdError::new("UNBLOCKED client unblocked via CLIENT UNBLOCK");
-/// Retry interval for a timer-driven blocked write command while clients are paused.
+/// Some blocked commands are retried on a timer. If such a command is a write and clients are paused, its
+/// retry is put off by this long.
 const PAUSED_RETRY_INTERVAL_MS: u64 = 100;
 pub(crate) const WAITAOF_WITHOUT_AOF: CmdError =
     CmdError::new("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
@@ -72,7 +74,8 @@ impl Server {
                 _ => client.last_command,
             };
             let command = command.expect("a blocked client has a command");
-            // A command that has run again reveals the data in its keys.
+            // Some commands run once more when they time out, so their reply can reveal the data in their
+            // keys. Pass the arguments, so that the reply is held until the writes to those keys are durable.
             let args = match (&reason, command.spec.on_timeout) {
                 (BlockReason::Keys(blocked), OnTimeout::Rerun { .. }) => Some(blocked.args.as_args()),
                 _ => None,
@@ -172,7 +175,8 @@ impl Server {
         }
     }
 
-    /// Retries a client's stored command. If it blocks again, it keeps its queue position and deadline.
+    /// Retries a client's stored command. If the command blocks again, the client keeps its queue position
+    /// and deadline.
     fn serve_blocked_client(&mut self, id: ClientId) {
         let Some(mut client) = self.clients.check_out_by_id(id) else { return };
         let is_open = client.close.is_none();
@@ -189,7 +193,7 @@ impl Server {
             && command.has_flag(Flags::WRITE)
             && self.lifecycle.current_pause().is_some()
         {
-            // The command might write during the pause.
+            // Put off the retry, because the command might write, which the pause forbids.
             let retry_at = self.time.now.mono().plus_ms(PAUSED_RETRY_INTERVAL_MS);
             self.blocked.set_retry(client.id, &mut blocked, Some(retry_at));
             client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
@@ -228,8 +232,8 @@ impl Server {
     // ---- Lazy free ----
 
     /// Frees a value in the background and then replies OK. If CLIENT REPLY suppresses the reply, the value
-    /// is freed inline instead, because a deferred reply could not be distinguished from the reply to a later
-    /// command.
+    /// is freed inline instead. A deferred reply might escape the suppression and be taken for the reply to a
+    /// later command.
     pub(super) fn free_then_reply(&mut self, client: &mut Client, garbage: Garbage) {
         if client.reply_mode != ReplyMode::On {
             drop(garbage);
@@ -338,8 +342,8 @@ impl Server {
         }
     }
 
-    /// Unblocks the clients whose writes are now fsynced. If the AOF was turned off, all clients waiting for
-    /// it get an error.
+    /// Unblocks the clients whose writes are now fsynced. If the AOF was turned off, all clients that wait
+    /// for a local fsync get an error.
     pub(crate) fn process_aof_waits(&mut self) {
         let aof_off = !self.has_append_only_log();
         let reached = if aof_off { ReplOffset::MAX } else { self.fsynced_offset() };

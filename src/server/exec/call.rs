@@ -37,7 +37,7 @@ impl Server {
         self.call_within_budget(client, command, args, hash_hint, max_reply_bytes)
     }
 
-    /// The part of [`Server::call`] that follows the preparation of the budget.
+    /// Does the work of [`Server::call`], once the budget has been prepared.
     #[inline]
     fn call_within_budget(
         &mut self,
@@ -307,7 +307,8 @@ impl Server {
         }
     }
 
-    /// Adds the command to the large-request or large-reply log (COMMANDLOG) if it exceeds their thresholds.
+    /// Adds the command to the large-request or large-reply log (COMMANDLOG) if it exceeds that log's
+    /// threshold.
     fn record_large_command(&mut self, client: &Client, command: &Command, args: Args<'_>, mark: ReplyMark) {
         let is_large = |bytes: usize, max: i64| max >= 0 && bytes as u64 > max as u64;
         let (request, reply) = (request_len(args.iter()), client.reply.bytes_since(mark));

@@ -4,11 +4,11 @@
 //!
 //! - The reply to a write depends on that write.
 //! - The reply to a read depends on the non-durable writes to the keys that it names.
-//! - A data command that names no keys (KEYS), EXEC, scripts and SORT depend on all writes. Other commands
-//!   depend on none.
+//! - The replies to EXEC, scripts, SORT and data commands without key arguments (such as KEYS) depend on all
+//!   writes. The replies to other commands depend on no write.
 //! - A push depends on all writes up to the end of its execution unit, because it may reveal them.
-//! - A message from a top-level PUBLISH depends only on the publisher's own writes. The client composed it
-//!   before the command arrived, so it cannot reveal anything newer.
+//! - A message from a top-level PUBLISH depends only on the publisher's own writes. The client composed the
+//!   message before the command arrived, so the message cannot reveal anything newer.
 
 use super::state::CallStart;
 use crate::client::{Client, HeldReply};
@@ -63,8 +63,8 @@ impl Server {
         }
     }
 
-    /// Holds a rejection while slots are migrating away. A redirect may reveal that a key has moved, so it
-    /// must wait until the key's deletion here is durable.
+    /// Holds a rejection while slots are migrating away. A redirect may reveal that a key has moved, so the
+    /// redirect must wait until this node's deletion of the key is durable.
     #[cold]
     pub(super) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
         if self.cluster.as_ref().is_some_and(|cluster| !cluster.topology().migrating.is_empty()) {

@@ -31,7 +31,7 @@ impl Server {
     pub(super) fn begin_top_level_command(&mut self, client: &mut Client, command: &Command) -> usize {
         self.budget.set_exempt(self.is_applying_for(client));
         if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
-            // The reply is discarded.
+            // The reply is discarded, so it needs no limit.
             return usize::MAX;
         }
         self.limit_reply(client, command, self.budget.memory_limit())
@@ -63,14 +63,16 @@ impl Server {
     /// as used.
     #[inline]
     fn memory_left_for(&self, client: &Client) -> usize {
-        // The queued writes will be copied into the replication stream and from there into the AOF buffer.
+        // Count the queued writes twice. They will be copied into the replication stream, and from there into
+        // the AOF buffer.
         let later_bytes = 2 * self.repl_stream.queued_bytes();
         let in_use = self.budget.allocated_bytes_with(later_bytes).saturating_sub(client.reply.spare_bytes());
         self.budget.memory_limit().saturating_sub(in_use)
     }
 
     /// Limits the reply of a command that is about to run. Returns the size in bytes that the budget allows
-    /// for the client's unsent output. Earlier replies count, so that a pipeline cannot multiply the limit.
+    /// for the client's unsent output. Unsent replies to earlier commands count toward that size, so that a
+    /// pipeline cannot get the full limit once per command.
     #[inline(always)]
     fn limit_reply(&self, client: &mut Client, command: &Command, mut max_bytes: usize) -> usize {
         if command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER) {
@@ -94,8 +96,8 @@ impl Server {
         max_bytes
     }
 
-    /// Returns the limit of the unsent output for a reply that shares the budget with earlier commands.
-    /// `left` is the result of [`Server::memory_left_for`].
+    /// Returns the maximum size of the client's unsent output inside a transaction or script, where a reply
+    /// shares the budget with the earlier commands. `left` is the result of [`Server::memory_left_for`].
     #[inline(always)]
     fn nested_reply_bytes(&self, client: &Client, left: usize) -> usize {
         match client.role {
@@ -144,7 +146,8 @@ impl Server {
             return;
         }
         let has_effects = command.spec.flags.any(Flags::WRITE | Flags::PUSH_REPLY);
-        // For a script, all shared strings count, because they are copied into the Lua heap.
+        // A shared string is a value that the reply refers to instead of copying it. For a script, all shared
+        // strings count toward the limit, because they are copied into the Lua heap.
         let shared_bytes = match client.role {
             ClientRole::Script => client.reply.shared_bytes(),
             _ => client.reply.repeated_shared_bytes(mark),
@@ -185,9 +188,10 @@ impl Server {
             return;
         }
         let (left, used) = (self.budget.bytes_left(), scripts.used_bytes());
-        // `used` includes cached scripts and garbage. Allow only half of the remaining budget on top of
-        // `used`. The VM collects garbage when the heap is half full, so this keeps the garbage of successive
-        // requests from adding up.
+        // `used` includes cached scripts and garbage. If each request could add its whole budget to `used`,
+        // the garbage of successive requests would add up. A request may therefore add only half of its
+        // remaining budget, or fill the heap up to that budget, whichever is more. The VM collects garbage
+        // when the heap reaches half of its limit.
         let budget = left.max(used + left / 2);
         let configured = self.config.lua_memory_limit as usize;
         self.scripting.is_limited_by_budget = configured == 0 || budget < configured;

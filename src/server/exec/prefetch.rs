@@ -1,5 +1,5 @@
-//! CPU prefetching for pipelines. Commands are looked up in batches, and the hash buckets, entries and
-//! collection members that they name are prefetched, so that their cache misses overlap.
+//! CPU prefetching for pipelines. Commands are looked up in batches. The hash buckets, entries and collection
+//! members that a batch needs are prefetched together, so that their cache misses overlap.
 
 use super::state::ResolvedCommand;
 use crate::client_id::ClientIndex;

@@ -32,8 +32,8 @@ pub(crate) enum RequestResult {
     Postponed,
 }
 
-/// How long a batch may run before a command with [`Flags::YIELDS`] ends it. While a search index
-/// exists, every command does.
+/// The time slice of a batch. Once it is used up, the batch ends after the next command with
+/// [`Flags::YIELDS`]. While a search index exists, the batch ends after any command.
 const BATCH_TIME_SLICE_NS: u64 = super::tasks::DEFAULT_SLICE_NS;
 
 const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a transaction");
@@ -79,7 +79,8 @@ impl Server {
         if more { BatchResult::More } else { BatchResult::Done }
     }
 
-    /// Runs the parsed requests. On return, `batch` holds the resolved commands of at least those that ran.
+    /// Runs the parsed requests. On return, `batch` holds the resolved command of every request that ran, and
+    /// possibly of some later requests.
     fn run_batch(&mut self, client: &mut Client, input: &mut QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
         self.keyspace.touch_on_access = !client.flags.no_touch;
         let slice_end_ns = self.time.now.mono_ns + BATCH_TIME_SLICE_NS;
@@ -95,10 +96,12 @@ impl Server {
                 input.unget();
                 break;
             }
-            // After SCRIPT DEBUG, an I/O thread must release the socket before a script can use it.
+            // Also end the batch after SCRIPT DEBUG. The debugger uses the client's socket directly, so an
+            // I/O thread must release the socket first.
             let must_yield =
                 client.close.is_some() || client.blocked.is_some() || client.debug != DebugMode::Off;
-            // With an index, any write may have to link a vector or analyze a long text.
+            // While a search index exists, any write can be slow: it may have to insert a vector into an
+            // index or analyze a long text.
             let is_slice_over = self.time.now.mono_ns >= slice_end_ns
                 && (!self.search.is_empty()
                     || resolved.command.is_some_and(|command| command.has_flag(Flags::YIELDS)));
@@ -217,9 +220,9 @@ impl Server {
     }
 
     /// Finishes a client's command: leaves the execution unit, applies CLIENT REPLY, ends CLIENT CACHING,
-    /// holds the reply if it is not durable yet, and appends pending pushes. If the client is blocked, the
-    /// unit is left now, and the other steps run when the client is unblocked. If `args` is `None`, the reply
-    /// depends on the client's last write.
+    /// holds the reply if the writes that it depends on are not durable yet, and appends pending pushes. If
+    /// the client is blocked, the unit is left now, and the other steps run when the client is unblocked. If
+    /// `args` is `None`, the reply depends on the client's last write.
     #[inline(always)]
     pub(crate) fn finish_command(
         &mut self,
@@ -259,8 +262,8 @@ impl Server {
         if client.reply_mode != ReplyMode::On {
             client.reply.rewind(call_start.mark);
         }
-        // A suspended script, or the EXEC around it, may have written part of a reply. A push must not
-        // interrupt that.
+        // A suspended script, or the EXEC around it, may have written part of a reply. A push must not be
+        // inserted in the middle of that reply.
         if !matches!(client.blocked.as_deref(), Some(BlockReason::Script)) {
             self.flush_pending_pushes(client);
         }

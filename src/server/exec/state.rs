@@ -19,8 +19,8 @@ pub struct ExecutionUnit {
     pub commands: u64,
     /// True inside a transaction or script, where a command must produce exactly one reply without blocking.
     pub deny_blocking: bool,
-    /// Whether the propagated commands are wrapped in MULTI/EXEC. A command that names its keys sets this
-    /// flag. If the command finds expired keys or fields, their deletions are then propagated atomically with
+    /// Whether the propagated commands are wrapped in MULTI/EXEC. Any command with key arguments sets this
+    /// flag. If such a command finds expired keys or fields, their deletions are propagated atomically with
     /// the command. Deletions by keyspace scans and by the server itself are propagated individually.
     pub atomic: bool,
     /// Whether `redis.set_repl` has disabled propagation of the current command.

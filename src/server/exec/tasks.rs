@@ -14,7 +14,8 @@ use crate::server::Server;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// A request that arrives during one slice is answered after the next, so it can wait for two.
+/// Default length of a time slice. Another client's request can be delayed by up to two slices: if it arrives
+/// during one slice, its reply is sent after the next slice.
 pub(super) const DEFAULT_SLICE_NS: u64 = 400_000;
 
 /// The clients that are blocked on a task, in the order in which their tasks continue.
@@ -50,7 +51,8 @@ struct Slice {
     max_reply_bytes: usize,
 }
 
-/// Returns `None` if the command reads only its own keys, or if the user may read all keys.
+/// Returns a filter for the keys that the client's user may read. Returns `None` if no filter is needed,
+/// because the command reads only the keys in its arguments, or because the user may read all keys.
 fn readable_keys(client: &Client, command: &Command) -> Option<KeyFilter> {
     let user = client.user().filter(|_| command.has_flag(Flags::READS_OTHER_KEYS))?;
     let user = Some(user).filter(|user| !user.can_read_all_keys())?.clone();
@@ -129,7 +131,8 @@ impl Server {
         let Some(BlockReason::Task(blocked)) = self.clear_blocked_state(client) else {
             unreachable!("blocked on a task")
         };
-        // A write between two slices has ended the tracking of the key, but the client can cache this reply.
+        // Track the command's keys again, because the client may cache this reply. A write between two slices
+        // may have sent an invalidation, which ends the tracking of a key.
         if client.flags.is_tracking {
             self.remember_reads(command, blocked.args.as_args());
         }

@@ -69,8 +69,8 @@ impl Server {
         }
     }
 
-    /// Processes all changes except the last. That one stays in the log, so that `leave_unit` still sees that
-    /// the unit changed something.
+    /// Processes all changes except the last. The last change stays in the log, so that `leave_unit` still
+    /// sees that the unit changed something.
     #[cold]
     fn drain_all_but_last_change(&mut self) {
         let mut changes = self.take_changes();

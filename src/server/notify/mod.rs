@@ -28,8 +28,8 @@ use aikv_sys::log;
 const PREFETCH_CLIENTS_AHEAD: usize = 8;
 /// How many receivers ahead to prefetch the output buffer.
 const PREFETCH_BUFFERS_AHEAD: usize = 4;
-/// Prefetching is skipped for up to this many receivers. They stay in the CPU cache, and prefetching them
-/// would add 5% to the cost of a PUBLISH.
+/// Prefetching is skipped for up to this many receivers. So few receivers stay in the CPU cache anyway, and
+/// prefetching them would add 5% to the cost of a PUBLISH.
 const NO_PREFETCH_MAX_RECEIVERS: usize = 256;
 
 impl Server {
@@ -72,7 +72,8 @@ impl Server {
     fn append_pending_pushes(&mut self, client: &mut Client) {
         let start = client.output_end();
         let offset = match client.last_command {
-            // The client is receiving a message that it published itself.
+            // The client is receiving a message that it published itself, so the message depends only on the
+            // client's own writes.
             Some(command) if command.has_flag(Flags::PUBSUB) => client.write_offset,
             _ => self.repl_stream.end_offset(),
         };

@@ -27,7 +27,7 @@ impl Server {
     }
 
     /// Like `feed_monitors`, but ignores SKIP_MONITOR. EVAL and FCALL call this before the script starts, so
-    /// that they appear before its commands.
+    /// that the EVAL or FCALL line appears before the script's own commands.
     pub(crate) fn show_to_monitors(&mut self, client: &mut Client, command: &Command, args: Args<'_>) {
         if command.has_flag(Flags::ADMIN) || self.is_loading() {
             return;

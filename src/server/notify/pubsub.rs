@@ -10,7 +10,8 @@ impl Server {
     /// Publishes a message and returns the number of deliveries. A client with several matching subscriptions
     /// gets one for each.
     pub(crate) fn publish(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) -> usize {
-        // Pushing modifies clients but never subscriptions, so the registry can be taken out.
+        // Delivering a push modifies clients but never subscriptions, so the subscriptions can be moved out
+        // of the server meanwhile.
         let pubsub = std::mem::take(&mut self.pubsub);
         let mut receivers = 0;
         if let Some(subscribers) = pubsub.get(kind, channel) {
@@ -30,8 +31,9 @@ impl Server {
         receivers
     }
 
-    /// Publishes a client's message. At top level, delivery waits only for that client's writes. In a
-    /// transaction or script it waits for the whole unit, because the message may contain data read there.
+    /// Publishes a client's message. Outside a transaction or script, delivery waits until that client's own
+    /// writes are durable. Inside one, delivery waits for all writes up to the end of the execution unit,
+    /// because the message may contain data that the unit has read.
     pub(crate) fn publish_from_client(
         &mut self,
         client: &Client,
@@ -46,8 +48,8 @@ impl Server {
         receivers
     }
 
-    /// Publishes a message forwarded by another cluster node. It cannot reveal local writes, so it is never
-    /// held.
+    /// Publishes a message forwarded by another cluster node. Such a message cannot reveal local writes, so
+    /// it is never held.
     pub(crate) fn publish_from_node(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) {
         let held_before = self.unit.pushes_to_hold.len();
         self.enter_unit();

@@ -98,7 +98,8 @@ impl Server {
                 // is notified of the next write.
                 Some(tracker) if tracker.noloop && Some(id) == writer => self.tracking.remember(id, key),
                 Some(_) if self.may_see_key(id, key) => self.send_invalidation(id, &mut message),
-                // The client has cached a key that its user may not read now. Flush its cache instead.
+                // The client has cached a key that its user may no longer read. Invalidate the client's whole
+                // cache instead of naming the key.
                 Some(_) => self.send_invalidation(id, &mut Invalidation::new(None)),
             }
         }

@@ -26,7 +26,8 @@ use aikv_sys::signals::{self, SignalMode};
 use std::io;
 use std::path::Path;
 
-/// A replica's AOF contains the primary's stream verbatim, including `REPLCONF GETACK`. Loading skips it.
+/// A replica's AOF contains the primary's stream verbatim, including `REPLCONF GETACK`. The loader skips that
+/// command.
 const REPLCONF: &[u8] = b"replconf";
 
 impl Server {
@@ -342,8 +343,9 @@ impl Server {
         self.leave_unit();
         self.unit.deny_blocking = outer;
         if suspended {
-            // The script is busy and runs a slice per iteration; loading resumes when it ends. The script
-            // owns the loading client until then, so leave a placeholder.
+            // The script is busy and now runs one time slice per iteration. Loading resumes when the script
+            // ends. The suspended script takes the loading client with it, so leave a placeholder client
+            // here.
             let mut placeholder = Clients::internal(self.time.now.mono());
             placeholder.db = client.db;
             self.store_suspended_client(std::mem::replace(client, placeholder));

@@ -1,6 +1,7 @@
-//! Connects the server to [`Persistence`]. Operations run through `Server::with_persistence`, which gives
-//! them access to the server state and then handles their effects in one place: releasing held replies,
-//! unblocking or disconnecting clients, and rejecting writes after a disk error.
+//! Connects the server to [`Persistence`]. Persistence operations run through `Server::with_persistence`,
+//! which gives them access to the server state. That function is also the one place that handles their
+//! effects: releasing held replies, unblocking or disconnecting clients, and rejecting writes after a disk
+//! error.
 
 pub(super) mod load;
 pub(super) mod progress;
@@ -36,7 +37,8 @@ impl Server {
         let (before, in_execution_unit) =
             (self.repl_stream_status(), self.unit.deny_blocking || self.scripting.is_suspended());
         if self.unit.depth > 0 {
-            // A snapshot must not contain an index that a flush in this unit has dropped.
+            // Update the search indexes first. A flush earlier in this execution unit may have dropped an
+            // index, and a snapshot must not contain that index.
             self.search.sync(&mut self.keyspace);
         }
         let mut ctx = PersistCtx {
@@ -95,8 +97,8 @@ impl Server {
     #[cold]
     fn handle_persist_event(&mut self, event: PersistEvent) {
         match event {
-            // The fate of these clients' writes is unknown, so neither a success nor an error reply would be
-            // correct.
+            // Disconnect the clients with unacknowledged writes. It is unknown whether those writes reached
+            // the disk, so neither a success nor an error reply would be correct.
             PersistEvent::AofFailed { durable, written } => {
                 for index in self.clients.unacknowledged_writers(durable, written) {
                     self.close_client(index, CloseMode::Now);

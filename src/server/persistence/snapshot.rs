@@ -35,8 +35,8 @@ pub(crate) struct ScanPacing {
 }
 
 impl ScanPacing {
-    /// Returns the duration of the next slice, or `None` if the clients have not had their share yet. An idle
-    /// server scans continuously.
+    /// Returns the duration of the next slice, or `None` if the clients have not had their share of the time
+    /// yet. An idle server scans continuously.
     fn next_slice_ns(&mut self, now_ns: u64, commands: u64) -> Option<u64> {
         if std::mem::replace(&mut self.commands, commands) == commands {
             return Some(MIN_SLICE_NS);
@@ -96,7 +96,8 @@ impl Server {
             return false;
         }
         let mut must_wait = false;
-        // Check all keys, so that the writer gets all large values of the command at once.
+        // Do not stop at the first key that must wait. Each check hands a large value to the snapshot's
+        // writer, and the writer should get all of the command's large values at once.
         for (index, flags) in keys.into_iter().filter(|(_, flags)| flags & access::RO == 0) {
             let change = key_change(command, flags);
             must_wait |= self.keyspace.postpone_for_snapshot(db, HashedKey::new(args.get(index)), change);
@@ -105,8 +106,8 @@ impl Server {
     }
 }
 
-/// Classifies a key by its access flags. Generic commands such as EXPIRE, and string commands that return the
-/// old value such as GETSET, declare RW keys although they do not modify the value itself.
+/// Classifies a key by its access flags. Two kinds of commands declare RW keys but do not modify the value in
+/// place: generic commands such as EXPIRE, and string commands that return the old value, such as GETSET.
 fn key_change(command: &Command, flags: u32) -> KeyChange {
     match command.spec.group {
         _ if flags & access::RW == 0 => KeyChange::Other,
@@ -116,8 +117,9 @@ fn key_change(command: &Command, flags: u32) -> KeyChange {
     }
 }
 
-/// Postpones a write to a large value that the snapshot has not written yet, and any write that would add to
-/// a full queue. A transaction is checked at its EXEC.
+/// Postpones a write to a large value that the snapshot has not saved yet. Also postpones any write that
+/// would add to the queue of the snapshot's writer while that queue is full. A transaction is checked at its
+/// EXEC.
 pub(crate) fn check_snapshot(
     server: &mut Server,
     client: &Client,

@@ -1,4 +1,4 @@
-//! The checks and log lines that end the loading at startup. The server names every data file that it did not
+//! The checks and log lines that follow the load at startup. The server names every data file that it did not
 //! load, and refuses to start if it cannot know which of two files the operator wants.
 
 use crate::aof::manifest::Manifest;
@@ -66,8 +66,9 @@ impl Server {
         Ok(DatasetSource::Aof)
     }
 
-    /// Moves the server's own RDB file aside if it has keys and the newer AOF has none. After an accidental
-    /// FLUSHDB, the operator may have restored this file from a backup, and the next save would overwrite it.
+    /// Moves the server's own RDB file aside if that file has keys and the newer AOF has none. After an
+    /// accidental FLUSHDB, the operator may have restored the RDB file from a backup. If the file stayed in
+    /// place, the next save would overwrite it.
     fn keep_rdb_if_only_copy(&self, name: &str) {
         let (limits, now_ms) = (EncodingLimits::from_config(&self.config), self.time.now.wall_ms);
         if !self.is_dataset_empty() || !File::open(name).is_ok_and(|file| has_live_key(file, limits, now_ms))
@@ -131,7 +132,8 @@ impl Server {
             }
         }
         if self.cluster.is_some() {
-            // A node checks its directory itself, and cannot use `--restore`.
+            // Skip the remaining warnings on a cluster node. A node has its own checks of the data directory,
+            // and cannot use `--restore`.
             return;
         }
         let outcome = if is_empty { "starts empty" } else { "has loaded its own data" };
@@ -194,13 +196,15 @@ fn subdirectories(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     entries(dir).filter(|path| path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()))
 }
 
-/// Returns the two directories above a data directory with `{port}`. For `./data/{port}`, these are `./data`
-/// and `.`, where other configurations put their files.
+/// If `dir` contains `{port}`, returns the parent and the grandparent of the data directory. For
+/// `./data/{port}`, these are `./data` and `.`. A server with another configuration may have stored its files
+/// there.
 fn parents_of_port_dir(config: &Config) -> impl Iterator<Item = &Path> {
     config.dir.ancestors().skip(1).take(if config.dir_template.is_some() { 2 } else { 0 })
 }
 
-/// Returns the other ports for which `{port}` leads to a directory with data.
+/// Returns the other ports whose data directory contains data. Each port's directory is found by substituting
+/// the port for `{port}` in `dir`.
 fn other_ports_with_data(config: &Config) -> BTreeSet<u16> {
     let mut ports = BTreeSet::new();
     for dir in parents_of_port_dir(config).flat_map(subdirectories) {
@@ -259,7 +263,7 @@ fn dir_next_to_config_file(config: &Config) -> Option<PathBuf> {
 }
 
 /// Returns the files and directories whose data an operator may have expected the server to load. An operator
-/// may store backups in the data directory on purpose, so those are listed only if the server is empty.
+/// may store backups in the data directory on purpose, so backups are listed only if the server is empty.
 fn unloaded_data(config: &Config, is_empty: bool) -> Vec<PathBuf> {
     let mut found = other_manifests(config);
     let is_other_data = |dir: &PathBuf| {

@@ -1,5 +1,5 @@
 //! Implements `FAILOVER`, a coordinated role swap between this primary and one of its replicas. Writes are
-//! paused throughout, so that none is lost unless `FORCE` promotes a lagging replica.
+//! paused throughout, so no write is lost unless `FORCE` promotes a lagging replica.
 
 use crate::command::error::{self, CmdError};
 use crate::config::PrimaryAddress;

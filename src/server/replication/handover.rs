@@ -9,7 +9,8 @@ use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::sync::atomic::Ordering;
 
-/// The time that a handover gets even if the shutdown is not supposed to wait for replicas.
+/// Minimum time allowed for a handover. It applies even if the shutdown is configured not to wait for
+/// replicas.
 const MIN_HANDOVER_MS: u64 = 2_000;
 
 impl Server {
@@ -37,14 +38,15 @@ impl Server {
     }
 
     /// Returns true while the handover is in progress. A cluster node repeats its request for a leadership
-    /// transfer as long as it is primary. It then waits until the topology names the new primary, because
-    /// both the election and that topology change may need this node's votes.
+    /// transfer as long as it is primary. After stepping down, the node keeps running until the topology
+    /// names the new primary, because both the election and that topology change may need this node's votes.
     pub(in crate::server) fn continue_handover(&mut self) -> bool {
         let Some(cluster) = &mut self.cluster else { return self.replication.failover.is_some() };
         if cluster.is_primary() {
             cluster.send(ClusterRequest::HandOver);
         }
-        // If all nodes are stopped together, none is left to take over.
+        // Stop waiting if no other node is reachable. When all nodes are shut down together, no node is left
+        // to take over.
         let is_alone = cluster.is_stale() && cluster.raft_status.is_partitioned.load(Ordering::Relaxed);
         !is_alone && self.is_recorded_as_primary()
     }

@@ -55,7 +55,8 @@ impl Server {
             ctx.server.env.open_blocking_socket.filter(|_| ctx.client.index != ClientIndex::INTERNAL);
         let open_conn = open_conn.ok_or(NO_CONNECTION)?;
         if ctx.client.has_held_output() {
-            // Replies held for durability would have to be sent before the debugger's output.
+            // Earlier replies must precede the debugger's output, but they are held for durability and cannot
+            // be sent yet.
             return Err(IN_PIPELINE);
         }
         match ctx.client.debug {
@@ -145,8 +146,8 @@ impl Server {
         fork::close_inherited(&[client.conn.fd, logger::raw_fd()]);
         process::set_title("aikv-script-debug");
         child::set_oom_score(&self.config, self.env.process.oom_base);
-        // Leak these instead of dropping them: their threads exist only in the parent, and their descriptors
-        // are already closed.
+        // Leak these values instead of dropping them: their threads exist only in the parent, and their
+        // descriptors are already closed.
         mem::forget(mem::replace(&mut self.background, Arc::new(Background::inline())));
         mem::forget(self.keyspace.replace_free_thread(LazyFreeHandle::new(&self.background)));
         mem::forget(mem::take(&mut self.persistence));

@@ -1,10 +1,10 @@
 //! Runs scripts and functions on the server.
 //!
-//! A script is a coroutine. It yields for every Redis command, which the server runs through `call` like any
-//! other, and periodically so that the server can check its running time. A script that exceeds
-//! `busy-reply-threshold` is suspended: the event loop continues, other clients get BUSY errors, and
-//! `resume_suspended` runs the script for one time slice per iteration. Its execution unit stays open, so no
-//! partial effects are visible before it ends.
+//! A script is a coroutine. It yields for every Redis command, and the server runs that command through
+//! `call` like any other. The script also yields periodically, so that the server can check its running time.
+//! A script that exceeds `busy-reply-threshold` is suspended: the event loop continues, other clients get
+//! BUSY errors, and `resume_suspended` runs the script for one time slice per iteration. The script's
+//! execution unit stays open, so no partial effects are visible before the script ends.
 
 pub(crate) mod debugger;
 pub(crate) mod state;
@@ -27,7 +27,8 @@ use aikv_sys::log;
 use aikv_sys::util::num;
 use state::{ScriptState, SuspendedCall};
 
-/// Running time after which a script is suspended early if this cluster primary has lost its lease.
+/// If a cluster primary has lost its lease, a script is suspended after running for this long, even if it has
+/// not reached `busy-reply-threshold`.
 const LEASE_CHECK_AFTER_MS: u64 = 200;
 /// The time slice of a busy script in each event loop iteration.
 const SLICE_NS: u64 = 1_000_000;
@@ -177,8 +178,8 @@ impl Server {
         script_client.inherit_from(client);
         self.attach_debugger();
         let step = self.scripting.scripts.vm().start();
-        // A script from the primary or another internal client runs to completion, except while the AOF is
-        // being replayed.
+        // A script from the primary or from an internal client is never suspended. The exception is a script
+        // that is replayed from the AOF.
         let is_normal_client = client.index != ClientIndex::INTERNAL && client.role != ClientRole::Primary;
         let can_suspend = (is_normal_client || self.lifecycle.is_replaying()) && !self.is_debugging();
         if self.drive(step, can_suspend) {
@@ -208,7 +209,8 @@ impl Server {
     /// cached time.
     fn should_yield(&self) -> bool {
         let now_ns = self.time.now.mono_ns;
-        // Another node may have become leader. The server can learn that only between time slices.
+        // Yield early if the lease is lost. Another node may have become leader, and the server cannot handle
+        // that event while the script is running.
         let has_lost_lease = || self.cluster.as_ref().is_some_and(|cluster| cluster.has_lost_lease());
         self.scripting.scripts.run.as_ref().is_some_and(|run| {
             let ms = (now_ns - run.start_ns) / 1_000_000;
@@ -220,8 +222,8 @@ impl Server {
         })
     }
 
-    /// Like `should_yield`, but reads the clock first. Marks the script as busy the first time it returns
-    /// true.
+    /// Like `should_yield`, but reads the clock first. The first time that the result is true, the script is
+    /// marked as busy.
     fn poll_should_yield(&mut self) -> bool {
         self.time.refresh();
         let should_yield = self.should_yield();
@@ -260,7 +262,8 @@ impl Server {
             Err(limit) => self.reply_error(&mut client, &limit.into()),
         }
         self.scripting.args = args;
-        // The VM counts only Lua instructions, so force an interrupt after slow commands.
+        // The VM schedules its interrupts by counting Lua instructions, and does not notice the time spent in
+        // commands. Force an interrupt if this command has used up the script's time.
         let should_yield = self.should_yield();
         let vm = self.scripting.scripts.vm();
         if should_yield {
@@ -275,8 +278,8 @@ impl Server {
         step
     }
 
-    /// Copies the arguments of a `redis.call` into `args`. A script can pass one large string thousands of
-    /// times, so their size is checked first.
+    /// Copies the arguments of a `redis.call` into `args`. The total size is checked first, because a script
+    /// can pass one large string thousands of times.
     fn copy_call_args(&mut self, args: &mut OwnedArgs) -> Result<(), Exceeded> {
         args.clear();
         let vm = self.scripting.scripts.vm();
@@ -304,8 +307,9 @@ impl Server {
 
     /// Runs a command for the script. Afterward, the output buffer of `client` contains only that reply.
     fn run_for_script(&mut self, client: &mut Client, args: Args<'_>) {
-        // The AOF and replicas share one stream. A single `redis.set_repl` flag therefore controls
-        // propagation to both: the replica flag if there is a backlog, and the AOF flag otherwise.
+        // The AOF and replicas share one stream. Only one of the two `redis.set_repl` flags can therefore
+        // take effect, and it controls propagation to both. The replica flag is used if there is a backlog,
+        // and the AOF flag otherwise.
         let has_backlog = self.repl_stream.backlog_size() > 0;
         let vm = self.scripting.scripts.vm();
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
@@ -356,7 +360,8 @@ impl Server {
             let unknown = !command.subcommands.is_empty() && args.len() > 1;
             return Err(if unknown { UNKNOWN } else { WRONG_ARITY });
         }
-        // Even DEBUG SET-DISABLE-DENY-SCRIPTS does not let a script run or modify scripts.
+        // Even DEBUG SET-DISABLE-DENY-SCRIPTS does not allow a script to call the commands that run or modify
+        // scripts.
         let denied = !self.config.debug.allow_denied_in_scripts || command.acl.has(Acl::SCRIPTING);
         if command.has_flag(Flags::NOSCRIPT) && denied {
             return Err(NOT_ALLOWED);
@@ -492,8 +497,9 @@ impl Server {
         };
         let call_start = self.resume_command(&client);
         let ended = if self.drive(step, true) { self.finish_calls(&mut client) } else { None };
-        // The start of the reply was already sent or dropped, and the rest must be treated the same way. A
-        // CLIENT REPLY in the remaining transaction therefore takes effect only after EXEC.
+        // The start of the reply was already sent or dropped under the initial reply mode, and the rest must
+        // be treated the same way. If a later command of the transaction is CLIENT REPLY, the new mode
+        // therefore takes effect after EXEC.
         let initial_mode = self.scripting.suspended_reply_mode;
         let requested_mode = std::mem::replace(&mut client.reply_mode, initial_mode);
         match ended {

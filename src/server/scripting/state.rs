@@ -26,7 +26,7 @@ pub struct ScriptState {
     /// The client whose script is suspended. It remains checked out of the client registry, as if it were
     /// still running.
     pub(crate) suspended: Option<Box<Client>>,
-    /// The reply mode of that client when its command was first suspended.
+    /// The reply mode of the `suspended` client when its command was first suspended.
     pub(crate) suspended_reply_mode: ReplyMode,
     /// The calls waiting for the suspended script, innermost first: the script command, then an enclosing
     /// EXEC.

@@ -28,8 +28,8 @@ pub(super) struct TestEnv {
 fn enter_temp_dir() -> (tempfile::TempDir, MutexGuard<'static, ()>) {
     let guard = exclusive();
     DiskFault::inject(None);
-    // The first real clock takes time to initialize. A child forked while another test initializes it would
-    // deadlock.
+    // Initialize the real clock now, which takes some time on first use. If a test forked while another test
+    // was still initializing the clock, the child would deadlock.
     let _measured = Clock::real();
     let dir = tempfile::tempdir().unwrap();
     std::env::set_current_dir(dir.path()).unwrap();
@@ -309,7 +309,7 @@ fn reply_is_held_while_earlier_batch_is_in_flight() {
         env.server.on_background_jobs_done();
     }
     env.take_output(client);
-    // No reply waits for the old incr file, but the write of its final checksum is still in flight.
+    // No reply waits for the old incr file, but that file's final checksum is still being written.
     env.send(client, &["CONFIG SET appendfsync no", "SET a 2"]);
     assert_eq!(text(env.take_output(client)), "+OK\r\n");
     env.drain_background();

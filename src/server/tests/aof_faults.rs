@@ -190,7 +190,8 @@ fn rewrite_that_finishes_during_bgsave_keeps_the_new_rdb_file_listed() {
         Path::new("dump.rdb").exists()
     };
     assert!((0..6000).any(has_saved), "the child did not save");
-    // The last step of a rewrite does this. The server has not yet seen the child exit.
+    // Store the list of the server's own RDB files, as the last step of a rewrite does. At this point, the
+    // server has not yet seen the child exit.
     env.server.with_persistence(|persistence, ctx| persistence.store_own_rdb_files(ctx));
     assert!(OwnRdbFiles::load(Path::new("appendonlydir/appendonly.aof.rdb-files")).is_own("dump.rdb"));
     env.server.persistence.kill_child_now();
@@ -387,8 +388,8 @@ fn path_check_is_not_counted_as_fsync() {
     assert_eq!(env.server.persistence.aof.stats.fsync_durations.sum_ns, 0);
 }
 
-/// Writes, rewrites the AOF and writes again while `count` file operations fail, starting with the `nth`.
-/// Returns the last acknowledged value.
+/// Runs a write, an AOF rewrite and another write. Meanwhile, `count` file operations fail, starting with the
+/// `nth`. Returns the last acknowledged value.
 fn rewrite_under_faults(env: &mut TestEnv, nth: i64, count: i64) -> u64 {
     let (mut acknowledged, mut value) = (0, 0);
     let mut write = |env: &mut TestEnv| {

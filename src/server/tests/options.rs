@@ -24,7 +24,7 @@ fn rejected_config_set_has_no_side_effects() {
     assert_eq!(query(&mut env.server, "SLOWLOG LEN"), ":0\r\n");
 }
 
-/// If the address did not round-trip, the node would propose it again forever.
+/// If encoding and decoding changed an address, the node would keep proposing the original address forever.
 #[test]
 fn every_accepted_announce_address_round_trips() {
     for name in ["", "-", "--", ".", "a.b"] {

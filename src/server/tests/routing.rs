@@ -1,6 +1,6 @@
-//! Routing tests for a cluster node without Raft groups; the tests set the cluster state directly. They call
-//! `route` directly. The normal request path takes the slot from the hash of the key, which works only after
-//! `enable_slot_hashes`, and this test process does not call that.
+//! Routing tests for a cluster node without Raft groups; the tests set the cluster state directly. The tests
+//! also call `route` directly. They cannot use the normal request path, which takes the slot from the key's
+//! hash. That requires `enable_slot_hashes`, which this test process does not call.
 
 use super::aof::{START_MS, query};
 use crate::client::multi::MultiQueue;
@@ -51,7 +51,8 @@ fn node_with(clock: Clock) -> Server {
     let cluster = server.cluster.as_mut().unwrap();
     let mut topology = Topology::clone(cluster.topology());
     topology.slot_owners.fill(cluster.shard_id());
-    // The example nodes that tests add have this version, and could not join a newer cluster.
+    // Use protocol version 1. The example nodes that tests add have that version, and could not join a newer
+    // cluster.
     topology.nodes.values_mut().for_each(|node| node.protocol_version = ProtocolVersion(1));
     cluster.set_topology(Arc::new(topology));
     cluster.shard.become_primary(Term(1));

@@ -86,7 +86,8 @@ impl Server {
         let read_offset = replica.sink.map(|sink| self.repl_stream.read_offset(sink));
         let lag_bytes = read_offset.map_or(0, |taken| end - taken) + pending;
         let limit = self.config.client_output_buffer_limit.replica;
-        // A lag within the backlog size costs no extra memory.
+        // Raise each limit to at least the backlog size, because a lag within the backlog costs no extra
+        // memory.
         let backlog_size = self.config.repl_backlog_size;
         let from_disk = matches!(replica.state, ReplicaState::AofCatchUp(_));
         let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size) && !from_disk;

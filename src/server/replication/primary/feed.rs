@@ -221,8 +221,9 @@ impl Server {
     }
 
     /// Counts the replicas that have acknowledged `offset` with the given durability, for `WAIT` and
-    /// `WAITAOF`. In a cluster, this includes the shard's Raft followers, which count as fsynced only under
-    /// `appendfsync always`.
+    /// `WAITAOF`. In a cluster, this includes the shard's Raft followers. A follower's acknowledgment implies
+    /// an fsync only under `appendfsync always`. Under other settings, a follower counts as fsynced once its
+    /// WAL is known to be fsynced up to `offset`.
     pub(crate) fn count_replicas_at(&self, offset: ReplOffset, durability: Durability) -> usize {
         let has_acked = |replica: &Replica| {
             let acked = |sink| match durability {

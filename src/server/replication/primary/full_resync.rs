@@ -39,8 +39,9 @@ pub(super) enum StreamStart {
 }
 
 impl Server {
-    /// Attaches a replica to a running `BGSAVE` that serves another replica with the same filter. Returns
-    /// true if a `BGSAVE` is running, even if the replica has to wait for the next one.
+    /// Lets a replica share a running `BGSAVE`, provided that the save was started for another replica with
+    /// the same filter. Returns true whenever a `BGSAVE` is running, even if this replica cannot share it and
+    /// must wait for the next one.
     pub(super) fn try_attach_to_bgsave(&mut self, id: ClientId) -> bool {
         if self.persistence.child.as_ref().is_none_or(|child| child.kind != ChildKind::Rdb) {
             return false;

@@ -9,8 +9,8 @@ use crate::server::Server;
 use crate::server::environment::NetOp;
 use aikv_sys::log;
 
-/// The error for `SYNC` or `PSYNC` while replies are unsent. The replica would mistake them for replication
-/// data.
+/// The error for `SYNC` or `PSYNC` while replies are unsent. The replica would mistake those replies for
+/// replication data.
 pub(crate) const PENDING_OUTPUT: CmdError =
     CmdError::new("ERR SYNC and PSYNC are invalid with pending output");
 

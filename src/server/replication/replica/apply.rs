@@ -74,7 +74,7 @@ impl Server {
     }
 
     /// Appends complete execution units to this server's stream unchanged. An incomplete transaction is
-    /// buffered until its `EXEC`, so that the offset never points inside one.
+    /// buffered until its `EXEC`, so that the replication offset never points inside a transaction.
     fn forward_repl_bytes(&mut self, db: usize, complete: &[u8], partial: &[u8]) {
         let Some(link) = &mut self.replication.link else { return };
         if !complete.is_empty() {
@@ -149,8 +149,8 @@ impl Server {
         db_exists
     }
 
-    /// Returns true for a `SELECT` of a database that does not exist here. Continuing after it would apply
-    /// the following commands to the wrong database.
+    /// Returns true for a `SELECT` of a database that does not exist here. Continuing after such a `SELECT`
+    /// would apply the following commands to the wrong database.
     pub(crate) fn selects_missing_db(&self, args: &Args<'_>) -> bool {
         is_keyword(args.get(0), "select") && db_index(args.get(1), self.keyspace.databases()).is_err()
     }

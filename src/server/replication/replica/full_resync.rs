@@ -1,7 +1,7 @@
 //! The replica's side of a full resync: receives the primary's RDB and replaces the dataset with it.
 //!
-//! Until a full resync replaces the old dataset, `replica-serve-stale-data` decides whether clients can read
-//! it.
+//! The old dataset stays in memory until the full resync replaces it. `replica-serve-stale-data` decides
+//! whether clients can read the old dataset in the meantime.
 
 use super::input::{LinkStep, take_line};
 use crate::client::Client;
@@ -292,8 +292,8 @@ impl Server {
         drop(self.scripting.scripts.functions.flush());
         self.search.dictionaries = Default::default();
         self.leave_unit();
-        // Until loading completes, the dataset matches no replication history. Change the ID, so that no
-        // partial resync can start from it in either direction.
+        // Until loading completes, the dataset matches no replication history. Change the ID, so that this
+        // server can neither request nor serve a partial resync from that dataset.
         self.change_repl_id();
         if let Some(link) = &mut self.replication.link {
             link.require_full_resync();
@@ -346,9 +346,10 @@ impl Server {
         self.refresh_derived_state();
     }
 
-    /// Validates the parts of a completely loaded RDB that the loader does not apply itself, and installs the
-    /// function libraries of a diskless load. On an error, the old libraries remain. Under `swapdb`, this is
-    /// the last chance to keep the old dataset.
+    /// Runs the last steps that can fail after an RDB has been loaded: checks that the database selected by
+    /// the primary exists, and installs the function libraries of a diskless load. On an error, the old
+    /// libraries remain. Under `swapdb`, the old dataset is still intact at this point, and is copied first
+    /// if it may have writes that no other server has.
     pub(crate) fn accept_full_resync(&mut self, load: &mut LoadJob) -> Result<(), String> {
         let (stream_db, libraries) = match &mut load.input {
             LoadInput::Rdb(rdb_load) => (rdb_load.stream_db(), None),
@@ -381,7 +382,8 @@ impl Server {
             LoadInput::Rdb(rdb_load) => {
                 self.remove_sync_file();
                 if self.config.appendonly && self.persistence.rdb.own_files.is_own(&self.config.dbfilename) {
-                    // Until the new AOF is complete, a restart must load the received file.
+                    // Archive the old AOF. If the server restarts before the new AOF is complete, it must
+                    // load the received RDB file.
                     self.with_persistence(Persistence::archive_incomplete_aof);
                 }
                 rdb_load.stream_db()

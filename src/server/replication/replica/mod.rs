@@ -42,8 +42,8 @@ impl Server {
                 self.close_primary_link(link);
                 resume_from
             }
-            // Writes made earlier in this execution unit have no offset yet, so they rule out a partial
-            // resync.
+            // This server was a primary. Writes made earlier in this execution unit have no offset yet, so a
+            // partial resync is possible only if there are no such writes.
             None => {
                 let is_empty = self.repl_stream.is_pending_empty() && self.keyspace.changes.is_empty();
                 self.repl_stream.psync_point().filter(|_| is_empty)
@@ -108,8 +108,9 @@ impl Server {
         }
     }
 
-    /// Returns true while a restart would lose the writes of a promoted replica, because its AOF is still
-    /// incomplete. Returns false after a disk error, because writes are then rejected instead of paused.
+    /// Returns true if writes must stay paused on a promoted replica. That is the case while its AOF is
+    /// incomplete, because a restart would lose new writes. Returns false after a disk error, because writes
+    /// are then rejected instead of paused.
     fn is_waiting_for_aof(&self) -> bool {
         self.config.appendonly
             && self.persistence.aof.is_incomplete()
@@ -140,7 +141,8 @@ impl Server {
 
     /// Replies with `-UNBLOCKED` to the clients whose blocking command needs a primary, and disconnects them.
     pub(crate) fn unblock_clients_on_role_change(&mut self) {
-        // A shutdown continues in the new role, and may itself have caused the change.
+        // Leave a client that is blocked in SHUTDOWN alone. The shutdown continues in the new role, and may
+        // even have caused the role change.
         let must_end =
             |reason: &BlockReason| reason.counts_as_blocked() && !matches!(reason, BlockReason::Shutdown);
         let is_blocked = |client: &&Client| client.blocked.as_deref().is_some_and(must_end);
