@@ -67,8 +67,8 @@ impl Sub for ReplOffset {
 /// A replication ID: 40 hex digits that identify one history of writes.
 pub(crate) type ReplId = String;
 
-/// How far a replica may start before the retained part of the stream, which is the part that a sink or the
-/// backlog still needs. The older bytes must still be in memory.
+/// Maximum distance by which a replica may start before the retained part of the stream. The retained part is
+/// what a sink or the backlog still needs. The older bytes must still be in memory.
 const BACKLOG_SLACK_BYTES: u64 = 64 * 1024;
 
 /// The current and previous replication IDs. An offset is meaningful only together with an ID.

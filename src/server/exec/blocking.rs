@@ -23,7 +23,7 @@ use aikv_sys::clock::MonoMs;
 /// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.
 pub(crate) const UNBLOCKED: CmdError = CmdError::new("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 /// Some blocked commands are retried on a timer. If such a command is a write and clients are paused, its
-/// retry is put off by this long.
+/// retry is postponed by this long.
 const PAUSED_RETRY_INTERVAL_MS: u64 = 100;
 pub(crate) const WAITAOF_WITHOUT_AOF: CmdError =
     CmdError::new("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
@@ -193,7 +193,7 @@ impl Server {
             && command.has_flag(Flags::WRITE)
             && self.lifecycle.current_pause().is_some()
         {
-            // Put off the retry, because the command might write, which the pause forbids.
+            // Postpone the retry, because the command might write, which the pause forbids.
             let retry_at = self.time.now.mono().plus_ms(PAUSED_RETRY_INTERVAL_MS);
             self.blocked.set_retry(client.id, &mut blocked, Some(retry_at));
             client.blocked = Some(Box::new(BlockReason::Keys(blocked)));

@@ -96,7 +96,7 @@ impl Server {
             return false;
         }
         let mut must_wait = false;
-        // Do not stop at the first key that must wait. Each check hands a large value to the snapshot's
+        // Do not stop at the first key that must wait. The check itself hands a large value to the snapshot's
         // writer, and the writer should get all of the command's large values at once.
         for (index, flags) in keys.into_iter().filter(|(_, flags)| flags & access::RO == 0) {
             let change = key_change(command, flags);
@@ -117,9 +117,9 @@ fn key_change(command: &Command, flags: u32) -> KeyChange {
     }
 }
 
-/// Postpones a write to a large value that the snapshot has not saved yet. Also postpones any write that
-/// would add to the queue of the snapshot's writer while that queue is full. A transaction is checked at its
-/// EXEC.
+/// Postpones an in-place write to a large value that the snapshot has not saved yet. Also postpones any write
+/// that would add to the queue of the snapshot's writer while that queue is full. A transaction is checked at
+/// its EXEC.
 pub(crate) fn check_snapshot(
     server: &mut Server,
     client: &Client,

@@ -156,8 +156,8 @@ impl Server {
             .ok_or_else(|| INVALID_ENTRY.to_owned())
             .and_then(|wanted| wanted.impose_on(&mut self.search, &mut self.keyspace, &self.config));
         if let Err(error) = result {
-            // It is safe to keep running. A query fails if any shard lacks the index, so clients never get an
-            // incomplete result.
+            // The node can safely keep running. A query fails if any shard lacks the index, so clients never
+            // get an incomplete result.
             log::error!("{error}. Queries fail on this node; check that all nodes run the same release");
         }
     }

@@ -69,8 +69,8 @@ impl Server {
         let cluster = self.cluster.as_ref()?;
         let mut topology = cluster.topology().as_ref().clone();
         if cluster.raft_status.is_forgotten.load(Ordering::Relaxed) {
-            // This node has been removed from the cluster, but may never receive the log entry that says so.
-            // Apply the removal to this copy of the topology.
+            // This node has been removed from the cluster, but may never receive the log entry for its
+            // removal. Apply the removal to this copy of the topology.
             topology.nodes.remove(cluster.my_id());
             topology.forgotten.push(cluster.my_id().clone());
         }
