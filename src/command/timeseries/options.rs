@@ -85,7 +85,7 @@ impl<'a> Words<'a> {
 
 /// The options of a range query.
 pub(super) struct RangeOptions {
-    /// Has the aggregators of the first key.
+    /// The query to run. Its aggregators are those of the first key.
     pub query: RangeQuery,
     /// The aggregators of each key, or an empty list without `AGGREGATION`.
     pub aggregators: Vec<Vec<Aggregator>>,
@@ -132,7 +132,8 @@ pub(super) fn parse_range(
 }
 
 fn parse_count(words: Words<'_>, keys: usize) -> Result<usize, CmdError> {
-    // `count` is also the name of an aggregator and of a reducer.
+    // `count` is also the name of an aggregator and of a reducer. Do not mistake those uses for the COUNT
+    // option.
     let (aggregation, reduce) = (words.find("AGGREGATION"), words.find("REDUCE"));
     let is_name = |at: usize| {
         aggregation.is_some_and(|start| (start..=start + keys).contains(&at))

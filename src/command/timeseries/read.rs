@@ -11,9 +11,9 @@ use aikv_timeseries::{Direction, MAX_TIMESTAMP, RangeQuery, Sample, Series, Span
 
 /// The work of computing and sending one number of a row.
 const STEPS_PER_CELL: usize = 4;
-/// The memory of that number in the result and in the reply.
+/// The memory that one number of a row takes in the result and in the reply.
 const BYTES_PER_CELL: usize = 24;
-/// A blocked TS.READ ends with `BLOCK milliseconds min-count`.
+/// Number of blocking arguments at the end of a blocked TS.READ: `BLOCK milliseconds min-count`.
 pub(super) const BLOCKING_ARGS: usize = 3;
 
 /// Records a read access to a series. The query can then borrow the series with `peek`, and look up the other
@@ -123,7 +123,7 @@ fn reply_table(ctx: &mut Ctx<'_>, direction: Direction) -> CmdResult {
         }
         let (key, mut result) = (ctx.key(at), Vec::new());
         touch(ctx, key)?;
-        // A key may be repeated any number of times.
+        // Charge for the samples read, because a command can list the same key any number of times.
         ctx.budget.charge(query_key(ctx, key, &options.query, options.includes_latest, &mut result)?)?;
         columns.push(Column { result, width: options.query.width() });
     }

@@ -56,7 +56,7 @@ pub(super) fn latest_sample(ctx: &Ctx<'_>, key: &[u8], series: &Series) -> Optio
     read_peer(ctx, key, series.source()?, |source| source.rule_to(key)?.latest())
 }
 
-/// Applies the effect of a write to `source`, if the rule is active.
+/// Updates the destination of a rule after a write to `source`. Does nothing if the rule is inactive.
 #[inline(never)]
 pub(super) fn update_destination(ctx: &mut Ctx<'_>, source: &[u8], Update { destination, change }: &Update) {
     let apply = |series: &mut Series| (series.source() == Some(source)).then(|| series.apply(*change));
@@ -79,8 +79,9 @@ struct Peers {
 }
 
 impl Peers {
-    /// Finds the keys that link back to the series at `key`. Their links use the name `known_as`. Expired
-    /// keys are deleted first, because a replica would still see them.
+    /// Finds the keys that link back to the series at `key`. `known_as` is the name by which those keys refer
+    /// to the series. Linked keys that have expired are deleted first. Otherwise a replica would still see
+    /// them, and would find different links.
     fn find(ctx: &mut Ctx<'_>, key: &[u8], known_as: &[u8]) -> Result<Peers, CmdError> {
         let key = HashedKey::new(key);
         let linked: Vec<Vec<u8>> =

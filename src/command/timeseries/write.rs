@@ -106,14 +106,16 @@ fn parse_value(text: &[u8]) -> Option<f64> {
     }
 }
 
-/// Propagates the sample whose key is argument `at` as a TS.ADD that depends on nothing else.
+/// Propagates a sample as a TS.ADD with an explicit timestamp and duplicate policy. `at` is the index of the
+/// key argument.
 fn propagate_sample(ctx: &mut Ctx<'_>, at: usize, sample: Sample, policy: DuplicatePolicy) {
     let (key, value, mut digits) = (ctx.args.get(at), ctx.args.get(at + 2), itoa::Buffer::new());
     let timestamp = digits.format(sample.timestamp).as_bytes();
     propagate_also(ctx, &[b"TS.ADD", key, timestamp, value, b"ON_DUPLICATE", policy.name().as_bytes()]);
 }
 
-/// Returns true if a replica can repeat the write from the same arguments. `at` is the argument of the key.
+/// Returns true if a replica can repeat the write from the same arguments. `at` is the index of the key
+/// argument.
 fn is_repeatable(ctx: &Ctx<'_>, at: usize, written: &Written) -> bool {
     !written.has_default_policy && ctx.args.get(at + 1) != b"*"
 }
@@ -213,7 +215,8 @@ fn increment(ctx: &mut Ctx<'_>, sign: f64, event: KeyspaceEvent) -> CmdResult {
 pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     let (key, span) = (ctx.key(1), parse_span(Words::new(ctx, 2))?);
     if !ctx.is_applying {
-        // A bucket that has lost samples to the retention period cannot be recomputed.
+        // A deletion recomputes the affected buckets of each compaction rule. Reject the deletion if such a
+        // bucket starts before the retention period, because some of its samples may be gone.
         let entry = ctx.ks.peek(ctx.db, key);
         let series = series_of(entry.as_deref())?;
         let mut starts =

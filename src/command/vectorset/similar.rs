@@ -16,7 +16,8 @@ use aikv_vector::Neighbor;
 
 const DEFAULT_COUNT: usize = 10;
 const DEFAULT_EF: usize = 100;
-/// After writes have outdated a search this often, it runs without interruption, so that it always ends.
+/// Maximum number of times that concurrent writes can force a search to restart. After that, the search runs
+/// without interruption, so that it always finishes.
 const MAX_RESTARTS: usize = 3;
 
 const SYNTAX: CmdError = CmdError::new("ERR syntax error in VSIM command");
@@ -101,8 +102,8 @@ impl Task for SimilarityTask {
     }
 }
 
-/// Consumes the element or vector to search for. If the set has a projection, a vector can have the
-/// dimension before or after it.
+/// Consumes the element or vector to search for. If the set has a projection (`REDUCE`), the vector may have
+/// either the original dimension or the reduced one.
 fn parse_target(cursor: &mut ArgCursor<'_>, set: &VectorSet, budget: &Budget) -> Result<Vec<f32>, CmdError> {
     if cursor.take_keyword("ELE") {
         let id = set.find(cursor.take()?).ok_or(CmdError::new("ERR element not found in set"))?;
@@ -131,7 +132,7 @@ fn parse_options(
             b"TRUTH" => query.ef = None,
             b"NOTHREAD" => {}
             b"COUNT" => query.count = parse_in(value()?, 1..=usize::MAX).ok_or(INVALID_COUNT)?,
-            // TRUTH applies wherever it appears.
+            // An earlier TRUTH has set `ef` to `None`, and EF must not override that.
             b"EF" => query.ef = query.ef.and(Some(parse_in(value()?, EF_RANGE).ok_or(INVALID_EF)?)),
             b"EPSILON" => {
                 query.epsilon =

@@ -56,7 +56,7 @@ impl<'a> AddRequest<'a> {
         while let Ok(option) = cursor.take() {
             let mut value = || cursor.take().map_err(|_| INVALID_OPTION);
             match &option.to_ascii_uppercase()[..] {
-                // In Redis, CAS moves a part of the work to a thread. The result is the same.
+                // Ignore CAS. In Redis, it moves some of the work to a thread but does not change the result.
                 b"CAS" => {}
                 b"NOQUANT" => request.quantization = Quantization::Float,
                 b"Q8" => request.quantization = Quantization::Int8,

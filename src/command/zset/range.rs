@@ -371,9 +371,9 @@ fn range(ctx: &mut Ctx<'_>, by: Option<RangeType>, direction: Option<Direction>)
     Ok(Outcome::Done)
 }
 
-/// Returns the `start` and `stop` arguments that select `ranks`. Writes with a lexicographic range are
-/// propagated by rank: such a range is unspecified if scores differ, so another server could select other
-/// members.
+/// Returns the `start` and `stop` arguments that select `ranks`. A write with a lexicographic range is
+/// propagated by rank. The result of a lexicographic range is unspecified if the scores differ, so another
+/// server could select different members.
 fn rank_arguments(ranks: &Range<usize>) -> [String; 2] {
     let bounds = if ranks.is_empty() { [1, 0] } else { [ranks.start, ranks.end - 1] };
     bounds.map(|rank| rank.to_string())
