@@ -99,8 +99,9 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
     }
 }
 
-/// Adds the elements but not the cursor. Redis adds a marker for every unused index, which never finishes for
-/// a very sparse array. After a long gap, AiKv adds the index instead, so the digest then differs from Redis.
+/// Adds the elements but not the cursor. Redis adds a marker for every unused index, which takes practically
+/// forever for a very sparse array. AiKv adds those markers only for short gaps. For a long gap, it adds the
+/// index of the next element instead, so the digest of such an array differs from that of Redis.
 fn mix_array(mix: &mut DigestBuilder, array: ArrayView<'_>) {
     const MARKED_GAP_MAX: u64 = 16;
     let mut next = 0;

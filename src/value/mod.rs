@@ -294,7 +294,8 @@ impl MemberTable<'_> {
     }
 }
 
-/// Number of bytes prefetched per member. Most members are short, and an unused cache line costs `HSET` 2%.
+/// Number of bytes prefetched per member. Most members are short, and prefetching an unneeded cache line
+/// slows `HSET` by 2%.
 const MEMBER_PREFETCH_BYTES: usize = 32;
 
 /// Number of bytes at the end of a shaped hash that can hold its value offsets and shape ID.

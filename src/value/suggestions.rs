@@ -68,7 +68,8 @@ pub(crate) struct Suggestion<'a> {
     pub payload: &'a [u8],
 }
 
-/// Converts each character on its own, so that the result for a prefix is a prefix of the whole result.
+/// Converts text to lowercase one character at a time, ignoring context. This ensures that if one string is a
+/// prefix of another, the same is true of their lowercase forms.
 fn lowercase(text: &[u8]) -> String {
     String::from_utf8_lossy(text).chars().flat_map(char::to_lowercase).collect()
 }

@@ -21,15 +21,16 @@ use aikv_sys::util::num;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The highest index. The cursor can be one higher, and then no insertion is possible.
+/// The highest index. The cursor can be one higher, in which case no insertion is possible.
 pub(crate) const INDEX_MAX: u64 = u64::MAX - 1;
 const PACKED_ELEMENTS_MAX: usize = 32;
 const PACKED_VALUE_BYTES_MAX: usize = 64;
 
 static WERE_USED: AtomicBool = AtomicBool::new(false);
 
-/// Returns true if this process has ever created an array. A streamed RDB then needs the version that has
-/// arrays, because its header is sent before its keys are known.
+/// Returns true if this process has ever created an array. If so, a streamed RDB must use an RDB version that
+/// supports arrays. The version cannot depend on the keys that are actually saved, because the header is sent
+/// first.
 pub(crate) fn were_arrays_used() -> bool {
     WERE_USED.load(Ordering::Relaxed)
 }
@@ -37,7 +38,8 @@ pub(crate) fn were_arrays_used() -> bool {
 /// The `array-*` options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArrayLimits {
-    /// Number of indexes per slice, a power of two. An array keeps the size with which it was first sliced.
+    /// Number of indexes per slice, a power of two. Changing the option does not affect arrays that already
+    /// have slices.
     pub slice_size: u32,
     /// A slice can become dense once it has more elements than this.
     pub sparse_kmax: usize,
@@ -94,7 +96,8 @@ impl IndexRange {
     }
 }
 
-/// Calls `each` for the items in `direction` until it returns false. Returns true if it never did.
+/// Calls `each` for the items in `direction` until it returns false. Returns true if `each` never returned
+/// false.
 #[inline]
 fn visit_all<I: DoubleEndedIterator>(
     mut items: I,
@@ -299,9 +302,10 @@ pub(crate) fn remove(entry: &mut Entry, limits: &ArrayLimits, range: IndexRange)
 
 /// Prepares an array for use as a ring of `size` indexes.
 ///
-/// The elements are renumbered if the array is longer than the ring, or if the cursor has wrapped around in
-/// a smaller ring. Only the newest `size` elements remain then, starting at index 0 with the oldest. Elements
-/// from before a hole are dropped.
+/// The elements are renumbered in two cases: the array is longer than `size`, or the array was used as a
+/// smaller ring and its cursor has wrapped around. Renumbering walks backward from the newest element and
+/// keeps up to `size` elements, stopping at the first unused index. The oldest element that is kept moves to
+/// index 0.
 #[inline]
 pub(crate) fn resize_ring(entry: &mut Entry, limits: &ArrayLimits, size: u64) {
     let (length, cursor) = (view(entry).length(), view(entry).cursor());

@@ -1,4 +1,5 @@
-//! [`Slice`], the elements of an array whose indexes differ only in their low bits, called the offset.
+//! [`Slice`], the elements of an array whose indexes have the same high bits. The low bits of an index are
+//! its offset within the slice.
 
 use super::{ArrayLimits, visit_all};
 use crate::value::{Direction, ListpackValue};
@@ -9,13 +10,14 @@ use aikv_sys::defrag::Defragger;
 use std::mem::{replace, take};
 use std::ops::Range;
 
-/// A slice becomes dense only if its window would have at most this many cells per element.
+/// A slice becomes dense only if that would take at most this many cells per element, counting the holes.
 const NEW_WINDOW_SPREAD_MAX: usize = 4;
-/// A window with more cells per element becomes sparse. This bounds the memory that one element can occupy.
+/// A dense slice becomes sparse if it has more than this many cells per element. This bounds the memory that
+/// one element can occupy.
 const WINDOW_SPREAD_MAX: usize = 16;
 
-/// A value or a hole, in 8 bytes. The node of JSON documents already stores integers and short strings
-/// without an allocation, so a cell is such a node, restricted to integers, strings and null.
+/// A value or a hole, in 8 bytes. A cell reuses the node type of JSON documents, which stores integers and
+/// short strings without an allocation. A cell only ever holds an integer, a string or null.
 #[derive(Clone)]
 pub(super) struct Cell(JsonNode<()>);
 
@@ -58,7 +60,7 @@ pub(super) struct Element {
     cell: Cell,
 }
 
-/// Consecutive cells. The last one is never a hole.
+/// The storage of a dense slice: cells for consecutive offsets. The last cell is never a hole.
 #[derive(Clone)]
 pub(super) struct Window {
     /// The offset of the first cell.
@@ -174,7 +176,8 @@ impl Slice {
         }
     }
 
-    /// Calls `each` for the elements at `offsets` until it returns false. Returns true if it never did.
+    /// Calls `each` for the elements at `offsets` until it returns false. Returns true if `each` never
+    /// returned false.
     #[inline]
     pub(super) fn visit<'a>(
         &'a self,

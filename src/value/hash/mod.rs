@@ -1,6 +1,6 @@
 //! The hash type. A hash with few and short fields is a listpack, or a *shaped* hash that stores only its
-//! values and shares its field names with other hashes. The first field TTL converts it to `listpackex`. A
-//! larger hash uses a hash table and never converts back.
+//! values and shares its field names with other hashes. Setting a TTL on a field converts such a hash to
+//! `listpackex`. A larger hash uses a hash table and never converts back.
 //!
 //! Read hashes through [`view`], which hides fields that are expired at the given time; [`remove_expired`]
 //! deletes them. The functions that modify a hash treat expired fields like any other, so a write command

@@ -149,8 +149,8 @@ impl Shape {
     }
 }
 
-/// The process-wide registry of shapes. In a server, only the main thread creates shapes. Tests have several
-/// such threads; if two race for an ID, the loser gets no shape.
+/// The process-wide registry of shapes. In a server, only the main thread creates shapes. In tests, several
+/// threads do. If two threads race for the same ID, the loser gets no shape.
 struct ShapeRegistry {
     shapes: [OnceLock<Box<Shape>>; SHAPES_MAX],
     count: AtomicUsize,
@@ -252,8 +252,8 @@ pub(super) fn for_names<'n>(
     SHAPES.for_names(names)
 }
 
-/// Returns the shape last recorded for `key`. The caller derives `key` from what it knows before it has read
-/// all names, and must verify that the shape matches.
+/// Returns the shape last recorded for `key`. The result is only a guess, because the caller computes `key`
+/// before it has read all the field names. The caller must verify that the shape matches.
 pub(super) fn recent_shape(key: u64) -> Option<&'static Shape> {
     let id = SHAPES.recent[key as usize % RECENT_SLOTS].load(Relaxed).checked_sub(1)?;
     Some(by_id(id))

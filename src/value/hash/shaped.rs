@@ -145,8 +145,9 @@ fn append_trailer(shape: &Shape, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Encodes a shaped hash during the validation pass over an RDB listpack, as long as its fields match a
-/// guessed shape. Nearly every hash in an RDB has the same fields as an earlier one.
+/// Encodes a shaped hash while an RDB listpack is being validated. The builder guesses the shape in advance,
+/// and gives up if a field does not match. The guess is usually right, because nearly every hash in an RDB
+/// has the same fields as an earlier one.
 pub(super) struct ShapedBuilder {
     shape: &'static Shape,
     /// Number of fields matched so far.

@@ -144,7 +144,7 @@ impl FieldTable {
     /// Counts the fields with this name hash and expire time. More than one means a hash collision.
     fn count_matching(&self, expire_ms: i64, hash: u64) -> usize {
         let mut count = 0;
-        // The predicate rejects every field, so it is called for all fields with this hash.
+        // The predicate always returns false, so that the lookup visits every field with this hash.
         self.fields.get_by_hash(hash, |field| {
             count += usize::from(field.expiry() == Some(expire_ms));
             false

@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::Json, name: "ReJSON-RL", load };
 
 fn load(version: u16, input: &mut dyn FieldReader) -> Option<Object> {
-    // Only the obsolete version 0 has more than a few fields.
+    // Collecting all fields first is cheap, because only the obsolete version 0 has more than a few.
     let fields: Vec<_> = std::iter::from_fn(|| input.next_field()).collect();
     let node = match (version, &fields[..]) {
         (0, fields) => {

@@ -44,7 +44,8 @@ pub(super) enum Selector {
 }
 
 impl Selector {
-    /// Returns the work of applying a selector of a definite path.
+    /// Returns the work of applying this selector in a definite path, which is a path that matches at most
+    /// one node.
     fn lookup_steps(&self) -> usize {
         if let Selector::Key(key) = self { lookup_steps(key.bytes()) } else { 1 }
     }
@@ -202,7 +203,7 @@ impl JsonPath {
     /// Fails if the evaluation exceeds its budget.
     pub(crate) fn select<'d>(&self, root: &'d Node, budget: &Budget) -> Result<Vec<&'d Node>, Exceeded> {
         if let Some(found) = self.resolve_definite(root) {
-            // JSON.MGET applies one path to many keys.
+            // Charge even for this simple lookup, because JSON.MGET repeats it for each of its keys.
             budget.charge(self.steps.iter().map(Selector::lookup_steps).sum())?;
             return Ok(found.into_iter().collect());
         }
@@ -257,8 +258,8 @@ impl JsonPath {
         }
     }
 
-    /// Fast path for a definite path. The outer `None` means that the path is not definite, and the inner
-    /// `None` that no node matches.
+    /// Fast path for a definite path. Returns `None` if the path is not definite, and `Some(None)` if no node
+    /// matches.
     fn resolve_definite<'d>(&self, root: &'d Node) -> Option<Option<&'d Node>> {
         let mut node = Some(root);
         for step in &self.steps {
@@ -275,8 +276,8 @@ impl JsonPath {
         Some(node)
     }
 
-    /// Resolves a definite path for modification. The outer `None` means that the path is not definite, and
-    /// the inner `None` that no node matches.
+    /// Resolves a definite path for modification. Returns `None` if the path is not definite, and
+    /// `Some(None)` if no node matches.
     pub(crate) fn resolve_definite_mut<'d>(&self, root: &'d mut Node) -> Option<Option<&'d mut Node>> {
         if !self.is_definite() {
             return None;

@@ -6,8 +6,8 @@ use ::regex::bytes::{Regex, RegexBuilder};
 
 /// Size limit of a compiled regular expression.
 const COMPILED_BYTES_MAX: usize = 1 << 18;
-/// Upper bound of the positions in an expression within the size limit. A position is one byte of the pattern
-/// after its counted repetitions are written out.
+/// The most positions that an expression within the size limit can have. A position is one byte of the
+/// pattern. Counted repetitions are expanded first, so `a{3}` counts as `aaa`.
 const POSITIONS_MAX: usize = COMPILED_BYTES_MAX / 16;
 /// The fixed work of compiling an expression, regardless of its length.
 const COMPILE_STEPS: usize = 4_000;
@@ -16,7 +16,8 @@ const COMPILE_STEPS_PER_BYTE: usize = 150;
 const AUTOMATON_STEPS_MAX: usize = 170_000;
 /// The work of case folding a class that contains nearly all code points.
 const FOLDING_STEPS: usize = 600_000;
-/// A pattern within these limits has so few DFA states that matching takes constant time per byte.
+/// Maximum length of a simple pattern, which also has at most `SIMPLE_OPERATORS_MAX` operators. A simple
+/// pattern has so few DFA states that matching takes constant time per byte.
 const SIMPLE_BYTES_MAX: usize = 64;
 const SIMPLE_OPERATORS_MAX: usize = 4;
 
@@ -24,7 +25,7 @@ const SIMPLE_OPERATORS_MAX: usize = 4;
 #[derive(Debug)]
 pub(super) struct FilterRegex {
     regex: Option<Regex>,
-    /// Upper bound of the states that matching advances for each byte of the text.
+    /// Upper bound of the number of automaton states that the matcher updates for each byte of the text.
     active_states: usize,
 }
 
@@ -71,7 +72,7 @@ fn folded_classes(pattern: &[u8]) -> usize {
     if !has_flags || !has_large_class {
         return 0;
     }
-    // A set operation folds both of its operands.
+    // A set operation such as `&&` counts twice, because both of its operands are case folded.
     let folds = |pair: &[u8]| match pair {
         [b'[', _] | [b'\\', b'p' | b'P'] => 1,
         b"&&" | b"--" | b"~~" => 2,

@@ -18,23 +18,26 @@ use aikv_sys::defrag::Defragger;
 pub(crate) static TYPE: ModuleType =
     ModuleType { kind: ValueType::BloomFilter, name: "MBbloom--", load: load::<BloomFilter> };
 
-/// Old filters do not have this option, and their number of bits is a power of two.
+/// Option bit: the number of bits is not rounded. Old filters lack this option, and round it to a power of
+/// two.
 const EXACT_SIZE: u32 = 1;
-/// Old filters do not have this option, and their hashes have 32 bits.
+/// Option bit: hashes have 64 bits. Old filters lack this option, and use 32-bit hashes.
 const HASH_64: u32 = 4;
 const NON_SCALING: u32 = 8;
 
-/// RedisBloom uses these rounded values, and saves a number that it derives from them.
+/// The rounded constants of RedisBloom. They must match exactly, because the saved form of a filter includes
+/// a number that is computed from them.
 #[expect(clippy::approx_constant, reason = "the exact constant would change the saved bytes")]
 const LN_2: f64 = 0.693_147_180_559_945;
 const LN_2_SQUARED: f64 = 0.480_453_013_918_201;
 
-/// Any error rate reaches 0 before it has been halved this many times. This bounds the number of sub-filters
-/// and the number of hashes.
+/// Any error rate underflows to 0 before it has been halved this many times. Each new sub-filter halves the
+/// error rate, so this bounds the number of sub-filters and the number of hashes.
 const MAX_HALVINGS: usize = 1100;
 /// Limits loaded counts, so that their sums cannot overflow.
 const MAX_COUNT: u64 = 1 << 48;
-/// A smaller sub-filter is probably in the CPU cache, so prefetching would not repay hashing an item twice.
+/// Minimum size of a sub-filter whose bits are prefetched. Prefetching hashes each item a second time. That
+/// does not pay off for a smaller sub-filter, which is probably in the CPU cache.
 const MIN_PREFETCHED_BYTES: usize = 256 << 10;
 
 /// The parameters of a new filter.
@@ -141,7 +144,8 @@ impl SubFilter {
         self.positions(hash).all(|bit| self.array[bit / 8] & (1 << (bit % 8)) != 0)
     }
 
-    /// Returns true if the item is new. No branch depends on a bit, so the cache misses overlap.
+    /// Sets the item's bits and returns true if the item is new. The loop does not branch on the bits that it
+    /// reads, so the CPU can overlap the cache misses.
     fn insert(&mut self, hash: ItemHash) -> bool {
         let mut new_bits = 0;
         for bit in self.positions(hash) {
@@ -361,7 +365,8 @@ impl Filter for BloomFilter {
         self.sub_filters.iter().rev().any(|sub_filter| sub_filter.contains(hash))
     }
 
-    /// A lookup stops at the first clear bit of a sub-filter, so it needs only a part of the hashes.
+    /// Counts only about a quarter of the hashes of each sub-filter, because a lookup stops at the first
+    /// clear bit.
     fn probes(&self) -> usize {
         self.sub_filters.iter().map(|sub_filter| 1 + sub_filter.shape.hashes as usize / 4).sum()
     }

@@ -22,7 +22,8 @@ const FREE: u8 = 0;
 const MAX_SUB_FILTERS: usize = u16::MAX as usize;
 /// A filter is compacted when the deletions exceed this fraction of the items.
 const COMPACTION_THRESHOLD: f64 = 0.1;
-/// A deletion starts no compaction that could take more probes. The limit must be the same on every replica.
+/// A deletion does not trigger a compaction if that could take more than this many probes. The limit must be
+/// the same on every replica.
 const MAX_AUTOMATIC_COMPACTION_PROBES: usize = 1 << 24;
 /// Number of slots that can be searched in the time of one probe.
 const SLOTS_PER_PROBE: usize = 16;
@@ -149,8 +150,9 @@ impl SubFilter {
         None
     }
 
-    /// Moves as many fingerprints as possible to `older`. Returns true if none remains. No older sub-filter
-    /// has more buckets, so the bucket number contains all hash bits that the older sub-filters need.
+    /// Moves as many fingerprints as possible to `older`. Returns true if none remains. The original hashes
+    /// are not needed. An older sub-filter never has more buckets than this one, so a fingerprint's current
+    /// bucket number contains all the hash bits needed to place it there.
     fn drain_into(&mut self, older: &mut [SubFilter]) -> bool {
         let mut is_empty = true;
         for (index, slot) in self.slots.iter_mut().enumerate().filter(|(_, slot)| **slot != FREE) {
@@ -303,7 +305,8 @@ impl CuckooFilter {
         self.deletions = 0;
     }
 
-    /// Parses a SCANDUMP header. Returns a filter without sub-filters, and their number.
+    /// Parses a SCANDUMP header. Returns a filter that has no sub-filters yet, and the number of sub-filters
+    /// in the header.
     fn parse_header(mut header: &[u8]) -> Option<(CuckooFilter, usize)> {
         let input = &mut header;
         let [items, buckets, deletions, count] =

@@ -1,8 +1,8 @@
 //! The interface that Bloom and cuckoo filters share. Both consist of sub-filters, each with one array, and
 //! grow by adding a sub-filter.
 //!
-//! SCANDUMP and LOADCHUNK transfer a header and then the arrays in chunks. The cursor of a chunk is 1 plus
-//! the number of array bytes up to its end, and the cursor of the header is 1.
+//! SCANDUMP and LOADCHUNK transfer a header and then the arrays in chunks. The header has the cursor 1. The
+//! cursor of a chunk is 1 plus the total size of that chunk and all earlier chunks.
 
 use super::{Failure, Limits, MAX_ARRAY_BYTES, Sketch};
 
@@ -52,7 +52,8 @@ pub(crate) trait Filter: Sketch {
 }
 
 /// Emits the LOADCHUNK commands that recreate a filter. Replaying a single RESTORE instead would need several
-/// times the memory of the filter. Emits nothing for a filter from Redis whose header LOADCHUNK would reject.
+/// times the memory of the filter. Emits nothing if an array is larger than LOADCHUNK accepts, which can
+/// happen in a filter that Redis created.
 pub(super) fn emit_chunks<F: Filter>(filter: &F, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
     if filter.arrays().any(|array| array.len() as u64 > MAX_ARRAY_BYTES) {
         return;

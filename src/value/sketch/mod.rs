@@ -1,8 +1,9 @@
 //! The probabilistic types of RedisBloom, called sketches here: Bloom filter, cuckoo filter, count-min
 //! sketch, top-k and t-digest.
 //!
-//! RDB files dictate the hash functions and the layouts. The saved form of a sketch is its complete state,
-//! and every change is a function of that state and the arguments, so a replica ends with the same bytes.
+//! The hash functions and layouts must match RedisBloom, because RDB files contain the raw arrays. The saved
+//! form of a sketch is its complete state. Every change depends only on that state and the command's
+//! arguments, so a replica ends up with the same bytes as its primary.
 
 pub(crate) mod bloom;
 pub(crate) mod count_min;

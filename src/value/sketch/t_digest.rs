@@ -1,10 +1,11 @@
 //! The merging t-digest (Dunning and Ertl, 2019), which estimates quantiles. Each observation starts as its
-//! own centroid. When the buffer is full, neighbors are merged, but less so near the extremes.
+//! own centroid. When the buffer is full, neighbors are merged, but centroids near the minimum and the
+//! maximum are kept small.
 //!
 //! Redis merges the buffer in place whenever it reads or saves a digest. AiKv merges only in writes, so the
-//! contents depend on nothing but the sequence of writes. A read merges a copy, which is kept until the
-//! next write. A save writes all centroids in sorted order as if they were merged, which Redis accepts and
-//! which loses nothing.
+//! contents depend on nothing but the sequence of writes. A read merges a copy, which is kept until the next
+//! write. A save does not merge. It writes all centroids in sorted order and labels them as merged. Redis
+//! accepts that form, and no precision is lost.
 //!
 //! The RDB type `TDIS-TYPE` has the compression, the minimum, the maximum, the capacity, the numbers of
 //! merged and unmerged centroids and of merges, the merged and unmerged weight, the means and the weights.
@@ -53,8 +54,9 @@ fn sort(centroids: &mut [Centroid]) {
     centroids.sort_by(|a, b| a.mean.total_cmp(&b.mean).then(a.weight.total_cmp(&b.weight)));
 }
 
-/// Merges neighbors as long as their weight is at most proportional to `q * (1 - q)` at both of their ends,
-/// where q is the quantile. The first and the last centroid therefore never grow.
+/// Merges neighboring centroids as long as the combined weight stays within a limit. The limit is
+/// proportional to `q * (1 - q)`, where q is the quantile, and must hold at both ends of the combined
+/// centroid. The limit is 0 at the quantiles 0 and 1, so the first and the last centroid never grow.
 fn merge_neighbors(centroids: &mut Vec<Centroid>, compression: f64, total: f64) {
     sort(centroids);
     let scale = compression / (TAU * total * total.ln());
@@ -86,8 +88,9 @@ pub(crate) struct TDigest {
     max: f64,
     observations: u64,
     merges: u64,
-    /// The state after the last merge. A loaded digest counts as merged, so this field must not influence the
-    /// centroids.
+    /// The totals after the last merge. Saving and loading changes this field, because all loaded centroids
+    /// count as merged. The field therefore must not influence the centroids, or a reloaded digest would
+    /// diverge from the original.
     merged: Totals,
     /// Grows on demand, up to [`TDigest::capacity`].
     centroids: Vec<Centroid>,
@@ -182,7 +185,8 @@ impl TDigest {
         }
     }
 
-    /// Returns true if only one slot is free. Redis needs that slot to continue with a saved digest.
+    /// Returns true if only one slot is free. That slot must stay free, because Redis needs it to add to a
+    /// digest that AiKv has saved.
     fn is_full(&self) -> bool {
         self.centroids.len() + 1 >= self.capacity()
     }
@@ -207,7 +211,8 @@ impl TDigest {
             if !self.is_full() {
                 break;
             }
-            // Only a tiny compression with billions of observations gets here.
+            // The merge did not free a slot, so retry with a lower compression, which merges more. This
+            // happens only with a tiny compression and billions of observations.
             compression /= 2.0;
         }
         self.merged = self.totals();
@@ -247,8 +252,9 @@ impl Span {
         self.start + (self.end - self.start) / 2.0
     }
 
-    /// Returns the rank up to which values are interpolated from the previous centroid. A single observation
-    /// is exact, so its ranks are excluded. The mean of several observations applies only to their center.
+    /// Returns the lowest rank whose value is exactly this centroid's mean. Values at lower ranks are
+    /// interpolated from the previous centroid. For a single observation, the mean applies to the whole span.
+    /// For several observations, it applies only at the center of the span.
     fn first_exact_rank(self) -> f64 {
         if self.end - self.start == 1.0 { self.start } else { self.center() }
     }
@@ -312,7 +318,7 @@ impl Distribution {
         let next = self.spans[not_above];
         let (from, to) = (last.last_exact_rank(), next.first_exact_rank());
         let rank = from + (to - from) * (value - last.mean) / (next.mean - last.mean);
-        // The distance between two huge means can overflow.
+        // Clamp the rank, because the difference between two huge means can overflow in the line above.
         rank.max(from).min(to) / self.total
     }
 

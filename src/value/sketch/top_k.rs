@@ -1,6 +1,7 @@
-//! The most frequent items of a stream, found with HeavyKeeper (Gong et al., 2018). A cell counts the item
-//! that owns it. Each occurrence of another item decrements the count with the probability `decay ^ count`,
-//! and takes over the cell at 0. A min-heap holds the k items with the highest counts.
+//! The most frequent items of a stream, found with HeavyKeeper (Gong et al., 2018). Each cell belongs to one
+//! item and holds its count. When another item hashes to the cell, the count is decremented with the
+//! probability `decay ^ count`. If the count reaches 0, the other item takes over the cell. A min-heap holds
+//! the k items with the highest counts.
 //!
 //! The RDB type `TopK-TYPE` has k, the width, the depth, the decay, the cells, the heap, and the k items as
 //! NUL-terminated strings. A saved heap entry has the fingerprint, the length, a pointer, the count and four
@@ -51,7 +52,8 @@ impl HeapEntry {
         let counter = Counter { fingerprint: word(saved, FINGERPRINT_WORD), count: word(saved, COUNT_WORD) };
         let mut item = read_terminated(input)?;
         let is_used = !item.is_empty() || counter.fingerprint != 0 || counter.count != 0;
-        // The length is too high if Redis has cut the item at a NUL byte.
+        // The saved length can exceed the length of the string, because Redis cuts an item at a NUL byte.
+        // Truncating then does nothing.
         item.truncate(word(saved, LENGTH_WORD) as usize);
         Some(HeapEntry { counter, item: is_used.then(|| item.into()) })
     }
@@ -76,8 +78,9 @@ pub(crate) struct TopK {
     grid: Grid,
     decay: f64,
     ln_decay: f64,
-    /// The number of additions, which seeds the random numbers of the next one. The cells alone would not do:
-    /// an addition that changes no cell would repeat its outcome forever.
+    /// The number of additions so far, which seeds the random numbers of the next addition. Seeding from the
+    /// cells alone would not work. If an addition changed no cell, every repetition of it would draw the same
+    /// numbers and change nothing either.
     sequence: u32,
     /// The little-endian fingerprint and count of each cell, in row order.
     cells: Box<[u8]>,
@@ -115,7 +118,8 @@ impl TopK {
     pub(crate) fn probes(&self, increment: u32) -> usize {
         let mut decrements = 1;
         if increment > 1 && self.decay < 1.0 {
-            // Above this count, the increment probably causes no decrement at all.
+            // If a cell's count is above `highest_count`, even `increment` occurrences are unlikely to
+            // decrement it.
             let highest_count = f64::from(increment).ln() / -self.ln_decay;
             decrements += increment.min(highest_count as u32) as usize;
         }
@@ -191,8 +195,9 @@ impl TopK {
         expelled
     }
 
-    /// Returns the content of a cell after the occurrences of another item have decayed it. The occurrence
-    /// that takes over the cell also counts for the challenger.
+    /// Returns the content of a cell after `challenger.count` occurrences of another item. Each occurrence
+    /// may decrement the owner's count. If that count reaches 0, the challenger takes over the cell. Its
+    /// count is then the occurrence that caused the takeover plus the remaining ones.
     fn contest(&self, mut owner: Counter, mut challenger: Counter, rng: &mut Rng) -> Counter {
         if self.decay == 1.0 {
             let certain = challenger.count.min(owner.count - 1);
@@ -221,8 +226,9 @@ impl TopK {
         owner
     }
 
-    /// Sets the counter of an entry and moves the entry down. Clients can see which of several equal counts
-    /// is expelled, so ties are resolved as in RedisBloom: only the first move passes an equal count.
+    /// Sets the counter of an entry and moves the entry down the heap. If several items have equal counts,
+    /// clients can see which one is expelled, so ties must be resolved as in RedisBloom. The entry swaps with
+    /// a child of equal count only in its first move.
     fn update_heap(&mut self, start: usize, counter: Counter) {
         self.heap[start].counter = counter;
         let mut position = start;
@@ -270,7 +276,8 @@ impl Sketch for TopK {
         for entry in &self.heap {
             emit(match entry.item.as_deref() {
                 None => terminated(b""),
-                // Redis would take a single NUL for an unused entry, and crash when it lists the item.
+                // Save an empty item as two NUL bytes. Redis would treat a single NUL as an unused entry, and
+                // would crash when it lists the item.
                 Some([]) => terminated(b"\0"),
                 Some(item) => terminated(item),
             });

@@ -379,9 +379,9 @@ impl ConsumerGroup {
         self.pending.values().all(|pending| pending.consumer().is_some() || pending.delivered_ms < 0)
     }
 
-    /// Defragments some consumers starting at slot `from`, and in the first step the group's own allocations.
-    /// Small PEL trees are rebuilt, and large ones stay in place. Returns the slot at which to resume, or
-    /// `None` when done.
+    /// Defragments some consumers, starting at slot `from`. The first step also defragments the group's own
+    /// allocations. Small PEL trees are rebuilt, and large ones stay in place. Returns the slot at which to
+    /// resume, or `None` when done.
     pub(super) fn defrag_step(&mut self, from: usize, defragger: &mut Defragger) -> Option<usize> {
         /// Number of consumers and pending IDs processed per step.
         const ELEMENTS_PER_STEP: usize = 256;

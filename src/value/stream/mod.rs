@@ -383,9 +383,9 @@ impl Stream {
         }
     }
 
-    /// Rebuilds the last node without its deleted entries, so that their IDs can be used again. Otherwise the
-    /// result of reusing an ID could differ on a replica, because the node size determines whether a deleted
-    /// entry is still stored.
+    /// Rebuilds the last node without its deleted entries, so that their IDs can be used again. Whether a
+    /// deleted entry is still stored depends on the node size, which can differ on a replica. Without this
+    /// rebuild, reusing an ID could therefore have a different result on the replica.
     fn compact_last_node(&mut self) {
         let Some((master, _)) = self.nodes.tail() else { return };
         let bytes = |value: ListpackValue<'_>| value.bytes(&mut DigitBuffer::default()).to_vec();
@@ -438,9 +438,9 @@ impl Stream {
     }
 
     /// Returns up to `count` IDs that have been pending in `group` for at least `min_ms`, longest idle first.
-    /// The second result is the time in ms until the last ID examined will have been idle for `min_ms`. That
-    /// time is 0 if the ID is already idle long enough, and `None` if no ID is pending. IDs of deleted
-    /// entries are ignored.
+    /// IDs of deleted entries are ignored. The second result is the time in ms until the next pending ID will
+    /// have been idle for `min_ms`. That time is 0 if the next ID is already idle long enough, or if all
+    /// pending IDs were returned. It is `None` if no ID is pending.
     pub(crate) fn idle_pending_ids(
         &mut self,
         group: &[u8],

@@ -29,7 +29,8 @@ enum Operator {
     Not,
 }
 
-/// The spellings of the operators. Each one precedes those that are a prefix of it.
+/// The spellings of the operators. The parser takes the first match, so a longer spelling such as `>=` must
+/// come before its prefix `>`.
 const OPERATORS: &[(&str, Operator)] = &[
     ("or", Operator::Or),
     ("||", Operator::Or),
@@ -66,7 +67,7 @@ impl Operator {
         }
     }
 
-    /// Returns true if this operator takes the operand between itself and `next`.
+    /// Returns true if this operator is applied before `next` in the expression `a self b next c`.
     fn binds_before(self, next: Operator) -> bool {
         self.precedence() > next.precedence()
             || (self.precedence() == next.precedence() && next != Operator::Power)

@@ -47,7 +47,8 @@ struct Element {
     attributes: Option<Box<Attributes>>,
 }
 
-/// A set of named vectors. Node IDs have no gaps, and every vector is linked between commands.
+/// A set of named vectors. Node IDs have no gaps. When a command finishes, every vector has been linked into
+/// the graph.
 #[derive(Clone)]
 pub(crate) struct VectorSet {
     shape: Shape,
@@ -168,8 +169,9 @@ impl VectorSet {
                 id
             }
         };
-        // The RDB format has no room for a counter. With a level that depends only on the name, a replica
-        // still builds the same graph as its primary after a full resync.
+        // Derive the element's graph level from its name, not from a counter. The RDB format cannot store a
+        // counter, so after a full resync a replica would choose different levels and build a different graph
+        // than its primary.
         self.index.link(id, xxh3_64(name), ef);
         self.insertions += 1;
         id
@@ -180,7 +182,8 @@ impl VectorSet {
         let name: Arc<[u8]> = name.into();
         self.ids.insert(name.clone(), id);
         if self.elements.len() == self.elements.capacity() {
-            // Doubling would leave up to 24 bytes per element unused.
+            // Grow by one eighth, because doubling the capacity would leave up to 24 bytes per element
+            // unused.
             self.elements.reserve_exact(1 + self.elements.len() / 8);
         }
         self.elements.push(Element { name, attributes: None });
@@ -203,7 +206,7 @@ impl VectorSet {
     /// Removes an element, and returns true if it existed. The last element takes over its ID.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         let Some(id) = self.ids.remove(name) else { return false };
-        // This also records the change of `id`.
+        // `set_attributes` also adds `id` to `changes`, so that running searches notice the removal.
         self.set_attributes(id, b"");
         self.element_bytes -= name_bytes(name);
         self.index.swap_remove(id);

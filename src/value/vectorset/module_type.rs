@@ -2,7 +2,7 @@
 //!
 //! The header has the dimension, the number of elements, `quantization | M << 8`, the flags, and optionally
 //! the input dimension and matrix of a projection. Each element has its name, its attributes if the flag is
-//! set, its code, and a counted list of integers:
+//! set, its encoded vector (the *code*), and a counted list of integers:
 //!
 //! 1. An ID, and `top level | version << 24`.
 //! 2. For each level: the number of links, their capacity and their IDs. Version 1 adds the longest link.
@@ -134,7 +134,7 @@ impl VectorSet {
         params.push(packed_floats(self.index.code(id)));
     }
 
-    /// Returns the fields of the header that are not about the elements.
+    /// Returns the header field `quantization | M << 8`.
     fn config(&self) -> u64 {
         let quantization = QUANTIZATIONS.iter().position(|known| *known == self.shape.quantization);
         (quantization.expect("every quantization is listed") | (self.shape.m << 8)) as u64
@@ -168,7 +168,7 @@ impl ModuleValue for VectorSet {
         self.len() > threshold
     }
 
-    /// Moves only attributes. Codes and links are in large chunks, which do not fragment.
+    /// Moves only attributes. Encoded vectors and links are stored in large chunks, which do not fragment.
     fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64> {
         let elements = self.elements.iter_mut().skip(cursor as usize).take(ELEMENTS_PER_DEFRAG_STEP);
         for attributes in elements.filter_map(|element| element.attributes.as_mut()) {

@@ -1,8 +1,9 @@
 //! [`SetSearch`], a similarity search that runs in steps, between which the set may change.
 //!
-//! The search itself ignores changes. At its end, it looks up which IDs have changed since its start. If no
-//! result is among them, the results are the best of the unchanged elements, so comparing them with the
-//! changed ones yields the current results. Otherwise the caller has to start again.
+//! The search ignores changes while it runs. When it finishes, it looks up the IDs that have changed since it
+//! started. If one of the results has changed, the caller must start the search again. Otherwise the results
+//! are still the best of the unchanged elements. Ranking the results together with the changed elements then
+//! gives the up-to-date results.
 
 use super::filter::{Evaluator, Filter};
 use super::{Element, VectorSet, score};
@@ -10,7 +11,7 @@ use crate::budget::Budget;
 use aikv_vector::{Neighbor, NodeId, Search, SearchOptions, Source, Strategy};
 use std::collections::{BTreeSet, VecDeque};
 
-/// A set remembers one change for this many elements, up to [`MAX_RECENT_CHANGES`].
+/// The list of recent changes holds one ID per this many elements of the set, up to [`MAX_RECENT_CHANGES`].
 const ELEMENTS_PER_RECENT_CHANGE: usize = 8;
 const MAX_RECENT_CHANGES: usize = 4_096;
 /// The steps of the request budget in one unit of work of a [`Search`].
@@ -32,7 +33,8 @@ impl RecentChanges {
         self.total += 1;
     }
 
-    /// Returns `None` if some of the changes have been forgotten.
+    /// Returns the IDs that have changed since the change count was `total`. Returns `None` if some of those
+    /// changes are no longer in `ids`.
     fn since(&self, total: u64) -> Option<BTreeSet<NodeId>> {
         let first = self.ids.len().checked_sub(usize::try_from(self.total - total).ok()?)?;
         Some(self.ids.range(first..).copied().collect())
@@ -67,7 +69,7 @@ pub(crate) enum SearchStep {
     Pending(SetSearch),
     /// The most similar elements, best first.
     Done(Vec<Neighbor>),
-    /// The set has changed in a way that the search cannot make up for.
+    /// The set has changed in a way that invalidates the search, so the caller must start again.
     Outdated,
 }
 
@@ -158,7 +160,8 @@ impl Source for Matches<'_> {
         self.evaluator.as_ref().map_or(0, |evaluator| evaluator.steps() / STEPS_PER_WORK_UNIT)
     }
 
-    /// A vector set keeps nothing more exact than its codes.
+    /// Returns the estimate unchanged. A vector set stores only the encoded vectors, so it cannot compute a
+    /// more exact distance.
     fn rescore(&mut self, _: NodeId, estimate: f32) -> Option<f32> {
         Some(estimate)
     }

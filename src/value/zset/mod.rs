@@ -57,7 +57,8 @@ pub enum ZsetIter<'a> {
 impl<'a> Iterator for ZsetIter<'a> {
     type Item = (ListpackValue<'a>, f64);
 
-    // A call would return each item through memory, which is a large part of the cost of `ZRANGE`.
+    // Always inlined. A real call would return each item through memory instead of registers, which would be
+    // a large part of the cost of `ZRANGE`.
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         match self {
