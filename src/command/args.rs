@@ -56,7 +56,7 @@ pub(crate) fn timeout_in_ms(bytes: &[u8], now_ms: i64) -> Result<i64, CmdError> 
     check_timeout(num::parse_i64(bytes).ok_or(NOT_INTEGER)?, now_ms)
 }
 
-/// As in Redis, a timeout is in range if it ends at a Unix time in ms that fits an `i64`.
+/// As in Redis, a timeout is in range if its deadline, as Unix time in ms, fits in an `i64`.
 fn check_timeout(ms: i64, now_ms: i64) -> Result<i64, CmdError> {
     if ms < 0 {
         return Err(error::TIMEOUT_NEGATIVE);

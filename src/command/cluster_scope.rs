@@ -5,7 +5,7 @@ use crate::resp::Args;
 use bytes::Bytes;
 use std::rc::Rc;
 
-/// Returns true for the keys that a result, or one shard's part of it, may cover.
+/// Returns true if a key may be included in a result, or in one shard's partial result.
 pub(crate) type KeyFilter = Rc<dyn Fn(&[u8]) -> bool>;
 
 /// The nodes that take part in a command.
@@ -20,19 +20,22 @@ pub enum ClusterScope {
     /// The command changes index definitions, which are stored in the topology. Its handler runs on a copy of
     /// the definitions, without any keys.
     Definitions {
-        /// Returns the work that all shards must complete before the change. Its parts are empty.
+        /// Returns a handler that every shard must run before the definitions change, or `None` if no
+        /// preparation is needed. The handler produces no result to merge.
         prepare: fn(&Args<'_>) -> Option<DataFn>,
     },
 }
 
-/// The two halves of a command that runs on all shards. Both see the original arguments, and both may return
-/// a [task](super::task).
+/// The two handlers of a command that runs on all shards: `part` computes a partial result on each shard, and
+/// `merge` combines those results. Both see the original arguments, and both may return a
+/// [task](super::task).
 #[derive(Debug)]
 pub struct Distributed {
-    /// Computes the result for the keys that pass `Ctx::key_filter`, and writes it with `Reply::raw`. The
-    /// encoding is a part of the node protocol.
+    /// Computes the partial result for the keys that pass `Ctx::key_filter`, and writes it with `Reply::raw`.
+    /// The result is sent between nodes, so changing its encoding changes the node protocol.
     pub part: DataFn,
-    /// Writes the reply from all parts. A shard can contribute several parts, but each key is in only one.
+    /// Writes the reply from all partial results. A shard can contribute several of them, but each key is
+    /// covered by only one.
     pub merge: fn(&mut Ctx<'_>, &[Bytes]) -> CmdResult,
 }
 

@@ -19,7 +19,7 @@ use std::ops::Range;
 
 /// A command with at most this many keys is not checked for repeated keys.
 const UNCHECKED_KEYS_MAX: usize = 4;
-/// Bytes of a collection that take one step to process.
+/// Bytes of a collection that can be processed in one step of the request budget.
 const COLLECTION_BYTES_PER_STEP: usize = 4;
 /// Approximate size of the keywords, numbers and framing of a propagated command.
 const PROPAGATED_COMMAND_BYTES: usize = 160;
@@ -41,7 +41,8 @@ pub enum Propagate {
 }
 
 impl Propagate {
-    /// Propagates `commands` instead of the original command, after those of earlier calls.
+    /// Propagates `commands` instead of the original command. If this method was called before, `commands`
+    /// follow the commands from the earlier calls.
     pub(crate) fn extend(&mut self, commands: impl IntoIterator<Item = OwnedArgs>) {
         match self {
             Propagate::As(earlier) => earlier.extend(commands),
@@ -75,7 +76,8 @@ pub struct Ctx<'a> {
     pub budget: &'a Budget,
     /// The key hash computed during prefetching.
     pub hash_hint: KeyHashHint,
-    /// Restricts one shard's part of a result, if the shard also has keys that another part covers.
+    /// The keys that this shard's partial result may include. Set if the shard also holds keys that belong in
+    /// another partial result.
     pub key_filter: Option<&'a KeyFilter>,
     /// The keys that a restricted ACL user may read. Set only in the tasks of `READS_OTHER_KEYS` commands.
     pub readable_keys: Option<&'a KeyFilter>,

@@ -41,7 +41,8 @@ pub struct Spec {
     pub on_timeout: OnTimeout,
     /// Finds the keys if the key specs cannot describe them, as for the STORE option of SORT.
     pub get_keys: Option<GetKeys>,
-    /// Any scope other than `Node` needs a data command without keys that has the flag `MODULE`.
+    /// The nodes that run the command in a sharded cluster. A scope other than `Node` is valid only for a
+    /// data command that has no keys and has the `MODULE` flag.
     pub cluster_scope: ClusterScope,
 }
 
@@ -97,8 +98,9 @@ pub enum OnTimeout {
     NullArray,
     /// A null array on timeout, but a null bulk string if the command is not allowed to block (BLMOVE).
     NullArrayOrNull,
-    /// On timeout, the command runs again without the last `blocking_args` of its stored arguments, and
-    /// returns the data that is available (TS.READ). Where it cannot block, the error is `refusal`.
+    /// On timeout, the command runs again without its last `blocking_args` arguments, and returns the data
+    /// that is available (TS.READ). Inside MULTI or a script, where it cannot block, the command fails with
+    /// the error `refusal`.
     Rerun {
         blocking_args: usize,
         refusal: &'static str,
@@ -229,13 +231,15 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     MOVES_KEYS = 46, "";
     /// The reply depends on the dataset, although the command has neither `READONLY` nor `WRITE`.
     REVEALS_DATA = 47, "";
-    /// The first argument names a search index. The user must be allowed to read all keys that it can cover.
+    /// The first argument names a search index. The user must be allowed to read every key that the index
+    /// could contain.
     NAMES_INDEX = 50, "";
     /// With `NAMES_INDEX`: the user must also be allowed to delete those keys.
     DELETES_DOCUMENTS = 51, "";
     /// With `NAMES_INDEX`: the index is new, and the remaining arguments define it.
     CREATES_INDEX = 52, "";
-    /// With `NAMES_INDEX`: the first argument is an alias, and the second is the index that it will refer to.
+    /// With `NAMES_INDEX`: the first argument is an alias, and the second is the index that the alias will
+    /// refer to.
     NAMES_TARGET_INDEX = 53, "";
     /// Provided by a module in Redis, and therefore in neither `@fast` nor `@slow`.
     MODULE = 45, "module";

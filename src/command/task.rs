@@ -22,13 +22,14 @@ pub trait Task {
     /// An error ends the task and becomes the reply.
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError>;
 
-    /// Returns the time after which [`Task::on_timeout`] replaces the next step. `None` sets no limit.
+    /// Returns the time limit of the task, or `None` for no limit. When the limit is reached, the server
+    /// calls [`Task::on_timeout`] instead of the next step.
     fn timeout_ms(&self) -> Option<u64> {
         None
     }
 
-    /// Handles the end of the time limit, once. A task that needs further steps to write what it has found
-    /// returns `Pending`.
+    /// Called once, when the time limit is reached. Returns `Pending` if the task needs further steps to
+    /// write its partial result.
     ///
     /// # Errors
     /// An error becomes the reply.
@@ -41,7 +42,8 @@ pub(crate) const TIMED_OUT: CmdError = CmdError::new("Timeout limit was reached"
 
 /// Returns the result with which a handler passes the rest of its work to the server.
 pub(crate) fn continue_with(task: impl Task + 'static) -> CmdResult {
-    // The second box keeps `Outcome` at two machine words, which every command returns.
+    // Every command returns an `Outcome`, so that type must stay small. The outer box is a thin pointer,
+    // which keeps `Outcome` at two machine words.
     Ok(Outcome::Continue(Box::new(Box::new(task))))
 }
 

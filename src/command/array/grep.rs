@@ -121,7 +121,8 @@ impl<'a> Matcher<'a> {
         Ok(Matcher { predicates, combination, case, lowercase: Vec::new(), budget })
     }
 
-    /// The result has no meaning once the budget is exceeded.
+    /// Returns true if `text` satisfies the predicates. The result is meaningless once the budget is
+    /// exceeded.
     #[inline]
     fn is_match(&mut self, text: &[u8]) -> bool {
         let folded = match self.case {
@@ -141,7 +142,8 @@ impl<'a> Matcher<'a> {
         if let [predicate] = &self.predicates[..] {
             return is_match(predicate);
         }
-        // One pass over the data is free. Each further predicate is another pass.
+        // Each predicate reads the text once. The first predicate is free, and the others are charged to the
+        // request budget.
         let steps = (self.predicates.len() - 1) * (1 + text.len() / (4 * BYTES_PER_STEP));
         self.budget.charge(steps).is_ok()
             && match self.combination {

@@ -9,7 +9,8 @@ use crate::value::array::{self, ArrayLimits, ArrayView, INDEX_MAX, IndexRange};
 use crate::value::{self, ListpackValue, ValueType};
 use aikv_sys::util::num;
 
-/// The reply of ARGETRANGE includes unused indexes, so its size is not bounded by the data.
+/// Maximum number of indexes in an ARGETRANGE. The reply includes unused indexes, so even a small array could
+/// otherwise produce a huge reply.
 const RANGE_WIDTH_MAX: u64 = 1_000_000;
 
 /// Looks up the command's key and lets `respond` write the reply. The array is `None` if the key is missing.
@@ -121,7 +122,8 @@ pub(super) fn arlastitems(ctx: &mut Ctx<'_>) -> CmdResult {
     with_array(ctx, |array, reply| {
         let count = array.map_or(0, |array| array.count().min(count as usize)) as u64;
         let (cursor, length) = array.map_or((0, 0), |array| (array.cursor(), array.length()));
-        // The newest positions precede the cursor. In a ring, the older ones are at the end of the array.
+        // The most recently written indexes are just before the cursor. If the array is a ring that has
+        // wrapped around, the older elements are at the end of the array.
         let recent = count.min(cursor);
         let mut parts = [length - (count - recent)..length, cursor - recent..cursor];
         if is_newest_first {
@@ -177,7 +179,8 @@ pub(super) fn arinfo(ctx: &mut Ctx<'_>) -> CmdResult {
             ("len", array.length()),
             ("next-insert-index", if array.cursor() > INDEX_MAX { 0 } else { array.cursor() }),
             ("slices", slices),
-            // The directory is a B-tree, which has one entry per slice and no second level.
+            // Redis finds slices through a directory that can have two levels. AiKv uses a B-tree instead,
+            // and reports it as a single-level directory with one entry per slice.
             ("directory-size", slices),
             ("super-dir-entries", 0),
             ("slice-size", stats.slice_size as u64),

@@ -8,13 +8,14 @@ use aikv_sys::util::glob::Case;
 
 /// Size limit of a compiled expression.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
-/// The most positions that can fit in [`COMPILED_BYTES_MAX`]. A position is a byte or class of the expression
-/// after its counted repetitions are written out.
+/// The most positions that can fit in [`COMPILED_BYTES_MAX`]. A position is one literal byte or character
+/// class of the expression. Counted repetitions are expanded first, so `a{3}` has three positions.
 const POSITIONS_MAX: usize = COMPILED_BYTES_MAX / 16;
 const COMPILE_STEPS: usize = 4_000;
 const COMPILE_STEPS_PER_POSITION: usize = 100;
-/// Matching advances at most one state per position and byte. This many positions count as an ordinary pass
-/// over the data.
+/// Number of positions that are not charged to the request budget during matching. For each byte of text,
+/// matching does work in proportion to the number of positions. An expression of up to this size counts as
+/// one ordinary pass over the data.
 const FREE_POSITIONS: usize = 64;
 const REPETITIONS_MAX: usize = 255;
 const CLASS_NAMES: &str = "alnum alpha blank cntrl digit graph lower print punct space upper xdigit";

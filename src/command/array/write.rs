@@ -10,12 +10,12 @@ use crate::value::array::{self, ArrayLimits, IndexRange};
 use crate::value::{Entry, ListpackValue, ValueType};
 use aikv_sys::util::num;
 
-/// Records a write of `count` elements. Each event has the name of its command.
+/// Records a write of `count` elements. The keyspace event is named after the command.
 fn record_writes(ctx: &mut Ctx<'_>, count: usize) {
     ctx.ks.record_writes(ctx.db, ctx.args.get(1), KeyspaceEvent::new(EventClass::ARRAY, ctx.name), count);
 }
 
-/// Runs `change` on the array of the command's key, which is created if necessary. For an empty array,
+/// Runs `change` on the array at the command's key, creating the array if necessary. If the array is empty,
 /// `change` must add an element.
 #[inline]
 fn modify_or_create<T>(

@@ -354,7 +354,7 @@ fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Propagates the result as SET or DEL, because Redis before 8.2 does not support the operation.
+/// Propagates the result as SET or DEL. Used for the BITOP operations that Redis does not support before 8.2.
 fn propagate_result(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
     let mut digits = Digits::default();
     let command = match ctx.ks.peek(ctx.db, key) {

@@ -69,7 +69,8 @@ fn swapdb(ctx: &mut Ctx<'_>) -> CmdResult {
     let a = db_index(ctx.args.get(1), ctx.ks.databases())?;
     let b = db_index(ctx.args.get(2), ctx.ks.databases())?;
     if a != b {
-        // The pending changes name their keys by the database numbers from before the swap.
+        // Update the search indexes before the swap. The changes that they have not processed yet identify
+        // keys by the old database numbers.
         ctx.search.sync(ctx.ks);
         ctx.ks.swap(a, b);
     }
@@ -106,7 +107,8 @@ fn flush(ctx: &mut Ctx<'_>, db: Option<usize>) -> CmdResult {
     let range = db.map_or(0..ctx.ks.databases(), |db| db..db + 1);
     ctx.ks.changes.dirty += range.map(|db| ctx.ks.db(db).len() as u64).sum::<u64>();
     let flushed = ctx.ks.flush(db);
-    // In a sharded cluster, the dictionaries belong to the topology.
+    // FLUSHALL also clears the spell-check dictionaries, except in a sharded cluster, where the dictionaries
+    // are stored in the topology.
     if db.is_none() && !ctx.config.uses_slots() {
         ctx.search.dictionaries = Default::default();
     }

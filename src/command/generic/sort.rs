@@ -390,7 +390,8 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
         if plan.by.is_some() && exists {
             // Charge for the size of the BY value, because many elements can refer to the same large value.
             ctx.budget.charge((found.len() / BYTES_PER_STEP).saturating_sub(FREE_STEPS_PER_ELEMENT))?;
-            // Check that the budget allows the buffer of the sort keys to double, as it does when it grows.
+            // The buffer that holds the sort keys doubles whenever it grows. Check that the budget has room
+            // for that.
             ctx.budget.reserve(if plan.alpha { elements.bytes.len() + found.len() } else { 0 })?;
         }
         let text = match (&collation, plan.by) {
@@ -525,8 +526,8 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) -> Resu
             });
         }
     }
-    // Report an oversized reply here. SORT counts as a write, so the server would otherwise disconnect the
-    // client instead of returning an error.
+    // Return the error for an oversized reply here. If the server detected the oversized reply instead, it
+    // would disconnect the client, because SORT counts as a write.
     if ctx.reply.is_full() { Err(Exceeded::Memory.into()) } else { Ok(()) }
 }
 

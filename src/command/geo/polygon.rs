@@ -5,8 +5,8 @@ use aikv_sys::util::geohash::{Point, Shape, distance};
 
 /// Maximum number of vertices, which bounds the cost of a search.
 pub(crate) const MAX_VERTICES: usize = 10_000;
-/// Vertices per point test that are not charged to the request budget. Testing this many costs about as much
-/// as finding the point.
+/// Number of vertices that are not charged to the request budget when a point is tested against the polygon.
+/// Testing this many vertices costs about as much as finding the point in the sorted set.
 const FREE_VERTICES: usize = 64;
 /// Vertices that are tested in one step of the request budget.
 const VERTICES_PER_STEP: usize = 4;
@@ -34,7 +34,9 @@ impl Polygon {
     /// Creates a polygon from its vertices, in order.
     pub(crate) fn new(mut vertices: Vec<Point>) -> Polygon {
         let center = centroid(&vertices);
-        // Each edge takes the short way around, but the whole polygon may be wider than 180 degrees.
+        // Shift each longitude to within 180 degrees of the previous vertex, so that each edge takes the
+        // short way around the globe. The first vertex cannot serve as the reference for all others, because
+        // the polygon may be wider than 180 degrees.
         let mut previous = vertices[0].longitude;
         for vertex in &mut vertices {
             vertex.longitude = unwrap_longitude(vertex.longitude, previous);

@@ -218,7 +218,7 @@ impl TimeFormat {
             return Err(NEGATIVE_TIME);
         }
         let ms = time.checked_mul(self.unit_ms).filter(|ms| *ms <= MAX_EXPIRE_TIME_MS - self.base_ms(ctx));
-        // 0 is reserved for fields without a TTL.
+        // Use 1 instead of 0, because a stored expire time of 0 means that the field has no TTL.
         Ok((ms.ok_or_else(|| invalid_expire(ctx.name))? + self.base_ms(ctx)).max(1))
     }
 }
@@ -409,7 +409,8 @@ fn hpersist(ctx: &mut Ctx<'_>) -> CmdResult {
     results.iter().for_each(|result| ctx.reply.int(*result));
     if !changed.is_empty() {
         if changed.len() < args.len() - first && ctx.is_propagating() {
-            // Propagate only the changed fields: a field that has expired here may still exist on a replica.
+            // Propagate only the changed fields. A field that has expired here may still exist on a replica,
+            // where the original command would make it persistent.
             let mut count = itoa::Buffer::new();
             let head: [&[u8]; 4] =
                 [b"HPERSIST", key.bytes, b"FIELDS", count.format(changed.len()).as_bytes()];

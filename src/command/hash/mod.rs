@@ -1,7 +1,7 @@
 //! Hash commands that set, get and delete fields.
 //!
 //! An expired field is deleted lazily when a command accesses it by name. Commands that list the entire hash
-//! skip expired fields, and only HLEN still counts them.
+//! skip expired fields. Only HLEN still counts expired fields.
 
 pub(crate) mod expire;
 pub(crate) mod incr;

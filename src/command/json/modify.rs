@@ -171,7 +171,7 @@ pub(super) fn strappend(ctx: &mut Ctx<'_>) -> CmdResult {
     let bytes_max = ctx.max_value_bytes();
     let is_text = |node: &Node| matches!(node.view(), JsonView::Text(_));
     let cost = |estimate: &mut Estimate<'_>, node: &Node, earlier: usize| {
-        // The string is copied twice.
+        // The string is copied twice, so count twice its new size.
         estimate.add(0, 2 * (node.block_bytes() + (earlier + 1) * raw.len()))
     };
     let update = Update {
@@ -239,8 +239,8 @@ fn add_pop(estimate: &mut Estimate<'_>, array: &Node, index: i64, earlier: usize
     let Some(len @ 1..) = elements.len().checked_sub(earlier) else { return Ok(()) };
     let at = pop_position(index, len);
     estimate.add((len - at) / ELEMENTS_PER_STEP, 0)?;
-    // The earlier pops remove elements either before or after this position, so two elements are candidates.
-    // Charge for both.
+    // The array has not been changed yet. The earlier pops remove elements either before or after `at`. This
+    // pop therefore returns the element that is now at `at + earlier` or at `at`. Charge for both.
     for element in elements[at..=at + earlier].iter().step_by(earlier.max(1)) {
         let steps = NODE_STEPS * CopyCost::of(std::slice::from_ref(element)).steps;
         // The text is printed first and then copied into the reply.
@@ -290,7 +290,8 @@ fn insert(
         Update { event, order: VisitOrder::InnermostFirst, filter: &Node::is_array, cost: Some(&cost) };
     modify_matches(ctx, path_arg, &update, |node| {
         let Some(mut elements) = node.elements_mut() else { return Ok(0) };
-        // The index was valid for this array, and the array has only grown since.
+        // This cannot fail. The index was checked against this array before the first change, and the array
+        // can only have grown since then.
         let at = resolve_index(elements.len()).ok_or(OUT_OF_BOUNDS)?;
         if at < elements.len() {
             elements.reserve(values.len());

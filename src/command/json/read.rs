@@ -388,8 +388,9 @@ fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) ->
     };
     let mut range = (from.max(0)..to).take_while(|_| budget.status().is_ok());
     let mut find = || range.find(|at| is_strictly_equal(&elements[*at as usize], value, budget));
-    // Only the search for a scalar may go uncharged. Objects share their keys, so comparing containers can
-    // take more work than their size in memory suggests.
+    // A search for a scalar may go uncharged, but a search for an array or object is always charged. Objects
+    // share their key lists in memory, so comparing them can take far more work than their memory usage
+    // suggests.
     Some(if value.is_container() { find() } else { budget.free_pass(find) }.unwrap_or(-1))
 }
 

@@ -269,7 +269,7 @@ pub(super) fn mset(ctx: &mut Ctx<'_>) -> CmdResult {
 // ---- DEL ----
 
 /// Orders locations for deletion as RedisJSON does: names before numbers, and higher numbers first. The
-/// deletion order matters because it determines the order of the remaining members. In AiKv, a parent sorts
+/// deletion order matters because it determines the order of the remaining members. AiKv also sorts a parent
 /// before its descendants.
 fn deletion_order(a: &NodeLocation, b: &NodeLocation) -> Ordering {
     let number = |segment: &PathSegment| match segment {

@@ -51,7 +51,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-/// Temporary memory for each moved element, which can be many times the size of a short one.
+/// Temporary memory for each moved element. This overhead can be many times the size of a short element.
 const BYTES_PER_MOVED_ELEMENT: usize = 48;
 
 /// The parsed arguments of LMOVEM and BLMOVEM.
@@ -161,8 +161,8 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
     let remaining = if is_rotation { len } else { len - count };
     finish_removal(ctx, source, pop_event(request.from), Removal { count, remaining });
     if ctx.is_propagating() {
-        // A rotation of the whole list must also propagate the TTL. On a replica, the pop deletes the key,
-        // and the push recreates it without a TTL.
+        // If the whole list is moved to the same key, the TTL must be propagated too. On a replica, the pop
+        // empties the list and deletes the key, and the push then recreates the key without a TTL.
         let entry = ctx.ks.peek(db, source).filter(|_| is_rotation && count == len);
         let expiry = entry.and_then(|entry| entry.expiry());
         ctx.propagate =

@@ -377,8 +377,8 @@ fn pop(ctx: &mut Ctx<'_>, end: ListEnd) -> CmdResult {
 #[derive(Clone, Copy)]
 pub(super) struct Removal {
     pub(super) count: usize,
-    /// Number of elements that remain. If this is 0, the removed elements may still be stored in the entry.
-    /// The key is about to be deleted, which is faster than emptying the list first.
+    /// Number of elements that remain. If this is 0, the removed elements may still be stored in the entry,
+    /// because deleting the key is faster than emptying the list first.
     pub(super) remaining: usize,
 }
 

@@ -185,7 +185,7 @@ impl Task for PageTask {
     fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         allow_partial_result(ctx)?;
         self.query.as_mut().map_or(Ok(()), |query| query.stop(ctx))?;
-        // The reply has the rows that exist after one more step, whether or not the page is complete.
+        // Run one more step, and then reply with the rows found so far, even if the page is incomplete.
         self.fill(ctx).and_then(|_| self.reply(ctx, Completeness::TimedOut)).map(|()| Progress::Done)
     }
 }
@@ -203,7 +203,7 @@ fn read_cursor(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = cursor_id(ctx)?;
     let mut options = ArgCursor::new(ctx.args, 4);
     let mut page_rows = None;
-    // Redis ignores other options, and redis-py can send MAXIDLE.
+    // Ignore all options except COUNT, as Redis does. For example, redis-py can send MAXIDLE.
     while !options.is_done() {
         let is_count = args::is_keyword(options.take()?, "COUNT");
         let value = args::non_negative(options.take()?, CmdError::new("Bad value for COUNT"));

@@ -1,7 +1,8 @@
 //! FT.DROPINDEX DD on a large index, which deletes the documents in steps and then drops the index.
 //!
 //! Other clients and the replicas see the documents disappear gradually. If the client disconnects or the
-//! server stops accepting writes, the index remains with the other documents. The command can be repeated.
+//! server stops accepting writes, the deletion stops. The index and its remaining documents then stay, and
+//! the client can repeat the command.
 
 use super::manage::{Documents, del_commands, drop_now};
 use super::{index_entry, prepare_index};
@@ -22,12 +23,13 @@ const INTERRUPTED: CmdError = CmdError::new(
 pub(super) struct Deletion {
     id: IndexId,
     last: Option<DocId>,
-    /// The documents that steps may still delete. The limit keeps writers from delaying the end forever.
-    /// `None` until the index is ready.
+    /// Number of documents that later steps may still delete, or `None` until the index is ready. Without
+    /// this limit, clients that keep adding documents could prevent the command from finishing.
     remaining: Option<usize>,
 }
 
-/// A server that may delete expired keys on its own is a primary whose writes are not paused.
+/// Returns true on a primary whose writes are not paused. The expire policy shows this, because only such a
+/// server deletes expired keys on its own.
 fn accepts_writes(ctx: &Ctx<'_>) -> bool {
     ctx.ks.expire_policy.deletes_on_access()
 }
@@ -55,7 +57,8 @@ impl Task for Deletion {
             return Ok(Progress::Pending);
         }
         let entry = index_entry(ctx, self.id)?;
-        // The commands are propagated for the client's database, and SWAPDB moves an index to another one.
+        // Stop if SWAPDB has moved the index to another database. The DEL commands would still apply to the
+        // client's database, where they would delete the wrong keys.
         if entry.db() != ctx.db {
             return Err(super::INDEX_DROPPED);
         }

@@ -28,7 +28,8 @@ fn part(ctx: &mut Ctx<'_>) -> CmdResult {
     let (id, mut request) = parse_search(ctx)?;
     if request.limit > 0 {
         request.limit += request.offset;
-        // SORTBY applies to the k nearest documents of the whole cluster, so any of ours may be on the page.
+        // Send all k nearest documents of this shard. The coordinator first selects the k nearest of the
+        // whole cluster and then applies SORTBY, so any of this shard's k may end up on the page.
         if let (Some(knn), Some(sort_by)) = (knn_clause(ctx, id, &request)?, &request.sort_by)
             && (sort_by.name != knn.distance_name().as_bytes() || sort_by.direction == Direction::Descending)
         {
@@ -89,7 +90,8 @@ impl Task for MergedPage {
     }
 }
 
-// A part consists of nested byte lists. An optional value is a list of at most one item.
+// A shard's partial result is encoded as nested lists of byte strings. An optional value is a list of at most
+// one item.
 
 fn write_page(reply: &mut Reply, _: &SearchRequest, page: &SearchPage, rows: &EncodedRows) {
     reply.raw(&encode_list([&page.total.to_le_bytes()[..], &[page.is_partial.into()]]));

@@ -1,5 +1,5 @@
 //! FT.AGGREGATE and FT.HYBRID in a sharded cluster. Each shard sends the input rows of its matches, and the
-//! node that has the client runs the pipeline and keeps the cursor.
+//! node that received the command runs the pipeline and keeps the cursor.
 
 use super::aggregate::AggregateCall;
 use super::hybrid::{Candidates, HybridCall};
@@ -47,7 +47,7 @@ impl Task for AggregatePart {
 fn merge_aggregate(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
     let call = AggregateCall::parse(ctx)?;
     merge_rows(parts.to_vec(), decode_row, move |ctx, mut rows| {
-        // Each shard has sent its own k nearest.
+        // Each shard has sent its own k nearest documents. Keep only the k nearest overall.
         if let Some(knn) = &call.query.knn {
             rows.sort_by(|left, right| left.last().cmp(&right.last()));
             rows.truncate(knn.k);

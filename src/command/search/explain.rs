@@ -53,7 +53,7 @@ fn describe(ctx: &mut Ctx<'_>) -> Result<String, CmdError> {
     let query = options.parse_query(&query, index, ctx.config)?;
     let language = options.language.unwrap_or(index.schema().language);
     let text = query::explain(&query, &Expansions { index, language, is_verbatim: options.verbatim });
-    // The engine checks the query against the schema.
+    // Create an execution only to validate the query against the schema.
     Execution::new(index, options.engine_request(query, ctx)).map_err(engine_error)?;
     text.map_err(engine_error)
 }

@@ -61,7 +61,8 @@ impl HybridCall {
         let mut rest = Arguments::new(&args);
         let clauses = Hybrid::parse(&mut rest).map_err(engine_error)?;
         let mut request = PipelineRequest::parse(ctx.args.skip(2), rest.rest().len(), ctx.config)?;
-        // Dialect 1 has no parameters. The command is new in Redis 8, whose default scorer is BM25STD.
+        // Use at least dialect 2, because dialect 1 does not support query parameters. The scorer defaults to
+        // BM25STD, as in Redis 8, which introduced this command.
         request.options.dialect = Some(request.options.dialect_number(ctx.config).max(2));
         let configured = Scorer::parse(ctx.config.search_default_scorer.as_bytes());
         request.options.scorer =
@@ -165,10 +166,11 @@ struct HybridTask {
 }
 
 impl HybridTask {
-    /// Does one step of the pipeline. With `warnings`, the reply is written even if it is incomplete.
+    /// Does one step of the pipeline. If `warnings` is not empty, writes the reply even if it is incomplete.
     fn finish(&mut self, ctx: &mut Ctx<'_>, warnings: &[String]) -> Result<Progress, CmdError> {
         let HybridCall { id, clauses, request, plan, .. } = &self.call;
-        // The fusion cannot be interrupted. It takes all candidates, so later steps are not charged.
+        // The fusion cannot be interrupted, so charge for it in advance. The fusion empties `candidates`, so
+        // later calls charge nothing here.
         ctx.budget.charge(self.candidates.rows.len() * FUSION_STEPS)?;
         if let Some(options) = request.cursor {
             return self.reply_with_cursors(ctx, options, warnings).map(|()| Progress::Done);

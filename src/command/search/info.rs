@@ -1,5 +1,5 @@
-//! FT.INFO. Clients read parts of the reply by position, so its fields and their order are those of
-//! RediSearch, and it has no fields of our own.
+//! FT.INFO. Clients read parts of the reply by position, so the reply has exactly the fields of RediSearch,
+//! in the same order.
 
 use super::{READS_INDEX, UNKNOWN_INDEX, find_index, index_entry};
 use crate::command::cluster_scope::{ClusterScope, Distributed, INVALID_PART};
@@ -38,7 +38,8 @@ enum Item {
     Double(f64),
     Array(Vec<Item>),
     Map(Pairs),
-    /// A field of the schema. In RESP2, the flags follow the pairs without a name.
+    /// A field of the schema, as name-value pairs and flags. In RESP2, the flags are bare words after the
+    /// pairs.
     Attribute(Pairs, Vec<&'static str>),
 }
 
@@ -263,7 +264,8 @@ fn describe_sizes(stats: &IndexStats, total_bytes: usize) -> Vec<(&'static str, 
         ("doc_table_size_mb", megabytes(stats.doc_table_bytes)),
         ("sortable_values_size_mb", megabytes(stats.sortable_bytes)),
         ("key_table_size_mb", megabytes(stats.key_table_bytes)),
-        // These two are the tries of Redis. Our dictionaries are part of `inverted_sz_mb`.
+        // In Redis, the next two fields give the size of its tries. AiKv counts its term dictionaries in
+        // `inverted_sz_mb` instead.
         ("tag_overhead_sz_mb", megabytes(0)),
         ("text_overhead_sz_mb", megabytes(0)),
         ("total_index_memory_sz_mb", megabytes(total_bytes)),
@@ -275,7 +277,8 @@ fn describe_sizes(stats: &IndexStats, total_bytes: usize) -> Vec<(&'static str, 
     ]
 }
 
-/// The other fields describe the forked garbage collector of Redis, which has no counterpart here.
+/// Returns the garbage collection statistics. The fields that are always 0 describe the forked garbage
+/// collector of Redis, which AiKv does not have.
 fn describe_sweeps(stats: &IndexStats) -> Item {
     let items = [
         ("bytes_collected", stats.swept_bytes),

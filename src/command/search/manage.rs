@@ -125,7 +125,8 @@ const fn replicated(spec: Spec, name: &'static str) -> Spec {
     Spec { name, summary, since: "2.0.0", deprecated: None, ..spec }
 }
 
-/// How long FT.CREATE and FT.ALTER wait for their scan, so that FT.INFO shows a small index as complete.
+/// How long FT.CREATE and FT.ALTER wait for the index to scan the existing keys. A small index finishes
+/// within this time, so an FT.INFO right after the command shows it as complete.
 const SCAN_WAIT_MS: u64 = 10;
 /// Maximum number of keys in one propagated DEL.
 const KEYS_PER_DEL: usize = 1024;
@@ -322,8 +323,8 @@ pub(super) fn drop_now(ctx: &mut Ctx<'_>, id: IndexId, documents: Documents) -> 
     finish_change(ctx)
 }
 
-/// Returns the commands that propagate dropping an index and deleting `keys`. They name the keys, because the
-/// index of a replica may still be scanning.
+/// Returns the commands that propagate dropping an index and deleting `keys`. The keys are listed in DEL
+/// commands, because a replica may still be building its index and may not know all the documents yet.
 pub(crate) fn drop_commands(name: &[u8], keys: &[Vec<u8>]) -> Vec<OwnedArgs> {
     let drop = OwnedArgs::from_slices(&[b"FT._DROPINDEXIFX", name, b"_FORCEKEEPDOCS"]);
     std::iter::once(drop).chain(del_commands(keys)).collect()

@@ -37,8 +37,9 @@ pub(crate) const WRITES: Spec = Spec {
     cluster_scope: ClusterScope::Definitions { prepare: |_| None },
     ..SEARCH
 };
-/// Spec defaults for commands whose first argument is an index or an alias. A read is rejected in a sharded
-/// cluster unless it declares another scope, so that it cannot return the result of one shard by mistake.
+/// Spec defaults for commands whose first argument is an index or an alias. By default, a sharded cluster
+/// rejects such a read, so that the read cannot return the result of only one shard by mistake. A command
+/// that supports sharding overrides `cluster_scope`.
 pub(crate) const READS_INDEX: Spec = Spec {
     flags: READS.flags.with(Flags::NAMES_INDEX).with(Flags::YIELDS),
     cluster_scope: ClusterScope::Unsupported,
@@ -48,7 +49,7 @@ pub(crate) const WRITES_INDEX: Spec = Spec { flags: WRITES.flags.with(Flags::NAM
 
 /// The RESP3 warning of a partial result.
 pub(crate) const TIMEOUT_WARNING: &str = "Timeout limit was reached";
-/// The error of the commands that are not queries.
+/// The error for an unknown index, in commands other than queries.
 pub(crate) const UNKNOWN_INDEX: CmdError = CmdError::new("Unknown index name");
 const INDEX_DROPPED: CmdError = CmdError::new("The index was dropped while the query was running");
 

@@ -30,7 +30,7 @@ pub(super) struct PipelineRequest {
 }
 
 impl PipelineRequest {
-    /// Parses the last `count` of `args`, which start with the query.
+    /// Parses the last `count` arguments in `args`. The first argument in `args` must be the query.
     pub(super) fn parse(args: Args<'_>, count: usize, config: &Config) -> Result<PipelineRequest, CmdError> {
         let all: Vec<&[u8]> = args.iter().collect();
         let mut rest = Arguments::new(&all[all.len() - count..]);
@@ -45,7 +45,7 @@ impl PipelineRequest {
             } else if rest.eat("WITHCURSOR") {
                 request.cursor = Some(parse_cursor_options(&mut rest, config)?);
             } else if rest.eat("WITHCOUNT") || rest.eat("WITHOUTCOUNT") {
-                // The total is always exact.
+                // Ignore both options, because the total is always exact.
             } else if !request.steps.parse_step(&mut rest).map_err(engine_error)? {
                 let keyword = quoted(keyword);
                 return Err(CmdError::text(format!(
@@ -142,7 +142,7 @@ impl LocalQuery {
         self.stop(ctx).map(|()| Progress::Done)
     }
 
-    /// Ends the matching right after a step, and keeps the hits that it has found so far.
+    /// Ends the matching and keeps the hits found so far. Must be called right after a step.
     pub(super) fn stop(&mut self, ctx: &Ctx<'_>) -> Result<(), CmdError> {
         if let Some(execution) = self.execution.take() {
             let results = execution.finish(index_entry(ctx, self.id)?.index());

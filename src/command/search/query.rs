@@ -1,5 +1,5 @@
 //! FT.SEARCH on the local index. A search finds the hits, reads their documents and writes the reply, each in
-//! as many steps as it needs. A document is read only while it is still the version that has matched.
+//! as many steps as it needs. A document is read only if it has not changed since it matched.
 
 use super::options::{ValueFormat, engine_error};
 use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
@@ -119,7 +119,8 @@ struct SearchTask {
     timeout_ms: Option<u64>,
     format: &'static PageFormat,
     phase: Phase,
-    /// The rows of the first attempt, if documents changed before it had read them and the query runs again.
+    /// The rows that the first attempt loaded. Set if the query is running a second time because some
+    /// documents changed before the first attempt could read them.
     first_attempt: Option<Box<PageLoader>>,
     is_partial: bool,
 }
@@ -273,7 +274,8 @@ struct PageLoader {
     /// Parallel to `rows`.
     ids: Vec<DocId>,
     rows: Vec<SearchRow>,
-    /// True if a document was changed, deleted or expired before its turn, and therefore has no row.
+    /// True if a matching document has no row because it was changed, was deleted or expired before it was
+    /// read.
     has_lost_hits: bool,
 }
 
@@ -287,8 +289,8 @@ impl PageLoader {
         self.load(ctx, entry, request, &mut ctx.search.work(), |_| None)
     }
 
-    /// Reads the entire page without a pause, so that writes cannot delay the end again. Only the documents
-    /// that are not in `earlier` must be opened.
+    /// Reads the entire page without yielding, so that writes cannot force yet another attempt. Reuses the
+    /// rows that `earlier` has loaded, and opens only the other documents.
     fn complete_with(
         &mut self,
         mut earlier: PageLoader,
@@ -414,7 +416,7 @@ impl RowLoader<'_> {
     ) -> Result<SearchRow, CmdError> {
         let (index, results) = (self.entry.index(), self.results);
         let hit = &results.hits()[position];
-        // The KNN clause has the first name.
+        // If the query has a KNN clause, its distance comes first in `distance_names`.
         let knn_position = (!results.distance_names().is_empty()).then_some(0);
         Ok(SearchRow {
             key: index.key(hit.id).to_vec(),

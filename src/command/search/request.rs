@@ -108,7 +108,7 @@ impl SearchRequest {
             b"GEOFILTER" => self.filters.push(parse_geo_filter(cursor)?),
             // Other expanders would come from extensions. Redis ignores an expander that it does not know.
             b"EXPANDER" => _ = take_value(cursor, "EXPANDER")?,
-            // The total is always exact.
+            // Ignore both options, because the total is always exact.
             b"WITHCOUNT" | b"WITHOUTCOUNT" => {}
             _ => {
                 let text = format!("Unknown argument `{}` at position {position} for <main>", quoted(option));

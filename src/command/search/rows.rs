@@ -8,7 +8,8 @@ use crate::resp::reply::{OutputPart, SHARED_BYTES_MIN};
 use aikv_search::work::Work;
 use bytes::Bytes;
 
-/// The client's output buffer shares a chunk of this size instead of copying it.
+/// Size of a chunk of encoded rows. It is large enough that the client's output buffer shares the chunk
+/// instead of copying it.
 const CHUNK_BYTES: usize = 4 * SHARED_BYTES_MIN;
 /// A typical page fits in a buffer of this size.
 const INITIAL_BYTES: usize = 4096;

@@ -229,7 +229,8 @@ fn add(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// As in Redis, the reply ends with the first item that finds the filter full.
+/// Adds items and replies with one result per item. As in Redis, if an item is rejected because the filter is
+/// full, the reply ends with that error.
 fn add_several(ctx: &mut Ctx<'_>, insertion: &BloomInsertion, first_item: usize) -> CmdResult {
     let mut results = filter::insert(ctx, insertion, first_item)?;
     if let Some(index) = results.iter().position(|result| *result == Err(Failure::Full)) {

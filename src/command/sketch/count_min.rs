@@ -97,7 +97,8 @@ fn parse_probabilities(args: Args<'_>) -> Result<Grid, CmdError> {
     let fraction = |index| parse_f64(args.get(index)).filter(|number| *number > 0.0 && *number < 1.0);
     let error_rate = fraction(2).ok_or(CmdError::new("CMS: invalid overestimation value"))?;
     let probability = fraction(3).ok_or(CmdError::new("CMS: invalid prob value"))?;
-    // Redis computes the logarithms in single precision, which decides the depth near a power of two.
+    // Compute the logarithms in single precision, as Redis does. Double precision could give a different
+    // depth if the probability is close to a power of two.
     let depth = ((probability as f32).log10() / 0.5f32.log10()).ceil();
     Grid::new((2.0 / error_rate).ceil() as u64, depth as u64).ok_or(INVALID_DIMENSIONS)
 }
@@ -110,7 +111,8 @@ fn create(ctx: &mut Ctx<'_>, parse: fn(Args<'_>) -> Result<Grid, CmdError>) -> C
     let grid = parse(ctx.args)?;
     let sketch = CountMinSketch::new(grid, &RequestLimits::of(ctx))
         .map_err(|_| CmdError::new("CMS: Insufficient memory to create the key"))?;
-    // The math library of a replica might round a logarithm differently.
+    // Propagate the computed dimensions, because the math library of a replica might round a logarithm
+    // differently.
     let [width, depth] = [grid.width(), grid.depth()].map(|number| number.to_string());
     ctx.propagate_as(&[b"CMS.INITBYDIM", key.bytes, width.as_bytes(), depth.as_bytes()]);
     store_and_reply(ctx, sketch)

@@ -323,7 +323,7 @@ fn count(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 /// Runs a command that removes or moves fingerprints. As in Redis, a key of another type counts as missing.
-/// `run` returns true if it has changed the filter, and so does this function.
+/// `run` must return true if it changed the filter. This function returns the result of `run`.
 fn shrink(
     ctx: &mut Ctx<'_>,
     missing: CmdError,
@@ -389,7 +389,7 @@ fn debug(ctx: &mut Ctx<'_>) -> CmdResult {
 fn scandump(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_within(ctx.args.get(2), 0..=i64::MAX).ok_or(INVALID_POSITION)?;
     read::<CuckooFilter>(ctx, NOT_FOUND, |filter, call| {
-        // As in Redis, a filter without items does not even have a header.
+        // As in Redis, SCANDUMP of an empty filter ends immediately, without returning a header.
         if filter.items() == 0 || !filter::reply_chunk(filter, cursor, call.reply) {
             call.reply.array(2);
             call.reply.int(0);

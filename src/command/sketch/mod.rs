@@ -38,12 +38,14 @@ const fn fast(spec: Spec) -> Spec {
     Spec { acl: spec.acl.with(Acl::FAST), ..spec }
 }
 
-/// An item may cause this many probes before the request budget is charged. Ordinary parameters need fewer,
-/// so that their commands can have any number of items.
+/// Number of probes per item that are not charged to the request budget. A probe is one visit to a bit,
+/// bucket or counter. A sketch with ordinary parameters needs fewer probes, so a command on it can have any
+/// number of items.
 const FREE_PROBES: usize = 64;
 /// Number of bytes of an item that can be hashed in the time of one probe.
 const BYTES_PER_PROBE: usize = 64;
-/// A request that allocates less may exceed `maxmemory`, as other commands do.
+/// Under `noeviction`, a request that allocates at least this much must fit in the memory that is still free
+/// below `maxmemory`. A smaller request may push used memory above `maxmemory`, as other commands can.
 const LARGE_REQUEST_BYTES: usize = 1 << 20;
 
 /// Charges the budget for the work on one item.
@@ -55,7 +57,8 @@ fn charge_item(budget: &Budget, item: &[u8], probes: usize) -> Result<(), Exceed
     }
 }
 
-/// Limits a client to `maxmemory` and the request budget. The AOF and a primary are not limited.
+/// Limits a client's command by `maxmemory` and the request budget. Commands from the AOF or a primary are
+/// not limited.
 struct RequestLimits<'a> {
     config: &'a Config,
     budget: &'a Budget,
@@ -72,7 +75,8 @@ impl Limits for RequestLimits<'_> {
         if self.budget.is_exempt() {
             return true;
         }
-        // Eviction can free memory afterward, but not the memory that this request has allocated.
+        // If eviction is enabled, it can free other keys after the command. In that case, only this request's
+        // own allocations must fit in `maxmemory`.
         let request_bytes = self.budget.allocated_bytes().saturating_add(bytes);
         let can_evict = self.config.maxmemory_policy != MaxmemoryPolicy::Noeviction;
         let needed_bytes = if can_evict || request_bytes < LARGE_REQUEST_BYTES {
@@ -85,7 +89,8 @@ impl Limits for RequestLimits<'_> {
     }
 
     fn record_probes(&self, probes: usize) {
-        // The budget remembers a failure, and the caller checks it before the next item.
+        // The error can be ignored here. The budget stores it, and the caller checks the budget before the
+        // next item.
         let _ = charge_item(self.budget, b"", probes);
     }
 }
@@ -162,7 +167,7 @@ fn store_and_reply<T: Sketch>(ctx: &mut Ctx<'_>, sketch: T) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Returns the arity error unless `is_valid`, for the conditions that a spec cannot express.
+/// Returns the arity error if `is_valid` is false. Used for argument counts that a spec cannot express.
 fn check_arity(ctx: &Ctx<'_>, is_valid: bool) -> Result<(), CmdError> {
     if is_valid { Ok(()) } else { Err(error::wrong_arity(ctx.name)) }
 }

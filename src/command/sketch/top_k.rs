@@ -97,7 +97,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 
 const MISSING: CmdError = CmdError::new("TopK: key does not exist");
 const NO_MEMORY: CmdError = CmdError::new("ERR Insufficient memory to create topk data structure");
-/// The text of Redis has these 28 spaces.
+/// The error text in Redis contains the same run of 28 spaces.
 const INVALID_INCREMENT: CmdError = CmdError::new(concat!(
     "TopK: increment must be an integer greater or equal to 0",
     "                            and smaller or equal to 100,000"

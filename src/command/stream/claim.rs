@@ -53,7 +53,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 /// Builds the XCLAIM that replicates the state of a pending entry. For a pending entry without a consumer,
-/// builds an XACK instead. Callers pass such an entry only after it was deleted from the stream.
+/// builds an XACK instead. Callers pass an unowned pending entry only if its ID was deleted from the stream.
 pub(crate) fn claim_command(
     key: &[u8],
     group: &ConsumerGroup,
@@ -113,7 +113,8 @@ fn finish_claim(ctx: &mut Ctx<'_>, mut result: ClaimResult) {
     let key = ctx.args.get(1);
     if result.is_new_consumer {
         record_metadata_change(ctx.ks, ctx.db, key, CREATE_CONSUMER);
-        // A propagated XCLAIM creates its consumer. Without one, the creation must be propagated separately.
+        // A propagated XCLAIM creates its consumer. If no XCLAIM is propagated for this consumer, the
+        // creation must be propagated separately.
         if result.claimed == 0 {
             result.commands.push(create_consumer_command(key, ctx.args.get(2), ctx.args.get(3)));
         }
@@ -194,7 +195,8 @@ impl ClaimArgs {
     }
 }
 
-/// Returns the memory for the reply and the propagation of an XCLAIM, in which an ID can be repeated.
+/// Returns the memory needed for the reply and the propagated commands of an XCLAIM. A repeated ID is counted
+/// each time.
 fn claim_bytes(ctx: &Ctx<'_>, claim: &ClaimArgs) -> usize {
     let entry = ctx.ks.peek(ctx.db, ctx.key(1)).expect("the key was checked");
     let stream = stream::view(&entry);

@@ -162,8 +162,8 @@ pub(crate) fn record_command(key: &[u8], producer: &[u8], message: &[u8], id: St
     OwnedArgs::from_slices(&[b"XIDMPRECORD", key, producer, message, &id.text()])
 }
 
-/// Builds the XADD that makes a replica count a duplicate. `id` belongs to the original entry, so the command
-/// cannot add another one.
+/// Builds the XADD that makes a replica increment its duplicate counter. `id` is the ID of the original
+/// entry. That ID is already used, so the XADD cannot add an entry.
 pub(crate) fn duplicate_command(key: &[u8], producer: &[u8], message: &[u8], id: StreamId) -> OwnedArgs {
     OwnedArgs::from_slices(&[b"XADD", key, b"NOMKSTREAM", b"IDMP", producer, message, &id.text(), b"", b""])
 }

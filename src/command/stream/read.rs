@@ -436,7 +436,7 @@ fn xreadgroup(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
 /// Checks that the pending entries and the propagated commands of an XREADGROUP fit in the budget.
 fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]) -> Result<(), CmdError> {
     let (group_name, consumer) = read.group.ok_or(NO_GROUP_OPTION)?;
-    // Each occurrence of a key can deliver its pending entries again.
+    // If a key is listed several times, each occurrence can return the same pending entries again.
     let mut bytes = ctx.charge_repeated_keys(read.keys())? * REPLY_BYTES_PER_STORED_BYTE;
     let count = if read.count == 0 { usize::MAX } else { read.count };
     // MAXSIZE also bounds the number of entries, because each entry takes more than one byte.
@@ -449,7 +449,8 @@ fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]
         let name_bytes = key.bytes.len() + group_name.len() + consumer.len();
         let bytes_each = PENDING_ENTRY_BYTES + ctx.propagation_bytes(name_bytes);
         let mut entries = count.min(stream.len() as usize);
-        // Count the entries only if the upper bound is a considerable part of the budget.
+        // So far, `entries` is only an upper bound. An exact count needs a scan, so compute it only if the
+        // upper bound would use a large part of the budget.
         if entries * bytes_each > ctx.budget.bytes_left() / (2 * read.streams) {
             let start = group.last_id.next().filter(|_| !read.noack);
             let new = start.map(|start| stream.range(start, StreamId::MAX, Direction::Forward).take(count));
@@ -517,7 +518,8 @@ impl GroupRead<'_> {
                 true
             }
         };
-        // A propagated XCLAIM creates its consumer. Without one, the creation must be propagated separately.
+        // A propagated XCLAIM creates its consumer. If no XCLAIM is propagated for this consumer, the
+        // creation must be propagated separately.
         let has_claims = claimed > 0 || (delivered > 0 && !self.read.noack);
         if let Some(commands) = self.commands.as_mut().filter(|_| is_new && !has_claims) {
             commands.push(create_consumer_command(key.bytes, self.group, self.consumer));
@@ -651,7 +653,8 @@ impl GroupRead<'_> {
             }
         }
         reply.insert_header(mark, |reply| reply.array(found));
-        // Consumers detect poison messages by the delivery count, so it must survive a restart or a failover.
+        // Propagate the new delivery count. Consumers use it to detect poison messages, so it must survive a
+        // restart or a failover.
         if let (Some(commands), Some(group)) = (&mut self.commands, stream.group(self.group)) {
             let claim =
                 |id: StreamId| Some(claim::claim_command(key, group, &id.text(), group.get_pending(id)?));

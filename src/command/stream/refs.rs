@@ -284,8 +284,9 @@ fn xnack(ctx: &mut Ctx<'_>) -> CmdResult {
         group.nack(id, deliveries);
         nacked += 1;
         if propagating {
-            // Propagate the delivery count explicitly, because a replica that used to follow a Redis primary
-            // may have a different count. Redis does not propagate the rereading of pending entries.
+            // Propagate the delivery count explicitly, because a replica may have a different count. That
+            // happens if the replica used to follow a Redis primary: Redis increments the count when a
+            // pending entry is read again, but does not propagate the increment.
             let mut count = itoa::Buffer::new();
             let count = count.format(deliveries.min(i64::MAX as u64)).as_bytes();
             let argv: [&[u8]; 9] =

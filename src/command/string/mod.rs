@@ -478,7 +478,7 @@ fn msetex(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.for_each_key_in(2..end, 2, |ctx, at, key| {
         let payload = string::payload(ctx.args.get(at + 1), ctx.args.blob(at + 1));
         ctx.ks.set(ctx.db, key, ValueType::String, payload, ttl);
-        // Unlike SET, MSETEX publishes `expire` before `set` in Redis.
+        // In Redis, MSETEX publishes the `expire` event before `set`, whereas SET uses the opposite order.
         if let TtlUpdate::At(_) = ttl {
             ctx.ks.record_event(ctx.db, key.bytes, EXPIRE_EVENT);
         }

@@ -160,7 +160,8 @@ fn parse_series(words: Words<'_>, config: &Config) -> Result<Series, CmdError> {
     Ok(Series::new(parse_settings(words, default_settings(config))?, labels))
 }
 
-/// All complete pairs of words after `LABELS` are labels, even those that are options too.
+/// Parses the words after `LABELS` as name-value pairs, and ignores an unpaired last word. A pair such as
+/// `RETENTION 100` becomes a label even though it is also parsed as an option.
 fn parse_labels(words: Words<'_>) -> Result<Option<Labels>, CmdError> {
     let Some(at) = words.find("LABELS") else { return Ok(None) };
     let texts: Vec<&[u8]> = words.after(at).collect();
@@ -190,7 +191,7 @@ fn parse_settings(words: Words<'_>, mut settings: Settings) -> Result<Settings, 
     }
     settings.encoding = match words.value("ENCODING", || words.wrong_arity())? {
         Some(name) => Encoding::by_name(name).ok_or_else(|| fail("unknown ENCODING parameter"))?,
-        // Old clients send the name without the keyword.
+        // Old clients send the name of the encoding without the `ENCODING` keyword.
         None => Encoding::NAMES
             .iter()
             .find(|(name, _)| words.has(name))

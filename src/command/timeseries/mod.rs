@@ -343,7 +343,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 const NO_SUCH_KEY: CmdError = CmdError::new("ERR TSDB: the key does not exist");
-/// RedisTimeSeries puts its own code before the usual text.
+/// RedisTimeSeries puts `ERR` before the usual WRONGTYPE text.
 const WRONG_TYPE: CmdError =
     CmdError::new("ERR WRONGTYPE Operation against a key holding the wrong kind of value");
 

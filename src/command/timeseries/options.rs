@@ -12,7 +12,7 @@ use aikv_timeseries::{
 };
 
 const MAX_AGGREGATORS: usize = 16;
-/// Further timestamps after `FILTER_BY_TS` are ignored, as in Redis.
+/// Maximum number of timestamps after `FILTER_BY_TS`. Any further timestamps are ignored, as in Redis.
 const MAX_FILTER_TIMESTAMPS: usize = 128;
 
 const BAD_AGGREGATION: CmdError = CmdError::new("ERR TSDB: Couldn't parse AGGREGATION");

@@ -2,7 +2,8 @@
 //!
 //! A rule is *active* while its source and its destination name each other. Deleting or replacing one key
 //! therefore needs no change to the other. Only the commands in this file remove inactive links. Adding a
-//! sample keeps them, because during a slot migration the other key may not have arrived yet.
+//! sample does not remove an inactive link, because during a slot migration the other key may not have
+//! arrived yet.
 
 use super::options::{Words, fail, non_negative, parse_aggregators};
 use super::{event, series_of};

@@ -42,7 +42,8 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
         b"HYBRID" => hybrid::hybrid,
         _ => return Err(CmdError::new("No `SEARCH` or `AGGREGATE` provided")),
     };
-    // LIMITED hides the words that a pattern expands to, which AiKv never lists.
+    // Accept and ignore LIMITED. In Redis, it hides the words that a pattern expands to, but AiKv never lists
+    // those words.
     cursor.take_keyword("LIMITED");
     if !cursor.take_keyword("QUERY") || cursor.is_done() {
         return Err(CmdError::new("The QUERY keyword is expected"));
@@ -59,7 +60,7 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
     let Outcome::Continue(command) = ctx.with_args(args.as_args(), handler)? else {
         return Err(CmdError::new("The query cannot be profiled"));
     };
-    // The command itself reports a syntax error.
+    // Ignore a syntax error in the query here, because the profiled command reports it.
     let clauses = query.map_or(Ok(Vec::new()), |query| Clause::list(query, ctx.budget))?;
     let parsing_us = boot_time_us() - start_us;
     let (result, execution, counted) = (None, None, 0);
@@ -102,7 +103,8 @@ struct Clause {
 }
 
 impl Clause {
-    /// Limits the copies of subtrees, and the length of the profile.
+    /// Maximum number of clauses in a profile. This also limits memory, because each clause holds a copy of
+    /// its subtree.
     const MAX_CLAUSES: usize = 256;
 
     fn new(query: Query, children: usize) -> Clause {
@@ -128,12 +130,14 @@ impl Clause {
         allowance: &mut usize,
         budget: &Budget,
     ) -> Result<(), Exceeded> {
-        // The children of a field restriction would match other documents on their own.
+        // Treat a field restriction as a leaf. If its children ran as separate queries, they would lose the
+        // restriction and match different documents.
         let is_leaf = matches!(node.kind, NodeKind::InFields { .. }) || node.children().len() > *allowance;
         let children = if is_leaf { &[] } else { node.children() };
         *allowance -= children.len();
         clauses.push(Clause::new(Query { root: node.clone(), knn: None }, children.len()));
-        // Each level copies its whole subtree.
+        // The clause above holds a copy of its whole subtree, so check that memory is still within the
+        // budget.
         budget.reserve(0)?;
         children.iter().try_for_each(|child| Clause::push(child, clauses, allowance, budget))
     }
@@ -342,7 +346,7 @@ impl Report {
             }
             reply.simple(name);
         };
-        // The pipeline is created while the command is parsed.
+        // The pipeline creation time is reported as 0, because it is included in the parsing time.
         let times = [
             ("Total profile time", self.total_us),
             ("Parsing time", self.parsing_us),

@@ -71,7 +71,7 @@ const SUGADD: KeyspaceEvent = KeyspaceEvent::new(EventClass::MODULE, "ft.sugadd"
 const SUGDEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::MODULE, "ft.sugdel");
 
 const INVALID_SCORE: CmdError = CmdError::new("ERR invalid score");
-/// A prefix must be shorter than this, which bounds the variants of a fuzzy lookup.
+/// A prefix must be shorter than this. The limit bounds the number of spellings that a fuzzy lookup tries.
 const PREFIX_BYTES_LIMIT: usize = 200;
 const DEFAULT_COUNT: usize = 5;
 /// TRIM drops the results whose score is below the best score divided by this factor.

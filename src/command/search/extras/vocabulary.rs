@@ -65,7 +65,7 @@ fn tagvals(ctx: &mut Ctx<'_>) -> CmdResult {
     task::continue_with(TagValues { id, field, from: Vec::new(), rows: EncodedRows::new(ctx) })
 }
 
-/// Waits for the initial scan, and then lists the values.
+/// The task of FT.TAGVALS. Waits until the index has scanned the existing keys, and then lists the values.
 struct TagValues {
     id: IndexId,
     field: FieldId,

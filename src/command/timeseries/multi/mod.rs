@@ -3,7 +3,7 @@
 //!
 //! Each query has two phases. A [`Scan`] writes one [`Record`] per matching series, in time slices. The
 //! records are then sorted by key, checked against the user's key patterns and written as the reply. In a
-//! sharded cluster, every shard runs the first phase, and its records are its part of the result.
+//! sharded cluster, every shard runs the first phase, and sends its records to the coordinator.
 
 mod output;
 mod request;
@@ -25,8 +25,8 @@ use request::{Output, Request, Syntax};
 const WORK_PER_SERIES: usize = 16;
 const LENGTH_BYTES: usize = size_of::<u64>();
 
-/// The contribution of one series. Each field is encoded as its length and its bytes. That encoding is a part
-/// of the node protocol.
+/// The contribution of one series. Each field is encoded as its length and its bytes. Records are sent
+/// between nodes, so changing this encoding changes the node protocol.
 #[derive(Clone, Copy)]
 struct Record<'a> {
     key: &'a [u8],
@@ -116,7 +116,7 @@ impl Task for Scan {
                 let next = self.candidates.iter().rev().take(PREFETCH_BATCH_SIZE);
                 ctx.ks.prefetch(next.map(|hash| (ctx.db, *hash)));
             }
-            // The budget remembers an error.
+            // An error from `visit` can be ignored here. The budget stores it, and `status` returns it below.
             ctx.ks
                 .visit_series(ctx.db, hash, |key, series| work += self.visit(ctx, key, series).unwrap_or(0));
             ctx.budget.status()?;

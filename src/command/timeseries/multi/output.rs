@@ -16,7 +16,8 @@ const NOT_READABLE: CmdError = CmdError::new(
 /// Writes the reply from records that are sorted by key.
 ///
 /// # Errors
-/// A query for samples fails if the user may not read a series. Other queries omit that series.
+/// A query that returns samples fails if a matching series is not readable by the user. Other queries omit
+/// such a series instead of failing.
 pub(super) fn write(
     ctx: &mut Ctx<'_>,
     request: &Request,
@@ -102,7 +103,7 @@ fn write_ranges(reply: &mut Reply, shown: &ShownLabels, ranges: &Ranges, records
     }
 }
 
-/// Series without the label of the grouping are omitted.
+/// Writes the reply for GROUPBY. A series that lacks the GROUPBY label is omitted.
 fn write_groups(
     reply: &mut Reply,
     shown: &ShownLabels,
