@@ -86,9 +86,9 @@ impl Number {
 }
 
 /// Parses an element with the precision that it would have in Redis. Redis stores a decimal as a double under
-/// two conditions: the two lowest bits of the double are free for a type tag, and printing the double gives
-/// the original text. A double is less precise than a `long double`, and the difference shows in the last
-/// digits of a sum.
+/// two conditions: the two lowest bits of the double are free for a type tag, and printing the double
+/// reproduces the original text. A double is less precise than a `long double`, and the difference shows in
+/// the last digits of a sum.
 fn parse_float(text: &[u8]) -> Option<LongDouble> {
     let is_decimal = text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'-'));
     let double = if is_decimal { num::parse_f64(text) } else { None };

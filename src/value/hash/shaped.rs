@@ -146,8 +146,8 @@ fn append_trailer(shape: &Shape, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
 }
 
 /// Encodes a shaped hash while an RDB listpack is being validated. The builder guesses the shape in advance,
-/// and gives up if a field does not match. The guess is usually right, because nearly every hash in an RDB
-/// has the same fields as an earlier one.
+/// and stops if a field does not match. The guess is usually right, because nearly every hash in an RDB has
+/// the same fields as an earlier one.
 pub(super) struct ShapedBuilder {
     shape: &'static Shape,
     /// Number of fields matched so far.

@@ -18,10 +18,10 @@ use aikv_sys::defrag::Defragger;
 pub(crate) static TYPE: ModuleType =
     ModuleType { kind: ValueType::BloomFilter, name: "MBbloom--", load: load::<BloomFilter> };
 
-/// Option bit: the number of bits is not rounded. Old filters lack this option, and round it to a power of
-/// two.
+/// Option bit: the number of bits is not rounded. In old filters, this bit is clear and the number of bits is
+/// a power of two.
 const EXACT_SIZE: u32 = 1;
-/// Option bit: hashes have 64 bits. Old filters lack this option, and use 32-bit hashes.
+/// Option bit: hashes have 64 bits. In old filters, this bit is clear and hashes have 32 bits.
 const HASH_64: u32 = 4;
 const NON_SCALING: u32 = 8;
 

@@ -3,7 +3,7 @@
 //! The search ignores changes while it runs. When it finishes, it looks up the IDs that have changed since it
 //! started. If one of the results has changed, the caller must start the search again. Otherwise the results
 //! are still the best of the unchanged elements. Ranking the results together with the changed elements then
-//! gives the up-to-date results.
+//! produces the up-to-date results.
 
 use super::filter::{Evaluator, Filter};
 use super::{Element, VectorSet, score};

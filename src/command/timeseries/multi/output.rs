@@ -103,7 +103,7 @@ fn write_ranges(reply: &mut Reply, shown: &ShownLabels, ranges: &Ranges, records
     }
 }
 
-/// Writes the reply for GROUPBY. A series that lacks the GROUPBY label is omitted.
+/// Writes the reply for GROUPBY. A series without the GROUPBY label is omitted.
 fn write_groups(
     reply: &mut Reply,
     shown: &ShownLabels,
