@@ -36,9 +36,9 @@ pub(crate) struct AofOffsetIndex {
 }
 
 impl AofOffsetIndex {
-    /// Records that the stream continues at `file_offset`. An entry is added only for a new file, after
-    /// [`INDEX_INTERVAL_BYTES`], or if `force` is set. The caller sets `force` when the preceding bytes of
-    /// the file are not part of the stream.
+    /// Records that the stream continues at `file_offset`. An entry is added in three cases: the file is new,
+    /// the stream has advanced by [`INDEX_INTERVAL_BYTES`] since the last entry, or `force` is set. The
+    /// caller sets `force` when the preceding bytes of the file are not part of the stream.
     pub(crate) fn record(&mut self, repl_offset: u64, file_offset: u64, file: &Arc<AofWriter>, force: bool) {
         let needs_entry = |last: &IndexEntry| {
             repl_offset >= last.repl_offset + INDEX_INTERVAL_BYTES || !Arc::ptr_eq(&last.file, file)
@@ -72,7 +72,8 @@ impl AofOffsetIndex {
         self.entries.clear();
     }
 
-    /// Keeps only the entries that refer to `file`, which releases all other files. `None` drops all entries.
+    /// Keeps only the entries that refer to `file`, so that the index no longer holds other files open.
+    /// `None` drops all entries.
     pub(crate) fn retain_file(&mut self, file: Option<&Arc<AofWriter>>) {
         self.entries.retain(|entry| file.is_some_and(|file| Arc::ptr_eq(&entry.file, file)));
     }

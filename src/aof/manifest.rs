@@ -180,7 +180,8 @@ impl Manifest {
                 self.incrs.push(entry);
             }
             AofFileKind::History => {
-                // The history file may still exist, so a new file must not reuse its name.
+                // Count history files toward the sequence numbers too. Such a file may still exist, so a new
+                // file must not reuse its name.
                 self.base_seq = self.base_seq.max(entry.seq);
                 self.incr_seq = self.incr_seq.max(entry.seq);
                 self.history.push(entry);
@@ -280,7 +281,8 @@ impl Manifest {
     }
 
     /// Recreates the lost manifest of the base file at `path` from the incr files next to it. Returns `None`
-    /// if a manifest lists the file, or if the files may not form exactly one AOF.
+    /// if a manifest already lists the base file. Also returns `None` if there is a second unlisted base
+    /// file, or if the incr files are missing or not numbered consecutively.
     pub(crate) fn for_unlisted_base(path: &Path) -> Option<Manifest> {
         let name = path.file_name()?.to_str()?;
         let (aof_name, seq) = name.rsplit_once(".base.")?.0.rsplit_once('.')?;
@@ -438,8 +440,8 @@ impl AofDir {
     }
 
     /// Renames the AOF files in a directory that has no manifest. They may be the only copy of the data, and
-    /// would otherwise be overwritten or deleted as orphans. Files of an archived manifest get the prefix
-    /// `old-`, and all others get `lost-<now_s>-`.
+    /// would otherwise be overwritten or deleted as orphans. Files that an archived manifest lists get the
+    /// prefix `old-`, and all others get `lost-<now_s>-`.
     pub(crate) fn archive_orphans(&self, now_s: i64) -> io::Result<()> {
         let old = Manifest::load(&self.archived_manifest()).ok().flatten().unwrap_or_default();
         // If `old-<name>` exists, the original file is already archived. The file now called `name` is then a
@@ -473,8 +475,8 @@ impl AofDir {
 }
 
 /// Returns the archive path for a manifest or legacy AOF. Moving the file there makes the next start load the
-/// RDB file. The server later deletes the archived AOF. To avoid deleting a manual backup, the path has a
-/// suffix that an operator would not choose.
+/// RDB file. The server later deletes the archived AOF. The path therefore has a suffix that an operator
+/// would not choose for a manual backup.
 pub(crate) fn archived_path(path: PathBuf) -> PathBuf {
     let mut path = path.into_os_string();
     path.push(".replaced-by-snapshot");

@@ -193,8 +193,9 @@ impl<R: Read> AofReader<R> {
         self.line
     }
 
-    /// Returns the file offset and line number at which a repair should truncate. In a corrupt file with
-    /// checksums, that is the last matching checksum: later commands may be corrupt even though they parse.
+    /// Returns the file offset and line number at which a repair should truncate. A corrupt file with
+    /// checksums is truncated after the last checksum that matched. The commands after that checksum may be
+    /// corrupt even if they parse.
     pub(crate) fn repair_point(&self, error: &AofError, tail: TailState) -> FilePosition {
         let has_checksums = match error.kind {
             AofErrorKind::Checksum | AofErrorKind::UnexpectedEof => true,
@@ -399,8 +400,8 @@ pub(crate) enum TailState {
 ///
 /// An unexpected end of file can also result from a corrupt length. To detect that case, this function
 /// searches past the error for a checksum annotation whose recorded offset matches its actual position. Such
-/// an annotation proves that the file was once complete up to there, so the file is corrupt. A zero-filled
-/// tail counts as truncated, because some file systems leave one after a power failure.
+/// an annotation proves that the data before it was written completely, so the error is not a torn write. A
+/// zero-filled tail counts as truncated, because some file systems leave one after a power failure.
 pub(crate) fn classify_tail(mut file: impl Read + Seek, error: &AofError) -> io::Result<TailState> {
     match error.kind {
         AofErrorKind::UnexpectedEof => {

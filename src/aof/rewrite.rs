@@ -66,7 +66,7 @@ pub(crate) fn write(
         }
         out.write_if_full(sink, &options)
     })?;
-    // Indexes follow the keys, so that they are built in the background after the load.
+    // Write the indexes after the keys, so that the indexes are built in the background after the load.
     for (db, command) in options.search.commands() {
         if selected.replace(db) != Some(db) {
             out.command(&[b"SELECT", db.to_string().as_bytes()]);

@@ -41,8 +41,8 @@ pub(crate) struct AofWriter {
     /// `size` at the last call of [`AofWriter::reserve_ahead`].
     size_at_reservation: AtomicU64,
     broken: AtomicBool,
-    /// Set by a failed write. Blocks later writes until `resume`, so that they cannot overtake the failed
-    /// one.
+    /// Set by a failed write. Later writes are refused until `resume` is called. Otherwise their bytes would
+    /// reach the file before those of the failed write.
     halted: AtomicBool,
 }
 

@@ -133,7 +133,8 @@ fn parse_primary(line: &str, seed: &Address) -> Option<Primary> {
     if !has_flag("master") || (slots.is_empty() && is_unreachable) {
         return None;
     }
-    // A node may not know its own address, and the operator's address for it is known to work.
+    // For the seed itself, use the address that was dialed. That address is known to work, whereas a node may
+    // not know its own address.
     let address =
         if has_flag("myself") { seed.clone() } else { Address::parse(endpoint.split('@').next()?)? };
     Some(Primary { id: id.to_owned(), address, slots })

@@ -115,8 +115,9 @@ impl Monitor {
     }
 
     fn poll_sources(&mut self) -> ImportResult<()> {
-        // Measure the lag against the source offsets from the previous check. Expiry keeps adding to the
-        // streams, so the import might never reach the current offsets.
+        // Measure the lag against the source offsets from the previous check. A source keeps propagating the
+        // deletion of expired keys even without client writes, so the import might never reach the current
+        // offsets.
         let has_caught_up = self.lag_bytes() == Some(0);
         let client_writes = self.progress.iter().map(|progress| progress.client_writes()).sum();
         let is_idle = has_caught_up && client_writes == self.client_writes;

@@ -100,8 +100,9 @@ pub(super) fn read_file(path: &Path, consume: Consumer<'_>) -> ImportResult<()> 
     }
 }
 
-/// Makes the RDB loader accept short reads. Returns `WouldBlock` after each read. Otherwise the loader would
-/// keep reading until its buffer is full, and would hang at the end of the RDB.
+/// Makes the RDB loader accept short reads. Every second read returns `WouldBlock`, which makes the loader
+/// parse the bytes that it has. Otherwise the loader would keep reading until its buffer is full, and would
+/// hang at the end of the RDB.
 struct ShortReads<R> {
     input: R,
     has_read: bool,
@@ -187,7 +188,8 @@ impl<'a> SnapshotWriter<'a> {
         let (key, slot) = (entry.key(), key_slot(entry.key()));
         let expiry = entry.expiry().map_or(0, |at| at.max(1)).to_string();
         let field_expiry = value::next_field_expiry(entry);
-        // Valkey cannot load Redis' encoding of field TTLs, so they follow as commands.
+        // Valkey cannot load Redis' encoding of field TTLs, so send the hash without them and set the TTLs
+        // with separate commands.
         let split_hash =
             (field_expiry.is_some() && self.target.is_valkey()).then(|| hash::view(entry, i64::MIN));
         let payload = split_hash.map_or_else(

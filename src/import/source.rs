@@ -15,16 +15,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Granularity at which expire times are counted, which bounds the memory for the counts.
+/// Width of the time buckets in which expire times are counted. Counting by bucket limits the memory use.
 const EXPIRY_BUCKET_MS: i64 = 10_000;
-/// Expire times are counted separately only for this many of the earliest buckets.
+/// Maximum number of buckets. Beyond this limit, the buckets with the latest expire times are dropped.
 const EXPIRY_BUCKETS_MAX: usize = 100_000;
 /// Limit for one wait for the replication stream. The thread acknowledges its offset after each wait.
 const IDLE_WAIT: Duration = Duration::from_millis(100);
 /// Number of stream bytes after which the applied offset is published even though more input is waiting.
 const PUBLISH_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// The end of every error that a failover or resharding of the source causes.
+/// Advice that is appended to every error caused by a failover or resharding of the source.
 pub(super) const START_AGAIN: &str = "When the source is stable, empty the target and start the import again";
 
 /// The result of importing one source.
@@ -36,7 +36,7 @@ pub(super) struct SourceReport {
     /// Keys that were skipped because they had expired.
     pub expired: u64,
     pub libraries: u64,
-    /// Number of written keys by the time bucket in which they may disappear.
+    /// For each time bucket, the number of written keys that may expire in that bucket.
     expiries: BTreeMap<i64, u64>,
 }
 
@@ -80,7 +80,8 @@ impl Progress {
         self.applied_offset.get().map(|offset| offset.load(Ordering::SeqCst))
     }
 
-    /// Returns the number of applied writes that expiry cannot have caused.
+    /// Returns the number of applied writes that must have come from clients. Deletions do not count, because
+    /// expiry causes them too.
     pub(super) fn client_writes(&self) -> u64 {
         self.client_writes.load(Ordering::SeqCst)
     }
@@ -90,7 +91,7 @@ impl Progress {
         self.applied_offset.get_or_init(|| AtomicU64::new(offset)).store(offset, Ordering::SeqCst);
     }
 
-    /// Makes the thread apply the source's writes so far and then exit.
+    /// Makes the thread apply all writes that the source has made so far, and then exit.
     pub(super) fn request_finish(&self) {
         self.should_finish.store(true, Ordering::SeqCst);
     }
@@ -160,8 +161,8 @@ pub(super) fn discover(options: &ImportOptions) -> ImportResult<Vec<Source>> {
 }
 
 impl Source {
-    /// Finds what would make the import fail, before anything is written. A file is read completely, because
-    /// its checksum is at the end.
+    /// Checks for problems that would make the import fail, before anything is written. A file is read
+    /// completely, because its checksum is at the end.
     pub(super) fn check(&self, target: &mut Target) -> ImportResult<()> {
         let result = match self {
             Source::File(path) => {

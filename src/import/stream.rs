@@ -102,7 +102,8 @@ impl<'a> StreamApplier<'a> {
         self.transaction.is_some()
     }
 
-    /// Returns the number of applied writes that expiry cannot have caused.
+    /// Returns the number of applied writes that must have come from clients. Deletions do not count, because
+    /// expiry causes them too.
     pub(super) fn client_writes(&self) -> u64 {
         self.client_writes
     }
@@ -250,8 +251,8 @@ impl<'a> StreamApplier<'a> {
         self.target.select(selected)
     }
 
-    /// Deletes the keys of the source's slots in the selected database. The other keys of the target belong
-    /// to shards that were not flushed, or that were flushed at another point of their streams.
+    /// Deletes the keys of the source's slots in the selected database. The target's other keys come from
+    /// other shards. If those shards are flushed too, their own streams contain the flush.
     fn delete_source_slots(&mut self) -> ImportResult<()> {
         for connection in self.target.connections()? {
             let mut cursor = b"0".to_vec();
@@ -273,8 +274,8 @@ impl<'a> StreamApplier<'a> {
         Ok(())
     }
 
-    /// Runs a cross-slot command, such as RENAME, on temporary copies of its keys, and then copies the keys
-    /// that it may have changed back. This takes several round trips per key.
+    /// Runs a cross-slot command, such as RENAME, on temporary copies of its keys. Each copy that the command
+    /// may have changed is then written back to the original key. This takes several round trips per key.
     fn apply_to_copies(&mut self, command: &StreamCommand) -> ImportResult<()> {
         let scratch_name = |key: &[u8]| [SCRATCH_PREFIX.as_bytes(), key].concat();
         let keys = command.distinct_keys();

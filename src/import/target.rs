@@ -205,8 +205,9 @@ impl Target {
     }
 
     /// Stops the target from expiring keys. A client may extend a TTL on the source just before the key
-    /// expires, and that command can reach the target after the old expire time. The source's stream deletes
-    /// the keys that really expire.
+    /// expires. That command can reach the target after the old expire time, when the target would already
+    /// have deleted the key. Keys that really expire are still removed, because the source propagates their
+    /// deletion.
     pub(super) fn enter_import_mode(&mut self) -> ImportResult<()> {
         for node in &mut self.nodes {
             node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"]).map_err(|error| {

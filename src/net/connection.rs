@@ -23,8 +23,8 @@ use std::time::Duration;
 const SLICES_MAX: usize = 64;
 /// Maximum bytes written to one connection per iteration, so that a huge reply does not delay other clients.
 const WRITE_BUDGET: usize = 1024 * 1024;
-/// Minimum receive low-water mark in bytes. Setting a lower mark would cost as much as the event loop
-/// iteration that it saves.
+/// Minimum receive low-water mark in bytes. For fewer bytes, the system call that sets the mark would cost as
+/// much as the event loop iteration that it saves.
 const LOW_WATER_MIN: usize = 64 * 1024;
 /// Maximum receive low-water mark in bytes.
 const LOW_WATER_MAX: usize = 1024 * 1024;
@@ -271,8 +271,8 @@ impl Connection {
         self.readable = false;
     }
 
-    /// Records a close that is reported during the TLS handshake, because the edge-triggered event will not
-    /// repeat.
+    /// Remembers whether an event during the TLS handshake reports a close. epoll is edge-triggered and will
+    /// not report that close again.
     pub(super) fn on_event_while_connecting(&mut self, event: &Event) {
         self.read_closed |= event.is_read_closed() && self.is_tls();
     }
@@ -451,7 +451,7 @@ impl Connection {
 
     /// Sets the receive low-water mark, so that epoll reports the socket only once `missing` more bytes have
     /// arrived or its buffer is full. Otherwise each chunk of a big argument would cost one iteration. `None`
-    /// or a small value restores the default. Returns true if the mark was at its default and is now raised.
+    /// or a small value restores the default. Returns true if this call raised the mark from its default.
     pub(crate) fn set_low_water_mark(&mut self, missing: Option<usize>) -> bool {
         let bytes =
             missing.filter(|bytes| *bytes >= LOW_WATER_MIN).map_or(1, |bytes| bytes.min(LOW_WATER_MAX));

@@ -1,7 +1,7 @@
 //! The HTTP server on `metrics-port`. It has its own thread and poll, so no request, however large, slow or
 //! malformed, can delay the event loop. Once per second it requests a snapshot from the main thread, and
-//! [`Router`] renders all responses from the latest one. The cost to the main thread is therefore independent
-//! of the request rate.
+//! [`Router`] renders all responses from the latest snapshot. The cost to the main thread is therefore
+//! independent of the request rate.
 //!
 //! Limits: [`CONNECTIONS_MAX`] connections, with the oldest closed to admit a new one; 8 KiB per request
 //! head; and [`REQUEST_TIMEOUT_MS`] per connection.
@@ -47,7 +47,8 @@ pub(super) fn bind(config: &Config, choice: PortChoice) -> io::Result<TcpListene
     let address = address.ok_or(io::ErrorKind::AddrNotAvailable)?;
     match TcpListener::bind(address) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && choice == PortChoice::AnyIfInUse => {
-            // The kernel chooses, because a neighboring port may belong to a server that has yet to start.
+            // Let the kernel choose a port. Trying the next port number could take the port of another server
+            // that has not started yet.
             let listener = TcpListener::bind(SocketAddr::new(address.ip(), 0))?;
             log::warn!(
                 "The metrics port {} is in use, so this node uses port {} until it restarts. For a fixed \

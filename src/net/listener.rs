@@ -76,8 +76,8 @@ impl Listeners {
         let is_unchanged = |at: SocketAddr, tls: bool| {
             wanted.as_ref().is_ok_and(|all| all.iter().any(|w| (w.address, w.is_tls) == (at, tls)))
         };
-        // Close obsolete TCP sockets first, because they may conflict with the new ones. Keep the others
-        // open, because clients may be connecting to them.
+        // Close obsolete TCP sockets first, because they may conflict with the new ones. Keep the sockets
+        // whose address is unchanged open, because clients may be connecting to them.
         let mut kept = Vec::new();
         for mut listener in std::mem::take(&mut old.list).into_iter().flatten() {
             match &mut listener {
@@ -277,7 +277,8 @@ pub(super) fn open_tcp(address: SocketAddr, backlog: u32) -> io::Result<std::net
     Ok(socket.into())
 }
 
-/// Binds a Unix socket. A stale socket file is replaced; one that still accepts connections is an error.
+/// Binds a Unix socket. Replaces a stale socket file, but fails if the existing socket still accepts
+/// connections.
 fn bind_unix(path: &Path, config: &Config) -> io::Result<UnixListener> {
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
         return Err(io::ErrorKind::AddrInUse.into());

@@ -1,9 +1,9 @@
 //! The reactor: the main thread's epoll loop, which moves bytes between sockets and the [`Server`]. Only
 //! `net` uses mio.
 //!
-//! mio is edge-triggered, so readiness is remembered in flags that only `WouldBlock` or a short read clears.
-//! Each client has a budget per iteration. A client with work left is put on the next iteration's ready list,
-//! and the next poll does not sleep.
+//! mio is edge-triggered and reports readiness only once, so each connection records its readiness in flags.
+//! Only `WouldBlock` or a short read clears a flag. Each client has a budget per iteration. A client with
+//! work left is put on the next iteration's ready list, and the next poll does not sleep.
 //!
 //! Connections are closed at the end of an iteration. Tokens include the client ID, so an event for a closed
 //! connection never reaches a new client that reuses its index.
@@ -61,8 +61,8 @@ const METRICS: Token = Token(RESERVED_TOKENS - 1);
 const FIRST_LISTENER_TOKEN: usize = RESERVED_TOKENS + 4;
 /// Maximum number of events per poll.
 const EVENTS_MAX: usize = 1024;
-/// The low bits of a client token hold the client index. The bits above hold the low bits of the client ID,
-/// which identify stale events.
+/// The low bits of a client token hold the client index. The remaining bits hold part of the client ID, so
+/// that an event for an earlier client with the same index can be recognized.
 const INDEX_BITS: u32 = 24;
 
 /// The main thread's event loop. Owns the [`Server`] and the client sockets that no I/O thread owns.
@@ -289,9 +289,9 @@ impl Reactor {
         }
     }
 
-    /// Adds a client to the next iteration's ready list unless it is already queued. A client that is still
-    /// connecting is skipped: it may have reused the index of a closed client, and the call may be meant for
-    /// that closed client.
+    /// Adds a client to the next iteration's ready list unless it is already queued. Skips a client that is
+    /// still connecting. Such a client may have reused the index of a closed client, for which the call was
+    /// intended.
     fn enqueue_next(&mut self, index: ClientIndex) {
         if let Some(connection) = self.connections.get_mut(index)
             && !connection.is_connecting()
@@ -363,9 +363,10 @@ impl Reactor {
         }
     }
 
-    /// Periodically resets the low-water mark of clients that are sending a big argument, so that partial
-    /// data is read. Otherwise slow senders would look idle. Also, older kernels report no event if the
-    /// socket buffer fills up below the low-water mark.
+    /// Periodically resets the low-water mark of clients that are sending a big argument, so that the server
+    /// reads the bytes that have arrived so far. Without the reset, a slow sender would look idle. The reset
+    /// also works around older kernels, which report no event if the socket buffer becomes full before the
+    /// low-water mark is reached.
     fn reset_low_water_marks(&mut self) {
         let now = self.server.time.now.mono();
         if self.low_water_clients.is_empty() || now < self.low_water_reset_at {
@@ -582,7 +583,8 @@ impl Reactor {
             }
             Err(error) => self.exit = Some(Err(format!("Failed to start the cluster node: {error}"))),
         }
-        // A standalone server whose metrics port was in use may take another one now that it is a node.
+        // Try the metrics port again. If it was in use, a standalone server had to do without it, but a
+        // cluster node may choose another port.
         self.start_http_server();
         self.server.announce();
     }

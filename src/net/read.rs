@@ -14,8 +14,8 @@ use std::os::fd::BorrowedFd;
 pub(super) const READ_BUDGET: usize = 16 * 1024;
 /// The read budget for the link to the primary, which sends in bulk.
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
-/// Input of up to this many bytes counts as short. It holds too few requests for prefetching to overlap their
-/// cache misses.
+/// Input of up to this many bytes counts as short. Prefetching within such input gains little, because it
+/// holds too few requests for their cache misses to overlap.
 pub(super) const SHORT_INPUT: usize = 256;
 /// Buffer size per client in a batched read.
 pub(super) const BATCH_READ_BYTES: usize = 2048;
@@ -88,8 +88,9 @@ impl Reactor {
             {
                 connection.record_read(n, BATCH_READ_BYTES);
                 client.query_buf.feed(&self.batch_buffers[buffer * BATCH_READ_BYTES..][..n]);
-                // Read as much as an unbatched read would, because a client that sends and then disconnects
-                // is not served a second time. An EOF here is detected again by the next read.
+                // If the batch buffer was filled, read on up to the normal budget. A client that disconnects
+                // right after sending may not be served again, so its requests must be read now. An EOF can
+                // be ignored here, because the next read reports it again.
                 if n == BATCH_READ_BYTES
                     && let ReadResult::Bytes(more) = connection.read(&mut client.query_buf, READ_BUDGET - n)
                 {
@@ -164,7 +165,8 @@ impl Reactor {
             let budget = if client.role == ClientRole::Primary { PRIMARY_READ_BUDGET } else { READ_BUDGET };
             client.query_buf.borrow_shared(&mut self.shared_query_buffer);
             let result = connection.read(&mut client.query_buf, budget);
-            // Update the mark before any request runs, because the Lua debugger reads from the same socket.
+            // Update the low-water mark before any request runs. A request can start the Lua debugger, which
+            // reads from this socket and must not be delayed by a stale mark.
             if connection.set_low_water_mark(
                 client.query_buf.big_arg_remaining().filter(|_| !connection.is_readable()),
             ) {
@@ -175,8 +177,9 @@ impl Reactor {
                 ReadResult::WouldBlock => {}
                 ReadResult::Closed => {
                     client.query_buf.return_shared(&mut self.shared_query_buffer);
-                    // The client may have half-closed the connection and still expect a reply that is held
-                    // until it is durable, or that was released earlier in this iteration.
+                    // The client may have half-closed the connection and still expect a reply. That reply may
+                    // be held until its write is durable, or may have been released earlier in this iteration
+                    // and not sent yet.
                     let can_reply = client.blocked.is_none() && !connection.has_failed();
                     let has_reply = client.has_held_output() || self.server.clients.is_write_pending(index);
                     let close = if can_reply && has_reply { CloseMode::AfterReply } else { CloseMode::Now };
@@ -202,7 +205,7 @@ impl Reactor {
             client.query_buf.return_shared(&mut self.shared_query_buffer);
         }
         if self.shared_query_buffer.is_empty() {
-            // A client kept the buffer for its unfinished batch.
+            // Allocate a new shared buffer, because a client kept the old one for its unfinished batch.
             self.shared_query_buffer = vec![0; READ_BUDGET];
         }
         result == BatchResult::More || self.should_read_again(index)
@@ -210,7 +213,8 @@ impl Reactor {
 
     /// Returns true if the socket may have more data and the client should be read again. epoll will not
     /// repeat the event for that data or for EOF. A client is not read while its earlier requests are waiting
-    /// to run. The exception is a client that has disconnected while blocked on other clients.
+    /// to run. The exception is a client that has disconnected during a wait that may never end, such as
+    /// BLPOP.
     fn should_read_again(&self, index: ClientIndex) -> bool {
         let Some(connection) = self.connections.get(index).filter(|c| c.is_readable()) else { return false };
         let is_blocked = |c: &Client| c.blocked.as_deref().is_some_and(BlockReason::is_indefinite);

@@ -75,8 +75,8 @@ impl TlsHandshakes {
             self.incoming.pop_front();
             match connection {
                 None => {}
-                // The handshake is still queued on this server, so the client is not at fault. Restart its
-                // timeout.
+                // The handshake is waiting in this server's queue, so the delay is not the client's fault.
+                // Restart the timeout.
                 Some(connection) if connection.is_queued() => self.start_timeout(token, now),
                 Some(_) => return Some(token),
             }

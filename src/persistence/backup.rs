@@ -116,8 +116,8 @@ fn mark_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
     std::fs::File::create(aof_dir.path().join(TEMP_AOF_MARKER)).map(drop)
 }
 
-/// Removes the directory of a temporary AOF that a crashed server left. The AOF files are moved aside first,
-/// because an operator may have replaced them with a backup since the crash.
+/// Removes the directory of a temporary AOF that was left behind by a crash. The AOF files are moved aside
+/// first, because an operator may have replaced them with a backup since the crash.
 pub(super) fn remove_stale_temp_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>) -> io::Result<()> {
     if aof_dir.path().join(TEMP_AOF_MARKER).exists() {
         keep_aof(aof_dir, ctx, "An interrupted BACKUP left a temporary AOF")?;
@@ -185,7 +185,8 @@ impl Persistence {
         if ctx.config.writes_aof() {
             return;
         }
-        // While a rewrite installs its files, the manifest in memory lags behind the one on disk.
+        // Stop any rewrite first. While a rewrite installs its files, the manifest on disk is newer than the
+        // one in memory, and would be mistaken for a foreign manifest.
         self.kill_rewrite(ctx);
         let kept = self.keep_foreign_aof_files(ctx);
         if self.aof.state() != AofState::Off {

@@ -392,7 +392,8 @@ impl Persistence {
     pub(crate) fn kill_child_now(&mut self) {
         let Some(kind) = self.child.as_ref().map(|child| child.kind) else { return };
         self.kill_child(kind);
-        // A canceled thread changes no more files once it has released this lock.
+        // Wait for any file operation that the thread has already started. A canceled thread starts no
+        // further ones.
         drop(self.lock_child_files());
         let Some(mut child) = self.child.take() else { return };
         if matches!(child.runner, Runner::Process)

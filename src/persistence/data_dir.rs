@@ -82,7 +82,8 @@ fn lock_name(slot: &mut Option<NameLock>, dir: &Path, name: &str) -> bool {
     true
 }
 
-/// Checks that this process may create files in `dir`. A full disk passes, because that condition can end.
+/// Checks that this process may create files in `dir`. A full disk is not an error here, because space may be
+/// freed later.
 pub(crate) fn check_writable(dir: &Path) -> io::Result<()> {
     let probe = dir.join(format!("temp-{}.rdb", process::pid()));
     match File::create(&probe).and_then(|_| fs::remove_file(&probe)) {
@@ -137,8 +138,8 @@ impl Persistence {
             return Err(format!("{} is in use by another server", path.display()));
         }
         process::chdir(dir).map_err(failed)?;
-        // Schedule a save to the new path. After CONFIG REWRITE, the next start looks for the data only
-        // there.
+        // Schedule a save to the new path. If the operator runs CONFIG REWRITE, the next start will look for
+        // the data only at that path.
         self.rdb.scheduled |= self.has_save_points(config) && !self.rdb.own_files.is_own(&config.dbfilename);
         Ok(())
     }

@@ -51,8 +51,9 @@ impl KeptDir {
         }
     }
 
-    /// Moves the manifest and all files of a multi-part AOF. The files are linked first and unlinked last, so
-    /// that after a crash the manifest is next to all of its files, in either directory.
+    /// Moves the manifest and all files of a multi-part AOF. All files are hard-linked into the new directory
+    /// before any is removed from the old one. After a crash, a manifest in either directory therefore still
+    /// has all of its files next to it.
     pub(crate) fn keep_aof(&mut self, aof_dir: &AofDir) -> io::Result<()> {
         let manifest = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
         let dir = Path::new(&aof_dir.dir_name);

@@ -77,9 +77,9 @@ pub(crate) struct StoredReplPosition {
 /// A result of a persistence operation that the server must act on.
 #[derive(Debug)]
 pub(crate) enum PersistEvent {
-    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write. A write
-    /// is unacknowledged if its reply is held for an offset past `durable`, or if the write lies past
-    /// `written` and the client has unsent output.
+    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write. A
+    /// client has such a write in two cases. Either its reply is held for an offset past `durable`, or its
+    /// write lies past `written` and the client has unsent output.
     AofFailed {
         /// The durable offset at the time of the failure.
         durable: ReplOffset,
@@ -93,8 +93,8 @@ pub(crate) enum PersistEvent {
         /// `None` if the rewrite failed to start.
         status: Option<RewriteStatus>,
     },
-    /// The main thread waited for the background threads, so unrelated jobs such as lazy frees may have
-    /// finished too.
+    /// The main thread waited until the background threads were idle. Unrelated jobs, such as lazy frees, may
+    /// have finished during that wait.
     BackgroundJobsDone,
     /// A `BGSAVE` child exited.
     RdbSaved { success: bool },
@@ -110,9 +110,9 @@ pub struct Persistence {
     pub backup: Backup,
     /// The running snapshot job. There is at most one.
     pub child: Option<Child>,
-    /// Runs the child's work on the main thread. In place of a fork, the work runs immediately. In place of a
-    /// snapshot thread, it runs after the keyspace has been scanned step by step. Used by simulations, which
-    /// run many servers in one process.
+    /// If true, the child's work runs on the main thread. Simulations set this, because they run many servers
+    /// in one process. With `snapshot-method fork`, the work runs immediately. With `snapshot-method thread`,
+    /// it runs after the incremental scan of the keyspace has finished.
     pub inline_child: bool,
     /// The write barrier that `DEBUG SNAPSHOT` has disabled for later snapshots.
     pub(crate) skipped_barrier: Option<Barrier>,

@@ -1,5 +1,5 @@
-//! Keeps the data of a former primary before a full resync replaces it, because no other server may have
-//! its latest writes.
+//! Keeps a copy of a former primary's data before a full resync replaces the data. The latest writes may
+//! exist on no other server.
 //!
 //! A server gets a new replication ID whenever it becomes a primary, and its data files store the current ID.
 //! If the current ID came from a primary, the server is a plain replica and its dataset needs no copy. The
@@ -16,7 +16,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Number of IDs in the list. After a crash, the RDB file can have an earlier ID than the latest one.
+/// Maximum number of IDs in the list. Older IDs are needed too, because after a crash the RDB file may hold
+/// an ID from before the latest resync.
 const MAX_PRIMARY_IDS: usize = 16;
 /// Number of most recent copies that remain. The largest of the older copies remains too, so that a series
 /// of resyncs with a wrong or empty primary cannot displace the real data.
@@ -61,8 +62,8 @@ impl Persistence {
     }
 
     /// Clears the list of IDs from primaries, because this server is now a primary itself. Until the first
-    /// write, its data files can still have the ID of its last primary. That ID must not prevent a copy,
-    /// because the files may already be the only place that has the data.
+    /// write, the data files can still hold the ID of the previous primary. If that ID stayed in the list, a
+    /// later full resync would make no copy, although no other server may have the data anymore.
     pub(crate) fn forget_primary_ids(&mut self, ctx: &mut PersistCtx<'_>) {
         if !std::mem::take(&mut self.primary_ids.0).is_empty() && self.rdb.automatic {
             file::remove_if_exists(&PrimaryIds::path(ctx.config));
@@ -95,7 +96,7 @@ impl Persistence {
         let data_dir = std::env::current_dir()?;
         let prefix = format!("{KEPT_DIR_PREFIX}resync-{}-", ctx.config.identifying_port());
         let mut kept = KeptDir::with_prefix(&data_dir, &prefix, ctx.now.wall_ms / 1000);
-        // The files are about to go, so the next save point must write the dataset again.
+        // The files are about to be moved away, so the next save point must write the dataset again.
         ctx.keyspace.changes.dirty += 1;
         // Move the AOF last. Otherwise a crash could leave only the RDB file, and the next start would load
         // that older data.
@@ -129,8 +130,8 @@ impl Persistence {
     }
 }
 
-/// Deletes the directories `<prefix><number>` beyond the limit of [`RECENT_COPIES`]. `newest` is exempt
-/// regardless of its time, because the clock can go back.
+/// Deletes old copies, which are directories named `<prefix><number>`. [`RECENT_COPIES`] describes which ones
+/// remain. `newest` always remains, even if its modification time is older because the clock was set back.
 fn remove_old_copies(data_dir: &Path, prefix: &str, newest: &Path) {
     let is_copy = |path: &PathBuf| {
         let number = path.file_name().and_then(|name| name.to_str()?.strip_prefix(prefix));

@@ -1,8 +1,8 @@
 //! Runs the work of a child on a thread, which reads a snapshot of the keyspace (`snapshot-method thread`).
 //!
 //! A thread cannot be killed, and may hang in a write. The server therefore never joins it. Instead, the
-//! thread creates and renames files only under a lock and only if it has not been canceled. A canceled thread
-//! can at most keep writing to a file that has been deleted.
+//! thread creates and renames files only under a lock and only if it has not been canceled. At worst, a
+//! canceled thread keeps writing to a file that has been deleted.
 
 use super::child::{ChildKind, ChildWork, Reporter, error_text};
 use super::{PersistCtx, Persistence};

@@ -1,6 +1,6 @@
-//! Decouples a snapshot thread from the replicas of a diskless full resync. Clients may be waiting for that
-//! thread, so a slow replica must not set its pace. Output that the replicas are not ready for goes to an
-//! unlinked file, and a second thread feeds the pipe.
+//! Decouples a snapshot thread from the replicas of a diskless full resync. Clients may be waiting for the
+//! snapshot thread, so a slow replica must not slow that thread down. Output that the replicas are not ready
+//! for goes to an unlinked file, and a second thread feeds the pipe.
 
 use super::child::error_text;
 use super::snapshot_thread::JobControl;
@@ -173,7 +173,8 @@ impl DiskQueue {
         let offset = self.free.pop().unwrap_or(self.file_bytes);
         if offset == self.file_bytes {
             self.file_bytes += CHUNK_BYTES as u64;
-            // Filling the disk would make AOF writes fail, and the server would then reject all writes.
+            // Stop growing once the file is larger than the remaining free space. On a full disk, AOF writes
+            // would fail, and the server would then reject all writes.
             if self.file_bytes > file::available_bytes(file)? {
                 return Err(io::Error::other("the buffer has reached half of the free disk space"));
             }

@@ -1,7 +1,7 @@
 //! The RDB encoding of arrays (`RDB_TYPE_ARRAY`).
 //!
-//! The element count is followed by 0, or by 1 and the index before the cursor. Each element then has its
-//! index, a tag and its value.
+//! The encoding starts with the element count and a flag. If the flag is 1, the index of the last insertion
+//! follows, which is the array's cursor minus one. Each element then has its index, a tag and its value.
 
 use super::input::{RdbInput, RdbResult};
 use super::output::RdbOutput;
@@ -9,7 +9,7 @@ use crate::value::array::{self, ArrayLimits, ArrayView, INDEX_MAX};
 use crate::value::{Entry, ListpackValue};
 use std::io::{Read, Write};
 
-/// The tags of values. Redis accepts `STRING` for every value, so AiKv writes no other.
+/// The tags of values. Redis accepts `STRING` for every value, so AiKv writes only that tag.
 mod tag {
     pub(super) const STRING: u64 = 0;
     pub(super) const INTEGER: u64 = 1;

@@ -47,7 +47,8 @@ enum MemberExtra {
     Ttl(hash::FieldTtl),
 }
 
-/// Maximum number of members read before any is inserted, so that the cache misses of the insertions overlap.
+/// Maximum number of members per batch. A batch is read completely and then inserted, so that the cache
+/// misses of the insertions overlap.
 const BATCH_MAX_MEMBERS: usize = 32;
 /// A batch also ends once its strings reach this many bytes.
 const BATCH_MAX_BYTES: usize = 16 << 10;
@@ -374,7 +375,7 @@ impl PartialValue {
             ElementLayout::ValkeyExpiringFields => match input.fixed64()? {
                 u64::MAX => MemberExtra::Ttl(hash::FieldTtl::Clear),
                 at => {
-                    // Valkey accepts any positive `i64`.
+                    // Clamp the time, because Valkey accepts any positive `i64` and AiKv has a lower maximum.
                     let at = i64::try_from(at).ok().map(|_| at.min(FIELD_EXPIRY_MAX));
                     MemberExtra::Ttl(validate_field_expiry(input, at)?)
                 }

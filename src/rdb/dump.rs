@@ -30,7 +30,7 @@ pub fn dump(entry: &Entry, compression: Compression) -> Vec<u8> {
     finish_payload(out, rdb_type)
 }
 
-/// Serializes a hash without the TTLs of its fields, for a server that has another encoding for them.
+/// Serializes a hash without the TTLs of its fields, for a server that encodes field TTLs differently.
 pub(crate) fn dump_without_field_ttls(hash: HashView<'_>) -> Vec<u8> {
     let mut out = RdbOutput::new(Vec::new(), Compression::from_enabled(false));
     out.byte(kind::HASH);

@@ -1,6 +1,6 @@
 //! Reads RDB primitives: lengths, integers and strings. Handles buffering, LZF decompression and the running
-//! checksum. Length fields are untrusted: memory use stays proportional to the bytes actually received, times
-//! the maximum LZF expansion.
+//! checksum. Length fields are untrusted, so memory use stays proportional to the bytes that have actually
+//! arrived. A compressed string can take at most as much memory as LZF can produce from those bytes.
 
 use super::format::{length, special};
 use super::{RdbError, RdbErrorKind};
@@ -278,7 +278,8 @@ impl<R: Read> RdbInput<R> {
         }
         while self.buffer.len() < n {
             let len = self.buffer.len();
-            // `n` may come from a corrupt length, so at most double the buffer with each read.
+            // `n` may come from a corrupt length, so do not allocate it all at once. Each read at most
+            // doubles the buffer.
             let wanted = (n - len).clamp(CHUNK_BYTES, CHUNK_BYTES.max(len));
             self.buffer.reserve(wanted);
             let read = (&mut self.source).take(wanted as u64).read_to_end(&mut self.buffer);

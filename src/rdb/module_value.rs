@@ -20,7 +20,7 @@ pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry) {
     write_fields(out, |emit| value.save(entry.key(), emit));
 }
 
-/// The place of module data that belongs to no key.
+/// Whether module data that belongs to no key is stored before or after the keys.
 #[derive(Clone, Copy)]
 pub(super) enum AuxPosition {
     BeforeKeys = 1,

@@ -295,7 +295,8 @@ impl<R: Read> RdbLoader<R> {
 
     fn read_footer(&mut self) -> RdbResult<()> {
         if self.format.is_some_and(|format| format.version < VERSION_CHECKSUM) {
-            // Require EOF here. Otherwise a corrupted version number could disable checksum verification.
+            // These versions have no checksum, so the input must end here. Without this check, a corrupted
+            // version number in a newer file would disable checksum verification.
             return if self.input.is_at_end()? {
                 Ok(())
             } else {

@@ -59,7 +59,9 @@ impl SearchData {
         })
     }
 
-    /// Returns the result. If AiKv wrote the file, `ft_index0` only repeats a part of the aux fields.
+    /// Returns the collected catalog. RediSearch's module data for indexes (`ft_index0`) is used only if the
+    /// aux fields define no index. In a file that AiKv wrote, that module data only repeats part of the aux
+    /// fields.
     pub(super) fn finish(self) -> SavedCatalog {
         let SearchData { mut catalog, redisearch_indexes } = self;
         if catalog.indexes.is_empty() {

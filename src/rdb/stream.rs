@@ -33,8 +33,8 @@ pub(super) fn rdb_type_for(stream: &Stream) -> u8 {
 }
 
 /// Returns the next older stream type, or `None` if there is none. Used to downgrade a stream for readers
-/// that do not support `rdb_type`. A downgrade loses no entries or pending IDs: nacked entries are assigned
-/// to the first consumer and can be claimed immediately.
+/// that do not support `rdb_type`. A downgrade loses no entries or pending IDs: entries that `XNACK` released
+/// are assigned to the first consumer and can be claimed immediately.
 pub(super) fn older_type(rdb_type: u8) -> Option<u8> {
     match rdb_type {
         types::STREAM_LISTPACKS_5 => Some(types::STREAM_LISTPACKS_4),
@@ -180,7 +180,8 @@ pub(super) fn read_metadata<R: Read>(
         let idmp = read_idmp(input)?;
         // Redis 8.8 writes type 5, with idempotency state, for every stream. Drop that state if it is unused,
         // so that the stream can be saved in a type that older servers read. Keep the state if the stream
-        // needs this type anyway, because its settings may have been set to the defaults on purpose.
+        // needs this type anyway. Unused state cannot be distinguished from settings that a client explicitly
+        // set to their default values.
         let needs_type = rdb_type == types::STREAM_LISTPACKS_4 || rdb_type_for(stream) == rdb_type;
         if needs_type || !is_unused(&idmp) {
             record_idmp_or_xnack_use();

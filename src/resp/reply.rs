@@ -14,7 +14,7 @@ pub(crate) const SHARED_BYTES_MIN: usize = 16 * 1024;
 /// Pushes below this size are always copied, which is cheaper than tracking a shared reference.
 const PUSH_SHARED_BYTES_MIN: usize = 128;
 
-/// A reply of this size is accepted regardless of the limit.
+/// A reply of up to this size is accepted regardless of the reply limit.
 const ALWAYS_ALLOWED_BYTES: usize = 16 * 1024;
 
 /// Maximum size of the framing of a value, or of a line that holds a number.
@@ -329,8 +329,8 @@ impl Reply {
         self.limit_kib = u32::MAX;
     }
 
-    /// Returns true if the reply has reached its limit. A loop that can write much more than the data that
-    /// it reads should then stop.
+    /// Returns true if the reply has reached its limit. A command whose reply can be much larger than the
+    /// data that it reads should check this in its loop, and stop.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.buf.len() / 1024 >= self.limit_kib as usize
@@ -388,8 +388,9 @@ impl Reply {
         let spare = self.spare_bytes();
         if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= spare && bytes.len() < SHARED_BYTES_MIN {
             if !self.buf.is_empty() {
-                // Prefetch for the next push, which comes after all other subscribers have been served. This
-                // saves a sixth of the time of a pipelined PUBLISH to 100 subscribers.
+                // Prefetch the part of the buffer that this client's next push will use. The memory has time
+                // to arrive, because all other subscribers are served first. This saves a sixth of the time
+                // of a pipelined PUBLISH to 100 subscribers.
                 let next = self.write_ptr().wrapping_add(bytes.len());
                 [LINE, 2 * LINE].into_iter().for_each(|distance| prefetch(next.wrapping_add(distance)));
             }

@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 /// A TLS 1.2 cipher suite: its OpenSSL name, the OpenSSL aliases that include it, and the rustls suite.
 type NamedSuite = (&'static str, &'static [&'static str], SupportedCipherSuite);
 
-/// OpenSSL aliases that match every supported suite. Aliases that match none are not listed, such as `RSA`,
-/// which means RSA key exchange, and `COMPLEMENTOFALL`, which means no encryption.
+/// OpenSSL aliases that match every supported suite. Aliases that match no supported suite are not listed.
+/// Examples are `RSA`, which means RSA key exchange, and `COMPLEMENTOFALL`, which means no encryption.
 const UNIVERSAL_ALIASES: [&str; 9] =
     ["ALL", "DEFAULT", "HIGH", "TLSv1.2", "ECDHE", "EECDH", "kECDHE", "kEECDH", "ECDH"];
 
@@ -58,8 +58,8 @@ static TLS12: LazyLock<[NamedSuite; 6]> = LazyLock::new(|| {
 });
 
 /// Returns a copy of `suite` without a record limit. TLS 1.2 cannot update keys, so rustls closes a
-/// connection after 2^24 records, which a busy client sends within hours. That limit assumes 16 KiB records,
-/// and other implementations do not enforce it.
+/// connection after 2^24 records. A busy client reaches that number within hours. That limit assumes 16 KiB
+/// records, and other implementations do not enforce it.
 fn without_record_limit(suite: &Tls12CipherSuite) -> Tls12CipherSuite {
     let CipherSuiteCommon { suite: name, hash_provider, .. } = suite.common;
     Tls12CipherSuite {
@@ -106,7 +106,8 @@ pub(super) fn versions(list: &str) -> Result<Vec<&'static SupportedProtocolVersi
 pub(super) fn provider(ciphers: &str, suites: &str) -> Result<CryptoProvider, (&'static str, String)> {
     let mut chosen = select_tls13_suites(suites).map_err(|reason| ("tls-ciphersuites", reason))?;
     chosen.extend(select_tls12_suites(ciphers).map_err(|reason| ("tls-ciphers", reason))?);
-    // Deprecated for having no post-quantum algorithms, but the other providers need a C++ compiler.
+    // This provider is deprecated because it has no post-quantum algorithms. It is used anyway, because the
+    // other providers need a C++ compiler.
     #[allow(deprecated)]
     let provider = ring::default_provider();
     // rustls would prefer P-384, which is ten times slower and costs most clients an extra round trip.

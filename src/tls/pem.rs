@@ -45,8 +45,8 @@ impl PemFile<'_> {
         }
     }
 
-    /// Returns the private key in the file. `password` decrypts an encrypted PKCS#8 key, and errors refer to
-    /// it as `password_option`.
+    /// Returns the private key in the file. `password` decrypts an encrypted PKCS#8 key. `password_option` is
+    /// the name of the option that holds the password, for error messages.
     pub(super) fn key(
         &self,
         password_option: &str,

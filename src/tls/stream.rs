@@ -1,7 +1,7 @@
 //! A TLS connection over any blocking or non-blocking stream. It is read and written like a socket, with one
-//! rule: after `write` returns `WouldBlock`, the caller must pass the same bytes again. They may already be
-//! encrypted, but they count as written only once their record has been sent. Replies therefore stay in the
-//! client's output buffer, and a slow reader costs at most one extra record.
+//! rule: after `write` returns `WouldBlock`, the caller must pass the same bytes again. Those bytes may
+//! already be encrypted, but they count as written only once their TLS record has been sent. Replies
+//! therefore stay in the client's output buffer, and a slow reader costs at most one extra record.
 //!
 //! Records are encrypted and decrypted in buffers shared by all connections of a thread, so an idle
 //! connection holds no buffer.
@@ -459,9 +459,10 @@ impl<S: Read + Write> TlsStream<S> {
         }
     }
 
-    /// Returns the number of bytes to report as written. `flushed` bytes from an earlier call have been sent,
-    /// but the result cannot exceed `offered`, the size of the current write. The caller may be holding back
-    /// the remaining bytes, which are reported when the caller passes them again.
+    /// Returns the number of bytes to report as written. `flushed` is the number of bytes that an earlier
+    /// call encrypted and that have now been sent. The caller may pass fewer bytes this time (`offered`), and
+    /// a write cannot report more bytes than it was given. The excess is reported when the caller passes
+    /// those bytes again.
     fn report_written(&mut self, flushed: usize, offered: usize) -> usize {
         let counted = flushed.min(offered);
         self.unreported = flushed - counted;

@@ -18,7 +18,8 @@ pub(super) fn rotating_ticketer(seconds: u32) -> Result<Arc<dyn ProducesTickets>
     Ok(Arc::new(TicketRotator::new(seconds, fresh)?))
 }
 
-/// Adapts the default rustls ticketer for use in a [`TicketRotator`], which imposes the shorter lifetime.
+/// Adapts the default rustls ticketer for use in a [`TicketRotator`], which limits the lifetime of tickets to
+/// the configured time.
 #[derive(Debug)]
 struct TicketerAdapter(Arc<dyn ProducesTickets>);
 

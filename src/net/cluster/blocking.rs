@@ -69,7 +69,8 @@ pub(super) struct DialParams {
     /// ID of the node that is expected at `address`.
     pub node_id: NodeId,
     pub address: SocketAddr,
-    /// That node's secret. Random if it is unknown, so that the handshake fails.
+    /// The secret of the expected node. If the secret is unknown, this is a random value, so that the
+    /// handshake fails.
     pub cluster_secret: String,
     /// `None` for a plaintext connection.
     pub tls: Option<TlsContext>,

@@ -1,5 +1,6 @@
-//! A non-blocking connection between two nodes. It starts with a challenge-response handshake in which both
-//! sides prove that they know the acceptor's secret, which the dialer takes from the topology:
+//! A non-blocking connection between two nodes. It starts with a challenge-response handshake between the
+//! dialer, which opened the connection, and the acceptor. Both sides prove that they know the acceptor's
+//! secret. The dialer takes that secret from the topology:
 //!
 //! ```text
 //! dialer:   AIKV/<versions> <node ID> <nonce> <cluster port, or "-" for a one-way connection>
@@ -40,7 +41,7 @@ const TLS_HANDSHAKE: u8 = 22;
 /// TLS settings for node-to-node connections.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterTls {
-    /// The loaded certificates. If present, incoming TLS connections are accepted even when TLS is not
+    /// The loaded certificates. If there are any, incoming TLS connections are accepted even when TLS is not
     /// required.
     pub context: Option<TlsContext>,
     /// The value of `tls-cluster`: dial with TLS and reject plaintext connections.
@@ -146,7 +147,8 @@ impl NodeConn {
         NodeConn::new(Stream::Tcp(stream), ConnState::Accepted, NodeId::default())
     }
 
-    /// Starts a non-blocking connect to the node at `to`. Without a `source`, the kernel chooses one.
+    /// Starts a non-blocking connect to the node at `to`. If `source` is `None`, the kernel chooses the
+    /// source address.
     pub(crate) fn dial(
         to: SocketAddr,
         source: Option<IpAddr>,
@@ -297,8 +299,9 @@ impl NodeConn {
         self.is_read_closed = true;
     }
 
-    /// Reads the available data through `buffer`. Returns true if there may be more: reading stops at a
-    /// budget, because a snapshot can arrive as fast as it is read. EOF is an error.
+    /// Reads the available data through `buffer`. Returns true if there may be more. Each call reads only a
+    /// limited amount, because a snapshot can arrive as fast as it is read and would then keep the call from
+    /// returning. EOF is an error.
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
         let mut left = READ_MAX;
         while left > 0 && self.prepare_read() > 0 {
@@ -324,8 +327,8 @@ impl NodeConn {
         Some(u32::from_le_bytes(*length) as usize)
     }
 
-    /// Returns how many bytes the next read may take. A large frame gets an allocation of its exact size, and
-    /// reads stop at its end, so that the frame can be passed on without a copy.
+    /// Returns how many bytes the next read may take. A large frame gets a buffer of exactly its size, and
+    /// reading stops at the end of the frame. The buffer can then be passed on without a copy.
     fn prepare_read(&mut self) -> usize {
         let Some(length) = self
             .next_frame_length()
@@ -373,8 +376,8 @@ impl NodeConn {
         Ok(Some(String::from_utf8_lossy(&line[..end]).into_owned()))
     }
 
-    /// Processes one line of the node handshake. `secret` is that of the acceptor, or `None` if it is
-    /// unknown.
+    /// Processes one line of the node handshake. `secret` is the acceptor's secret, or `None` if this node
+    /// does not know it.
     pub(crate) fn advance_handshake(
         &mut self,
         line: &str,

@@ -1,5 +1,5 @@
-//! Finds out where and with which secret to dial a node. This is the I/O for [`AddressBook`]: DNS lookups and
-//! probes, each on a helper thread.
+//! Finds the address and the secret that are needed to dial a node. This is the I/O for [`AddressBook`]: DNS
+//! lookups and probes, each on a helper thread.
 
 use super::{CONTROL, RaftThread, RaftThreadMsg, blocking};
 use aikv_cluster::address_book::{AddressBook, AddressChange, ProbeResult};
@@ -34,7 +34,8 @@ impl RaftThread {
         Some(if secret.is_empty() { self.identity.cluster_secret.clone() } else { secret })
     }
 
-    /// Dials a node that a `CLUSTER MEET` or a probe has found, instead of waiting for it to connect.
+    /// Dials a node that was discovered by `CLUSTER MEET` or by a probe, instead of waiting for that node to
+    /// connect.
     pub(super) fn connect_to_node(&mut self, contact: NodeContact) {
         let NodeContact { node_id, host, cluster_port, secret } = contact;
         if let Ok(ip) = host.parse() {
@@ -93,8 +94,9 @@ impl RaftThread {
         let new_target = self.dial_params(&change.node_id, change.observed);
         let thread_sender = self.thread_sender.clone();
         let work = move || {
-            // The recorded address is probed last. In the opposite order, a node that starts between the two
-            // probes would count as moved. Clients may be able to reach it only at the recorded address.
+            // Probe the recorded address last. A node may listen on both addresses and start between the two
+            // probes. In the opposite order, that node would respond only at the observed address, and would
+            // wrongly count as moved. Its clients may be unable to reach the observed address.
             let is_at_observed = blocking::probe(&new_target);
             if blocking::probe(&old_target) {
                 thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtRecorded));
@@ -113,9 +115,9 @@ impl RaftThread {
         }
     }
 
-    /// Returns true if this node listens on the IP address that the topology has for it. In that case, a peer
-    /// that cannot reach this node at that address has a network problem, and the peer's `ObservedAddress`
-    /// message is ignored.
+    /// Returns true if this node listens on the IP address that the topology has for it. In that case, this
+    /// node has not moved, so it ignores `ObservedAddress` messages. A peer that cannot reach the recorded
+    /// address has a network problem.
     pub(super) fn is_at_recorded_address(&self) -> bool {
         let my_ip =
             self.multi_raft.topology().nodes.get(&self.my_id).and_then(|node| node.address.host.parse().ok());

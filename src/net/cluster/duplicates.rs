@@ -14,11 +14,13 @@ use aikv_sys::clock::boot_time_us;
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
 
-/// Time without a message after which a process may be replaced. A running node reports twice per second.
-/// TCP alone cannot decide this, because a power loss leaves connections half-open.
+/// If the accepted process sends no message for this long, another process may replace it. A running node
+/// sends a report twice per second. An open TCP connection does not prove that a process is running, because
+/// a power loss leaves connections half-open.
 const SILENCE_TIMEOUT_US: u64 = 3_000_000;
-/// How long the accepted process must keep sending before a refused one counts as a duplicate. Messages of a
-/// process that has just exited can still be in transit when its successor connects.
+/// A refused process counts as a duplicate only if the accepted process is still sending this long after the
+/// first refusal. The delay allows for a restart: messages from the old process can still be in transit when
+/// the new process connects.
 const OVERLAP_US: u64 = 1_000_000;
 /// How long a refused process is remembered.
 const REFUSAL_TTL_US: u64 = 60_000_000;
@@ -45,7 +47,8 @@ impl RaftThread {
     /// process of the same node.
     ///
     /// # Errors
-    /// Fails if another process with that node ID is in contact. The caller must close the connection.
+    /// Fails if another process with that node ID is connected and has sent a message recently. The caller
+    /// must close the connection.
     pub(super) fn admit_process(&mut self, id: usize) -> io::Result<()> {
         let Some(conn) = self.connections.get(&id) else { return Ok(()) };
         let is_rival = |other: &NodeConn| {
@@ -83,12 +86,13 @@ impl RaftThread {
         Err(error)
     }
 
-    /// Handles a report that the node `from` is in contact with another process with this node's ID, which
-    /// runs on `host`. This process exits unless more nodes accept it than refuse it. A single node that met
-    /// the copy first therefore cannot stop the original.
+    /// Handles a report from the node `from` that another process, on `host`, uses this node's ID. This
+    /// process exits unless more nodes accept it than refuse it. The original process therefore keeps running
+    /// if only a minority of the nodes connected to the copy first.
     pub(super) fn on_duplicate_report(&mut self, from: NodeId, host: &str, output: &mut MultiRaftReady) {
-        // Ignore reports from outside this node's cluster. A copy that was reset is a cluster of its own, and
-        // CLUSTER MEET explains why it cannot join.
+        // Ignore reports from outside this node's cluster. A copied node that was reset forms a separate
+        // cluster and may keep running. If an operator tries to add it, CLUSTER MEET returns an error that
+        // explains the conflict.
         if self.duplicates.is_exiting || !self.multi_raft.topology().nodes.contains_key(&from) {
             return;
         }

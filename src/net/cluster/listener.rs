@@ -32,8 +32,8 @@ pub(crate) struct ClusterListener {
 }
 
 impl ClusterListener {
-    /// Binds `port` on the IP addresses of the client listeners. The kernel may have assigned that port to an
-    /// outgoing connection; [`ClusterListener::maybe_retry`] then keeps trying.
+    /// Binds `port` on the IP addresses of the client listeners. Binding can fail because the kernel has
+    /// assigned that port to an outgoing connection. [`ClusterListener::maybe_retry`] then keeps trying.
     pub(crate) fn bind(client_addresses: &[SocketAddr], port: u16, choice: PortChoice) -> ClusterListener {
         let ips = distinct_ips(client_addresses);
         let mut sockets = bind_all(&ips, port);
@@ -70,7 +70,7 @@ impl ClusterListener {
         Ok(())
     }
 
-    /// Retries binding the port if it was in use. Outgoing connections work without it.
+    /// Retries binding the port if it was in use. In the meantime, this node can still dial other nodes.
     pub(super) fn maybe_retry(&mut self, registry: &Registry, token: Token, now_us: u64) {
         if !self.sockets.is_empty() || self.retry_at_us.is_some_and(|at_us| now_us < at_us) {
             return;
@@ -91,7 +91,8 @@ impl ClusterListener {
     }
 }
 
-/// Opens a port without accepting on it. The kernel still completes the connections that test it.
+/// Listens on a port without accepting connections. Another server can still test that the port is reachable,
+/// because the kernel completes the TCP handshake.
 pub(crate) fn reserve_port(client_addresses: &[SocketAddr], port: u16) -> io::Result<PortReservation> {
     Ok(Box::new(bind_all(&distinct_ips(client_addresses), port)?))
 }

@@ -1,7 +1,7 @@
 //! The Raft thread and the node-to-node transport. The thread has its own epoll loop, so a slow command on
 //! the main thread does not look like a node failure. It drives [`MultiRaft`], exchanges its messages with
-//! other nodes and passes its WAL batches to the writer thread. The main thread communicates with it through
-//! channels.
+//! other nodes and passes its WAL batches to the writer thread. The main thread communicates with the Raft
+//! thread through channels.
 //!
 //! - `listener`: the cluster port.
 //! - `transport`: accepts, dials, and sends and receives messages.
@@ -11,7 +11,8 @@
 //! - `duplicates`: refuses a second process with the ID of a running node.
 //! - `relay_link`: the connections on which a follower relays clients to its leader.
 //! - `inbox`: the channel to the Raft thread.
-//! - `standby`: the loop, and the thread that continues it while the Raft thread is blocked in a WAL write.
+//! - `standby`: the Raft loop, and the thread that takes it over while the Raft thread is blocked in a WAL
+//!   write.
 //! - `wal_writer`: the threads that write and fsync the WAL.
 //! - `snapshot_transfer`, `meet` and `seeds`: blocking exchanges, each with its own thread and connection.
 //! - `blocking`: the connection type that those exchanges and the address probes use.
@@ -98,7 +99,8 @@ pub(super) enum RaftThreadMsg {
     WalWritten(Vec<WalCompletion>),
     /// An outgoing snapshot transfer between two members has finished.
     SnapshotSent { from: MemberId, to: MemberId, is_delivered: bool },
-    /// The file of the snapshot with this data turned out to be missing or corrupt.
+    /// A snapshot file turned out to be missing or corrupt. Holds the Raft snapshot data that refers to the
+    /// file.
     SnapshotCorrupt(bytes::Bytes),
     /// A snapshot received over this connection is on disk. The message refers to the local file.
     SnapshotReceived(Box<NodeConn>, ClusterMessage),
@@ -313,8 +315,9 @@ impl RaftThread {
         }
     }
 
-    /// Returns the queued WAL jobs if this thread should run them itself. A primary never does, because it
-    /// can commit through its followers while its own disk is slow.
+    /// Returns the queued WAL jobs if this thread should run them itself. A primary never runs them on this
+    /// thread. It can commit through its followers while its own disk is slow, so it should not wait for that
+    /// disk.
     fn take_direct_write(&mut self) -> Option<DirectWrite> {
         self.writer.as_mut().filter(|_| !self.multi_raft.is_shard_leader())?.take_direct_write()
     }
@@ -323,7 +326,7 @@ impl RaftThread {
         self.writer.iter_mut().for_each(WalWriter::wake_if_needed);
     }
 
-    /// Flushes the WAL, stops its writer and, if that succeeded, records a clean shutdown in the node file.
+    /// Flushes the WAL and stops its writer. If that succeeds, records a clean shutdown in the node file.
     fn shutdown(&mut self) {
         if self.writer.take().is_some_and(WalWriter::shutdown) && !self.duplicates.is_exiting() {
             self.identity.mark_clean_shutdown();

@@ -47,7 +47,8 @@ impl RelayTarget {
 pub(crate) struct RelayDial(Box<NodeConn>);
 
 impl RelayDial {
-    /// Starts a non-blocking connect. The preamble is sent once the leader has authenticated.
+    /// Starts a non-blocking connect. The preamble, which describes the client, is sent once the leader has
+    /// authenticated.
     pub(crate) fn start(target: &RelayTarget, origin: &ClientOrigin) -> io::Result<RelayDial> {
         let mut conn = NodeConn::dial(target.address, None, target.node_id.clone(), &target.tls)?;
         conn.one_way = true;
@@ -90,7 +91,8 @@ pub(super) struct RelayFeed {
 
 impl RelayFeed {
     pub(super) fn new(link: RelayLink) -> RelayFeed {
-        // The Raft thread that ran before a CLUSTER RESET may have published a leader.
+        // Clear the target, because the previous Raft thread may have published a leader before a CLUSTER
+        // RESET.
         link.set_target(None);
         RelayFeed { link, leader: None, refresh_at_us: 0 }
     }
@@ -127,7 +129,8 @@ impl RaftThread {
         let Some(mut conn) = self.connections.remove(&id) else { return Ok(()) };
         self.poll.registry().deregister(conn.stream.source())?;
         if let Some(tcp) = conn.stream.tcp() {
-            // The short timeout of a node connection would disconnect a client that reads slowly.
+            // Remove the short TCP timeout that node connections have. That timeout would disconnect a client
+            // that reads slowly.
             socket2::SockRef::from(tcp).set_tcp_user_timeout(None)?;
         }
         feed.link.serve(ServiceConn { stream: conn.stream, origin, relay_node: Some(conn.node_id) });

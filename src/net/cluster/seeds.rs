@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// A stale address may never respond, and then delays the whole round by the connect timeout.
+/// The timeouts are short, because a single address that never responds delays the whole round by the connect
+/// timeout.
 const TIMEOUTS: Timeouts = Timeouts { connect: Duration::from_secs(1), step: Duration::from_secs(2) };
 
 /// Starts rounds and collects their results.
@@ -74,7 +75,7 @@ fn run_round(round: SeedRound, tls: Option<TlsContext>) -> Vec<SeedReply> {
 }
 
 impl Probe {
-    /// Runs `work` on a new thread, or else reports a failure for the given address.
+    /// Runs `work` on a new thread. If the thread cannot start, reports a failure for the given address.
     fn spawn(&self, host: String, port: u16, work: impl FnOnce(&Probe) + Send + 'static) {
         let probe = self.clone();
         if let Err(error) = background::spawn_thread("aikv-probe", move || work(&probe)) {

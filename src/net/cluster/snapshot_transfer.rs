@@ -26,8 +26,8 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const RECEIPT: [u8; 5] = [1, 0, 0, 0, FRAME_SNAPSHOT_END];
 
 impl RaftThread {
-    /// Moves a connection on which a snapshot has started to a separate thread, because disk writes can be
-    /// slow.
+    /// Moves a connection to a separate thread once a snapshot starts to arrive on it. Writing the snapshot
+    /// to disk can be slow, and must not block the Raft thread.
     pub(super) fn receive_snapshot(&mut self, id: usize, first: Bytes) -> io::Result<()> {
         let Some(mut conn) = self.connections.remove(&id) else { return Ok(()) };
         self.poll.registry().deregister(conn.stream.source())?;
@@ -96,7 +96,8 @@ fn send_snapshot(
     group_id: GroupId,
     message: RaftMessage,
 ) -> io::Result<()> {
-    // TLS errors have the kind `InvalidData` too, so the errors of the connection are wrapped.
+    // Wrap connection errors. TLS errors also have the kind `InvalidData`, and the caller would mistake them
+    // for a corrupt file.
     let mut conn = connect_authenticated(params, CHUNK_TIMEOUT).map_err(io::Error::other)?;
     wal::read_rdb_file(path, |chunk| conn.send_frame(FRAME_SNAPSHOT_CHUNK, chunk).map_err(io::Error::other))?;
     let end = ClusterMessage::Raft { group_id, envelope: message }.encode().to_vec();
@@ -106,8 +107,8 @@ fn send_snapshot(
 }
 
 /// Waits for two signals from the receiver. First, the receiver confirms that the snapshot is on its disk.
-/// Then it closes the connection, which shows that its Raft thread has the snapshot. The receiver cannot use
-/// later entries before that.
+/// Then the receiver closes the connection, which shows that its Raft thread has the snapshot. The second
+/// signal matters because that thread needs the snapshot before it can use later log entries.
 fn wait_for_receipt(conn: &mut impl Read) -> io::Result<()> {
     let mut receipt = [0; RECEIPT.len()];
     conn.read_exact(&mut receipt)?;
@@ -122,7 +123,7 @@ fn wait_for_receipt(conn: &mut impl Read) -> io::Result<()> {
 }
 
 /// Receives the rest of a snapshot after its `first` chunk, writes it to `path` and fsyncs it. Returns the
-/// Raft message that followed the file, changed to refer to `path`.
+/// Raft message that followed the file, after changing the message to refer to `path`.
 fn receive_snapshot(conn: &mut NodeConn, first: &[u8], path: &Path) -> io::Result<ClusterMessage> {
     conn.set_blocking(CHUNK_TIMEOUT)?;
     let mut file = File::create(path)?;

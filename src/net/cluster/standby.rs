@@ -1,9 +1,10 @@
 //! The Raft thread's loop, and the standby thread that continues it during a blocked WAL write.
 //!
-//! A replica cannot acknowledge an entry before it is written. Passing the entry to the WAL thread and back
-//! costs two context switches, which take longer than a small write to the page cache. The Raft thread
-//! therefore makes such a write itself (a *direct write*). Any write can block, so the thread unlocks its
-//! state first. If the write takes too long, the standby thread runs the loop until the write returns.
+//! A replica must write an entry to its WAL before it acknowledges the entry. Passing the entry to the WAL
+//! thread and back costs two context switches, which take longer than a small write to the page cache. The
+//! Raft thread therefore makes such a write itself (a *direct write*). Any write can block, so the Raft
+//! thread first releases the lock on the loop's state. If the write takes too long, the standby thread runs
+//! the loop until the write returns.
 
 use super::{RaftThread, TICK_INTERVAL_US};
 use aikv_sys::log;
@@ -61,7 +62,8 @@ impl SharedLoop {
                 drop(state);
                 last_write += 1;
                 self.current_write.store(last_write, Ordering::SeqCst);
-                // If the channel is full, the standby thread has yet to start its next check.
+                // Wake the standby thread. If the channel is full, an earlier wake-up is still pending, and
+                // that is enough.
                 let _full = standby.try_send(());
                 write.run();
                 self.current_write.store(NO_WRITE, Ordering::SeqCst);
@@ -74,8 +76,8 @@ impl SharedLoop {
         }
     }
 
-    /// Runs the loop whenever one direct write spans a whole check interval. Sleeps while there are no
-    /// writes.
+    /// Takes over the loop whenever a direct write lasts for a whole check interval. Sleeps while there are
+    /// no direct writes.
     fn run_standby(&self, writes: &Receiver<()>) {
         let mut events = Events::with_capacity(EVENTS_MAX);
         while writes.recv().is_ok() {

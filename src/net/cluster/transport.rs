@@ -126,8 +126,9 @@ impl RaftThread {
         Some(id)
     }
 
-    /// Chooses the connection for a message. Large messages use the control connection until a bulk
-    /// connection is established, because this node may be able to accept connections but not to dial.
+    /// Chooses the connection for a message. A large message falls back to the control connection if no bulk
+    /// connection is usable. This node must dial the bulk connection itself, and some networks allow it only
+    /// to accept connections.
     fn connection_for(&mut self, node_id: &NodeId, message: &ClusterMessage) -> Option<usize> {
         let bulk = if message.is_bulk() { self.connection_to(node_id, BULK) } else { None };
         let grace_cutoff_us = boot_time_us().saturating_sub(BULK_CONNECT_GRACE_US);
@@ -153,8 +154,8 @@ impl RaftThread {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         let span = message.entry_span();
         if conn.queued_bytes() > 0 && span.is_some() && span == conn.last_span {
-            // These entries are already queued. Raft resends them on every heartbeat until they are
-            // acknowledged.
+            // Drop the message, because the same entries are already queued. Raft resends them on every
+            // heartbeat until they are acknowledged.
             return;
         }
         if conn.queued_bytes() < SEND_QUEUE_MAX {

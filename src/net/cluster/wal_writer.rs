@@ -56,7 +56,8 @@ pub(super) enum WalJob {
     RemoveSnapshot(Bytes),
 }
 
-/// How queued jobs get started. The highest value among the jobs applies to all of them.
+/// How queued jobs get started. The variants are in order of urgency, and the most urgent job decides for the
+/// whole queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Scheduling {
     /// The WAL thread has been woken for all queued jobs.
@@ -113,8 +114,8 @@ impl WalWriter {
         self.jobs.send(job).expect("the WAL writer runs until shutdown");
     }
 
-    /// Makes the next [`WalWriter::wake_if_needed`] start the deferred jobs. Call this on every tick, because
-    /// a batch without a completion counts as a disk stall.
+    /// Makes the next [`WalWriter::wake_if_needed`] start the deferred jobs. Call this on every tick.
+    /// Otherwise a deferred batch could wait so long that the Raft thread would report a disk stall.
     pub(super) fn expedite_deferred_jobs(&mut self) {
         if self.scheduling == Scheduling::Deferred {
             self.scheduling = Scheduling::WalThread;
@@ -134,7 +135,8 @@ impl WalWriter {
         if self.scheduling != Scheduling::Direct || self.fsync_always.load(Ordering::Relaxed) {
             return None;
         }
-        // A write that exceeds the batch window leaves jobs in the queue.
+        // Use `Deferred` rather than `Done`. A direct write stops at the end of the batch window, and the
+        // next tick must then start the remaining jobs.
         self.scheduling = Scheduling::Deferred;
         Some(DirectWrite { runner: Arc::clone(&self.runner), wal_thread: self.thread.thread().clone() })
     }
@@ -156,7 +158,8 @@ pub(super) struct DirectWrite {
 }
 
 impl DirectWrite {
-    /// Runs the jobs, or leaves them to the WAL thread if that is busy. Blocks for as long as the disk does.
+    /// Runs the jobs on the calling thread, which blocks if the disk is slow. If the WAL thread is already
+    /// running jobs, leaves these jobs to it as well.
     pub(super) fn run(self) {
         match self.runner.try_lock() {
             Ok(mut runner) => _ = runner.run_queued_jobs(),
@@ -384,7 +387,8 @@ mod tests {
         WalJob::Write { group_id: GroupId(1), member_id: MemberId(1), kind: MemberKind::Witness, batch }
     }
 
-    /// Heartbeats produce a job every 50 ms, so the fsync cannot wait for an idle second.
+    /// Heartbeats produce a job every 50 ms, so the writer is never idle for a second. The periodic fsync
+    /// must run anyway.
     #[test]
     fn continuous_writes_are_still_fsynced() {
         let (files, unsynced) = sync_channel(0);

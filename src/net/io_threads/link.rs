@@ -23,7 +23,8 @@ const OUTPUT_WINDOW_BYTES_MAX: usize = 2 * 1024 * 1024;
 const INITIAL_OUTPUT_WINDOW_BYTES: usize = 256 * 1024;
 /// Once a batch holds this many bytes, further clients get the minimum output window.
 const LARGE_BATCH_BYTES: usize = 8 * 1024 * 1024;
-/// The output window at exit, when no acknowledgment is awaited. It exceeds the usual socket buffers.
+/// The output window at exit, when the main thread hands over output only once. This size exceeds that of a
+/// typical socket buffer.
 const FINAL_OUTPUT_WINDOW_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum growth of the input window for a big argument.
 const BIG_ARG_WINDOW_BYTES: u64 = 1024 * 1024;
@@ -60,20 +61,23 @@ pub(super) struct Link {
     written: u64,
     /// The output offset up to which the worker has been given output.
     handed_over: u64,
-    /// Grows with each write and falls to the minimum when the socket was full. A fast reader then keeps up
-    /// with large replies, and little output is copied in vain for a slow one.
+    /// The current size of the output window. It grows with each write, so that large replies reach a fast
+    /// reader quickly. It falls to the minimum when the socket is full, because the worker drops output that
+    /// it cannot write, and copying that output is wasted work.
     output_window: usize,
     /// The value of `handed_over` at the last `RequestAck`.
     ack_requested: u64,
 }
 
 impl Link {
-    /// Returns a new input window if it has moved far enough to be worth a message.
+    /// Returns a new input window, which is the range of input that the worker may read. Returns `None` if
+    /// the window has moved too little to be worth a message.
     fn advance_window(&mut self, client: &Client) -> Option<InputWindow> {
         let (input, received) = (&client.query_buf, client.bytes_in);
         let missing = input.big_arg_remaining().unwrap_or(0) as u64;
         // Requests that are waiting to run occupy the window, so that a client cannot fill memory by sending
-        // faster than it is served. An incomplete request does not, because it may exceed the window.
+        // faster than it is served. An incomplete request does not occupy the window. Otherwise a request
+        // larger than the window could never be read completely.
         let start = if input.has_more() {
             received.saturating_sub(input.pending_bytes() as u64)
         } else {
@@ -245,7 +249,8 @@ impl Reactor {
     /// Removes the output that the worker has written from the client's buffer.
     fn discard_written_output(&mut self, index: ClientIndex) {
         let Some(link) = self.io_threads.links.get(index) else { return };
-        // The buffer of a client that is closing at once may have been cleared.
+        // Skip a client that is about to be closed with `CloseMode::Now`, because its buffer may have been
+        // cleared.
         let is_open = |client: &&mut Client| client.close != Some(CloseMode::Now);
         let Some(client) = self.server.clients.get_mut(index).filter(is_open) else { return };
         client.reply.advance((link.written - client.bytes_out) as usize);
@@ -311,9 +316,9 @@ impl Reactor {
         if !link.stashed_input.is_empty() {
             self.deliver_input(index, &[]);
         }
-        // If this is the only ready client, it borrows the shared query buffer and keeps none of its own, as
-        // it would on the main thread. Under load, clients keep their small buffers, so that a request does
-        // not allocate.
+        // If this is the only ready client, it borrows the shared query buffer, as clients do without I/O
+        // threads. It then keeps no buffer of its own. If several clients are ready, each keeps its own small
+        // buffer, so that its next request needs no allocation.
         if ready_count == 1
             && let Some(client) = self.server.clients.get_mut(index)
         {
@@ -326,7 +331,8 @@ impl Reactor {
         let outgoing = &mut self.io_threads.workers[link.worker].outgoing;
         if client.close.is_none() {
             client.query_buf.release_spare(KEPT_QUERY_BYTES);
-            // A replica is fed as fast as its socket drains, and the Lua debugger uses the socket directly.
+            // Take the connection back from the worker. The main thread sends to a replica whenever its
+            // socket has space, and the Lua debugger uses the socket directly.
             if client.role == ClientRole::Replica || client.debug != DebugMode::Off {
                 link.state = LinkState::Releasing;
                 return outgoing.push(ToWorker::Release { token: link.token });
@@ -348,7 +354,7 @@ impl Reactor {
         let Some(client) = self.server.clients.get(index) else { return };
         let is_finished = link.peer == PeerState::Finished && !client.query_buf.has_more();
         match client.blocked.as_deref() {
-            // This function runs again after the postponed request.
+            // Keep the client. This function is called again after the postponed request has run.
             Some(BlockReason::Snapshot) => {}
             _ if link.peer == PeerState::Broken => self.server.close_client(index, CloseMode::Now),
             _ if client.close.is_some() => {}

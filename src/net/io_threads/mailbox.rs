@@ -1,6 +1,7 @@
 //! Passes batches of messages from one thread to another. Three batches circulate in each direction: the
 //! sender fills one, one is in the mailbox, and the receiver reads one. They are swapped, so a steady load
-//! allocates nothing. The lock is held for a swap or an append, never while a command or a system call runs.
+//! allocates nothing. The lock is held only to swap batches or to append one batch to another. It is never
+//! held during a command or a system call.
 //!
 //! Like the kernel's socket buffers, batches do not count as used memory. Otherwise, the invalidations that
 //! an eviction causes would fill batches, which would cause further evictions.
@@ -64,7 +65,8 @@ impl<M> Batch<M> {
         self.exclude_from_used_memory();
     }
 
-    /// Must be called by the thread that has changed the capacity, before it passes the batch on.
+    /// Excludes the batch's current capacity from used memory. A thread that changes the capacity must call
+    /// this before it passes the batch to another thread.
     fn exclude_from_used_memory(&mut self) {
         let block_bytes = |bytes: usize| if bytes == 0 { 0 } else { alloc::size_class(bytes) };
         let bytes =

@@ -1,5 +1,6 @@
-//! The messages between the main thread and a worker. A message names its connection by token, so one that
-//! arrives after the connection was closed is ignored. Offsets count bytes from the start of the connection.
+//! The messages between the main thread and a worker. A message names its connection by token. If the
+//! connection has been closed, the token no longer matches and the message is ignored. Offsets count bytes
+//! from the start of the connection.
 
 use crate::config::TlsAuthClientsUser;
 use crate::net::connection::Connection;
@@ -18,8 +19,8 @@ pub(super) enum ToWorker {
         token: usize,
         window: InputWindow,
     },
-    /// Asks for a wake-up once the earlier messages have been handled, because the main thread is waiting
-    /// for a [`Report::Written`].
+    /// Makes the worker wake the main thread after handling the earlier messages. The main thread sends this
+    /// while it waits for a [`Report::Written`].
     RequestAck,
     /// Requests the connection. The worker responds with [`Report::Released`].
     Release {
@@ -84,15 +85,17 @@ pub(super) enum Report {
     Peer(PeerState),
     /// The TLS handshake has ended. Holds the user names in the client's certificate.
     Handshake(Box<io::Result<Vec<Vec<u8>>>>),
-    /// The last message about a connection that the main thread has asked for.
+    /// Returns a connection in response to `Release`. The worker sends no further message about that
+    /// connection.
     Released(Box<Connection>),
 }
 
-/// The state of the client's end of a connection. It only advances.
+/// The state of the client's end of a connection. The state changes only to a later variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PeerState {
     Open,
-    /// The client has closed its write side, but the input window keeps the rest of its input unread.
+    /// The client has closed its write side. Some of its input is still unread, because that input lies
+    /// beyond the input window.
     Closing,
     /// All input has been delivered. The client may still read.
     Finished,

@@ -50,8 +50,8 @@ pub(super) struct IoThreads {
 }
 
 impl IoThreads {
-    /// Starts the workers: `io-threads` minus one, but at most one for each CPU that the affinity mask and
-    /// the CPU quota allow. `waker` wakes the main thread.
+    /// Starts one worker fewer than `io-threads`. The number of workers is capped at the number of CPUs that
+    /// the affinity mask and the CPU quota allow. `waker` wakes the main thread.
     ///
     /// # Errors
     /// Fails if a thread or its poll cannot be created.
@@ -121,8 +121,9 @@ impl Reactor {
         self.io_threads.incoming = batch;
     }
 
-    /// Lets the workers write the output that their sockets accept, and waits until they have ended. A worker
-    /// never waits for a client, so a slow reader does not delay the exit.
+    /// Stops the workers and waits for their threads to end. Each worker first writes as much of the
+    /// remaining output as its sockets accept. A worker never waits for a client, so a slow reader does not
+    /// delay the exit.
     pub(super) fn stop_workers(&mut self) {
         if !self.io_threads.is_active() {
             return;

@@ -21,7 +21,8 @@ pub(super) enum WakeState {
     Awake,
     /// The receiver is in its poll, or about to enter it.
     Asleep,
-    /// Urgent mail is waiting. The receiver was awake, or its signal is on the way.
+    /// Urgent mail is waiting. Either the receiver was awake when the mail arrived, or the sender is
+    /// responsible for signaling it.
     Notified,
 }
 
@@ -112,7 +113,7 @@ mod tests {
         has_urgent_mail: bool,
         /// The eventfd has an event that no poll has returned.
         is_signaled: bool,
-        /// The receiver has begun a sleep that no post has answered.
+        /// The receiver has started to sleep, and no post has signaled it yet.
         needs_signal: bool,
     }
 

@@ -1,7 +1,7 @@
 //! The service port of `cluster-mode single`. The relay thread (`aikv-relay`) accepts its clients. On the
-//! leader, it passes each connection to the main thread. On a follower, it opens one connection to the
-//! leader's cluster port per client and copies bytes, so a busy main thread does not delay them. See
-//! `docs/design/high-availability.md`.
+//! leader, it passes each connection to the main thread. On a follower, it opens one connection per client to
+//! the leader's cluster port, and copies bytes in both directions. A busy main thread on the follower
+//! therefore does not delay relayed clients. See `docs/design/high-availability.md`.
 //!
 //! - `thread`: the event loop, with all deadlines and limits.
 //! - `session`: the stages of one connection.
@@ -44,7 +44,7 @@ pub(super) struct ServiceConn {
     pub relay_node: Option<NodeId>,
 }
 
-/// The main thread's state, as far as the relay thread acts on it.
+/// The part of the main thread's state that the relay thread needs.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct MainThreadState {
     is_serving: bool,
@@ -114,8 +114,9 @@ pub(super) struct RelayHandle {
 }
 
 impl RelayHandle {
-    /// Opens the service ports and starts the thread. Returns `None` unless `cluster-mode` is `single`. A
-    /// node without a service port has the thread too, because it serves relayed clients when it leads.
+    /// Opens the service ports and starts the thread. Returns `None` unless `cluster-mode` is `single`. The
+    /// thread also runs on a node without a service port, because that node must serve relayed clients when
+    /// it is the leader.
     ///
     /// # Errors
     /// Fails if a port cannot be opened. The error names the address.

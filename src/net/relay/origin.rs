@@ -14,7 +14,8 @@ pub(crate) struct ClientOrigin {
     addr: String,
     laddr: String,
     is_tls: bool,
-    /// The names in the client's verified certificate. The leader's `tls-auth-clients-user` selects a list.
+    /// The names in the client's verified certificate. The value of `tls-auth-clients-user` on the leader
+    /// decides which kind of name is used.
     common_names: Vec<Vec<u8>>,
     uris: Vec<Vec<u8>>,
 }

@@ -1,6 +1,6 @@
 //! Copies bytes between a client and the leader. A request and its reply each take one `recv` and one `send`
-//! through a buffer that all connections share. A connection allocates only for bytes that the receiver does
-//! not accept at once, and does not read again until they are sent.
+//! through a buffer that all connections share. If the receiver does not accept all bytes at once, the
+//! connection saves the rest in a buffer of its own. It reads again only after those bytes have been sent.
 
 use crate::net::connection::Stream;
 use mio::event::Event;
@@ -30,7 +30,8 @@ impl Socket {
         match self.stream.read(buffer) {
             Ok(0) => None,
             Ok(n) => {
-                // A short read has drained the socket, which saves the read that would block.
+                // A short read means that the socket is drained. Clearing the flag then saves a read that
+                // would only return `WouldBlock`.
                 self.is_readable = n == buffer.len() || self.is_read_closed || self.stream.may_have_more();
                 Some(&buffer[..n])
             }

@@ -35,7 +35,7 @@ pub(super) struct Session {
     pub client: Socket,
     pub origin: ClientOrigin,
     pub stage: Stage,
-    /// When the session stops handshaking, waiting for a leader or draining.
+    /// The time limit for the current stage, if the session is handshaking, waiting for a leader or draining.
     pub deadline: MonoMs,
     /// The session is on the thread's ready list.
     pub is_queued: bool,

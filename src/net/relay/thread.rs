@@ -360,7 +360,8 @@ impl RelayThread {
         self.settle_at = MonoMs::default();
     }
 
-    /// Finds a server for the waiting sessions, and enforces all deadlines.
+    /// Passes each waiting session to the main thread or connects it to the leader. Also enforces all
+    /// deadlines.
     fn settle(&mut self) {
         let now = now();
         self.settle_at = now.plus_ms(TIMER_INTERVAL_MS);
@@ -369,7 +370,8 @@ impl RelayThread {
             keys.iter().filter(|key| matches!(self.sessions[**key].stage, Stage::Dialing(..))).count();
         for key in keys {
             let is_late = now >= self.sessions[key].deadline;
-            // A session that only waits for its turn to dial is not refused.
+            // Refuse a late session only if there is no reachable leader. A session that is merely held back
+            // by `DIALS_MAX` keeps waiting.
             let has_no_leader = self.target.is_none() || self.dial_failure.is_some();
             let can_dial = self.dial_failure.as_ref().is_none_or(|(retry_at, _)| now >= *retry_at);
             match self.sessions[key].stage {
@@ -438,7 +440,8 @@ impl RelayThread {
         }
     }
 
-    /// Logs a warning unless there has been one recently. Every client can cause one.
+    /// Logs a warning unless there has been one recently. The rate is limited because every client connection
+    /// can cause a warning.
     fn warn(&mut self, message: &str) {
         let now = now();
         if now >= self.next_warning {

@@ -58,10 +58,10 @@ impl Persistence {
                 self.aof.queue.clear();
             }
             self.aof.rewrite.schedule();
-            // Leave a marker file, so that the next start knows that the AOF is broken. The server could not
-            // detect that otherwise, because the page cache would still show the data that the disk may have
-            // lost. The marker needs no fsync, because a reboot empties that cache. If the directory is gone,
-            // there is nothing to mark.
+            // Leave a marker file, so that the next start knows that the AOF is broken. Without the marker,
+            // the next start could not detect the loss, because the page cache still holds the data that may
+            // be missing on disk. The marker needs no fsync. Only a reboot could lose it, and a reboot also
+            // empties the page cache. If the directory is gone, there is nothing to mark.
             let _ = std::fs::File::create(self.aof.files.dir().broken_marker());
         }
         self.fail_backup_if_temp_aof(ctx, &text);
@@ -112,7 +112,7 @@ impl Persistence {
         self.update_durability(ctx);
     }
 
-    /// Returns true if the AOF could not be created or completed, so that a restart would lose new writes.
+    /// Returns true if the AOF could not be created or completed. A restart would then lose new writes.
     /// Replicas are exempt, because they can resync from their primary.
     pub(crate) fn is_aof_missing(&self, config: &Config) -> bool {
         self.aof.start_failed && config.writes_aof() && config.replicaof.is_none()

@@ -192,13 +192,14 @@ impl AofFiles {
         self.offset_index.clear();
     }
 
-    /// Records that the AOF starts to read the replication stream, in which `selected_db` is selected.
+    /// Records that the AOF starts to read the replication stream. `selected_db` is the stream's current
+    /// database.
     pub(super) fn on_sink_attached(&mut self, selected_db: usize) {
         self.selected_db = selected_db;
         self.annotated_generation = None;
     }
 
-    /// Records that some commands never reached a file, so that AOF catch-up cannot start before them.
+    /// Records that some commands never reached a file. AOF catch-up can then start only after that gap.
     pub(super) fn on_commands_dropped(&mut self) {
         self.offset_index.clear();
     }

@@ -53,8 +53,8 @@ impl Persistence {
             && !files.writer().is_some_and(|writer| writer.is_replaced())
     }
 
-    /// Moves the whole AOF aside if its manifest or its open incr file was replaced, and otherwise only the
-    /// files that the manifest does not list. Called before the server changes the manifest.
+    /// Moves the whole AOF aside if its manifest or its open incr file was replaced. Otherwise moves aside
+    /// only the files that the manifest does not list. Called before the server changes the manifest.
     pub(crate) fn keep_foreign_aof_files(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         let files = &self.aof.files;
         let failed = |error: io::Error| format!("moving foreign AOF files aside: {}", io_error_text(&error));
@@ -72,8 +72,8 @@ impl Persistence {
     }
 
     /// Moves aside the base and incr files that the manifest does not list. Such files may be mere leftovers
-    /// of a crash. They may also be real data, if the manifest of a backup has replaced the manifest that
-    /// listed them. Empty files are deleted.
+    /// of a crash. They may also hold real data: an operator may have overwritten their manifest with the
+    /// manifest of a backup. Empty files are deleted.
     pub(super) fn keep_orphans(&self, ctx: &PersistCtx<'_>) -> io::Result<()> {
         let aof_dir = self.aof.files.dir();
         let mut kept = KeptDir::new(&aof_dir.data_dir, ctx.now.wall_ms / 1000);

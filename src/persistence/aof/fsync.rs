@@ -83,7 +83,8 @@ impl Persistence {
             return;
         }
         let due = aof.fsync.is_fsync_due(policy, now);
-        // Writes made under an earlier `always` need their fsync regardless of the current settings.
+        // Writes that were made while `appendfsync` was `always` still need their fsync, even if the setting
+        // has changed since.
         if (due && !suspended) || ctx.repl_stream.needs_fsync_for_old_policy() {
             aof.fsync.on_fsync_scheduled(now);
             self.submit_fsync(ctx);
@@ -113,7 +114,7 @@ impl Persistence {
             self.aof.stats.fsync_durations.record(took_ns);
         }
         if job.batch.is_some() {
-            // Replies were held for this job.
+            // Record the latency, because clients waited for this job.
             ctx.stats.latency.record("aof-fsync-always", ctx.config, ctx.now, took_ns / 1_000_000);
         }
         ctx.repl_stream.set_aof_write_deferred(self.aof.fsync.has_write_in_flight());
@@ -146,7 +147,7 @@ impl Persistence {
         }
     }
 
-    /// Has the fsync thread check once per second that the AOF's files and its manifest are still in place.
+    /// Once per second, submits a job that checks that the AOF's files and its manifest are still in place.
     /// This detects a deleted or replaced AOF even when nothing is being fsynced.
     pub(super) fn maybe_check_aof_path(&mut self, ctx: &mut PersistCtx<'_>) {
         let now = ctx.now.mono();
@@ -158,7 +159,8 @@ impl Persistence {
         let Some(sink) = self.aof.sink else { return };
         let synced = ctx.repl_stream.fsynced_offset(sink);
         let (token, file) = self.aof.register_job(JobKind::PathCheck, synced, ctx.clock.mono_ns(), None);
-        // During a rewrite, the manifest on disk can be ahead of the one in memory.
+        // Compare the manifests only while no rewrite is running. During a rewrite, the manifest on disk can
+        // be ahead of the one in memory.
         let is_stable = self.aof.state == AofState::On && !self.aof.rewrite.is_running();
         let (aof_dir, manifest) = (self.aof.files.dir().clone(), self.aof.files.manifest().clone());
         let work = move || {

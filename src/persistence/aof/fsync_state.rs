@@ -81,7 +81,8 @@ impl FsyncState {
         self.jobs.remove(index).map(|(_, job)| job)
     }
 
-    /// Ignores the jobs that are still running, because their offsets would be wrong for a later sink.
+    /// Forgets the unfinished jobs, so that their completions are ignored. Their offsets would be wrong once
+    /// the AOF is attached to the replication stream again.
     pub(super) fn forget_jobs(&mut self) {
         self.jobs.clear();
     }

@@ -31,7 +31,7 @@ pub struct AofSource {
     pub length: u64,
     /// True for the last file in the manifest.
     pub last: bool,
-    /// True if all later files are empty, so that a crash may have truncated this one.
+    /// True if all later files are empty. Only then can a crash explain a truncated tail in this file.
     pub may_be_truncated: bool,
     pub kind: AofFileKind,
 }
@@ -306,8 +306,8 @@ impl Persistence {
         }
     }
 
-    /// Handles a parse error. Removes a truncated tail from the last non-empty file if `aof-load-truncated`
-    /// is set, including any incomplete transaction. Every other error fails the load.
+    /// Handles a parse error. If `aof-load-truncated` is set, removes a truncated tail from the last
+    /// non-empty file, together with any incomplete transaction. Every other error fails the load.
     fn handle_parse_error(
         &mut self,
         ctx: &PersistCtx<'_>,

@@ -6,13 +6,14 @@
 //! `FsyncState` for the jobs on the fsync thread. The write path depends on `appendfsync`:
 //!
 //! - `always`: the fsync thread writes and fsyncs one batch while the next one accumulates, and replies are
-//!   held until their batch is durable (group commit). Clients usually write again right after a reply, so
-//!   the next batch waits briefly for as many writers as were recently active. Otherwise the clients would
-//!   split into two groups that alternate, and each group would cost an fsync.
+//!   held until their batch is durable (group commit). Clients usually write again right after a reply. The
+//!   next batch therefore waits briefly, until it has as many writers as were recently active. Without that
+//!   wait, the clients would split into two groups that take turns, and each group would need its own fsync.
 //! - `everysec` and `no`: the main thread writes before it sends the iteration's replies. Under `everysec`
-//!   the fsync thread fsyncs once per second. A write could block behind that fsync, so it is postponed for
-//!   up to two seconds, as in Redis. Replies are still sent during that time, so the postponed write must not
-//!   fail for lack of space. It is therefore postponed only if disk space is reserved for it.
+//!   the fsync thread fsyncs once per second. A write to the file could block behind that fsync, so the write
+//!   is postponed for up to two seconds, as in Redis. Replies are still sent during that time, so the
+//!   postponed write must not fail on a full disk. A write is therefore postponed only if disk space is
+//!   reserved for it.
 //!
 //! After an error, writes are rejected with `MISCONF` and reads continue:
 //!
@@ -139,8 +140,9 @@ impl Aof {
         self.queue.buffer().len() + self.fsync.bytes_in_flight()
     }
 
-    /// Returns true if the files on disk are missing data until a rewrite succeeds: the AOF has no base yet,
-    /// could not be created, or does not contain a former replica's local writes.
+    /// Returns true if the files on disk are missing data that only a rewrite can add. That is the case if
+    /// the AOF has no base yet, could not be created, or does not contain the local writes of a former
+    /// replica.
     pub(crate) fn is_incomplete(&self) -> bool {
         self.state == AofState::WaitRewrite
             || (self.state == AofState::Off && self.start_failed)
@@ -203,8 +205,8 @@ impl Aof {
         self.fsync.request_fsync();
     }
 
-    /// Returns true while a batch is delayed for group commit. The delay is shorter than the event loop's
-    /// usual sleep.
+    /// Returns true while a batch is delayed for group commit. The event loop must not sleep during that
+    /// time, because its usual sleep is longer than the delay.
     #[inline]
     pub(crate) fn is_delaying_batch(&self) -> bool {
         self.queue.is_delaying_batch()
@@ -250,8 +252,8 @@ impl Persistence {
     /// Recomputes the durability policy for new writes from the configuration and the AOF state.
     pub(crate) fn update_durability(&mut self, ctx: &mut PersistCtx<'_>) {
         if self.required_durability(ctx) == Durability::Fsynced && !ctx.repl_stream.is_holding_replies() {
-            // The replies already queued in this iteration are not held and will be sent under any policy, so
-            // write their commands now.
+            // Replies are about to be held. Those that are already queued in this iteration will still be
+            // sent without waiting, so write their commands to the file now.
             self.fill_aof_buffer(ctx);
             self.write_aof(ctx);
         }
@@ -270,7 +272,7 @@ impl Persistence {
     /// Writes and fsyncs new commands as `appendfsync` requires (`flushAppendOnlyFile` in Redis).
     pub(crate) fn flush_aof(&mut self, ctx: &mut PersistCtx<'_>) {
         if ctx.loading {
-            // `DEBUG LOADAOF` may be reading the files.
+            // Do not append during a load, because `DEBUG LOADAOF` may be reading the files.
             return;
         }
         self.fill_aof_buffer(ctx);
@@ -313,8 +315,8 @@ impl Persistence {
     }
 
     /// Returns false if the write should be postponed. Under `everysec`, a write waits for a running fsync
-    /// for up to two seconds. It does not wait if no disk space is reserved for it, because a full disk could
-    /// then fail a write that was already acknowledged.
+    /// for up to two seconds. Replies are sent during that wait. A write therefore waits only if disk space
+    /// is reserved for it. Otherwise a full disk could make the write fail after it was acknowledged.
     fn should_write_now(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync) -> bool {
         let aof = &mut self.aof;
         let can_postpone = policy == Appendfsync::Everysec && !ctx.repl_stream.is_holding_replies();
@@ -353,7 +355,8 @@ impl Persistence {
     pub(super) fn try_write_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), AofFailure> {
         let aof = &mut self.aof;
         let Some(file) = aof.files.writer() else { return Ok(()) };
-        // Write the acknowledged commands separately. They fit in the reserved space, but the rest may not.
+        // Write the commands whose replies were already sent first, in a separate call. They fit in the
+        // reserved disk space, whereas a write of the whole buffer could fail on a full disk.
         if let Some(postponed) = aof.queue.take_postponed() {
             if let Err(error) = file.write(&postponed) {
                 aof.queue.put_back(postponed);

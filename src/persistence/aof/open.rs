@@ -62,9 +62,10 @@ impl Persistence {
         std::fs::metadata(&path).is_ok_and(|file| file.len() == 0).then_some(path)
     }
 
-    /// Fails if the base file has lost its content. An empty base is legitimate only if Redis wrote it, and
-    /// only in command format. [`Persistence::open_aof`] drops such a base from the manifest. An empty base
-    /// in an AOF that AiKv has used is therefore corrupt.
+    /// Fails if the base file has lost its content. Only Redis writes an empty base, and only in command
+    /// format. When AiKv first opens such an AOF, [`Persistence::open_aof`] drops the empty base from the
+    /// manifest. An empty base is therefore corrupt if it is in RDB format or if AiKv has used the AOF
+    /// before.
     fn check_base_not_emptied(&self) -> Result<(), LoadFailure> {
         let aof_dir = self.aof.files.dir();
         match self.empty_base() {
@@ -80,7 +81,7 @@ impl Persistence {
         }
     }
 
-    /// Moves the AOF aside after it was loaded and turned out to be empty, so that a new one is created from
+    /// Moves aside an AOF that turned out to have no keys when it was loaded. A new AOF is then created from
     /// the RDB file.
     pub(crate) fn discard_loaded_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadFailure> {
         let reason = format!("The AOF has no keys and this server did not write {}", ctx.config.dbfilename);
@@ -116,8 +117,8 @@ impl Persistence {
         }
     }
 
-    /// Reads the manifest. If there is none, archives any existing AOF files, so that new files cannot
-    /// overwrite them, and returns an empty manifest.
+    /// Reads the manifest. If there is none, returns an empty manifest. Any existing AOF files are then
+    /// archived, so that new files cannot overwrite them.
     pub(crate) fn load_or_init_manifest(&self, ctx: &PersistCtx<'_>) -> Result<Manifest, LoadFailure> {
         remove_stale_temp_aof(self.aof.files.dir(), ctx).map_err(|e| io_error_text(&e))?;
         if let Some(manifest) = self.read_manifest()? {
@@ -228,8 +229,9 @@ impl Persistence {
         Ok(())
     }
 
-    /// Ensures that the loaded commands are on the disk, and not only in the page cache. After a failed fsync
-    /// in an earlier run, only a rewrite can do that, and writes are rejected until it succeeds.
+    /// Ensures that the loaded commands are on the disk, and not only in the page cache. If an fsync failed
+    /// in an earlier run, only a rewrite can ensure that. Writes are then rejected until the rewrite
+    /// succeeds.
     fn make_loaded_aof_durable(&mut self, ctx: &mut PersistCtx<'_>) {
         let Some(writer) = self.aof.files.writer() else { return };
         let synced = if self.aof.files.dir().broken_marker().exists() {

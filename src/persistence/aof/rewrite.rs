@@ -1,5 +1,5 @@
-//! AOF rewrite: a child writes the dataset to a new base while new commands go to a new incr file. The
-//! two then replace all older files. A rewrite has three phases:
+//! AOF rewrite: a child writes the dataset to a new base while new commands go to a new incr file. The new
+//! base and the new incr file then replace all older files. A rewrite has three phases:
 //!
 //! 1. `Preparing`: create the new incr file and add it to the manifest.
 //! 2. `Running`: the child writes the base.
@@ -264,8 +264,8 @@ impl Persistence {
     }
 
     /// Retries a failed write before switching to a new incr file, and returns an error if the write still
-    /// fails. After the switch, only a new base could restore the unwritten commands. A disk that is too full
-    /// for the write has no room for that base.
+    /// fails. The switch would discard the unwritten commands, and only a new base could then save their
+    /// effects. If the disk is too full for the write, writing that base would fail too.
     fn require_successful_write(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         self.retry_write(ctx);
         match &self.aof.failure {
@@ -294,7 +294,7 @@ impl Persistence {
         self.aof.files.dir().create().map_err(|e| e.to_string())
     }
 
-    /// Has the fsync thread create the next incr file and add it to the manifest.
+    /// Submits a job that creates the next incr file and adds it to the manifest.
     fn prepare_incr(&mut self, ctx: &mut PersistCtx<'_>) {
         let aof = &mut self.aof;
         let mut manifest = aof.files.manifest().clone();
@@ -498,7 +498,7 @@ impl Persistence {
 
     // ---- finishing a rewrite ----
 
-    /// Has the fsync thread install the new base, store the manifest and delete the history files.
+    /// Submits a job that installs the new base, stores the manifest and deletes the history files.
     fn finish_rewrite(&mut self, ctx: &mut PersistCtx<'_>, pending: PendingBase) {
         if let Err(error) = self.keep_foreign_aof_files(ctx) {
             file::remove_if_exists(&pending.temp_path);

@@ -22,9 +22,9 @@ struct GroupCommitDelay {
 
 impl GroupCommitDelay {
     /// Computes the delay after a job that took `job_ns`. `writers` counts the clients that wrote in that job
-    /// or since it started. Serving each one again takes about [`WRITER_COST_NS`]. Waiting for all of them
-    /// yields more throughput than two alternating groups with an fsync each, but the delay never exceeds
-    /// twice the job's duration.
+    /// or since it started. Serving each one again takes about [`WRITER_COST_NS`]. The next batch waits for
+    /// all of these clients. Otherwise they would form two groups with an fsync each, which lowers
+    /// throughput. The delay never exceeds twice the job's duration.
     fn after(writers: u64, job_ns: u64, now_ns: u64) -> GroupCommitDelay {
         GroupCommitDelay { writers, deadline_ns: now_ns + 2 * (writers * WRITER_COST_NS).min(job_ns) }
     }
@@ -72,7 +72,8 @@ impl WriteQueue {
         self.buffer.clear();
     }
 
-    /// Discards the buffer and all offsets, which would be wrong for a later sink.
+    /// Discards the buffer and all offsets. The offsets would be wrong once the AOF is attached to the
+    /// replication stream again.
     pub(super) fn on_sink_detached(&mut self) {
         self.clear();
         self.delaying_batch = false;

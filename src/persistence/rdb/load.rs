@@ -255,8 +255,8 @@ struct KeyspaceInserter<'a> {
 
 /// Practical lower bound on the RDB size of a key and its value. A table entry takes about as much memory.
 const MIN_BYTES_PER_KEY: u64 = 12;
-/// Cap on the input size trusted for pre-sizing in a diskless load, where the length is only the primary's
-/// claim.
+/// In a diskless load, tables are pre-sized for at most this many bytes of input. The length that the primary
+/// announces cannot be verified in advance.
 const MAX_TRUSTED_DISKLESS_BYTES: u64 = 16 << 20;
 /// Time limit for a diskless load per event-loop iteration.
 const DISKLESS_SLICE_NS: u64 = 2_000_000;
@@ -266,8 +266,8 @@ const INSERT_BATCH_SIZE: usize = 32;
 impl KeyspaceInserter<'_> {
     /// Inserts the batched entries into the keyspace.
     fn insert_batch(&mut self) -> Result<(), RejectReason> {
-        // Prefetch back to back, so that the page-table walks overlap. Without the overlap, the walks take a
-        // seventh of the load time.
+        // Issue all prefetches before the first insertion, so that the page-table walks overlap. Without the
+        // overlap, the walks take a seventh of the load time.
         self.batch.iter().for_each(|(db, hash, _)| self.keyspace.prefetch_insertion(*db, *hash));
         for (db, hash, entry) in self.batch.drain(..) {
             let Err(entry) = self.keyspace.insert_loaded(db, hash, entry) else { continue };

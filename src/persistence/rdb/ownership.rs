@@ -102,8 +102,8 @@ impl OwnRdbFiles {
         fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) && !self.is_own_at(path, name)
     }
 
-    /// Records that the file `name` is the server's own only if it has `fingerprint`. From now on, an earlier
-    /// version of the file counts as foreign, like any other backup.
+    /// Makes `fingerprint` the only version of the file `name` that counts as the server's own. From now on,
+    /// an earlier version of the file counts as foreign, like any other backup.
     fn set(&mut self, name: &str, fingerprint: Fingerprint) {
         let new = OwnFile::new(name, fingerprint);
         self.files.retain(|file| file.name != new.name);
@@ -130,7 +130,7 @@ pub(super) struct RdbInstaller {
 }
 
 impl RdbInstaller {
-    /// Renames the complete file `temp` to `dbfilename`. A foreign file of that name is kept.
+    /// Renames the complete file `temp` to `dbfilename`. A foreign file of that name is moved aside first.
     pub(super) fn install(mut self, temp: &Path, fingerprint: Fingerprint) -> io::Result<()> {
         let target = self.dir.join(&self.name);
         if self.own_files.is_foreign_at(&target, &self.name) {
@@ -145,7 +145,8 @@ impl RdbInstaller {
             );
         }
         if let Some(path) = &self.list_path {
-            // List both versions, because a crash can leave either one.
+            // List both the old and the new version of the file, because a crash around the rename can leave
+            // either one.
             self.own_files.files.push(OwnFile::new(&self.name, fingerprint));
             self.own_files.store(path)?;
         }
@@ -193,8 +194,9 @@ impl Persistence {
     /// Stores the list of own files with the AOF. A failure is only logged: its worst result is that the next
     /// start treats the RDB file as foreign.
     pub(crate) fn store_own_rdb_files(&self, ctx: &PersistCtx<'_>) {
-        // A BGSAVE child adds its file to the stored list, and this process learns of that file only when the
-        // child exits. Storing the list earlier would remove the entry.
+        // Do not overwrite the stored list during a BGSAVE. The child adds its file to the stored list, but
+        // the list in memory gets that entry only when the child exits. Storing the list now would remove the
+        // entry.
         if let Some(path) = self.rdb_list_path(ctx)
             && !(self.is_saving_rdb() && path.exists())
             && let Err(error) = self.store_rdb_list(&path)
@@ -204,22 +206,24 @@ impl Persistence {
     }
 
     fn store_rdb_list(&self, path: &Path) -> io::Result<()> {
-        // A snapshot thread would use the same temporary name for the list.
+        // Take the lock, because a snapshot thread may be storing the list under the same temporary name.
         let _child_files = self.lock_child_files();
         self.rdb.own_files.store(path)
     }
 
-    /// Stores the list of own files at `path` from now on. A cluster node never loads its RDB file. Without a
-    /// stored list, the node would treat that file as foreign after every restart and move it aside.
+    /// Makes a cluster node store the list of own files at `path` from now on. A cluster node never loads its
+    /// RDB file, so only the stored list can identify that file as the node's own. Without the list, the node
+    /// would move the file aside after every restart.
     pub(crate) fn store_rdb_list_at(&mut self, path: PathBuf) {
         self.rdb.own_files.files.extend(OwnRdbFiles::load(&path).files);
         self.rdb.node_list_path = Some(path);
     }
 
-    /// Returns where the list of own files is stored: at the path of a cluster node, or else next to the AOF.
-    /// The list in the AOF directory means that the AOF supersedes those files. That location is therefore
-    /// not used while the AOF on disk may be older than a new RDB file. Engine `aidb` is an exception: its
-    /// AOF is older only during a full resync, after which the replica can safely start from either file.
+    /// Returns where the list of own files is stored. A cluster node has a path for this purpose, and other
+    /// servers use the AOF directory. A list in the AOF directory declares that the AOF is at least as new as
+    /// the listed RDB files. This function therefore returns `None` while the AOF on disk may be older than a
+    /// new RDB file. Engine `aidb` is an exception. Its AOF can be older only during a full resync, and a
+    /// replica can safely restart from either file.
     fn rdb_list_path(&self, ctx: &PersistCtx<'_>) -> Option<PathBuf> {
         let is_current = self.aof.state() == AofState::On || ctx.config.storage_engine == Engine::Aidb;
         let in_aof_dir =

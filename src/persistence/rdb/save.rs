@@ -383,7 +383,8 @@ impl Persistence {
         if let Some(point) = due {
             log::info!("{changes} changes in {} seconds. Saving...", point.seconds);
         }
-        // While writes are rejected, no new change can trigger a save point, so retry unconditionally.
+        // If a failed save has stopped writes, retry even though no save point is due. Without writes, a save
+        // point might never be reached.
         if due.is_some() || self.rdb.scheduled || self.is_stopped_by_bgsave_error(ctx.config) {
             // A failure is logged, and the save is retried later.
             let _ = self.save_in_background(ctx);

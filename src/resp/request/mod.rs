@@ -13,11 +13,11 @@ use std::mem::MaybeUninit;
 
 /// Arguments of at least this size are read into their own buffer, which can then be stored without a copy.
 pub(crate) const BIG_ARG_BYTES: usize = 32 * 1024;
-/// Maximum bytes of a big argument per read. This delays other clients by at most half a millisecond, and a
-/// value of several megabytes still needs only a few iterations.
+/// Maximum bytes of a big argument per read. A read of this size delays other clients by at most half a
+/// millisecond, and a value of several megabytes still needs only a few iterations.
 const BIG_READ_BYTES: usize = 1 << 20;
-/// Length of the CRLF after an argument. For a big argument it is read into the same buffer and then removed,
-/// because a separate read would cost an iteration.
+/// Length of the CRLF after an argument. The CRLF after a big argument is read into the argument's buffer and
+/// then removed, because a separate read would cost an iteration.
 const CRLF_BYTES: usize = 2;
 /// Maximum memory allocated for a big argument before its data arrives.
 const BIG_ARG_PREALLOC_BYTES: usize = 16 << 20;
@@ -72,8 +72,8 @@ impl From<&str> for ProtocolError {
     }
 }
 
-/// Size of the first read after a big argument: enough for the start of the next request, up to its own big
-/// argument.
+/// Size of the first read after a big argument. The next request may have a big argument too, and this size
+/// is enough for the part of that request that precedes the argument.
 const READ_AFTER_BIG_BYTES: usize = 256;
 
 /// A handle to one parsed request in a [`QueryBuffer`]. [`QueryBuffer::args`] returns its arguments.
@@ -146,8 +146,8 @@ pub struct QueryBuffer {
     /// Total length of the buffers in `big`.
     big_bytes: usize,
     error: Option<ProtocolError>,
-    /// True if the last read completed a big argument. Another may follow, so the next read is kept short to
-    /// avoid copying its data through `buf`.
+    /// True if the last read completed a big argument. Another big argument may follow. The next read is
+    /// therefore kept short, so that little of that argument lands in `buf` and has to be copied out.
     follows_big: bool,
     /// True if the last batch ended before the input did, so more requests may be buffered.
     has_unparsed_requests: bool,
@@ -233,9 +233,9 @@ impl QueryBuffer {
         }
     }
 
-    /// Takes the shared query buffer for the next read, unless this client has too much leftover input to
-    /// copy or its own buffer is at least as large. Most requests are read and executed at once, so an idle
-    /// client holds no more than a partial request.
+    /// Takes the shared query buffer for the next read. Does nothing if this client has too much leftover
+    /// input to copy, or if its own buffer is at least as large. Most requests are executed right after they
+    /// are read. Between reads, a client therefore needs a buffer of its own only for a partial request.
     pub(crate) fn borrow_shared(&mut self, shared: &mut Vec<u8>) {
         if self.filled <= SHARED_COPY_BYTES_MAX && self.buf.len() < shared.len() {
             shared[..self.filled].copy_from_slice(&self.buf[..self.filled]);
@@ -261,8 +261,8 @@ impl QueryBuffer {
     #[inline]
     pub(crate) fn release_spare(&mut self, kept_bytes: usize) {
         self.compact();
-        // Trim only below a quarter full. A buffer that has just doubled is at least half full, so a long
-        // request is not copied repeatedly while it arrives.
+        // Trim only if the buffer is less than a quarter full. A buffer that has just doubled is at least
+        // half full, so a long request is not copied repeatedly while it arrives.
         if self.buf.len() > kept_bytes && self.filled < self.buf.len() / 4 {
             self.return_shared(&mut Vec::new());
         }
@@ -333,8 +333,8 @@ impl QueryBuffer {
             requested = requested.min(READ_AFTER_BIG_BYTES);
         }
         let n = source.read(&mut self.buf[self.filled..self.filled + requested])?;
-        // Clear the flag only after a successful read: there is almost always a `WouldBlock` between two big
-        // arguments.
+        // Clear the flag only after a successful read. A read between two big arguments almost always returns
+        // `WouldBlock` first, and the flag must still apply to the read after that.
         self.follows_big = false;
         self.filled += n;
         self.peak = self.peak.max(self.filled - self.front);
@@ -387,8 +387,9 @@ impl QueryBuffer {
         std::mem::replace(&mut self.peak, self.filled - self.front).max(announced)
     }
 
-    /// Releases the buffers that are mostly unused. Better-filled buffers are left alone, because more data
-    /// may follow, and shrinking them repeatedly would copy a long request each time.
+    /// Releases the buffers that are mostly unused. Fuller buffers are left alone, because they may hold a
+    /// long request that is still arriving. Shrinking such a buffer on every call would copy the request each
+    /// time.
     pub(crate) fn shrink(&mut self) {
         self.compact();
         if self.filled - self.front < self.buf.capacity() / 2 {

@@ -1,11 +1,11 @@
-//! Reads what rustls does not expose of an X.509 certificate: the common name, the raw public key, and the
-//! fields needed to verify version 1 certificates, which rustls cannot parse. `openssl x509 -req` produces
-//! version 1 certificates, and many Redis deployments use them. All input is untrusted, and trust decisions
-//! are made in [`super::verify`].
+//! Reads the parts of an X.509 certificate that rustls does not expose: the common name, the raw public key,
+//! and the fields needed to verify version 1 certificates, which rustls cannot parse. `openssl x509 -req`
+//! produces version 1 certificates, and many Redis deployments use them. All input is untrusted, and trust
+//! decisions are made in [`super::verify`].
 //!
 //! The `x509-cert` crate does the decoding, one field at a time. Its `Certificate` type is not used, because
 //! it does not keep the signed bytes, and because it rejects certificates in real use, such as those with a
-//! time before 1970. Fields that no decision depends on are skipped without being interpreted.
+//! time before 1970. Fields that the server does not need are skipped without being interpreted.
 
 #[cfg(test)]
 mod tests;
@@ -167,7 +167,8 @@ impl<'a> Certificate<'a> {
             let extension = extensions.tlv_bytes()?;
             let id = open_sequence(extension)?.decode()?;
             if is_oid(id, BasicConstraints::OID) {
-                // `BasicConstraints` limits the path length to 255, but Java's keytool writes 2^31 - 1.
+                // Decode only the CA flag. The `BasicConstraints` type rejects a path length above 255, but
+                // Java's keytool writes 2^31 - 1.
                 let constraints = Extension::from_der(extension)?.extn_value;
                 has_ca_flag = open_sequence(constraints.as_bytes())?.decode::<Option<bool>>()? == Some(true);
             } else if is_oid(id, KeyUsage::OID) {

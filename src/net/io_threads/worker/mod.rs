@@ -1,6 +1,7 @@
-//! A worker's event loop. Each iteration reads from the ready sockets, posts the input, and then writes the
-//! output that the main thread has sent, so that both threads work at the same time. A worker without ready
-//! sockets sleeps in its poll. It has a timer only during TLS handshakes and big arguments.
+//! A worker's event loop. Each iteration reads from the ready sockets and posts the input to the main thread.
+//! The worker then writes the output that it has received, while the main thread processes that input. A
+//! worker without ready sockets sleeps in its poll. That poll has a timeout only while a TLS handshake is in
+//! progress or a big argument is being received.
 
 mod read;
 mod write;
@@ -40,7 +41,7 @@ impl Socket {
         outgoing.push(FromWorker { token: self.connection.token(), report });
     }
 
-    /// Reports the state of the peer if it is news.
+    /// Reports the state of the peer to the main thread if that state has advanced since the last report.
     fn report_peer(&mut self, state: PeerState, outgoing: &mut Batch<FromWorker>) {
         if state > self.peer {
             self.peer = state;

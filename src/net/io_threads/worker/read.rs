@@ -94,8 +94,8 @@ impl Worker {
     }
 
     /// Queues a connection that may have more input. If its input window is used up and the client has
-    /// disconnected, reports the disconnect without reading to EOF. The window of a blocked client might
-    /// never advance again.
+    /// disconnected, reports the disconnect without reading to EOF. The worker cannot wait for the window to
+    /// advance, because that may never happen if the client is blocked.
     fn schedule_next_read(&mut self, token: usize) {
         let Some(socket) = self.sockets.get_mut(token) else { return };
         let is_readable = socket.connection.is_readable();

@@ -1,6 +1,6 @@
 //! The write half of a worker's iteration. A worker buffers no output. If a socket is full, the worker drops
-//! the rest, and the main thread sends it again after `Report::Writable`. Output that was already on its way
-//! then starts beyond the written offset, and is dropped too.
+//! the unwritten output, and the main thread sends it again after `Report::Writable`. More output for that
+//! socket may already be in the mailbox. Writing it would leave a gap, so the worker drops it too.
 
 use super::{Sockets, Worker};
 use crate::net::io_threads::message::{FromWorker, Output, Payload, PeerState, Report};
