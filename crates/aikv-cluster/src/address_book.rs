@@ -1,11 +1,12 @@
 //! Finds nodes whose address has changed. The topology normally has each node's address, but any subset of
-//! the nodes may restart elsewhere, and then the metadata group may be unable to record the change.
+//! the nodes may restart elsewhere, and the metadata group may then have no quorum with which to record the
+//! new addresses.
 //!
 //! When a node is observed at another address, a probe checks that the node responds there and not at its
 //! recorded address. This node then dials the new address and reports it to the moved node, which proposes
 //! the topology change. Until that change is applied, this node also reports the address to all other nodes.
-//! They verify the address with a probe of their own. Any connected graph of nodes thus becomes fully
-//! connected.
+//! They verify the address with a probe of their own. As long as the nodes can reach each other indirectly,
+//! every node thus learns the address of every other.
 
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;
@@ -15,9 +16,9 @@ use std::net::SocketAddr;
 
 /// Interval between comparisons of the observed addresses with the topology.
 const RECONCILE_INTERVAL_US: u64 = 1_000_000;
-/// Delay before a probe is repeated. If the node responded at its recorded address, [`PROBE_BACKOFF_US`] is
-/// added to the delay.
+/// Delay before a probe is repeated.
 const PROBE_RETRY_INTERVAL_US: u64 = 5_000_000;
+/// Extra delay before a probe is repeated, if the node responded at its recorded address.
 const PROBE_BACKOFF_US: u64 = 60_000_000;
 
 /// Node addresses learned from sources other than the topology.
@@ -90,8 +91,8 @@ impl AddressBook {
         self.reported.extend(addresses.into_iter().filter(is_new));
     }
 
-    /// Compares the learned addresses with the topology, at most once per [`RECONCILE_INTERVAL_US`] unless
-    /// there is news.
+    /// Compares the learned addresses with the topology. This runs at most once per
+    /// [`RECONCILE_INTERVAL_US`], unless a new address has been observed or confirmed.
     pub fn reconcile(&mut self, topology: &Topology, my_id: &NodeId, now_us: u64) -> AddressWork {
         let mut work = AddressWork::default();
         if now_us < self.reconcile_at_us {

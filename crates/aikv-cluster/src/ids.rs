@@ -197,16 +197,17 @@ impl MemberId {
     }
 
     /// Returns the next ID of this metadata member. The ID changes when the member's cluster merges into
-    /// another, or when its log must be discarded. The new ID is predictable, so a node recognizes the group
-    /// that has absorbed its own, even if the node has missed the whole merge.
+    /// another, or when its log must be discarded. The new ID is predictable. If another metadata group
+    /// addresses a node by that ID, the node knows that the group has absorbed its cluster. This works even
+    /// if the node has missed the whole merge.
     pub fn successor(self) -> MemberId {
         MemberId(self.0.wrapping_add(2))
     }
 
     /// Returns true if this ID results from `earlier` by one or more merges.
     pub fn succeeds(self, earlier: MemberId) -> bool {
-        /// A generous limit. A cluster merges only into one that is at least as large, so a node rarely takes
-        /// part in more than a few merges.
+        /// A generous limit on the number of merges. A cluster merges only into one that is at least as
+        /// large, so a node rarely takes part in more than a few merges.
         const MAX_MERGES: u64 = 1 << 16;
         (1..=2 * MAX_MERGES).contains(&self.0.wrapping_sub(earlier.0))
     }

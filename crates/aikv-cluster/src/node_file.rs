@@ -51,8 +51,9 @@ pub struct FoundNodeDir {
     pub needs_cluster_enabled: bool,
 }
 
-/// Returns the directories in the data directory that have a node file and Raft members. A start that failed,
-/// or that never found its cluster, leaves a directory without members, and thus without data.
+/// Returns the directories in the data directory that have a node file and Raft members. Directories without
+/// members are omitted, because they hold no data. Such a directory remains after a start that failed or
+/// never reached its cluster.
 pub fn find_node_dirs() -> Vec<FoundNodeDir> {
     let inspect = |entry: fs::DirEntry| {
         let path = PathBuf::from(entry.file_name());
@@ -72,8 +73,9 @@ fn may_have_members(dir: &Path) -> bool {
     fs::read_dir(dir).map_or(true, |entries| entries.flatten().any(|entry| entry.path().is_dir()))
 }
 
-/// Undoes a failed attempt to become a cluster node, so that the next start is standalone. The directory
-/// stays if it holds Raft members, which only an earlier node can have written.
+/// Undoes a failed attempt to become a cluster node, so that the next start is standalone. The directory is
+/// kept if it holds Raft members. The failed attempt cannot have created those members, so they belong to an
+/// earlier node.
 pub fn abandon_node_dir(dir: &Path) {
     file::remove_if_exists(&dir.join("node"));
     if !may_have_members(dir) {
@@ -184,7 +186,8 @@ impl NodeIdentity {
     ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
         fs::create_dir_all(dir)?;
         crate::version::claim_node_dir(dir)?;
-        // The metadata log contains the secrets of all nodes. Some volumes do not support permissions.
+        // Restrict access, because the metadata log contains the secrets of all nodes. Ignore a failure,
+        // because some volumes do not support permissions.
         let _best_effort = fs::set_permissions(dir, Permissions::from_mode(0o700));
         let path = dir.join("node");
         let boot_id =
@@ -259,8 +262,9 @@ impl NodeIdentity {
     }
 }
 
-/// Returns the inode number of a directory. A copy usually has a different one, but file systems reuse inode
-/// numbers, so the birth time of the node file is checked as well.
+/// Returns the inode number of a directory, which is used to detect a copy. A copy usually has a different
+/// inode number. File systems reuse these numbers, however, so the birth time of the node file is checked as
+/// well.
 fn inode_of(dir: &Path) -> io::Result<u64> {
     use std::os::unix::fs::MetadataExt;
     Ok(fs::metadata(dir)?.ino())

@@ -18,8 +18,9 @@ pub const SEARCH_VERSION: ProtocolVersion = ProtocolVersion(2);
 /// The oldest protocol version that this release supports.
 const MIN_PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(1);
 
-/// The format of the node directory. It equals the protocol version, because the metadata log holds the
-/// changes of that protocol, and the topology records that this node understands them.
+/// The format of the node directory. It equals the protocol version, so that an older release refuses a
+/// directory on which this release has run. The metadata log may then hold changes of the newer protocol, and
+/// the topology may record that this node understands that protocol.
 const FORMAT_VERSION: u32 = PROTOCOL_VERSION.0;
 /// The file in the node directory that holds its format version.
 pub(crate) const FORMAT_FILE: &str = "format";

@@ -109,7 +109,8 @@ fn float(line: &[u8]) -> f64 {
     std::str::from_utf8(line).ok().and_then(|text| text.parse().ok()).unwrap_or(f64::NAN)
 }
 
-/// Pushes an error reply as an error object, marked as already counted in the error statistics.
+/// Pushes an error reply as an error object, which is a table with an `err` field. The object is marked as
+/// already counted in the error statistics.
 unsafe fn push_reply_error(l: LuaState, line: &[u8]) {
     if line.contains(&b' ') {
         push_field_table(l, b"err", line)
@@ -137,7 +138,7 @@ unsafe fn push_map(l: LuaState, reply: &[u8], mut pos: usize, len: usize) -> usi
     for _ in 0..len {
         pos = push_value(l, reply, pos);
         pos = push_value(l, reply, pos);
-        // Lua does not allow nil as a key.
+        // Skip a pair whose key is nil, because Lua does not allow nil as a key.
         match ffi::lua_type(l, -2) {
             ffi::LUA_TNIL => ffi::lua_pop(l, 2),
             _ => ffi::lua_rawset(l, -3),
@@ -192,7 +193,8 @@ pub(super) unsafe fn is_error(l: LuaState) -> bool {
     is_string
 }
 
-/// Error texts are truncated to this size, because their copies do not count toward the Lua memory limit.
+/// Error texts are truncated to this size, because they are copied out of Lua, and the copies do not count
+/// toward the Lua memory limit.
 const ERROR_TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// Copies the string on top of the stack for use in an error.
@@ -256,8 +258,8 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// Size charged for each value in addition to its string data.
 const VALUE_BYTES: usize = 16;
 
-/// The position within a return value that is being written. An explicit stack replaces recursion, so nesting
-/// as deep as the Lua stack allows cannot overflow the native stack.
+/// The position within a return value that is being written. The writer uses an explicit stack instead of
+/// recursion, so that a deeply nested value cannot overflow the native stack.
 #[derive(Default)]
 pub(super) struct ReplyCursor {
     started: bool,

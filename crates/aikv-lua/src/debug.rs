@@ -2,10 +2,10 @@
 //! stopped script's location, call stack and variables. Breakpoints and user commands are implemented in
 //! `scripting::debugger`.
 //!
-//! Inspection runs on the caller's native stack while the script's fiber is suspended, so a Lua error would
-//! `longjmp` from one stack to the other. Inspection therefore uses only calls that cannot raise, with the
-//! memory limit disabled. Code that the user evaluates runs on the fiber, in protected mode, in a separate
-//! Lua coroutine.
+//! Inspection runs on the caller's native stack while the script's fiber is suspended. A Lua error at that
+//! point would `longjmp` from the caller's stack to the fiber's stack. Inspection therefore disables the
+//! memory limit and uses only calls that cannot raise an error. Code that the user evaluates runs on the
+//! fiber, in protected mode, in a separate Lua coroutine.
 
 use crate::state::{LuaState, bytes_at, c, context, push};
 use crate::vm::{ResumeInput, ScriptStep, Vm, suspend};
@@ -76,7 +76,7 @@ pub struct StopInfo {
     pub line: i32,
     /// The line belongs to the user's script rather than to dynamically loaded code.
     pub in_script: bool,
-    /// The instruction count triggered the hook. Otherwise, the script is about to start the line.
+    /// True if the instruction count triggered the hook. False if the script is about to start the line.
     pub is_count_event: bool,
     /// `redis.breakpoint` was called since the last line event in the script.
     pub breakpoint_called: bool,
@@ -226,7 +226,8 @@ pub(super) unsafe extern "C-unwind" fn debug(l: LuaState) -> c_int {
         return 0;
     }
     let count = ffi::lua_gettop(l);
-    // Disable the memory limit so that nothing below can raise an error and leak `line`.
+    // Disable the memory limit so that nothing below can raise an error. An error would skip the destructor
+    // of `line`.
     (*ctx).enforce_limit = false;
     let mut line = format!("<debug> line {}: ", (*ctx).debug.line).into_bytes();
     if ffi::lua_checkstack(l, FORMAT_SLOTS) != 0 {

@@ -149,8 +149,8 @@ unsafe extern "C-unwind" fn setmetatable(l: LuaState) -> c_int {
     1
 }
 
-/// Counts the work of processing the table in argument 1, from index `from` onward, toward the next
-/// interrupt. Four elements cost about one Lua instruction.
+/// Brings the next interrupt closer, to account for processing the table in argument 1 from index `from`
+/// onward. Four elements cost about one Lua instruction.
 unsafe fn charge_for_elements(l: LuaState, from: f64) {
     if ffi::lua_type(l, 1) == ffi::LUA_TTABLE {
         charge(l, (ffi::lua_objlen(l, 1) as f64 - from) as usize / 4);
@@ -230,7 +230,7 @@ unsafe extern "C-unwind" fn unpack(l: LuaState) -> c_int {
 // ---- Loading code ----
 
 unsafe extern "C-unwind" fn setfenv(l: LuaState) -> c_int {
-    // Level 0 would replace the globals of the whole Lua state.
+    // Reject level 0, which would replace the globals of the whole Lua state.
     if ffi::lua_type(l, 1) != ffi::LUA_TFUNCTION && ffi::lua_tonumber(l, 1) as i64 == 0 {
         error(l, c"'setfenv' cannot change environment of given object");
     }
@@ -292,7 +292,8 @@ unsafe extern "C-unwind" fn load(l: LuaState) -> c_int {
         _ => ffi::luaL_checklstring(l, 2, std::ptr::null_mut()),
     };
     ffi::lua_settop(l, 2);
-    // Collect the chunks in a Lua table, because the reader function may use the shared buffer.
+    // Collect the chunks in a Lua table, not in the shared buffer. The script's reader function may call a
+    // library function that overwrites that buffer.
     ffi::lua_createtable(l, 0, 0);
     let mut count = 0;
     loop {

@@ -21,7 +21,7 @@ pub(super) const REPL_REPLICA: u8 = 2;
 /// `redis.set_repl` flag: propagate writes to both the AOF and replicas.
 pub(super) const REPL_ALL: u8 = REPL_AOF | REPL_REPLICA;
 
-/// `redis.log` truncates its message to this size. The logger copies a message several times.
+/// `redis.log` truncates its message to this size, because the logger copies a message several times.
 const LOG_LINE_BYTES_MAX: usize = 1 << 20;
 
 /// The `redis.log` levels, indexed by their numeric value.
@@ -44,8 +44,8 @@ const FUNCTIONS: &[(&[u8], CFunction)] = &[
     (b"acl_check_cmd", acl_check_cmd),
 ];
 
-/// Members available only to EVAL scripts: a leftover from verbatim script replication, and the debugger's
-/// functions.
+/// Members available only to EVAL scripts. `replicate_commands` remains for compatibility with old scripts,
+/// and the others belong to the debugger.
 const SCRIPT_FUNCTIONS: &[(&[u8], CFunction)] = &[
     (b"replicate_commands", replicate_commands),
     (b"breakpoint", debug::breakpoint),
@@ -150,7 +150,8 @@ unsafe fn validate_call_args(l: LuaState) -> Option<&'static [u8]> {
 /// Returns true if the reply is an error.
 unsafe fn run_command(l: LuaState) -> bool {
     if (*context(l)).killed.is_some() {
-        // The script was killed in another Lua coroutine, and this one may not have reached its hook yet.
+        // A killed script must not run commands. It can get here if it was killed in another Lua coroutine,
+        // because this coroutine may not have reached its hook yet.
         raise_killed(l);
     }
     if let Some(text) = validate_call_args(l) {
@@ -346,9 +347,9 @@ pub(super) unsafe fn install_hook(l: LuaState) {
     ffi::lua_sethook(l, Some(hook), ffi::LUA_MASKCOUNT, VmContext::hook_period(context(l)));
 }
 
-/// The count hook. Lua calls it every [`VmContext::hook_period`] instructions, and it yields so that the
-/// caller can continue or kill the script. Once a script is killed, the hook fires on every instruction, so
-/// that `pcall` cannot keep the script alive.
+/// The count hook. Lua calls it every [`VmContext::hook_period`] instructions. The hook yields to the VM's
+/// caller, which can then continue or kill the script. Once a script is killed, the hook fires on every
+/// instruction, so that `pcall` cannot keep the script alive.
 pub(super) unsafe extern "C-unwind" fn hook(l: LuaState, _: *mut ffi::lua_Debug) {
     let ctx = context(l);
     if (*ctx).killed.is_none() && ffi::lua_gethookcount(l) != VmContext::hook_period(ctx) {

@@ -13,7 +13,7 @@ use std::mem::MaybeUninit;
 const CAPTURES_MAX: usize = 32;
 /// Maximum recursion depth. Each repetition, optional item and capture adds one level.
 const DEPTH_MAX: u32 = 10_000;
-/// Matcher steps are charged to the script in batches of this size.
+/// The matcher counts its steps toward the script's next interrupt in batches of this size.
 const STEP_BATCH: usize = 1000;
 /// Number of bytes of a plain search that count as one step.
 const BYTES_PER_STEP: usize = 32;
@@ -463,7 +463,8 @@ pub(super) unsafe extern "C-unwind" fn gsub(l: LuaState) -> c_int {
         argument_error(l, 3, c"string/function/table expected");
     }
     let mut matcher = Matcher::new(l, text, pattern);
-    // Build the result on the Lua stack, because a replacement function may use the shared buffer.
+    // Build the result on the Lua stack, not in the shared buffer. The script's replacement function may call
+    // a library function that overwrites that buffer.
     let mut out = MaybeUninit::<ffi::luaL_Buffer>::uninit();
     let out = out.as_mut_ptr();
     ffi::luaL_buffinit(l, out);

@@ -23,8 +23,8 @@ type ErrorMessage = &'static str;
 pub(super) const BAD_NAME: ErrorMessage = "Library names can only contain letters, numbers, or \
     underscores(_) and must be at least one character long";
 
-/// Implements `redis.register_function`. The arguments are collected in the VM's context, so a Lua error
-/// cannot leak them.
+/// Implements `redis.register_function`. The arguments are collected in the VM's context. In local variables
+/// they would leak, because a Lua error skips destructors.
 pub(super) unsafe extern "C-unwind" fn register_function(l: LuaState) -> c_int {
     if registrations(l).is_none() {
         raise(l, b"redis.register_function can only be called on FUNCTION LOAD command");
@@ -41,7 +41,7 @@ unsafe fn register(l: LuaState) -> Option<ErrorMessage> {
         2 => read_positional,
         _ => return Some("wrong number of arguments to redis.register_function"),
     };
-    // Charge for comparing the new name with all earlier ones.
+    // Comparing the new name with all earlier names counts as work toward the next interrupt.
     charge(l, registrations(l)?.len());
     registrations(l)?.push(Registration::default());
     let error = read(l).or_else(|| check(registrations(l)?));

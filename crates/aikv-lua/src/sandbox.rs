@@ -1,9 +1,9 @@
 //! The script sandbox: the allowed globals and the read-only tables.
 //!
-//! Lua 5.1 has no read-only tables. A protected table is therefore an empty proxy whose metatable reads from
-//! the underlying table and rejects writes; `getmetatable` returns another proxy. Scripts never obtain an
-//! underlying table: the standard functions that bypass metatables (`rawset`, `next`, `table.insert` and
-//! others) are replaced by proxy-aware versions in `lib_base`.
+//! Lua 5.1 has no read-only tables. A protected table is therefore an empty proxy, whose metatable reads from
+//! the underlying table and rejects writes. `getmetatable` on a proxy returns a read-only placeholder instead
+//! of that metatable. Scripts never obtain an underlying table: the standard functions that bypass metatables
+//! (`rawset`, `next`, `table.insert` and others) are replaced by proxy-aware versions in `lib_base`.
 
 use crate::state::{LuaState, OriginalFn, error, push, set_field, set_function, set_string};
 use crate::vm::{VmRole, base_slot};
@@ -83,9 +83,9 @@ pub(super) unsafe fn set_up(l: LuaState, role: VmRole) {
     ffi::lua_gc(l, ffi::LUA_GCCOLLECT, 0);
 }
 
-/// Drops the references to the original standard libraries so that their unused parts can be collected. They
-/// are reachable from `_LOADED` and from the original globals table, which is the environment of every
-/// standard function.
+/// Drops the references to the original standard libraries so that their unused parts can be collected. The
+/// libraries are reachable from `_LOADED` and from the original globals table. That table is in turn
+/// reachable as the environment of every standard function.
 unsafe fn release_standard_libraries(l: LuaState, globals: c_int) {
     ffi::lua_pushnil(l);
     ffi::lua_setfield(l, ffi::LUA_REGISTRYINDEX, c"_LOADED".as_ptr());

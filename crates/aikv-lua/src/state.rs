@@ -16,12 +16,13 @@ pub(super) type CFunction = ffi::lua_CFunction;
 
 /// Default number of instructions between interrupts.
 pub(super) const HOOK_INSTRUCTIONS: c_int = 10_000;
-/// A large allocation, typically a table, raises [`VmContext::weight`] to at least the allocation's size
-/// divided by this value.
+/// Bytes of a single allocation, typically a table, per unit of [`VmContext::weight`]. The higher the weight,
+/// the more often the script is interrupted.
 const TABLE_WEIGHT_BYTES: usize = 16 * 1024 * 1024;
 /// The shared buffer is freed at the end of a script if its capacity exceeds this.
 const BUFFER_KEPT_BYTES: usize = 64 * 1024;
-/// Room in the shared buffer for brackets and separators, which are appended without a check.
+/// Room in the shared buffer for brackets and separators, which are appended without a call to
+/// `check_buffer`.
 const BUFFER_SLACK_BYTES: usize = 4096;
 
 /// A standard library function that its sandboxed replacement calls after additional checks.
@@ -51,8 +52,8 @@ pub(super) struct VmContext {
     pub used: usize,
     /// Memory limit in bytes while a script runs. 0 means no limit.
     pub limit: usize,
-    /// Whether `limit` is enforced. It is off while the server manipulates the state, because those calls
-    /// must not fail.
+    /// Whether `limit` is enforced. False while the server calls into Lua outside a script, because those
+    /// calls must not fail.
     pub enforce_limit: bool,
     /// Suspends the fiber and returns control to the caller of `Vm::resume`.
     pub yielder: *const Yielder<ResumeInput, ScriptStep>,
@@ -137,7 +138,8 @@ pub(super) unsafe fn context(l: LuaState) -> *mut VmContext {
 }
 
 /// Returns the scratch buffer, which only one library function may use at a time. **No script code may run**
-/// between [`clear_buffer`] and the last use, because it could call another function that uses the buffer.
+/// between [`clear_buffer`] and the last use of the buffer, because that code could call another function
+/// that uses the buffer.
 #[inline]
 pub(super) unsafe fn buffer<'a>(l: LuaState) -> &'a mut Vec<u8> {
     &mut (*context(l)).buffer

@@ -1,11 +1,12 @@
 //! A replacement for Lua's string interning (`lstring.c`). The functions here have the same symbol names, so
-//! the linker uses them and omits `lstring.c`. Lua 5.1 hashes at most 32 bytes of a long string; strings that
-//! differ only in other bytes all collide, and a reply with many of them took seconds to convert.
+//! the linker uses them and omits `lstring.c`. The reason is that Lua 5.1 hashes at most 32 bytes of a long
+//! string. Strings that differ only in the other bytes all collide. With the original code, a reply with many
+//! such strings took seconds to convert.
 //!
 //! Two hashes are used. A secretly seeded hash selects the bucket in the string table, and is recomputed when
 //! that table is resized. A second hash is stored in the string and used by Lua tables. For short strings,
-//! the stored hash is Lua's original hash, because it determines the field order of `pairs` and `cjson`. For
-//! long strings, the stored hash covers all bytes.
+//! the stored hash is Lua's original hash, so that `pairs` and `cjson` visit fields in the same order as in
+//! Redis. For long strings, the stored hash covers all bytes.
 
 use crate::layout::{
     GlobalState, STRING, SWEEPING_STRINGS, TString, USERDATA, Udata, WHITES, bytes_of, global,
@@ -19,7 +20,8 @@ const LONG_BYTES: usize = 32;
 /// Creating a string of at least this length counts as extra work toward the next interrupt, because the
 /// instruction count does not reflect the cost.
 const BIG_BYTES: usize = 4096;
-/// A long string raises `VmContext::weight` to at least the string's length divided by this value.
+/// Bytes of a string per unit of `VmContext::weight`. The higher the weight, the more often the script is
+/// interrupted.
 pub(super) const STRING_WEIGHT_BYTES: usize = 128 * 1024;
 /// Number of bytes that can be copied, hashed and compared in the time of one instruction.
 const BYTES_PER_STEP: usize = 64;
@@ -122,9 +124,9 @@ unsafe fn insert(l: LuaState, text: &[u8], bucket: *mut *mut TString) -> *mut c_
     new.cast()
 }
 
-/// Charges for creating a long string. Also raises `VmContext::weight`, because later instructions may scan
-/// the string. The script cannot yield here, so an interrupt that becomes due is requested for the next
-/// instruction.
+/// Counts the creation of a long string as work toward the next interrupt. Also raises `VmContext::weight`,
+/// because later instructions may scan the string. The script cannot yield here. If an interrupt is due, it
+/// happens at the next instruction instead.
 #[cold]
 unsafe fn charge_long_string(l: LuaState, ctx: *mut VmContext, len: usize) {
     VmContext::raise_weight(ctx, len / STRING_WEIGHT_BYTES);

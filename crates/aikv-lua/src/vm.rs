@@ -21,7 +21,8 @@ const STACK_BYTES: usize = 16 * 1024 * 1024;
 /// A new collection cycle starts when the heap reaches this percentage of its live size.
 const GC_PAUSE: c_int = 200;
 
-/// Compiling creates garbage without driving the collector, so a GC step runs after this many compilations.
+/// A garbage collection step runs after this many compilations. Compiling creates garbage, but does not
+/// trigger the collector itself.
 const COMPILES_PER_GC_STEP: u32 = 50;
 /// Size of that GC step.
 const GC_STEP_KIB: c_int = 200;
@@ -303,8 +304,8 @@ impl Vm {
         l
     }
 
-    /// Installs the hook and marks the VM as ready. This comes after the arguments are pushed, because their
-    /// size affects the hook period.
+    /// Installs the hook and marks the VM as ready. Call this after pushing the arguments, because large
+    /// arguments make the hook fire more often.
     fn set_ready(&mut self, arguments: c_int, results: c_int, handler: c_int) {
         // SAFETY: The state is live and idle, and a hook can be set at any time.
         unsafe {
@@ -447,8 +448,9 @@ impl Vm {
             self.cursor = ReplyCursor::default();
             self.kill_reason = None;
             state::trim_buffer(self.context);
-            // Lower the weight to what the remaining objects can justify. No object outlives an EVAL script,
-            // but function libraries can retain large objects.
+            // Large objects have raised `weight`, which makes interrupts more frequent. Lower it again, as
+            // far as the remaining objects allow. No object outlives an EVAL script, but function libraries
+            // can retain large objects.
             let kept_max =
                 if self.role == VmRole::Scripts { 0 } else { (*self.context).used / STRING_WEIGHT_BYTES };
             (*self.context).weight = (*self.context).weight.min(kept_max);
@@ -483,8 +485,8 @@ impl Vm {
 impl Drop for Vm {
     fn drop(&mut self) {
         // SAFETY: The fiber is suspended, either in its loop or inside a script of this state. Its frames
-        // have no destructors that need to run, and it is never resumed. After that nothing uses the Lua
-        // state, and after `lua_close` nothing uses the context.
+        // have no destructors that need to run, and it is never resumed. Once the fiber is reset, only
+        // `lua_close` uses the Lua state. After `lua_close`, nothing uses the context.
         unsafe {
             if self.fiber.started() {
                 self.fiber.force_reset();

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 
 /// A request counts as lost if its receiver has sent nothing for this long.
 const SILENCE_TIMEOUT_MS: u64 = 1_500;
-/// Time after the first failed attempt during which further attempts are made. It covers several elections.
+/// How long the coordinator keeps retrying after the first failed attempt. This is long enough for several
+/// elections.
 const RETRY_PERIOD_MS: u64 = 3_000;
 /// Limit for the delay between attempts, which starts at 1 ms and doubles.
 const MAX_BACKOFF_MS: u64 = 50;
@@ -74,7 +75,7 @@ pub struct Gather {
     state: State,
     last_seq: u64,
     pending: BTreeMap<u64, Pending>,
-    /// By the number of the request, so that the order of the parts does not depend on timing.
+    /// Keyed by request number, so that the order of the parts does not depend on timing.
     parts: BTreeMap<u64, Bytes>,
     outgoing: Vec<Outgoing>,
     first_failure: Option<MonoMs>,
@@ -149,7 +150,8 @@ impl Gather {
             Body::Refused(refusal) => {
                 let error = GatherError::Refused(pending.node_id.clone(), refusal);
                 if refusal == Refusal::SlotsMoved {
-                    // A resharding moves a slot every few milliseconds, so sliced work might never finish.
+                    // Make the next attempt run in one step. A resharding moves a slot every few
+                    // milliseconds, so work that runs in time slices might be refused every time.
                     self.pacing = Pacing::Atomic;
                 }
                 self.retry(error, now);
@@ -225,7 +227,8 @@ impl Gather {
         self.pending.clear();
         self.parts.clear();
         let is_late = now >= self.first_failure.get_or_insert(now).plus_ms(RETRY_PERIOD_MS);
-        // Only a shard has a successor for a node that has stopped responding.
+        // If a primary is unreachable, a retry can reach its successor. A request to all nodes needs the
+        // unreachable node itself, so a retry would not help.
         let is_futile = self.audience == Audience::Nodes && matches!(error, GatherError::Unreachable(_));
         self.state = if is_late || is_futile {
             State::Failed(error)

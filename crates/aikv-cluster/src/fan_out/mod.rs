@@ -125,7 +125,8 @@ impl Scope {
     pub fn check(&self, topology: &Topology, shard_id: ShardId) -> Result<Vec<OpenSlot>, Refusal> {
         let is_owned = |slot: u16| topology.owner_of(slot) == Some(shard_id);
         let is_held = |slot: u16| match self {
-            // If the slot is already moving on, its keys may have passed through this shard.
+            // The import has finished. Refuse if the slot is already migrating to yet another shard, because
+            // some of its keys may have left this shard again.
             Scope::Imported { .. } if is_owned(slot) => !topology.migrating.contains_key(&slot),
             Scope::Imported { .. } => topology.is_importing(slot, shard_id),
             Scope::Node | Scope::Owned(_) => is_owned(slot),

@@ -12,9 +12,10 @@ use crate::topology::{Admission, ClusterNode, JoiningNode, NodeDetails, Origin, 
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::rng::Rng;
 
-/// How long a new node waits for a listed node with the same host name and another address to stop. If the
-/// listed node still counts as running after this time, it is not the new node's predecessor. The reports of
-/// a dead node time out much sooner, even on an overloaded member.
+/// How long a new node waits for a possible predecessor to stop. This applies to a listed node that has the
+/// same host name but another address. If the listed node is still reporting after this time, it is a
+/// different node and not the predecessor. The health reports of a dead node time out much sooner, even on an
+/// overloaded member.
 const NAMESAKE_WAIT_MS: u64 = 30_000;
 
 /// A member's view of its cluster.
@@ -99,8 +100,8 @@ impl Membership<'_> {
             {
                 return None;
             }
-            // An address may have passed to another machine while its previous holder restarts. If only the
-            // address matches, wait until the listed node is marked as failed.
+            // If only the address matches, wait until the listed node is marked as failed. The listed node
+            // may just be restarting, and another machine may have received its address in the meantime.
             let needs_fail_flag = resemblance == Resemblance::Address && !node.machine.is_empty();
             let is_gone = !is_running(node_id) && (node.failed || !needs_fail_flag);
             Some((resemblance, is_gone, node_id))
@@ -123,9 +124,9 @@ fn resemblance(old: &ClusterNode, new: &NodeProfile) -> Option<Resemblance> {
     }
 }
 
-/// The IDs with which a node joins. They derive from the node ID, which an empty node has never used in a
-/// cluster, so they are new too. The node and the members that admit it can each compute them without storing
-/// anything.
+/// The IDs with which a node joins. They are derived from the node ID. An empty node has never used its node
+/// ID in a cluster, so the derived IDs are unused too. The node and the members that admit it can each
+/// compute them without storing anything.
 struct FirstIds {
     /// The node's entry in its provisional topology.
     provisional: JoiningNode,

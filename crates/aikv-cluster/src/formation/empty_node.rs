@@ -1,8 +1,8 @@
 //! The decisions of a node that belongs to no cluster.
 //!
 //! If any seed belongs to a cluster, the node joins that one. Otherwise, the empty nodes create a cluster and
-//! become its *founders*. That takes three steps. Each step needs a round that shows exactly
-//! `cluster-initial-nodes` empty nodes with equal settings:
+//! become its *founders*. That takes three steps. Each step needs a round of probes in which exactly
+//! `cluster-initial-nodes` empty nodes respond, all with equal settings:
 //!
 //! 1. The node with the lowest ID proposes a [`Plan`].
 //! 2. Each node durably accepts that plan.
@@ -10,9 +10,11 @@
 //!    as a member of the cluster. One such response is enough for another founder to start its own Raft
 //!    members.
 //!
-//! A node changes its accepted plan only between rounds, and every round of step 3 includes every node.
-//! Suppose that two nodes started different plans. Each must have seen the other with a plan that the other
-//! replaced later. Each node's last round would then have started before the other's, which is impossible.
+//! Two nodes cannot start different plans. A node changes its accepted plan only between rounds, and every
+//! round of step 3 includes every node. Suppose that X starts plan P and Y starts plan Q. In its last round,
+//! Y saw that X had accepted Q. X must have switched to P afterward, and before its own last round. Y's last
+//! round therefore began before X's. By the same argument, X's last round began before Y's, which is a
+//! contradiction.
 
 use super::probe::{Difference, Peer};
 use super::{
@@ -135,7 +137,8 @@ impl EmptyNode {
         if sponsors.is_empty() {
             return Err(WaitReason::NoQuorum(cluster_id));
         }
-        // The choice is random, because a sponsor may be unable to reach its leader.
+        // Choose the member that will propose the admission. The choice is random, because any one member may
+        // be unable to reach the metadata leader.
         let sponsor = sponsors[self.rng.below(sponsors.len() as u64) as usize].clone();
         self.join = Some(JoinRequest {
             sponsor,
@@ -193,8 +196,10 @@ impl EmptyNode {
 
     fn advance_founding(&mut self, view: View<'_>) -> Result<Decision, WaitReason> {
         let View { profile, settings, round } = view;
-        // A cluster accepts writes only while a majority of its founders run. If a majority is still empty or
-        // only just starting, the cluster has no writes, and its plan can be abandoned safely.
+        // For every accepted plan, a majority of its founders must have responded. A cluster needs a majority
+        // of its founders to accept writes. If a majority is still empty or is only just starting, that
+        // cluster has no writes, and its plan can be abandoned safely. If a majority is missing, the cluster
+        // may have accepted writes.
         if let Some(plan) = self.accepted.iter().find(|plan| !plan.has_majority_in(round)) {
             return Err(WaitReason::LostFounders(plan.cluster_id()));
         }

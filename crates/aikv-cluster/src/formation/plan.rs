@@ -51,8 +51,8 @@ impl Plan {
         self.founders.iter().find(|founder| founder.has_data).map(|founder| &founder.node_id)
     }
 
-    /// Returns true if this plan describes exactly the responders of a round. Their addresses may have
-    /// changed, which the running cluster corrects.
+    /// Returns true if this plan describes exactly the responders of a round. Addresses are not compared,
+    /// because the cluster corrects a changed address once it runs.
     pub(super) fn fits(&self, settings: &Settings, round: &Round) -> bool {
         let planned = self.founders.iter().map(|founder| (&founder.node_id, founder.has_data));
         let found = round.peers.iter().map(|(node_id, peer)| (node_id, peer.response.profile.has_data));
@@ -84,7 +84,8 @@ impl Plan {
     /// Returns the cluster's first topology, with all slots, replicas and witnesses assigned.
     pub fn topology(&self) -> Topology {
         let mut rng = Rng::from_seed(self.cluster_id.0);
-        // The IDs ascend, because the voter with the lowest ID tends to win the first election.
+        // Assign member IDs in ascending order, so that the intended primary has the lowest ID in its shard.
+        // The voter with the lowest ID tends to win the first election.
         let mut last_member_id = MemberId((rng.next_u64() >> 1) | 1);
         let mut next_member_id = || {
             last_member_id = MemberId(last_member_id.0 + 2);
@@ -147,8 +148,9 @@ impl Plan {
         members
     }
 
-    /// With initial data, only the source has a log. It is thus the only possible leader, and commits nothing
-    /// before a majority has received its snapshot.
+    /// Returns the first log of a data member or witness. If the cluster starts from an RDB file, only the
+    /// founder with that file gets a log. That founder is thus the only possible leader, and cannot commit
+    /// anything before a majority has received its snapshot.
     fn first_shard_log(&self, shard: &Shard, node_id: &NodeId, rdb_path: &Bytes) -> MemberLog {
         let voters: Vec<MemberId> = shard.members.keys().chain(shard.witnesses.keys()).copied().collect();
         match self.data_source() {

@@ -20,7 +20,7 @@ pub struct Settings {
     /// 0 if the node never creates a cluster.
     pub initial_nodes: usize,
     pub shards: usize,
-    /// Every founder derives the first topology from the plan, so all must do that in the same way.
+    /// Must be equal, because every founder must derive the same first topology from the plan.
     pub protocol_version: ProtocolVersion,
 }
 
@@ -78,7 +78,8 @@ pub struct JoinRequest {
     pub sponsor: NodeId,
     pub profile: NodeProfile,
     pub protocol_version: ProtocolVersion,
-    /// The nodes that responded in the previous round. The sender cannot be the successor of any of them.
+    /// The nodes that responded in the previous round. They are still running, so the sender cannot be a
+    /// replacement for any of them.
     pub responders: BTreeSet<NodeId>,
     /// Time since the sender's first round as an empty node, in milliseconds.
     pub waited_ms: u64,
@@ -152,7 +153,7 @@ impl Peer {
 pub struct Round {
     /// By node ID, because a node may have several addresses.
     pub(super) peers: BTreeMap<NodeId, Peer>,
-    /// The addresses at which the server has a different secret.
+    /// The addresses of servers whose secret differs from this node's.
     strangers: Vec<String>,
     /// The other addresses without a response, each with the cause.
     failures: Vec<String>,
@@ -197,8 +198,8 @@ impl Round {
 
     /// Returns true if the seeds that did not respond could be a second set of `founders` nodes. That
     /// requires enough entries in `cluster-seeds` for two such sets, and enough addresses without a response.
-    /// Counting only addresses would mislead, because a name often has an IPv6 address on which no node
-    /// listens.
+    /// The second condition alone is not enough, because a name often also resolves to an IPv6 address on
+    /// which no node listens.
     pub(super) fn may_hide_founders(&self, founders: usize) -> bool {
         self.seed_count >= 2 * founders && self.strangers.len() + self.failures.len() >= founders
     }
@@ -261,7 +262,8 @@ impl Round {
         let observed = other.map(|(_, peer)| peer.response.prober_host.as_str());
         let host = match (dialed, observed) {
             _ if !profile.address.host.is_empty() => &profile.address.host,
-            // Debian maps a machine's own name to 127.0.1.1.
+            // Prefer the address that another node saw, because other nodes cannot use a loopback address.
+            // Debian, for example, maps a machine's own name to 127.0.1.1.
             (Some(dialed), Some(observed)) if is_loopback(dialed) && !is_loopback(observed) => observed,
             _ => dialed.or(observed).unwrap_or_default(),
         };

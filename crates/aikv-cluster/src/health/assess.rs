@@ -85,8 +85,9 @@ impl<'a> GroupView<'a> {
     /// Returns the time of the latest report that shows the group serving.
     pub(super) fn last_served_us(&self) -> Option<u64> {
         let shard = self.group_id.shard_id().and_then(|id| self.topology.shards.get(&id));
-        // A primary without a recent report may be cut off from this node alone. In that case, a follower
-        // that is in contact with the primary shows that the group serves.
+        // This node may have no recent report from the primary only because the link between the two is
+        // broken. A follower that is in contact with that primary therefore also counts as evidence that the
+        // group serves.
         let follows_silent_primary = |report: &MemberReport| {
             let is_silent =
                 |id| self.members.iter().any(|member| member.id == id && member.received_us.is_none());

@@ -52,7 +52,8 @@ impl HealthMonitor {
         old.is_none_or(|old| now_us >= old.received_us + REPORT_TIMEOUT_US)
     }
 
-    /// Discounts a pause of this thread, which must not make the other nodes appear silent.
+    /// Compensates for a pause of this thread, so that the pause does not make the reports of other nodes
+    /// time out.
     pub fn skip_pause(&mut self, pause_us: u64, now_us: u64) {
         let shift = |at_us: &mut u64| *at_us = (*at_us + pause_us).min(now_us);
         self.reports.values_mut().for_each(|report| shift(&mut report.received_us));
@@ -83,7 +84,8 @@ impl HealthMonitor {
                 history.leader_term = health.term;
                 self.meta_leader_changes += u64::from(id.is_meta());
                 self.shard_leader_changes += u64::from(my_shard == Some(id));
-                // A leader logs its own election. The primaries of other shards are logged from the topology.
+                // Log only other leaders of this node's groups. This node logs its own election elsewhere,
+                // and `log_topology` logs the primaries of other shards.
                 if leader != my_id && local.iter().any(|member| member.group_id == id) {
                     let (leader, group, term) = (node_name(topology, leader), group_name(id), health.term);
                     log.notices.push(format!("Node {leader} is the leader of {group} in term {term}"));
@@ -95,7 +97,8 @@ impl HealthMonitor {
             histories.insert(id, history);
         }
         self.groups = histories;
-        // The report of a node that is about to join may arrive before the topology lists the node.
+        // Keep a recent report even if the topology does not list its sender. The sender may be about to
+        // join.
         let is_recent = |received: &ReceivedReport| now_us < received.received_us + REPORT_TIMEOUT_US;
         self.reports.retain(|id, received| topology.nodes.contains_key(id) || is_recent(received));
         ClusterHealth {
@@ -106,7 +109,7 @@ impl HealthMonitor {
         }
     }
 
-    /// Logs the nodes that joined, left, failed or returned and the new primaries since the last call.
+    /// Logs the changes since the last call: new primaries, and nodes that joined, left, failed or returned.
     pub fn log_topology(&mut self, topology: &Arc<Topology>, log: &mut HealthLog) {
         let Some(old) = self.logged_topology.replace(Arc::clone(topology)) else { return };
         if Arc::ptr_eq(&old, topology) {
@@ -160,7 +163,8 @@ impl GroupHistory {
                 now_us >= outage.logged_us + REPEAT_WARNING_US
             }
             Some(outage) => now_us >= outage.logged_us + REPORT_TIMEOUT_US,
-            // The reports about a new group may still be on their way.
+            // Delay the first warning about a group that has never served, because its reports may still be
+            // on their way.
             None => self.last_served_us.is_some() || now_us >= self.last_up_us + REPORT_TIMEOUT_US,
         };
         if is_due && id.shard_id().is_none_or(|shard_id| topology.has_slots(shard_id)) {

@@ -7,10 +7,10 @@
 //! CLUSTER INVITE REQUEST <nonce> <request>   -> <response>
 //! ```
 //!
-//! A proof is an HMAC of the challenge and the nonce. The initiator proves first, so that a stranger gets
-//! nothing that depends on a password by connecting to a server. The request and the response contain node
-//! secrets. Both messages are encrypted, so that an attacker learns nothing by relaying the exchange to a
-//! real node.
+//! A proof is an HMAC of the challenge and the nonce. The initiator sends its proof first. An attacker that
+//! connects to a server therefore receives nothing that is derived from a password. The request and the
+//! response contain node secrets. Both messages are encrypted, so that an attacker also learns nothing by
+//! relaying the exchange to a real node.
 
 use super::{MeetError, MeetRequest, MeetResponse};
 use crate::version::{check_greeting, greeting};
@@ -47,7 +47,7 @@ pub fn tags_match(left: &str, right: &str) -> bool {
     left.as_bytes().ct_eq(right.as_bytes()).into()
 }
 
-/// A secret whose knowledge allows a server to form a cluster with this one.
+/// A secret that another server must know in order to form a cluster with this one.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credential(String);
 

@@ -3,7 +3,7 @@
 //!
 //! 1. [`MeetRequest::Check`] changes nothing. It finds the mistakes that an operator can make.
 //! 2. [`MeetRequest::Join`] exchanges topologies, and both sides evaluate [`Introduction::next_step`]. The
-//!    initiator repeats it until each node lists the other.
+//!    initiator repeats the request until each node's topology lists the other node.
 //!
 //! The handshake only starts a merge. The two metadata groups decide it; see [`crate::topology::merge`].
 //! [`auth`] authenticates and encrypts each request.
@@ -110,7 +110,7 @@ impl Introduction {
         }
         let (mine, theirs) = (&self.topology, &other.topology);
         if mine.shares_node_with(theirs) {
-            // These are two versions of one topology.
+            // Both nodes come from the same cluster, and have different versions of its topology.
             let is_forgotten = |id: &&NodeId| mine.forgotten.contains(id) || theirs.forgotten.contains(id);
             let is_merging = mine.merging_into.is_some() || theirs.merging_into.is_some();
             return match [&self.node_id, &other.node_id].into_iter().find(is_forgotten) {
@@ -157,7 +157,8 @@ impl Introduction {
     /// Checks that a standalone server can become a node and join this node's cluster now.
     ///
     /// # Errors
-    /// Fails like [`Introduction::check_can_merge`], and in single mode, which needs a restart.
+    /// Fails for the same reasons as [`Introduction::check_can_merge`]. Also fails in single mode, because
+    /// the standalone server must be restarted in that mode before it can join.
     pub fn check_can_add_standalone(&self) -> Result<(), MeetError> {
         if self.topology.mode.is_sharded() {
             return self.check_can_merge();
@@ -168,9 +169,10 @@ impl Introduction {
         )))
     }
 
-    /// Checks that the merge would not replace a node of this cluster that is still running. A node that was
-    /// reset stops reporting within seconds. If only a copy of its directory was reset, the original node
-    /// keeps reporting.
+    /// Checks that the merge would not replace a node of this cluster that is still running. The health
+    /// reports show whether a node is running. A node that was reset stops sending them to this cluster
+    /// within seconds. If only a copy of the node's directory was reset, the original node keeps sending
+    /// them.
     fn check_no_running_twin(&self, other: &Introduction) -> Result<(), MeetError> {
         let is_replaced = |node_id: &&NodeId| {
             let entries = self.topology.nodes.get(*node_id).zip(other.topology.nodes.get(*node_id));

@@ -159,7 +159,8 @@ pub struct SharedRaftStatus {
     pub is_loading: AtomicBool,
     /// The address of the metrics port, for the node's report. Set by the main thread if the port is open.
     pub metrics_address: OnceLock<SocketAddr>,
-    /// The ID of the shard whose data this node stores. After a restart, the topology may be older.
+    /// The ID of the shard whose data this node stores. After a restart, the topology may be outdated and
+    /// name another shard.
     pub shard_id: AtomicU64,
     /// Number of open connections to other nodes. Written by the transport.
     pub connections: AtomicU64,

@@ -1,7 +1,8 @@
 //! `CLUSTER FAILOVER`: makes this replica the primary of its shard, or reports why that was impossible.
 //!
 //! One attempt is not enough, because the request can be lost and another member can win the election. The
-//! node therefore repeats the attempt with each new leader until it serves or the time is up.
+//! node therefore repeats the attempt with each new leader until the node is the primary or the failover
+//! times out.
 
 use super::{ClusterEvent, FailoverMode, FailoverWait, MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, ProposalId};
@@ -81,13 +82,15 @@ impl MultiRaft {
         if !failover.is_takeover && !self.groups.meta().group.has_leader() {
             return Some(TopologyError::NoMetaQuorum);
         }
-        // Without a leader, the election shows whether this member is up to date.
+        // If the shard has no leader, do not check whether this member is up to date. The election decides
+        // that.
         let is_ready = group.is_voter() && (!group.has_leader() || group.is_ready_to_lead());
         (!is_ready).then_some(TopologyError::ReplicaNotReady)
     }
 
     fn attempt_failover(&mut self, leader: Option<MemberId>, ready: &mut MultiRaftReady) {
-        // A candidate ignores a leadership transfer, so campaign only if there is no leader to ask.
+        // Campaign only if there is no leader. Otherwise, ask the leader to transfer leadership. Doing both
+        // would not work, because a candidate ignores a leadership transfer.
         let Some(leader) = leader else { return self.groups.data_mut().campaign() };
         let (shard_id, member_id) = (self.groups.shard_id(), self.data_member_id());
         let node_id = self.topology().shards.get(&shard_id).and_then(|shard| shard.node_of(leader));

@@ -1,12 +1,13 @@
 //! Failure detection, performed by the metadata leader.
 //!
 //! The leader normally receives Raft responses from every node. A node that has no contact with the leader
-//! sends a probe to all other nodes, which relay it. A single broken link therefore does not mark a node as
-//! failed, and a node that restarts at a new address is found.
+//! sends a probe to all other nodes, which relay the probe to the leader. A single broken link therefore does
+//! not cause a node to be marked as failed. The probes also let the cluster find a node that has restarted at
+//! a new address.
 //!
 //! The leader transfers leadership if it cannot reach a node that others can reach, or if its own disk is
 //! stalled. A node with a stalled disk stops sending Raft responses and is marked as failed. The exception is
-//! a node that is still a primary, because it keeps sending probes.
+//! a node that is still the primary of its shard, because a primary keeps sending probes.
 
 use super::{MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId};
@@ -33,8 +34,9 @@ pub struct FailureDetector {
     /// When this node became the metadata leader. Silence before that time does not indicate a failure,
     /// because this node was a follower, and followers do not exchange messages.
     leader_since_us: u64,
-    /// Minimum time as leader before transferring leadership because of a broken link. Grows with each
-    /// attempt, because it is possible that no node can reach all the others.
+    /// Minimum time that this node must have been the leader before it transfers leadership because of a
+    /// broken link. The time grows with each attempt. Otherwise leadership would move constantly if no node
+    /// can reach all the others.
     transfer_backoff_us: u64,
 }
 
@@ -59,8 +61,8 @@ impl FailureDetector {
         self.last_seen_us.insert(from.clone(), now_us);
     }
 
-    /// Advances the last-seen times by `pause_us`, so that a pause of this thread does not make other nodes
-    /// appear silent.
+    /// Advances the last-seen times by `pause_us`. A pause of this thread must not count toward the timeouts
+    /// of other nodes.
     pub fn skip_pause(&mut self, pause_us: u64) {
         self.last_seen_us.values_mut().for_each(|seen_us| *seen_us += pause_us);
     }
@@ -184,7 +186,8 @@ impl MultiRaft {
             return;
         }
         for (node_id, node) in &topology.nodes {
-            // A node can become the leader while it is still flagged, for example through a takeover.
+            // The leader always clears its own `fail` flag. A node can become the leader while it still has
+            // that flag, for example through a takeover.
             let failed =
                 *node_id != self.node_id && self.detector.has_timed_out(node_id, node.failed, self.now_us);
             if failed != node.failed {

@@ -30,8 +30,9 @@ pub(super) struct Groups {
     data: ShardGroup,
     /// Members without data: witnesses, and former data members that await removal.
     others: Vec<ShardGroup>,
-    /// Member IDs that the topology has assigned to this node since startup. Any other local member may be
-    /// newer than the topology replayed so far, and must not be dropped.
+    /// Member IDs that the topology has assigned to this node since startup. Only these members may be
+    /// dropped. Any other local member may have been created by a topology change that this node has not
+    /// replayed yet.
     assigned: BTreeSet<MemberId>,
 }
 
@@ -56,7 +57,8 @@ impl Groups {
                 (Some(shard_id), MemberKind::Witness) => {
                     others.push(ShardGroup { shard_id, group: start(recovered) })
                 }
-                // A crash during a shard change can leave several data members. The topology decides later.
+                // A crash while the node moves to another shard can leave several data members. Pick any of
+                // them for now. The topology later determines which one is current.
                 (Some(shard_id), _) => {
                     others.extend(data.replace(ShardGroup { shard_id, group: start(recovered) }))
                 }
@@ -131,8 +133,8 @@ impl Groups {
         None
     }
 
-    /// Turns former data members into witnesses. A restart loads them as data members, which would wait
-    /// forever for a state machine and never compact their logs.
+    /// Turns former data members into witnesses. A restart loads them as data members. In that role they
+    /// would wait forever for a state machine, and would never compact their logs.
     pub(super) fn demote_others(&mut self) {
         self.others.iter_mut().for_each(|other| other.group.demote_to_witness());
     }

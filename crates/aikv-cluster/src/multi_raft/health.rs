@@ -73,7 +73,8 @@ impl MultiRaft {
         }
         state.monitor.record(&self.node_id, report, now_us);
         let mut log = HealthLog::default();
-        // After a restart, the replay of the metadata log would repeat old events.
+        // Log topology changes only once the topology is current. Otherwise the replay of the metadata log
+        // after a restart would log old events again.
         if self.topology_is_current {
             state.monitor.log_topology(&topology, &mut log);
         }

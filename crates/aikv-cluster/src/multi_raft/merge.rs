@@ -11,9 +11,10 @@ use crate::topology::{Topology, TopologyChange};
 const MERGE_RETRY_US: u64 = 250_000;
 
 impl MultiRaft {
-    /// Sends the frozen topology to the contact node of a pending merge, which is a node of the other
-    /// cluster. Every node sends the topology, because some may be unable to reach the contact node. A node
-    /// without a metadata leader sends nothing, because its cluster may have aborted the merge long ago.
+    /// Requests a pending merge by sending the frozen topology to the *contact node*, the node of the other
+    /// cluster with which the merge was arranged. Every node sends the request, because some may be unable to
+    /// reach the contact node. A node without a metadata leader sends nothing, because its cluster may have
+    /// aborted the merge long ago.
     pub(super) fn send_merge_request(&mut self, ready: &mut MultiRaftReady) {
         let meta = self.groups.meta();
         if let Some(merge) = &meta.topology().merging_into
@@ -61,7 +62,8 @@ impl MultiRaft {
         }
     }
 
-    /// Starts the node timeout of the nodes that have just joined.
+    /// Records the nodes that have just joined as seen now, so that each gets a full `cluster-node-timeout`
+    /// to respond.
     pub(super) fn watch_joined_nodes(&mut self) {
         let meta = self.groups.meta();
         let topology = meta.topology();

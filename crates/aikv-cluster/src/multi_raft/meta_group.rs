@@ -170,8 +170,8 @@ pub fn recover_topology(members: &[RecoveredMember]) -> Option<Topology> {
 }
 
 /// Returns the current metadata member. A crash during a merge or takeover can leave several. A member that
-/// has a topology takes precedence over one that has none yet. Among those with a topology, a member is
-/// skipped if its successor from a merge is there too. Of the rest, the highest group ID wins.
+/// has a topology takes precedence over one that has none yet. A member is skipped if a merge has replaced it
+/// and the replacement has a topology. Among the remaining members, the one with the highest group ID wins.
 pub(super) fn current_meta_member(members: &[RecoveredMember]) -> Option<&RecoveredMember> {
     let metas = || members.iter().filter(|recovered| recovered.group_id.is_meta());
     let has_topology = |recovered: &RecoveredMember| !recovered.log.snapshot.data.is_empty();

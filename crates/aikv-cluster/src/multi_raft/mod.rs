@@ -120,7 +120,8 @@ pub struct MultiRaft {
     next_merge_request_us: u64,
     pending_failover: Option<PendingFailover>,
     pending_takeover: Option<PendingTakeover>,
-    /// The node started from a copy of its directory, which may predate some of its members.
+    /// The node started from a copy of its directory. The copy may be missing members that the node created
+    /// later.
     is_restored: bool,
     /// When this node proposed to replace its metadata member, if that is in progress.
     meta_replacement_us: Option<u64>,
@@ -202,8 +203,8 @@ impl MultiRaft {
         self.groups.data().is_leader()
     }
 
-    /// Returns true if the metadata group or this node's shard has fewer than two voters, so that no other
-    /// node is guaranteed to have its committed entries.
+    /// Returns true if the metadata group or this node's shard has fewer than two voters. The committed
+    /// entries of such a group may exist on only one node.
     pub fn has_single_voter(&self) -> bool {
         [&self.groups.meta().group, self.groups.data()]
             .iter()
@@ -265,7 +266,8 @@ impl MultiRaft {
 
     /// Handles a message from the node `from`.
     pub fn handle_message(&mut self, from: &NodeId, message: ClusterMessage, ready: &mut MultiRaftReady) {
-        // A report is no sign of life, because a node with a stalled disk still sends it.
+        // The failure detector ignores reports. A node with a stalled disk still sends them, but must be
+        // marked as failed.
         if !matches!(message, ClusterMessage::NodeReport(_)) {
             self.detector.record_message(from, self.now_us);
         }

@@ -33,8 +33,8 @@ struct InFlightProposal {
 pub(super) struct Proposals {
     in_flight: Vec<InFlightProposal>,
     last_seq: u64,
-    /// Proposals that were rejected because a merge had frozen the topology, each with that error. They are
-    /// proposed again after the merge.
+    /// Proposals that were rejected because a merge had frozen the topology, each with its rejection error.
+    /// They are proposed again after the merge.
     deferred: Vec<(InFlightProposal, TopologyError)>,
 }
 
@@ -139,8 +139,9 @@ impl Proposals {
         self.expire(0, u64::MAX, ready);
     }
 
-    /// Removes the proposals that have timed out and reports that their outcome is unknown. This includes the
-    /// proposals up to `applied_seq`, which reached this node inside a snapshot and so have no result.
+    /// Removes the proposals that have timed out and reports that their outcome is unknown. Proposals up to
+    /// `applied_seq` are treated the same way. Their effects reached this node inside a snapshot, so this
+    /// node never saw their results.
     pub(super) fn expire(&mut self, applied_seq: u64, now_us: u64, ready: &mut MultiRaftReady) {
         let is_overdue = |proposal: &InFlightProposal| now_us > proposal.created_us + PROPOSAL_TIMEOUT_US;
         for proposal in

@@ -32,7 +32,8 @@ impl MultiRaft {
         if is_next {
             let lists_this_node =
                 meta.topology().nodes.get(&self.node_id).is_some_and(|node| node.meta_member_id == id);
-            // A cluster that still lists this node from before a reset must not take it back.
+            // If this node was reset, its former cluster may still list it. The node must not rejoin that
+            // cluster because of the old entry.
             let was_reset = old_topology.is_some_and(|old| {
                 old.nodes.contains_key(&self.node_id) && !old.has_same_node(meta.topology(), &self.node_id)
             });
@@ -64,8 +65,9 @@ impl MultiRaft {
     /// Starts and drops local members to match the topology, and sets the desired membership of each group.
     pub(super) fn reconcile_with_topology(&mut self, ready: &mut MultiRaftReady) {
         let topology = Arc::clone(self.topology());
-        // The entry with this node's ID may belong to a copy of this node that was reset and has joined.
-        // Following that entry would delete this node's data.
+        // Act on the topology entry with this node's ID only if it has the local metadata member ID.
+        // Otherwise the entry may describe a copy of this node that was reset and then joined the cluster.
+        // Acting on such an entry would delete this node's data.
         let meta_member_id = self.groups.meta().group.id();
         let is_listed =
             topology.nodes.get(&self.node_id).is_some_and(|node| node.meta_member_id == meta_member_id);
@@ -85,14 +87,16 @@ impl MultiRaft {
             .collect();
         self.groups.mark_assigned(witness_roles.iter().chain(&data_member).map(|(_, member)| *member));
         self.groups.mark_assigned(topology.shards.values().filter_map(|shard| shard.seeded_from));
-        // After a restart, the topology may be outdated. Until it is current, do not start witnesses or
-        // change shard memberships based on it.
+        // After a restart, the topology may be outdated. Start witnesses and change shard memberships only
+        // once the topology is current.
         let group = &self.groups.meta().group;
         self.topology_is_current |=
             if group.is_leader() { group.is_serving() } else { group.has_caught_up() };
         let topology_is_current = self.topology_is_current;
         if topology_is_current && is_listed {
-            // A crash while joining can leave the provisional member, which this topology has never listed.
+            // A crash while joining can leave the data member of the node's provisional single-node cluster.
+            // This topology has never listed that member, so mark it as assigned, which allows it to be
+            // dropped.
             self.groups.mark_assigned([provisional_member_id(&self.node_id)].into_iter());
         }
         if let Some((shard_id, member_id)) = data_member
@@ -138,7 +142,8 @@ impl MultiRaft {
         self.announced_term = Term::default();
     }
 
-    /// Reports an upgrade of this node. Every metadata entry carries the version of its proposer.
+    /// Records this node's new protocol version in the topology after an upgrade. Any proposal does that,
+    /// because every metadata entry carries the version of its proposer.
     pub(super) fn announce_protocol_version(&mut self) {
         let myself = self.topology().nodes.get(&self.node_id);
         if myself.is_some_and(|node| node.protocol_version < PROTOCOL_VERSION)
@@ -148,8 +153,9 @@ impl MultiRaft {
         }
     }
 
-    /// Creates a member that the topology assigns to this node. On a restored node, the member may have run
-    /// and acknowledged entries after the copy was taken, so it starts as recovering.
+    /// Creates a member that the topology assigns to this node. On a node that was restored from a copy, the
+    /// member starts as recovering. The member may already have run and acknowledged entries after the copy
+    /// was taken.
     fn create_empty_member(
         &mut self,
         shard_id: ShardId,
@@ -181,7 +187,8 @@ impl MultiRaft {
                     .to_owned(),
             );
             let (old_member_id, new_member_id) = (group.id(), group.id().successor());
-            // This member will apply none of its pending proposals, and they would delay this one.
+            // Fail the pending proposals. The conflicting member will never apply them, and they would delay
+            // the proposal that replaces the member.
             self.proposals.fail_all(ready);
             self.propose(None, &TopologyChange::ReplaceMetaMember { old_member_id, new_member_id });
             self.meta_replacement_us = Some(self.now_us);
@@ -192,8 +199,9 @@ impl MultiRaft {
         self.meta_replacement_us.is_some_and(|since_us| self.now_us < since_us + PROPOSAL_TIMEOUT_US)
     }
 
-    /// Empties each recovering witness whose committed log conflicts with its leader's. Replacing the witness
-    /// with a new member would take a quorum, and a shard with three such witnesses has no quorum.
+    /// Discards the log of each recovering witness whose committed entries conflict with its leader's. The
+    /// witness is not replaced with a new member, because a membership change needs a quorum. A shard with
+    /// three conflicting witnesses has no quorum.
     pub(super) fn reset_conflicting_witnesses(&mut self, ready: &mut MultiRaftReady) {
         let topology = Arc::clone(self.topology());
         for ShardGroup { shard_id, group } in self.groups.shards_mut() {

@@ -48,7 +48,7 @@ impl MultiRaft {
         }
     }
 
-    /// Returns true if a group with other members has yet to remove the vote of a local member.
+    /// Returns true if this node still votes in a group that has other members.
     fn has_shared_vote(&self) -> bool {
         self.groups.current().any(|(group_id, group)| {
             let is_removed = if group_id.is_meta() {
@@ -73,7 +73,8 @@ impl MultiRaft {
         let is_watched = status.watch_followers.load(Ordering::SeqCst);
         if is_watched || self.now_us >= self.status_times.refreshed_us + STATUS_INTERVAL_US {
             self.status_times.refreshed_us = self.now_us;
-            // A node with a stalled disk cannot apply topology changes.
+            // A stalled disk makes the topology stale even if the leader is reachable, because this node then
+            // cannot apply topology changes.
             if self.groups.meta().group.has_leader() && !self.groups.meta().group.is_disk_stalled() {
                 self.status_times.meta_leader_seen_us = self.now_us;
             }

@@ -6,8 +6,8 @@
 //!
 //! This node's log seeds a new shard, with a new group ID and this node as the only voter. The other members
 //! get new member IDs and start with an empty log when they return, so messages of the old group cannot
-//! affect the new one. The metadata group is replaced in the same way, and every node follows the one with
-//! the highest group ID.
+//! affect the new one. The metadata group is replaced in the same way, and every node follows the metadata
+//! group with the highest group ID.
 //!
 //! During the grace period, this node collects the newest topology from the nodes that it can reach. An
 //! older topology would assign slots to shards that no longer have their keys.
@@ -26,13 +26,14 @@ const TAKEOVER_GRACE_US: u64 = 3_000_000;
 /// which lets this node fail over automatically.
 const RECENT_PROMOTION_US: u64 = 30_000_000;
 
-/// For this long after another node has reported contact with a metadata leader, that group is not replaced.
+/// After another node reports contact with a metadata leader, this node waits this long before it may replace
+/// the metadata group.
 const LEADER_REPORT_US: u64 = 500_000;
 
 /// A forced takeover that is waiting for its grace period to end.
 pub(super) struct PendingTakeover {
-    /// `None` if no client waits for the result. In that case, at most the metadata group remains to be
-    /// replaced.
+    /// `None` if no client waits for the result. The takeover then leaves the shard alone, but still replaces
+    /// the metadata group if necessary.
     proposal_id: Option<ProposalId>,
     due_us: u64,
     /// The newest topology that another node has sent.
@@ -72,8 +73,8 @@ impl MultiRaft {
 
     /// Responds to a node that plans a takeover from the topology at `position`.
     ///
-    /// This node postpones its own takeover if the other node has a lower ID. If both created a metadata
-    /// group, the changes made in one of them would be lost.
+    /// This node postpones its own takeover if the other node has a lower ID. If both nodes created a
+    /// metadata group, the changes made in one of the two groups would be lost.
     pub(super) fn on_takeover_intent(
         &mut self,
         from: &NodeId,
@@ -146,7 +147,8 @@ impl MultiRaft {
             }
             return;
         }
-        // A group that works for other nodes keeps committing changes, which a new group would discard.
+        // Keep the metadata group if another node can reach its leader. Such a group still commits changes,
+        // and replacing it would discard those changes.
         let works_elsewhere = leader_reported_us.is_some_and(|us| self.now_us < us + LEADER_REPORT_US);
         let result =
             if has_meta_leader || works_elsewhere { Ok(()) } else { self.force_new_meta_group(ready) };
@@ -167,7 +169,8 @@ impl MultiRaft {
         if data.has_leader() {
             return Err(TopologyError::PrimaryReachable);
         }
-        // The cluster may have replaced this member while the node was down. Its successor has no data.
+        // The cluster may have replaced this node's data member while the node was down. The replacement has
+        // no data, so it cannot seed a new shard.
         if !self
             .topology()
             .shards

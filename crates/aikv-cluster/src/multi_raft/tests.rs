@@ -210,7 +210,8 @@ fn sole_voter_is_reelected_only_after_log_is_persisted() {
     assert!(node.raft.groups.data().is_serving());
 }
 
-/// Otherwise the main thread would repeat the proposal immediately, forever.
+/// Each new topology makes the main thread repeat its proposals, so publishing one after a rejection would
+/// cause an endless loop.
 #[test]
 fn rejected_proposal_publishes_no_topology() {
     let mut node = TestNode::new();

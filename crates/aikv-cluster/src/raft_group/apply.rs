@@ -3,7 +3,8 @@
 //! A shard's state machine is the keyspace on the main thread. It processes [`ApplyTask`]s in order and
 //! reports [`ApplyResult`]s. Unlike in standard Raft, a primary executes commands *before* they are
 //! committed, so after stepping down it may have an uncommitted tail. This module compares that tail with the
-//! entries that are later committed, and reloads the state machine from the last snapshot if they differ.
+//! entries that are later committed. If the two differ, the module reloads the state machine from the last
+//! snapshot.
 //!
 //! ```text
 //! Loading --SnapshotLoaded--> Following --elected, earlier terms applied--> Leading
@@ -140,14 +141,14 @@ pub struct ApplyState {
     uncommitted: VecDeque<EntryOffset>,
     /// This primary's most recent entries, committed or not.
     recent_offsets: VecDeque<EntryOffset>,
-    /// The log ID of a snapshot that is being written or is waiting to be committed, and its data once
-    /// written.
+    /// A snapshot that is still being written, or whose last entry is not committed yet. Holds the snapshot's
+    /// log ID, and its data once the snapshot is complete.
     pending_snapshot: Option<(LogId, Option<Bytes>)>,
     /// Sequence number of the latest [`ApplyTask::SaveSnapshot`].
     snapshot_seq: u64,
     /// The result of the latest [`ApplyTask::SaveSnapshot`] is still expected.
     snapshot_requested: bool,
-    /// No snapshot is requested before this tick, because the last one failed.
+    /// After a snapshot has failed, the earliest tick at which the next one may be requested.
     snapshot_retry_tick: u64,
     /// Payload bytes since the newest snapshot.
     bytes_since_snapshot: u64,
@@ -359,7 +360,8 @@ impl RaftGroup {
                 self.propose_executed(term, commands, end_offset, out)
             }
             ApplyResult::Applied(index) => {
-                // While a snapshot loads, the report refers to the data that the snapshot replaces.
+                // Ignore the report while a snapshot loads, because the report refers to the data that the
+                // snapshot replaces.
                 if !matches!(self.apply_state.phase, ApplyPhase::Loading { .. }) {
                     self.apply_state.executed_index = index;
                 }
@@ -409,8 +411,8 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if a snapshot with this `data` is about to be adopted: it is waiting for its index to be
-    /// committed, or it has just arrived from the leader.
+    /// Returns true if a snapshot with this `data` is about to become the log's current snapshot. Such a
+    /// snapshot is either waiting for its index to be committed, or has just arrived from the leader.
     pub fn is_snapshot_pending(&self, data: &Bytes) -> bool {
         let saved = self.apply_state.pending_snapshot.as_ref().and_then(|(_, saved)| saved.as_ref());
         let received = self.raft.raft.raft_log.unstable.snapshot.as_ref().map(|snapshot| &snapshot.data);
@@ -552,8 +554,8 @@ impl RaftGroup {
         let needed = self.raft.store().snapshot_needed.get()
             || self.apply_state.bytes_since_snapshot >= interval.bytes
             || entries >= interval.entries;
-        // Do not start another snapshot while one awaits commit. Without a quorum, the new snapshot could not
-        // be committed either.
+        // Do not start another snapshot while the previous one waits for its last entry to be committed. If
+        // the group has no quorum, the new snapshot would have to wait too.
         let can_start = matches!(self.apply_state.phase, ApplyPhase::Following | ApplyPhase::Leading { .. })
             && self.apply_state.pending_snapshot.is_none();
         let can_start = can_start && self.ticks >= self.apply_state.snapshot_retry_tick;
@@ -588,8 +590,8 @@ impl RaftGroup {
         self.raft.raft.raft_log.term(index.0).ok().filter(|term| *term > 0).map(Term)
     }
 
-    /// Adopts a finished snapshot and compacts the log. A primary's snapshot may contain uncommitted writes,
-    /// so this waits until its index is committed.
+    /// Makes a finished snapshot the log's current snapshot, and compacts the log. A primary's snapshot may
+    /// contain uncommitted writes, so nothing happens until the snapshot's last entry is committed.
     fn maybe_adopt_snapshot(&mut self, out: &mut GroupReady) {
         let commit_index = self.commit_index().min(self.applied_index);
         let skip_commit_check = !self.rules.is_enabled(SafetyRule::SnapshotAfterCommit);
@@ -610,8 +612,8 @@ impl RaftGroup {
         };
         let snapshot = Arc::new(GroupSnapshot { last_included, conf_state: conf_state.clone(), data });
         self.apply_state.bytes_since_snapshot = 0;
-        // This snapshot may satisfy requests made while it was being written. If not, `raft` will request
-        // again.
+        // Clear the request for a snapshot, because this snapshot may satisfy requests that were made while
+        // it was being written. If it does not, `raft` will request a snapshot again.
         self.raft.store().snapshot_needed.set(false);
         let compact_index = self.first_retained_index(last_included.index) - 1;
         self.compact(compact_index.min(self.apply_state.verified_index), snapshot, out);

@@ -5,7 +5,8 @@
 //!   obsolete by the time they could be sent. A primary with a stalled disk invites replicas to take over.
 //! - The primary stalls writes for a replica that is slow but making progress. A witness retains only a
 //!   bounded log, so a replica that lags further could not take over.
-//! - A replica whose state machine is far behind its log drops appends, so that it counts as slow too.
+//! - A replica whose state machine is far behind its log drops appends, so that the primary treats it as a
+//!   slow replica too.
 //! - A replica whose data lags by several seconds stops serving reads.
 
 use super::compaction::LogSize;
@@ -18,8 +19,8 @@ use std::mem::take;
 /// Minimum throughput expected of a disk, even a slow one. Extends the stall timeout for large writes.
 const DISK_BYTES_PER_TICK: u64 = 100 << 10;
 
-/// A replica that may become primary and has caught up before. The primary limits how far it runs ahead of
-/// the most advanced candidate.
+/// A replica that is allowed to become primary and has caught up at least once. The primary stalls writes if
+/// even the most advanced candidate lags too far.
 #[derive(Clone, Copy)]
 pub struct FailoverCandidate {
     id: MemberId,
@@ -29,8 +30,8 @@ pub struct FailoverCandidate {
     progress_tick: u64,
 }
 
-/// Measures how stale a replica is: it samples the leader's last index from a heartbeat, and times how long
-/// the replica takes to apply the log up to that index.
+/// Measures how stale a replica is. The replica samples the leader's last index from a heartbeat. It then
+/// measures how long it takes to apply the log up to that index.
 #[derive(Default)]
 pub struct StalenessProbe {
     /// The term of the sampled leader.
@@ -44,7 +45,8 @@ pub struct StalenessProbe {
 }
 
 impl RaftGroup {
-    /// Returns the time after which a disk without progress is stalled and a lagging replica is stale.
+    /// Returns how long a disk may make no progress before it counts as stalled. A replica that lags by more
+    /// than this time counts as stale.
     fn stall_timeout_ticks(&self) -> u64 {
         10 * self.config.election_ticks as u64
     }
@@ -77,14 +79,14 @@ impl RaftGroup {
         }
     }
 
-    /// Returns the members that should be invited to take over because this primary's disk is stalled or far
-    /// behind the quorum. The result is empty if the disk keeps up or no successor could be elected without
-    /// this member.
+    /// Returns the members that should be invited to take over from this primary because its disk is slow.
+    /// The disk is slow if it is stalled or far behind the commit index. The result is empty if the disk
+    /// keeps up, or if an election would need this member's vote.
     pub fn faster_successors(&self) -> Vec<MemberId> {
         let bytes_after = |index| self.log().bytes_after(index);
         let disk_lag = bytes_after(self.persisted_index()).saturating_sub(bytes_after(self.commit_index()));
-        // Wait two more election timeouts. A voter that shares this disk will have stopped responding by then
-        // and no longer count toward the quorum.
+        // Act on a stall only after two more election timeouts. Another voter may share the stalled disk. By
+        // then that voter will have stopped responding, so `has_quorum_without_self` will not count it.
         let stall_confirmed = self.ticks >= self.disk_stall_tick + 2 * self.config.election_ticks as u64;
         let lags =
             disk_lag > self.config.max_pending_bytes / 4 || (self.is_disk_stalled() && stall_confirmed);
@@ -94,8 +96,8 @@ impl RaftGroup {
         self.caught_up_successors()
     }
 
-    /// Returns the members that this primary can transfer leadership to. Writes are paused while the
-    /// successor catches up, so it must be nearly up to date.
+    /// Returns the members that this primary can transfer leadership to. A successor must be nearly up to
+    /// date, because writes are paused while it catches up.
     pub fn caught_up_successors(&self) -> Vec<MemberId> {
         let is_close = |matched| self.log().bytes_after(matched) <= self.config.max_pending_bytes / 32;
         let successors = self.successors().into_iter();
@@ -166,8 +168,8 @@ impl RaftGroup {
     }
 
     /// Returns true if this follower must drop further appends until its state machine has applied more. A
-    /// snapshot covers only applied entries, so the log would otherwise grow without limit. A normal restart
-    /// can leave a backlog of one snapshot interval, so the limit is higher than that.
+    /// snapshot covers only applied entries, so the log would otherwise grow without limit. The limit is two
+    /// snapshot intervals, because a normal restart can already leave a backlog of one interval.
     pub(super) fn is_apply_backlog_full(&self) -> bool {
         let (backlog, interval) = (self.apply_backlog(), self.snapshot_interval());
         self.is_replaying() && (backlog.bytes / 2 > interval.bytes || backlog.entries / 2 > interval.entries)
@@ -179,7 +181,7 @@ impl RaftGroup {
     /// to the previously sampled index.
     pub(super) fn sample_leader_index(&mut self, term: Term, last_index: LogIndex) {
         if term > self.staleness.term {
-            // A new leader's log may be shorter than the sampled one.
+            // A new leader's log may end before the sampled index, so cap the sample at the end of that log.
             self.staleness.term = term;
             self.staleness.last_index = self.staleness.last_index.min(last_index);
         }
@@ -199,8 +201,8 @@ impl RaftGroup {
         self.is_leader() || (self.staleness.was_on_time && !self.is_sample_overdue())
     }
 
-    /// Discards the staleness sample after contact with the leader was lost, because it no longer bounds the
-    /// lag.
+    /// Discards the staleness sample after contact with the leader was lost. The old sample no longer shows
+    /// how far this replica lags.
     pub fn reset_staleness_probe(&mut self) {
         self.staleness = StalenessProbe::default();
     }

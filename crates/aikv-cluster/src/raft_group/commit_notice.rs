@@ -1,9 +1,10 @@
 //! Prompt delivery of a shard's commit index to its replicas, and their reports for `WAIT`.
 //!
-//! Under load, each append carries the commit index of the earlier ones. The last write of a burst has no
-//! such successor, so the leader sends a commit notice. The notice names the committed entry by term and
-//! index. A replica that has this entry also has all earlier ones (Raft paper, section 5.3), so the notice is
-//! valid whatever the replica has acknowledged. A lost notice or report is replaced by the next heartbeat.
+//! Under load, replicas learn from each append that the earlier entries are committed. No append follows the
+//! last write of a burst, so the leader sends a commit notice for that write. The notice names the committed
+//! entry by term and index. A replica that has this entry also has all earlier ones (Raft paper, section
+//! 5.3). The leader can therefore send the notice without waiting for that replica's acknowledgment. If a
+//! notice or report is lost, the next heartbeat exchange carries the same information.
 
 use super::{GroupReady, LogId, MemberKind, MessageBody, RaftGroup};
 use crate::ids::LogIndex;
@@ -16,7 +17,8 @@ const MAX_IDLE_COMMITS_PER_TICK: u32 = 8;
 pub struct SentNotices {
     /// The commit index when it was last checked.
     seen_commit: LogIndex,
-    /// The commit index in the last notice or in the last heartbeat that replaced one.
+    /// The commit index that was last announced, either by a notice or by a heartbeat sent instead of a
+    /// notice.
     announced_commit: LogIndex,
     commits_this_tick: u32,
     commits_last_tick: u32,
@@ -96,8 +98,8 @@ impl RaftGroup {
         }
     }
 
-    /// Advances the commit index to the noticed entry once the log has it. As with a heartbeat, only the
-    /// leader of the current term is trusted.
+    /// Advances the commit index to the entry named in the newest notice, once the log has that entry. As
+    /// with a heartbeat, only the leader of the current term is trusted.
     pub(super) fn commit_noticed_entries(&mut self) {
         let LogId { term, index } = self.notices.committed;
         if term == self.term() && !self.is_leader() && self.recovery.is_none() {
@@ -105,7 +107,7 @@ impl RaftGroup {
         }
     }
 
-    /// Reports progress to the leader while it waits for this replica.
+    /// Reports this replica's applied index if the leader is waiting for it.
     pub(super) fn send_apply_report(&mut self, out: &mut GroupReady) {
         let ReceivedNotices { requested_index, reported_index, .. } = self.notices;
         let applied = self.apply_state.readable_index();

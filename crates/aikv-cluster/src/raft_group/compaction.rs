@@ -7,9 +7,9 @@ use raft::eraftpb::Entry;
 use raft::{Progress, ProgressState};
 use std::sync::Arc;
 
-/// The log grows to this multiple of the last snapshot's size before the next snapshot. For each byte of log,
-/// snapshots then write 0.5 bytes if the dataset keeps its size, and 1.5 bytes if every write enlarges the
-/// dataset.
+/// The log grows to this multiple of the last snapshot's size before the next snapshot. This bounds the extra
+/// disk writes. If the dataset keeps its size, snapshots write 0.5 bytes for each byte of log. If every write
+/// enlarges the dataset, they write 1.5 bytes.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
 /// The size of a run of log entries.
@@ -56,9 +56,10 @@ impl RaftGroup {
     /// Returns the first index to retain when a snapshot covers the log up to `index`.
     ///
     /// Some entries are always kept for members that lag slightly. A leader also keeps the entries that
-    /// reachable members still need. In particular, it keeps the entries that follow a snapshot being
-    /// transferred, because that snapshot would otherwise be obsolete on arrival. These extra entries are
-    /// limited to the size of a snapshot or `max_witness_log_bytes`, whichever is larger.
+    /// reachable members still need. In particular, while a snapshot is being transferred, the leader keeps
+    /// the entries that follow that snapshot. Otherwise the receiver would need another snapshot right away.
+    /// These extra entries are limited to the size of a snapshot or `max_witness_log_bytes`, whichever is
+    /// larger.
     pub(super) fn first_retained_index(&self, index: LogIndex) -> LogIndex {
         let baseline = index.saturating_sub(self.config.retained_entries) + 1;
         let baseline =
@@ -80,8 +81,9 @@ impl RaftGroup {
         min_needed.filter(|_| self.is_leader()).map_or(baseline, |first| baseline.min(first.max(limit)))
     }
 
-    /// Compacts a witness's log up to the index that every data member has in a snapshot, or further if the
-    /// log exceeds `max_witness_log_bytes`. A witness's snapshot holds only a log ID and the membership.
+    /// Compacts a witness's log. Normally, an entry is removed only if every data member has it in a
+    /// snapshot. If the log exceeds `max_witness_log_bytes`, later entries are removed too. A witness's
+    /// snapshot holds only a log ID and the membership.
     pub(super) fn compact_witness_log(&mut self, out: &mut GroupReady) {
         const MIN_COMPACTION_ENTRIES: u64 = 16;
         if self.kind != MemberKind::Witness {
@@ -89,7 +91,8 @@ impl RaftGroup {
         }
         let applied = self.reported_applied_index();
         let index = if self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
-            // Each compaction starts a new WAL segment, so free an extra eighth to make it infrequent.
+            // Compaction should be infrequent, because each one starts a new WAL segment. A log that exceeds
+            // the limit is therefore reduced to seven eighths of the limit.
             let max_bytes = self.config.max_witness_log_bytes;
             let keep_bytes = if self.log().bytes_after(LogIndex::ZERO) > max_bytes {
                 max_bytes - max_bytes / 8

@@ -49,22 +49,24 @@ enum VoteResult {
     Lossy,
 }
 
-/// Returns true if a log that ends at `last_id` can be continued from a log that starts after `base`.
+/// Returns true if there is no gap between a log that ends at `last_id` and another log that starts after
+/// `base`.
 fn reaches(last_id: LogId, base: LogId) -> bool {
     last_id.index >= base.index && last_id.term >= base.term
 }
 
 impl RaftGroup {
-    /// Lets a recovering witness vote for a data member whose log ends before the witness's log starts. To do
-    /// that, changes the request so that the candidate's log looks up to date. Several such witnesses would
-    /// otherwise block every election. This is safe, because the vote of a recovering member proves nothing,
-    /// and the candidate still compares the logs.
+    /// Lets a recovering witness vote for a data member whose log ends before the witness's log starts. The
+    /// function changes the vote request so that the candidate's log looks up to date. Without this
+    /// exception, several such witnesses could block every election. The exception is safe, because the vote
+    /// of a recovering member proves nothing, and the candidate still compares its log with the voters' logs.
     pub(super) fn waive_log_check(&self, request: &mut Message, candidate: SenderStatus) {
         let is_recovering_witness = self.kind == MemberKind::Witness && self.log().lost_tail;
         let is_cut_off = candidate.witness_base.is_none() && !reaches(candidate.last_id, self.log().base);
         let LogId { term, index } = self.last_log_id();
-        // A restored candidate may have forgotten that it already led this term. If it won the term again,
-        // two different entries could have the same term and index.
+        // Require a term later than that of this witness's last entry. A candidate that was restored from a
+        // backup may have forgotten that it already led that term. If the candidate won the term again, two
+        // different entries could have the same term and index.
         let is_new_term = Term(request.term) > term;
         if is_recovering_witness && is_cut_off && is_new_term {
             (request.log_term, request.index) = (term.0, index.0);
@@ -154,9 +156,9 @@ impl RaftGroup {
 
     /// Returns true if this candidate's log is usable and no voter has a usable log that is more up to date.
     ///
-    /// A witness cannot send a snapshot, so its log is usable only if the log of some data member reaches the
-    /// point where the witness's log starts. Copies of data directories that were taken at different times
-    /// can leave a gap between the two.
+    /// A witness cannot send a snapshot. Its log is therefore usable only if some data member's log extends
+    /// at least to the point where the witness's log starts. There can be a gap between the two logs if the
+    /// nodes were restored from backups taken at different times.
     fn has_best_usable_log(&self) -> bool {
         let own = self.sender_status();
         let voters = || self.tally.responses.values().chain([&own]);

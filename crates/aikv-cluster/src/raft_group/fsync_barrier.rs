@@ -19,7 +19,7 @@ pub(super) fn is_barrier(entry: &Entry) -> bool {
     entry.data.ends_with(FSYNC_BARRIER)
 }
 
-/// The replication offsets up to which the members of a shard have fsynced the writes of one primary.
+/// How much of one primary's writes each member of the shard has fsynced, as replication offsets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FsyncedOffsets {
     pub term: Term,

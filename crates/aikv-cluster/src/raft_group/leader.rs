@@ -158,9 +158,9 @@ impl RaftGroup {
         configs.iter().all(|ids| ids.is_empty() || ids.iter().filter(is_reachable).count() > ids.len() / 2)
     }
 
-    /// Steps down after losing contact with the quorum. Also sends `MsgTimeoutNow` to the best successor,
-    /// because the partition may be one-way. In that case this leader's heartbeats have kept the followers
-    /// from starting an election.
+    /// Steps down after losing contact with the quorum. Also sends `MsgTimeoutNow` to the best successor, so
+    /// that an election starts at once. This helps in a one-way partition, where the followers still receive
+    /// this leader's heartbeats and therefore have not started an election.
     fn step_down_without_quorum(&mut self, out: &mut GroupReady) {
         self.step_down_for(self.successors().first().map(|successor| successor.id), out);
     }
@@ -209,8 +209,9 @@ impl RaftGroup {
     /// Starts transferring leadership to the voter `to`. A primary first pauses execution, so that all of its
     /// writes are in the log.
     ///
-    /// Does nothing if this member is not the leader, a transfer is in progress, or this member's disk is
-    /// stalled and the election would need its vote. A stalled disk cannot persist a vote.
+    /// Does nothing if this member is not the leader or a transfer is in progress. Also does nothing if this
+    /// member's disk is stalled and the election would need this member's vote, because a stalled disk cannot
+    /// persist a vote.
     pub fn transfer_leadership(&mut self, to: MemberId, out: &mut GroupReady) {
         if self.is_disk_stalled() && !self.has_quorum_without_self() {
             return;
@@ -267,7 +268,8 @@ impl RaftGroup {
             // A delayed `MsgTimeoutNow` could still start an election at any time, so no lease is safe in
             // this term. Step down to get a new term.
             if self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
-                // If the state machine is stuck and never paused, the target has no `MsgTimeoutNow` yet.
+                // `MsgTimeoutNow` is sent only after the state machine has paused. If the state machine is
+                // stuck and never paused, send that message to the target now.
                 self.step_down_for((!transfer.paused).then_some(transfer.to), out)
             } else {
                 self.leader_state.as_mut().expect("this member is the leader").transfer = None;
@@ -285,8 +287,9 @@ impl RaftGroup {
         if self.raft.raft.lead_transferee.is_some()
             || (self.kind != MemberKind::Witness && self.leader_state.as_ref().is_some_and(is_new))
         {
-            // Wait for the current transfer. A new leader that is still loading also waits one election
-            // timeout, because the others may be loading too and would transfer leadership right back.
+            // Wait for the current transfer. A new leader that is still loading its data also keeps its
+            // leadership for one election timeout. The other members may be loading too, and would then
+            // transfer leadership right back.
             return;
         }
         let mut candidates = self.successors();

@@ -37,9 +37,10 @@ impl RaftGroup {
     /// Returns when the leader lease expires, in microseconds on the clock passed to `tick`. Until then,
     /// reads need no quorum.
     ///
-    /// The lease starts when the last quorum-acknowledged heartbeat was sent and lasts one tick less than the
-    /// election timeout, minus 6% for clock drift (Raft dissertation, section 6.4.1). Returns `None` if this
-    /// member is not serving as primary, has no such heartbeat, or tried a leadership transfer in this term.
+    /// The lease starts at the send time of the last heartbeat that a quorum acknowledged. Its duration is
+    /// the election timeout minus one tick, reduced by 6% for clock drift (Raft dissertation, section 6.4.1).
+    /// Returns `None` if this member is not serving as primary, has no such heartbeat, or tried a leadership
+    /// transfer in this term.
     pub fn lease_expiry_us(&self) -> Option<u64> {
         let lease_us = (self.config.election_ticks as u64 - 1) * self.config.tick_us * 94 / 100;
         let leader_state = self.leader_state.as_ref()?;

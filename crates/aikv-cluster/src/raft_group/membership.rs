@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Maximum number of entries by which a learner may lag when it is promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 5;
 
-/// How long the leader ignores an applied index that is lower than the member's previous one. Reports can
-/// arrive out of order, because an append response waits for the WAL. After this time, a lower index means
-/// that the member has restarted.
+/// How long the leader ignores a decrease in the applied index that a member reports. Reports can arrive out
+/// of order, because an append response waits for the WAL while other messages do not. A decrease after this
+/// time means that the member has restarted.
 const REORDER_TICKS: u64 = 5;
 
 /// Returns true if `matched` is within [`MAX_PROMOTION_LAG`] of `last`. A member with an empty log never
@@ -25,7 +25,7 @@ fn is_caught_up(matched: LogIndex, last: LogIndex) -> bool {
     matched > LogIndex::ZERO && matched + MAX_PROMOTION_LAG >= last
 }
 
-/// Converts a list of a `ConfState`.
+/// Converts the raw IDs in one of the lists of a `ConfState`.
 fn member_ids(ids: &[u64]) -> impl Iterator<Item = MemberId> + '_ {
     ids.iter().copied().map(MemberId)
 }
@@ -39,8 +39,8 @@ pub struct DesiredMembership {
     pub witnesses: BTreeSet<MemberId>,
     /// Members that hold the data but do not vote.
     pub learners: BTreeSet<MemberId>,
-    /// The topology is about to assign a witness. Until then, no member is removed, and a group with one
-    /// voter does not grow to two.
+    /// The topology is about to assign a witness. While this flag is set, no member is removed, and a group
+    /// with one voter does not grow to two voters.
     pub witness_pending: bool,
     /// Members that become primary only on `CLUSTER FAILOVER`.
     pub no_failover: BTreeSet<MemberId>,
@@ -81,7 +81,7 @@ pub struct Membership {
     pub durable_conf_index: LogIndex,
     /// Configuration changes that are committed but not yet durable.
     pending_durable: VecDeque<PendingConfChange>,
-    /// The latest status that each member sent while this member was the leader.
+    /// The latest status that this member, as leader, received from each other member.
     statuses: BTreeMap<MemberId, SenderStatus>,
     /// The tick at which that status arrived.
     last_seen: BTreeMap<MemberId, u64>,
@@ -204,8 +204,8 @@ impl Membership {
         self.last_seen.get(&id).copied().unwrap_or(0)
     }
 
-    /// Returns the lowest snapshot index among the data members. `leader_index` is that of the leader
-    /// itself, which sends no status.
+    /// Returns the lowest snapshot index among the data members. `leader_index` is the leader's own snapshot
+    /// index, which `statuses` does not contain.
     pub fn min_snapshot_index(&self, leader: MemberId, leader_index: LogIndex) -> LogIndex {
         let snapshot_index = |id: MemberId| {
             if id == leader {
@@ -324,8 +324,8 @@ impl RaftGroup {
             let expected = to_promote.len();
             to_promote.retain(|id| self.can_promote(*id));
             let all_ready = to_promote.len() == expected;
-            // A sole voter does not promote just one member while more are expected: a group of two stops if
-            // either one fails.
+            // A sole voter does not promote a single learner while more voters are expected. The result would
+            // be a group of two voters, which stops if either one fails.
             let is_pair = current.voters.len() == 1 && to_promote.len() == 1;
             let is_premature = is_pair && (!all_ready || self.membership.desired.witness_pending);
             if expected > 0 && (to_promote.is_empty() || is_premature) {
@@ -359,8 +359,10 @@ impl RaftGroup {
 
     /// Returns true if a learner has caught up enough to become a voter.
     ///
-    /// A new witness cannot supply entries from before it joined. Promoting a witness therefore also requires
-    /// that every data voter is up to date and has replicated the log up to the start of the witness's log.
+    /// A new witness cannot supply entries from before it joined. A witness is therefore promoted only if
+    /// every desired data voter is up to date and already votes. A group with a sole voter is the exception:
+    /// it promotes a data member and a witness together. That data member must first have all entries that
+    /// precede the start of the witness's log.
     fn can_promote(&self, id: MemberId) -> bool {
         let committed = self.commit_index();
         let matched = |id: MemberId| self.match_index(id).unwrap_or_default();

@@ -39,7 +39,7 @@ pub enum MessageBody {
         request_id: u64,
         /// The leader's term.
         term: Term,
-        /// The leader's last index. Recovery ends when the member has acknowledged it.
+        /// The leader's last index. Recovery ends when the member has acknowledged the log up to this index.
         last_index: LogIndex,
     },
     /// The sender is not a voter. Sent in response to a recovery request.

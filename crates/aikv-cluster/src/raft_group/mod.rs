@@ -68,8 +68,9 @@ pub struct RaftConfig {
     pub max_message_bytes: u64,
     /// Maximum number of unacknowledged append messages per follower.
     pub max_inflight_messages: usize,
-    /// Number of entries to keep before a snapshot's index, so that slightly lagging members need no
-    /// snapshot. Their total size is limited to half of `snapshot_threshold_bytes`.
+    /// Number of entries that compaction keeps even though a snapshot covers them. With these entries, a
+    /// member that lags slightly can catch up without a snapshot. Their total size is limited to half of
+    /// `snapshot_threshold_bytes`.
     pub retained_entries: u64,
     /// Minimum entry bytes between two snapshots. The interval grows with the size of the snapshot.
     pub snapshot_threshold_bytes: u64,
@@ -101,9 +102,9 @@ impl Default for RaftConfig {
     }
 }
 
-/// Returns the base for the request IDs of one incarnation, so that they exceed the IDs of earlier ones.
-/// Incarnations grow with the Unix time in milliseconds, which leaves about a million IDs per millisecond of
-/// uptime.
+/// Returns the number from which this run of the node counts its request IDs. The IDs must exceed those of
+/// earlier runs. An incarnation number identifies a run, and grows with the Unix time in milliseconds. A run
+/// can therefore use about a million IDs per millisecond of uptime without reaching the IDs of the next run.
 pub const fn request_id_base(incarnation: u64) -> u64 {
     incarnation << 20
 }
@@ -179,7 +180,8 @@ pub struct RaftGroup {
     /// ID of the latest recovery request.
     recovery_request_id: u64,
     recovery_backoff: RequestBackoff,
-    /// `Some` if this member started from a copy: the members that have replied `NotVoter` since.
+    /// The members that have replied `NotVoter` since this member started from a copy of its directory.
+    /// `None` if it did not start from a copy.
     known_non_voters: Option<BTreeSet<MemberId>>,
     notices: ReceivedNotices,
     tally: VoteTally,
@@ -234,8 +236,9 @@ impl RaftGroup {
             max_committed_size_per_ready: config.max_apply_queue_bytes.max(config.max_message_bytes),
             check_quorum: true,
             pre_vote: true,
-            // In a shard, the next append or a commit notice carries the commit index. Topology changes
-            // should take effect on all nodes immediately.
+            // A shard does not broadcast a new commit index, because the next append or a commit notice
+            // carries it. The metadata group does broadcast it, so that topology changes take effect on all
+            // nodes immediately.
             skip_bcast_commit: kind != MemberKind::Meta,
             ..Config::default()
         };
@@ -300,7 +303,7 @@ impl RaftGroup {
     }
 
     /// Returns true if this member is the leader or has had contact with one within the election timeout. The
-    /// time check is needed because a learner never campaigns, so it never clears its leader ID.
+    /// leader ID alone is not enough: a learner never campaigns, so it keeps the ID of a leader that is gone.
     pub fn has_leader(&self) -> bool {
         let raft = &self.raft.raft;
         let in_contact =
@@ -447,9 +450,10 @@ impl RaftGroup {
         self.election_timeout.ticks + if self.cannot_serve() { spread } else { 0 }
     }
 
-    /// Keeps a follower's election timer from firing if the member must not campaign: it has `no_failover`
-    /// set, it is a sole voter with an incomplete log, or its disk is stalled and cannot persist a vote.
-    /// The leader ID is still cleared, so that the member can vote for others.
+    /// Keeps a follower's election timer from firing if the member must not campaign. That applies to a
+    /// member with `no_failover`, to a sole voter with an incomplete log, and to a member whose stalled disk
+    /// cannot persist a vote. The leader ID is still cleared at the timeout, so that the member can vote for
+    /// others.
     fn suppress_campaign(&mut self) {
         let suppress = self.membership.is_no_failover(self.id)
             || self.is_incomplete_sole_voter()
@@ -568,7 +572,8 @@ impl RaftGroup {
         let base_index = LogIndex(log.first_index() - 1);
         let differs = |log_id: LogId| {
             if log_id.index < base_index {
-                // Terms never decrease along a log, which also reveals a conflict with a compacted entry.
+                // The local entry is compacted, so its term is unknown. Terms never decrease along a log, so
+                // a term later than that of the last compacted entry proves a conflict.
                 log_id.term > term_of(base_index)
             } else {
                 log_id.index <= self.commit_index() && log_id.term != term_of(log_id.index)
@@ -579,7 +584,8 @@ impl RaftGroup {
     }
 
     fn step_raft(&mut self, message: Message) {
-        // `raft` rejects only messages that are obsolete, such as a response from a removed member.
+        // Ignore errors. `raft` rejects only messages that are obsolete, such as a response from a removed
+        // member.
         let _ignored = self.raft.step(message);
     }
 
@@ -663,8 +669,9 @@ impl RaftGroup {
         }
         for entry in ready.take_committed_entries() {
             if self.apply_conf_change(&entry) {
-                // Fsync the commit index. A removed member may be deleted only when no power loss can undo
-                // its removal here.
+                // Fsync the commit index, so that a power loss cannot undo the configuration change on this
+                // member. A removed member may be deleted only after the remaining voters have made its
+                // removal durable in this way.
                 self.membership.mark_durable_after(ready_number);
                 batch.hard_state = Some(self.raft.raft.hard_state());
                 batch.must_sync = true;
@@ -720,8 +727,8 @@ impl RaftGroup {
             last_id: self.last_log_id(),
             lost_tail: self.log().lost_tail,
             conf_index: self.membership.durable_conf_index,
-            // A witness has no data. It reports its snapshot index to show which entries it can supply. The
-            // entries up to that index may be missing from its log.
+            // For a witness, the snapshot index shows which entries it can supply. Its log has the entries
+            // after that index, and may be missing the earlier ones.
             snapshot_index: if self.kind == MemberKind::Witness {
                 self.log().snapshot.last_included.index
             } else {

@@ -2,8 +2,9 @@
 //!
 //! Standard Raft fsyncs entries before acknowledging them. Unless `appendfsync` is `always`, a shard member
 //! acknowledges after `write`, so a power loss can remove the tail of its log. Such a member keeps its ID and
-//! data but is *recovering* until it has caught up: the leader discards its earlier acknowledgments, and its
-//! vote does not prove that a candidate has all committed entries.
+//! data but is *recovering* until it has caught up. The leader discards the earlier acknowledgments of a
+//! recovering member. The vote of a recovering member does not prove that a candidate has all committed
+//! entries.
 
 use super::safety_rules::SafetyRule;
 use super::{GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, RaftGroup, WalBatch};
@@ -96,8 +97,9 @@ impl RaftGroup {
         !self.membership.contains(self.id) && !self.membership.all_ids().is_empty()
     }
 
-    /// Returns true if neither the topology nor a leader wants this witness. The group may have removed it
-    /// without its knowledge, or never have added it. A voter would find that out by campaigning.
+    /// Returns true if neither the topology nor a leader wants this witness. The group may have removed the
+    /// witness without notifying it, or may never have added it. Witnesses that are voters are excluded,
+    /// because they detect their removal when they campaign.
     fn is_abandoned_witness(&self) -> bool {
         if self.kind != MemberKind::Witness || self.is_voter() || self.has_leader() {
             return false;
@@ -144,8 +146,9 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if a message may be passed to `raft`. A recovering member accepts messages from a leader
-    /// only after that leader has reset its progress.
+    /// Returns true if a message may be passed to `raft`. A recovering member first waits for the leader's
+    /// recovery response, which shows that the leader has discarded the member's earlier acknowledgments.
+    /// Only then does the member accept that leader's messages.
     pub(super) fn should_accept(&mut self, message: &mut Message) -> bool {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot, MsgTimeoutNow};
         let msg_type = message.get_msg_type();
@@ -165,7 +168,8 @@ impl RaftGroup {
             return true;
         }
         let Some(target) = recovery.target else {
-            // A leader exists, and it may need this member for its quorum.
+            // Send the next recovery request without backoff. A leader exists, and it may need this member
+            // for its quorum.
             self.recovery_backoff = RequestBackoff::default();
             recovery.leader_hint = Some(from);
             self.raft.raft.election_elapsed = 0;
@@ -189,9 +193,9 @@ impl RaftGroup {
         }
     }
 
-    /// Resumes the recovery of a leader that stepped down before it committed an entry. Otherwise its
-    /// lost-tail flag would never be cleared, and its votes would always count as those of a recovering
-    /// member.
+    /// Resumes recovery if this member was elected while recovering, and stepped down before it committed an
+    /// entry. Without this step, the member's lost-tail flag would never be cleared, and its votes would
+    /// always count as those of a recovering member.
     pub(super) fn resume_recovery_after_leading(&mut self) {
         if self.log().lost_tail && self.rules.is_enabled(SafetyRule::RecoverLostTail) {
             self.restart_recovery();
@@ -237,7 +241,8 @@ impl RaftGroup {
         };
         if messages.iter().any(acks_target) {
             self.finish_recovery(batch);
-            // As after a restart, the member may have granted a lease before it lost power.
+            // Ignore vote requests for one election timeout, as after a restart. The member may have granted
+            // a lease before it lost power.
             self.vote_blackout_ticks = self.config.election_ticks + 1;
         }
     }
@@ -249,8 +254,8 @@ impl RaftGroup {
         batch.lost_tail = Some(false);
     }
 
-    /// Clears the lost-tail flag of a leader once its first entry is committed, because its log is now
-    /// authoritative.
+    /// Clears the lost-tail flag of a leader once the first entry of its term is committed. From then on, the
+    /// leader's log is authoritative.
     pub(super) fn maybe_finish_leader_recovery(&mut self, out: &mut GroupReady) {
         let committed = self.commit_index();
         if self.log().lost_tail

@@ -16,7 +16,8 @@ impl RaftGroup {
         let is_silent = |id: &MemberId| {
             self.is_leader() && *id != self.id && self.membership.last_seen_tick(*id) <= since
         };
-        // Only the leader can compare the logs at one instant. The members' own reports differ in age.
+        // The leader reports the lag of all members, because only the leader can compare their logs at one
+        // instant. The members' own reports are sent at different times.
         let has_lags = self.is_leader() && !group_id.is_meta();
         let progress = self.raft.raft.prs().iter().filter(|(_, progress)| has_lags && progress.matched > 0);
         let committed = self.raft.raft.raft_log.committed;

@@ -19,7 +19,7 @@ pub enum SafetyRule {
     NoLeaseAfterTransfer,
     /// Writes that were executed but not committed are undone by reloading the state machine.
     UndoUncommitted,
-    /// The commit index is never more durable than the entries that it covers.
+    /// The commit index is never persisted before the entries that it covers.
     CommitIndexWithLog,
     /// A snapshot is adopted only after its last index is committed.
     SnapshotAfterCommit,

@@ -259,8 +259,9 @@ impl MemberLog {
         self.compact(batch.compact_index.min(self.snapshot.last_included.index));
     }
 
-    /// Restores the log's invariants after a restart. Discards the entries if they end before the snapshot
-    /// or, except on a witness, conflict with it. Clamps the commit index to the log.
+    /// Restores the log's invariants after a restart. Discards all entries if the log ends before the
+    /// snapshot's index. Except on a witness, also discards them if they conflict with the snapshot. Clamps
+    /// the commit index to the log.
     pub fn recover(&mut self, kind: MemberKind) {
         let snapshot = Arc::clone(&self.snapshot);
         let matches_snapshot =
@@ -359,7 +360,8 @@ impl Storage for RaftStorage {
         let id_lists = [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing];
         let includes_receiver = id_lists.iter().any(|ids| ids.contains(&to));
         let is_old = index < LogIndex(request_index) || index < self.log.base.index;
-        // A data member that was demoted to witness may have a snapshot without data, even after a restart.
+        // Never send a witness's snapshot, which has no data. Checking the kind is not enough, because a data
+        // member that was demoted to witness is loaded as a data member after a restart.
         let is_empty = self.kind == MemberKind::Witness || (snapshot.data.is_empty() && index > LogIndex(1));
         if is_empty || is_old || self.is_snapshot_corrupt || !includes_receiver {
             self.snapshot_needed.set(true);

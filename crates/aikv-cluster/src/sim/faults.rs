@@ -286,7 +286,8 @@ impl Sim {
             1 => {
                 match self.rng.below(4) {
                     0 => drop(self.network.cut_links.insert((leader, other))),
-                    // Block writes too, so that the partitioned follower stays up to date and can be elected.
+                    // Also direct writes away from the leader, so that the partitioned follower stays up to
+                    // date and can be elected.
                     1 => {
                         self.network.cut_links.insert((leader, other));
                         self.isolated_leader = Some(leader);

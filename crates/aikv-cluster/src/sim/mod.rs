@@ -34,7 +34,8 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
 const KEYS: u64 = 4;
 const CLIENTS: usize = 4;
-/// With `FaultProfile::SplitBrain`, this many clients only read, and stay with a machine while it responds.
+/// Number of read-only clients with `FaultProfile::SplitBrain`. Each keeps using the same machine as long as
+/// that machine responds.
 const READERS: usize = 2;
 /// Time after which a client abandons a request.
 const CLIENT_TIMEOUT_US: u64 = 700_000;

@@ -189,7 +189,7 @@ fn slow_snapshot_transfer_needs_only_one_snapshot() {
         let loads_before = sim.stats.loads;
         sim.run_for(8_000_000);
         let group = sim.machines[0].group.as_ref().expect("the member is running");
-        // The new member first loads its own empty snapshot.
+        // Expect two loads: the new member loads its own empty snapshot, and then the leader's.
         assert_eq!((group.conf_state().voters.len(), sim.stats.loads - loads_before), (2, 2), "seed {seed}");
     }
 }
@@ -448,7 +448,8 @@ fn slow_replica_can_take_over_when_primary_dies() {
 /// and whether it does in the next three.
 fn stalls_writes(fault: impl Fn(&mut Sim, usize)) -> (bool, bool) {
     let config = sim_config(1, FaultProfile::None, None);
-    // The entries grow with the lists. Those that the clients have in flight must stay below the limit.
+    // Entries get larger as the lists grow. The limit must exceed the total size of the entries that the
+    // clients can have in flight.
     let raft_config = RaftConfig { max_pending_bytes: 12_000, ..config.raft_config };
     let mut sim = Sim::new(
         1,

@@ -30,10 +30,11 @@ pub struct NodeDetails {
 /// The contents of [`super::TopologyChange::AdmitNode`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
-    /// The node keeps this shard only if the cluster has unassigned slots and the node has no predecessor.
+    /// The new node, with a shard of its own. The node keeps that shard only if the cluster has unassigned
+    /// slots and the node has no predecessor. Otherwise the node becomes a replica in an existing shard.
     pub node: JoiningNode,
     pub details: NodeDetails,
-    /// The node's member ID in any other shard.
+    /// The node's member ID if it becomes a replica in an existing shard.
     pub replica_member_id: MemberId,
     /// The ID that this node had before it lost its disk.
     pub predecessor: Option<NodeId>,
@@ -42,8 +43,8 @@ pub struct Admission {
 }
 
 impl Topology {
-    /// Returns the unique ID of this cluster. A manual cluster derives it from its lowest node
-    /// ID until a node joins through its seeds.
+    /// Returns the unique ID of this cluster. In a cluster that was built with commands, the ID is derived
+    /// from the lowest node ID. The ID becomes permanent when the first node joins through `cluster-seeds`.
     pub fn cluster_id(&self) -> ClusterId {
         match self.origin {
             Origin::Founded(id) | Origin::Joining(id) => id,
@@ -95,9 +96,9 @@ impl Topology {
     }
 
     /// Returns a member of the shard that most needs another replica, which is the shard with the fewest
-    /// healthy members. Ties go to the shard with the fewest members in the new node's zone, and then on the
-    /// new node's host. Returns `None` if a slot is unassigned, because the operator then needs a primary for
-    /// that slot.
+    /// healthy members. Ties go to the shard with the fewest members in the new node's zone. Remaining ties
+    /// go to the shard with the fewest members on the new node's host. Returns `None` if a slot is
+    /// unassigned, because the operator then needs a primary for that slot.
     fn member_of_weakest_shard(&self, node: &JoiningNode, details: &NodeDetails) -> Option<NodeId> {
         if self.slot_owners.contains(&None) {
             return None;

@@ -60,8 +60,8 @@ pub enum TopologyChange {
     SetPrimary { shard_id: ShardId, member_id: MemberId, term: Term },
     /// Moves a node into the shard of the node `primary_id`, under a new member ID (`CLUSTER REPLICATE`).
     AddReplica { node_id: NodeId, primary_id: NodeId, member_id: MemberId },
-    /// Replaces a shard that lost its quorum with a new shard, seeded from the log of `node_id`, which
-    /// becomes its member `member_id` (`CLUSTER FAILOVER TAKEOVER`).
+    /// Replaces a shard that lost its quorum with a new shard (`CLUSTER FAILOVER TAKEOVER`). The new shard
+    /// starts from the log of the node `node_id`, and that node becomes its member `member_id`.
     ForceNewShard { node_id: NodeId, old_shard_id: ShardId, new_shard_id: ShardId, member_id: MemberId },
     /// Makes a node a witness of a shard.
     AddWitness { shard_id: ShardId, node_id: NodeId, member_id: MemberId },

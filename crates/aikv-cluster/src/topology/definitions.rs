@@ -52,7 +52,8 @@ impl Definitions {
         let bytes: usize = wanted.iter().map(|(name, contents)| name.0.len() + contents.0.len()).sum();
         let remove: Vec<_> = self.entries.keys().filter(|name| !wanted.contains_key(name)).cloned().collect();
         wanted.retain(|name, contents| self.entries.get(name) != Some(contents));
-        // A merge of two clusters can exceed the limit, so a removal is always allowed.
+        // Always allow a change that only removes definitions, because a merge of two clusters can leave the
+        // total above the limit.
         if bytes > MAX_DEFINITION_BYTES && !wanted.is_empty() {
             return Err(TopologyError::DefinitionsTooLarge);
         }

@@ -3,10 +3,11 @@
 //! 1. The cluster with the lower [`MergeRank`] commits `JoinCluster`. This freezes its topology, so the
 //!    cluster takes part in only one merge at a time. Ranks only grow, so clusters never wait for each other
 //!    in a cycle.
-//! 2. Its nodes send the frozen topology to a contact node of the other cluster, which commits `MergeIn`.
-//!    That entry decides the merge once and for all.
-//! 3. If the merge is accepted, the nodes follow the other metadata group as soon as its leader reaches them,
-//!    however late that is. If it is rejected, their cluster commits `AbortMerge`.
+//! 2. The nodes of the frozen cluster send their topology to one node of the other cluster, the *contact
+//!    node*. The other cluster commits `MergeIn`. That entry decides the merge once and for all.
+//! 3. If the merge is accepted, each node of the frozen cluster follows the other metadata group once that
+//!    group's leader reaches it. There is no time limit. If the merge is rejected, the frozen cluster commits
+//!    `AbortMerge`.
 
 use super::{Origin, Topology, TopologyError};
 use crate::ids::{MemberId, MergeId, NodeId};
@@ -130,7 +131,8 @@ impl Topology {
         if self.shares_node_with(incoming) {
             return Err(TopologyError::ChangedDuringMerge);
         }
-        // Either cluster may already use the features of its version.
+        // Each cluster's nodes must support the other cluster's version, because that cluster may already use
+        // the features of its version.
         self.cluster_version().map_or(Ok(()), |version| incoming.check_version(version))?;
         incoming.cluster_version().map_or(Ok(()), |version| self.check_version(version))?;
         let mut merged = self.without_reset_nodes(incoming)?;
@@ -157,15 +159,15 @@ impl Topology {
         }
         merged.migrating.extend(incoming.migrating);
         merged.migrations.extend(incoming.migrations);
-        // Keep the decisions of the incoming cluster. A third cluster may still be waiting for one of them,
-        // and will ask one of the incoming nodes.
+        // Keep the decisions of the incoming cluster. A third cluster may still be waiting for one of those
+        // decisions, and will request it from one of the incoming nodes.
         merged.decided_merges.extend(incoming.decided_merges);
         merged.forgotten.retain(|node_id| !merged.nodes.contains_key(node_id));
         Ok(merged)
     }
 
-    /// Returns a copy without the nodes that were reset and now belong to `other`. Such a node has no data,
-    /// so the slots of which it held the only copy become unassigned.
+    /// Returns a copy without the nodes that were reset and now belong to `other`. A node that was reset has
+    /// no data. If it was the only member of its shard, that shard's slots become unassigned.
     fn without_reset_nodes(&self, other: &Topology) -> Result<Topology, TopologyError> {
         let mut topology = self.clone();
         for (node_id, node) in &self.nodes {

@@ -47,7 +47,8 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// Replaces this address. The host stays if the node proposed `new` before it had learned its host.
+    /// Replaces this address with `new`, but keeps the current host if `new` has none. A node may propose an
+    /// address before it has learned its own host.
     fn update(&mut self, new: &NodeAddress) {
         let host = if new.host.is_empty() { &self.host } else { &new.host };
         *self = NodeAddress { host: host.clone(), ..new.clone() };
@@ -82,8 +83,8 @@ pub struct ClusterNode {
     pub protocol_version: ProtocolVersion,
     #[serde(default)]
     pub secret: NodeSecret,
-    /// The host name with which the node entered through its seeds, or empty. If the node returns with an
-    /// empty disk and another IP address, it is recognized by this name.
+    /// The host name that the node had when it entered the cluster through `cluster-seeds`, or empty. If the
+    /// node returns with an empty disk and another IP address, it is recognized by this name.
     #[serde(default)]
     pub machine: String,
 }
@@ -291,7 +292,7 @@ impl Topology {
     /// Checks that every node has reported at least the protocol version `required`.
     ///
     /// # Errors
-    /// Names a node that has not.
+    /// The error names a node with an older version.
     pub fn check_version(&self, required: ProtocolVersion) -> Result<(), TopologyError> {
         match self.nodes.iter().find(|(_, node)| node.protocol_version < required) {
             Some((node_id, _)) => Err(TopologyError::NodeTooOld(node_id.clone())),
@@ -326,8 +327,9 @@ impl Topology {
     }
 
     /// Rejects a change during a merge, because the frozen topology that the other cluster receives would not
-    /// include it. The exception is forgetting the contact node, which aborts the merge. An operator does
-    /// that if the other cluster's decision will never arrive.
+    /// include it. The exception is `CLUSTER FORGET` of the other cluster's node that receives the merge
+    /// requests. That command aborts the merge. An operator runs it if the other cluster's decision will
+    /// never arrive.
     fn apply_while_merging(
         &mut self,
         merge: PendingMerge,
@@ -407,7 +409,8 @@ impl Topology {
 
     fn set_primary(&mut self, version: u64, shard_id: ShardId, member_id: MemberId, term: Term) {
         if let Some(shard) = self.shards.get_mut(&shard_id)
-            // A shard restored from a backup continues from an older term.
+            // Accept an older term from the recorded primary, because a shard restored from a backup
+            // continues from an older term.
             && (term >= shard.term || member_id == shard.primary)
             && shard.members.contains_key(&member_id)
         {
@@ -508,8 +511,8 @@ impl Topology {
         let Some(id) = self.nodes.get(node_id).map(|node| node.shard_id) else { return };
         if let Some(shard) = self.shards.get_mut(&id) {
             shard.members.retain(|_, member| member != node_id);
-            // A key-by-key migration continues with the rest of the shard, which has the keys that have
-            // moved.
+            // If the removed node is the target of a key-by-key migration, another member of its shard
+            // becomes the target. That shard has the keys that have already moved.
             let successor = shard.members.get(&shard.primary).or(shard.members.values().next()).cloned();
             match successor {
                 Some(successor) => {

@@ -59,7 +59,8 @@ impl Topology {
         if moves_slots && !self.mode.is_sharded() { Err(TopologyError::SingleShard) } else { Ok(()) }
     }
 
-    /// Rejects an assignment that would leave room for a second shard, or create one.
+    /// In single mode, rejects a slot assignment unless it is the first one and covers all slots. Any other
+    /// assignment could lead to a second shard with slots.
     pub(super) fn check_mode_allows_slots(&self, ranges: &[SlotRange]) -> Result<(), TopologyError> {
         let is_only_shard = || slots_in(ranges).count() == usize::from(SLOTS) && !self.has_assigned_slots();
         if self.mode.is_sharded() || is_only_shard() { Ok(()) } else { Err(TopologyError::SingleShard) }

@@ -158,8 +158,9 @@ impl Topology {
 
     /// Applies `SETSLOT NODE`, as executed on `local_shard`.
     ///
-    /// As in Redis, a working primary deletes its keys when another primary takes a slot for itself. In all
-    /// other cases, keys that remain on the previous owner may be the only copy, and are kept.
+    /// The previous owner deletes its keys in one case, as in Redis: `local_shard` takes the slot for itself
+    /// from a working primary, and no key-by-key migration of the slot is in progress. In all other cases the
+    /// previous owner keeps its keys, because they may be the only copy.
     fn change_owner(&mut self, slot: u16, local_shard: ShardId, new: ShardId) {
         let owner = self.owner_of(slot);
         if owner == Some(new) {
@@ -175,9 +176,9 @@ impl Topology {
         self.assign_slot(slot, new);
     }
 
-    /// Withdraws every permission to delete keys, because this topology may be older than the data of some
-    /// shard. Also fails the atomic migrations in progress. Such a migration may in fact have completed, and
-    /// restarting it would empty its target.
+    /// Clears every shard's `migrated_slots`, so that no shard deletes keys. A takeover needs this, because
+    /// its topology may be older than the data of some shard. Also fails the atomic migrations in progress.
+    /// Such a migration may in fact have completed, and restarting it would empty its target.
     pub(crate) fn protect_all_keys(&mut self) {
         self.shards.values_mut().for_each(|shard| shard.migrated_slots.clear());
         for migration in &mut self.migrations {

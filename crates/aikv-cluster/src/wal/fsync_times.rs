@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-/// Durations are dropped while this many wait for a busy main thread.
+/// Maximum number of durations that may wait for the main thread. Further durations are dropped.
 const MAX_PENDING: usize = 1 << 16;
 
 static PENDING_US: Mutex<Vec<u64>> = Mutex::new(Vec::new());

@@ -15,10 +15,10 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// The next step after corruption that makes the node's identity unusable.
+/// Advice for the operator if corruption has made the node's identity unusable.
 const REPLACE_NODE: &str = "Restore the node from a backup, or replace it with a new node; see \"Corrupt \
                             files on a cluster node\" in docs/TROUBLESHOOTING.md";
-/// The next step after corruption of the only copy of a shard's data.
+/// Advice for the operator if the only copy of a shard's data is corrupt.
 const RESTORE_DATA: &str = "No other node has this shard's data. Restore the node from a backup, or keep the \
                             writes before the damage; see \"Corrupt files on a cluster node\" in \
                             docs/TROUBLESHOOTING.md";
@@ -82,8 +82,9 @@ fn with_advice(error: &io::Error, advice: &str) -> io::Error {
     io::Error::new(error.kind(), format!("{error}. {advice}"))
 }
 
-/// Truncates a segment, so that any later damage in it is recognized as corruption. The lost-tail flag is
-/// persisted first, because the torn tail is the only other evidence of the loss.
+/// Truncates the torn tail of a segment, so that any later damage in the segment is recognized as corruption.
+/// The lost-tail flag is persisted first. Otherwise a crash right after the truncation would leave no
+/// evidence that entries were lost.
 fn remove_torn_tail(tail: &TornTail, state: MemberState) -> io::Result<()> {
     let TornTail { path, offset } = tail;
     log::warn!("Removing an incomplete write at offset {offset} of the Raft WAL segment {}", path.display());
@@ -114,8 +115,9 @@ impl CorruptMember {
         shard.is_some_and(|shard| shard.members.keys().any(|id| *id != self.member.member_id))
     }
 
-    /// Moves the member's snapshot and WAL to a new directory, and returns the member with an empty log. The
-    /// valid start of the log is not kept, because it may end in an outdated configuration.
+    /// Moves the member's snapshot and WAL to a new directory, and returns the member with an empty log. Even
+    /// the valid entries before the corruption are discarded, because the last membership that they record
+    /// may be outdated.
     fn set_aside(self, dir: &Path, intact: &[RecoveredMember]) -> io::Result<RecoveredMember> {
         let GroupMember { group_id, member_id } = self.member;
         let member_dir = member_dir_path(dir, group_id, member_id);

@@ -36,7 +36,7 @@ pub(super) struct MemberState {
     pub lost_tail: bool,
     /// See [`MemberLog::was_discarded`].
     pub was_discarded: bool,
-    /// The policy that holds for all acknowledgments so far.
+    /// `Always` only if every entry acknowledged so far has been fsynced.
     pub policy: FsyncPolicy,
 }
 

@@ -1,5 +1,5 @@
-//! The write-ahead log (WAL) of each Raft member, with its state and snapshot files. The server calls [`Wal`]
-//! only where a blocked write can delay neither heartbeats nor the main thread.
+//! The write-ahead log (WAL) of each Raft member, with its state and snapshot files. A [`Wal`] write can
+//! block, so the server makes such writes only where they cannot delay heartbeats or the main thread.
 //!
 //! ```text
 //! cluster/<group>-<member>/state                   member kind, term, vote and recovery flags
@@ -137,8 +137,8 @@ pub fn create_members(dir: &Path, members: &[RecoveredMember]) -> io::Result<()>
 
 /// Deletes the cluster state (`CLUSTER RESET`).
 pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
-    // Remove the members first. After a crash, what remains is not a valid node, and the next start finishes
-    // the reset.
+    // Remove the members first. If the process then crashes, the remaining files do not form a valid node,
+    // and the next start finishes the reset.
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
@@ -259,8 +259,8 @@ impl Wal {
         let last = log.last_id();
         let state = MemberState::of(kind, log);
         if has_state_file {
-            // Persist the lost-tail flag now. Once all WALs are open, the node file no longer records a power
-            // loss.
+            // Persist the lost-tail flag now. The node file records a power loss only until all WALs are
+            // open. After that, this flag is the only record of the loss.
             state.store(&member_dir)?;
         }
         let (file, segment) = create_segment(&member_dir, &segments, last)?;
@@ -387,8 +387,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Truncates the bytes that a failed write left. Replay would stop at them, and the recorded offsets of
-    /// later entries would be wrong.
+    /// Truncates the bytes that a failed write left behind. Otherwise replay would stop at those bytes, and
+    /// the recorded offsets of later entries would be wrong.
     fn truncate_torn_write(&mut self) -> io::Result<()> {
         if self.has_torn_write {
             file::truncate(&self.file, self.size)?;

@@ -1,7 +1,8 @@
 //! Reads the files of one member, without changing them, and tells a torn tail from corruption.
 //!
 //! A crash can cut off the last record of the last segment. A power loss can also damage any part of that
-//! segment that had not been fsynced. Damage anywhere else is corruption, because it hit durable entries.
+//! segment that had not been fsynced. Both cases count as a torn tail. Damage anywhere else is corruption,
+//! because it affects entries that were already durable.
 
 use super::member_files::{FsyncPolicy, MemberState, corrupt, read_rdb_file, read_snapshot};
 use super::record::{Record, RecordError, RecordType, read_record, scan_records};
@@ -70,8 +71,8 @@ pub(super) fn replay_member(
             // The snapshot covers all entries of the damaged segment.
             Some(next) if next.prev.index <= log.snapshot.last_included.index => {}
             None if data.is_torn_at(offset, integrity) => {
-                // An interrupted write was never acknowledged, but other damage may have destroyed an
-                // acknowledged entry.
+                // Set the lost-tail flag unless the damage is an interrupted write. Such a write was never
+                // acknowledged, but other damage may have destroyed an acknowledged entry.
                 let is_interrupted_write = data.is_cut_off_at(offset)
                     && (state.kind == MemberKind::Meta || integrity == DiskIntegrity::PowerLoss);
                 log.lost_tail |= !is_interrupted_write;
@@ -95,7 +96,8 @@ fn read_checked_snapshot(member_dir: &Path, kind: MemberKind) -> io::Result<Grou
     Ok(snapshot)
 }
 
-/// Drops the entries read so far and continues with `segment`. The snapshot must cover what precedes it.
+/// Drops the entries read so far and continues with `segment`. The snapshot must cover all entries before
+/// `segment`.
 fn restart_log_at(segment: &Segment, log: &mut MemberLog) -> io::Result<()> {
     if segment.prev.index > log.snapshot.last_included.index {
         return Err(corrupt(&segment.path, "the WAL entries before this segment are missing"));

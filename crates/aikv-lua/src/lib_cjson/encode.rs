@@ -121,7 +121,7 @@ unsafe fn array_len(l: LuaState, s: &CjsonSettings) -> Option<c_int> {
 }
 
 unsafe fn write_string(l: LuaState, text: &[u8]) {
-    // A control character can take six bytes, and any other byte two.
+    // Escaping expands a control character to at most six bytes, and any other byte to at most two.
     let controls = text.iter().filter(|byte| byte.is_ascii_control()).count();
     check_buffer(l, 2 * text.len() + 4 * controls);
     charge(l, text.len() / 16);

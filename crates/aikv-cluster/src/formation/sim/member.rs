@@ -1,5 +1,5 @@
-//! A simulated node that has Raft members: a real [`MultiRaft`], with a disk and a main thread that only
-//! acknowledge.
+//! A simulated node that has Raft members: a real [`MultiRaft`], with stand-ins for the disk and the main
+//! thread that only acknowledge their work.
 
 use super::TICK_US;
 use crate::ids::{ClusterId, LogIndex, MemberId, NodeId, ShardId, Term};
@@ -52,7 +52,7 @@ impl Member {
     pub(super) fn start(node_id: &NodeId, files: &MemberFiles, incarnation: u64, now_us: u64) -> Member {
         let members: Vec<RecoveredMember> = files.values().cloned().collect();
         let topology = Arc::new(recover_topology(&members).expect("a member has a topology"));
-        // The real timeouts, in fewer ticks.
+        // Use the real timeouts, but with longer ticks, so that fewer ticks must be simulated.
         let config = RaftConfig {
             tick_us: TICK_US,
             heartbeat_ticks: 2,

@@ -1,8 +1,8 @@
 //! A deterministic simulator of declarative bootstrap. It runs the real decisions and the real Raft groups
 //! under a random start order, crashes, pauses, wiped disks, changed addresses, and partial or stale DNS.
 //!
-//! - **Safety:** no two disks hold members of different clusters, and no cluster accepts a write while any
-//!   disk has state of another cluster that has accepted one.
+//! - **Safety:** no two disks hold members of different clusters. Also, once a cluster has accepted a write,
+//!   no other cluster accepts one as long as any disk has state of the first cluster.
 //! - **Liveness:** when the faults end, all machines form one cluster in which every shard accepts writes. If
 //!   more disks were wiped than the layout tolerates, the operator first wipes the rest.
 

@@ -11,7 +11,7 @@ mod tests;
 
 /// Maximum number of voters in the metadata group. All other nodes are learners.
 const MAX_META_VOTERS: usize = 5;
-/// Maximum size of a cluster in which each of three equal zones has at most two nodes.
+/// Largest cluster that has at most two nodes per zone if it is spread evenly over three zones.
 const MAX_NODES_IN_PAIRS: usize = 6;
 
 /// A node with its failure domains, which are numbered so that comparing them is cheap.
@@ -31,8 +31,9 @@ struct WitnessPlanner<'a> {
     topology: &'a Topology,
     /// All nodes, ordered by node ID.
     sites: Vec<Site<'a>>,
-    /// The cluster is small, no node has a zone, and no two nodes share a host. Any two nodes might then fail
-    /// together, because the usual layout of three zones would put up to two nodes in each.
+    /// The cluster is small, no node has a zone, and no two nodes share a host. Such a cluster is probably
+    /// spread over three unnamed zones with up to two nodes each. The planner must then assume that any two
+    /// nodes can fail together.
     assumes_pairs: bool,
 }
 
@@ -153,10 +154,10 @@ impl<'a> WitnessPlanner<'a> {
     /// Returns the nodes that should be the shard's witnesses.
     ///
     /// A shard with an even number of data voters gets one witness, so that it keeps a quorum when half of
-    /// them fail. The shard gets two more witnesses if one zone would otherwise hold a majority, and the
-    /// extra witnesses prevent that. If the zones are unknown, any single witness may share a zone with a
-    /// data member. In a small cluster, a shard with two data members therefore gets three witnesses, because
-    /// five voters survive the loss of any two nodes.
+    /// them fail. If one zone would then hold a majority of the voters, the shard gets two more witnesses,
+    /// provided that they remove that majority. If the zones are unknown, any single witness may share a zone
+    /// with a data member. In a small cluster, a shard with two data members therefore gets three witnesses,
+    /// because five voters survive the loss of any two nodes.
     fn plan(&self, shard: &Shard) -> Vec<&'a NodeId> {
         let mut voters = self.positions(self.topology.data_voter_nodes(shard));
         let data_count = voters.len();
@@ -179,7 +180,8 @@ impl<'a> WitnessPlanner<'a> {
         voters[data_count..].iter().map(|pos| self.sites[*pos].node_id).collect()
     }
 
-    /// Adds the best remaining nodes to `voters`, which holds positions in `sites`, until it has `count`.
+    /// Adds the best remaining nodes to `voters` until there are `count` voters. Each element of `voters` is
+    /// a position in `sites`.
     fn add_witnesses(&self, shard: &Shard, voters: &mut Vec<usize>, count: usize) {
         let (members, current) =
             (self.positions(shard.members.values()), self.positions(shard.witnesses.values()));
