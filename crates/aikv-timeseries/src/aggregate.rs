@@ -55,7 +55,8 @@ impl Aggregator {
         Aggregator::NAMES[self as usize].0
     }
 
-    /// Returns true if the result does not depend on timestamps, so that it can combine several series.
+    /// Returns true if the aggregator can combine the values of several series. That requires a result that
+    /// does not depend on timestamps.
     pub fn can_reduce(self) -> bool {
         !matches!(self, Aggregator::First | Aggregator::Last | Aggregator::Twa)
     }
@@ -93,7 +94,7 @@ impl Buckets {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Integral {
     pub area: f64,
-    /// The limits of the integral. Before the first sample, `from` is the start of the bucket.
+    /// The limits of the integral. Until the first sample is added, `from` is the start of the bucket.
     pub from: u64,
     pub to: u64,
     /// The last sample so far, which may precede the bucket.
@@ -125,12 +126,13 @@ pub(crate) fn interpolate(left: Sample, right: Sample, timestamp: u64) -> Sample
     Sample { timestamp, value: left.value + rise / elapsed(left.timestamp, right.timestamp) }
 }
 
-/// The intermediate result of an aggregator. The variants hold what the file format stores.
+/// The intermediate result of an aggregator. Each variant holds the numbers that an RDB file stores for such
+/// an aggregator.
 #[derive(Clone, Copy)]
 pub(crate) enum State {
     Count,
     Sum(f64),
-    /// After the sum has overflowed, `total` is the mean itself.
+    /// `total` is normally the sum of the values. After that sum has overflowed, `total` is their mean.
     Mean {
         total: f64,
         has_overflowed: bool,
@@ -175,14 +177,16 @@ impl Accumulator {
         Accumulator { aggregator, count: 0, state }
     }
 
-    /// Lets a time-weighted average begin at `start`, on the line from the last sample before the bucket.
+    /// Starts a time-weighted average at `start`. The value at `start` is interpolated from `previous`, which
+    /// is the last sample before the bucket. Does nothing for other aggregators.
     pub fn start_after(&mut self, previous: Option<Sample>, start: u64) {
         if let State::Integral(integral) = &mut self.state {
             *integral = Integral { area: 0.0, from: start, to: start, previous };
         }
     }
 
-    /// Lets a time-weighted average continue to `end`, on the line to the first sample after the bucket.
+    /// Extends a time-weighted average to `end`. The value at `end` is interpolated from `next`, which is the
+    /// first sample after the bucket. Does nothing for other aggregators.
     pub fn end_before(&mut self, next: Option<Sample>, end: u64) {
         if let (Some(last), Some(next), State::Integral(integral)) =
             (self.last_sample(), next, &mut self.state)
@@ -192,7 +196,8 @@ impl Accumulator {
         }
     }
 
-    /// Returns the last sample in the bucket of a time-weighted average.
+    /// Returns the last sample that was added to a time-weighted average. Returns `None` for other
+    /// aggregators.
     pub fn last_sample(&self) -> Option<Sample> {
         match self.state {
             State::Integral(integral) if self.count > 0 => integral.previous,
@@ -224,7 +229,7 @@ impl Accumulator {
         }
     }
 
-    /// Has the same result as [`Accumulator::add`] for each sample.
+    /// Has the same result as calling [`Accumulator::add`] for each sample.
     pub fn add_all(&mut self, samples: &[Sample]) {
         if let State::Sum(total) | State::Mean { total, has_overflowed: false } = &mut self.state {
             // A finite sum proves that there was neither a NaN nor an overflow.
@@ -238,7 +243,8 @@ impl Accumulator {
     }
 
     /// Adds all samples of a block through its summary. Returns false, without a change, if the aggregator
-    /// needs the samples themselves. Sums are rounded differently than by [`Accumulator::add`].
+    /// needs the samples themselves. A sum may be rounded differently than if each sample were passed to
+    /// [`Accumulator::add`].
     pub fn try_add_block(&mut self, block: &Block) -> bool {
         let summary = block.summary();
         match &mut self.state {

@@ -39,7 +39,8 @@ impl BitWriter {
     }
 }
 
-/// Reads zeros after the end of the stream, so untrusted input needs a check of [`BitReader::position`].
+/// Reads a bit stream. Reading past the end returns zeros instead of an error. For untrusted input, the
+/// caller must therefore compare [`BitReader::position`] with the length of the stream.
 pub(crate) struct BitReader<'a> {
     words: &'a [u64],
     position: usize,

@@ -1,7 +1,8 @@
 //! [`Block`], an immutable, compressed run of samples.
 //!
-//! The timestamps are packed deltas. Most measurements are decimals with few digits, whose bits look random
-//! to XOR compression. If all values of a block are such decimals, they are stored as packed deltas too.
+//! The timestamps are stored as bit-packed deltas. Most measurements are decimals with few digits. XOR
+//! compression works poorly on such decimals, because their bits look random. If all values of a block are
+//! such decimals, they are therefore scaled to integers and stored as bit-packed deltas too.
 
 use crate::bits::{BitReader, BitWriter};
 use crate::gorilla::ValueCodec;
@@ -23,7 +24,7 @@ enum ValueFormat {
     Raw,
 }
 
-/// Totals of a block, which let an aggregation skip its samples.
+/// Totals of a block, which an aggregation can use instead of decoding the samples.
 #[derive(Clone, Copy)]
 pub(crate) struct Summary {
     /// The extremes ignore NaN.
@@ -143,8 +144,9 @@ fn scale_to_integers(samples: &[Sample], integers: &mut [i64]) -> Option<ValueFo
     Some(ValueFormat::Decimal { places: places as u8 })
 }
 
-/// Writes the first integer, the lowest delta, and the excess of each delta in a common width. Evenly spaced
-/// integers therefore take no bits. The arithmetic wraps in both directions.
+/// Writes the first integer and the lowest delta between adjacent integers. Then writes by how much each
+/// delta exceeds the lowest one, using the same bit width for all deltas. For evenly spaced integers, that
+/// width is 0. Both encoding and decoding use wrapping arithmetic.
 fn write_integers(out: &mut BitWriter, integers: &[i64]) {
     let deltas = integers.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]));
     let lowest = deltas.clone().min().unwrap_or(0);
@@ -170,7 +172,7 @@ fn read_integers(input: &mut BitReader<'_>, samples: &mut [Sample], store: impl 
     }
 }
 
-/// Writes a width and a zigzag-encoded number, so that numbers near zero are short.
+/// Writes a zigzag-encoded number, preceded by its width in bits. Numbers near zero therefore take few bits.
 fn write_signed(out: &mut BitWriter, number: i64) {
     let zigzag = ((number << 1) ^ (number >> 63)) as u64;
     let width = 64 - zigzag.leading_zeros();

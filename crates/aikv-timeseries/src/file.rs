@@ -1,11 +1,13 @@
 //! The RDB encoding of RedisTimeSeries, `TSDB-TYPE`. The fields are, in this order:
 //!
 //! 1. The key, retention, chunk size, encoding, last sample, number of samples and duplicate policy.
-//! 2. A flag, followed by the source key if it is set. From version 8, the two numbers of `IGNORE`.
-//! 3. Counted lists of labels, of rules with the state of their open bucket, and of chunks.
+//! 2. A flag that indicates whether the series has a source key, and then that key if there is one. From
+//!    version 8, the two numbers of the `IGNORE` option follow.
+//! 3. The labels, the rules and the chunks. Each list starts with its length, and each rule includes the
+//!    state of its open bucket.
 //!
-//! Redis appends to the last chunk, so each compressed chunk includes the state of its encoder. Redis pads
-//! chunks to the chunk size, but also accepts shorter ones.
+//! Each compressed chunk includes the state of its encoder, because Redis continues to append to the last
+//! chunk after loading. Redis pads chunks to the chunk size, but also accepts shorter ones.
 
 use crate::aggregate::{Accumulator, Integral, State};
 use crate::bits::{BitReader, BitWriter};
@@ -16,7 +18,8 @@ use crate::{
     Settings, rows,
 };
 
-/// The last version that has a flag after the state of sum, count and last.
+/// The oldest version that can be loaded. Unlike later versions, it has an extra flag after the state of the
+/// aggregators `sum`, `count` and `last`.
 const OLDEST_VERSION: u16 = 6;
 /// The version that added `IGNORE`, and the newest that Redis Stack loads.
 const IGNORE_VERSION: u16 = 8;
@@ -30,7 +33,7 @@ const NO_BUCKET: u64 = u64::MAX;
 const MIN_CHUNK_BYTES: usize = *Settings::CHUNK_BYTES.start() as usize;
 /// The size of a compressed sample whose value has random bits. Most samples are smaller.
 const COMPRESSED_SAMPLE_BYTES: usize = 8;
-/// The typical size of the numbers before the data of a compressed chunk.
+/// The typical size of the header fields that precede the data of a compressed chunk.
 const CHUNK_HEADER_BYTES: usize = 64;
 
 /// Receives the fields of a value.
@@ -47,7 +50,8 @@ pub trait FieldSource {
     fn string(&mut self) -> Option<Vec<u8>>;
 }
 
-/// Returns the version that [`save`] writes, which is the older one whenever possible.
+/// Returns the version that [`save`] writes. This is version 8, unless the series has NaN values or a rule
+/// that needs the NaN support of version 9.
 pub fn version(series: &Series) -> u16 {
     let needs_nan = |rule: &Rule| {
         matches!(rule.aggregator(), Aggregator::CountNan | Aggregator::CountAll)
@@ -91,7 +95,7 @@ pub fn load(version: u16, input: &mut dyn FieldSource) -> Option<Series> {
         u32::try_from(input.unsigned()?).ok().filter(|bytes| *bytes > 0 && bytes.is_multiple_of(8))?;
     let encoding =
         if input.unsigned()? & UNCOMPRESSED == 0 { Encoding::Compressed } else { Encoding::Uncompressed };
-    // The last sample and the number of samples follow from the chunks.
+    // Skip the last sample and the number of samples, because both can be derived from the chunks.
     let _ = (input.unsigned()?, input.double()?, input.unsigned()?);
     let duplicate_policy = match input.unsigned()?.checked_sub(1) {
         Some(index) => Some(DuplicatePolicy::NAMES.get(index as usize)?.1),
@@ -184,7 +188,8 @@ fn load_rule(version: u16, input: &mut dyn FieldSource) -> Option<Rule> {
     Some(rule)
 }
 
-/// Replaces the count only if the state includes it.
+/// Reads the state of an accumulator. Only some aggregators save their sample count. For the others, `count`
+/// stays unchanged.
 fn load_state(Accumulator { count, state, .. }: &mut Accumulator, input: &mut dyn FieldSource) -> Option<()> {
     match state {
         State::Count => *count = input.double()? as u64,
@@ -219,7 +224,7 @@ fn sample_bytes(encoding: Encoding) -> usize {
     if encoding == Encoding::Compressed { COMPRESSED_SAMPLE_BYTES } else { size_of::<Sample>() }
 }
 
-/// Old files can have a chunk size below the minimum.
+/// Applies the minimum chunk size, because a series from an old file can have a smaller setting.
 fn samples_per_chunk(settings: &Settings) -> usize {
     (settings.chunk_bytes as usize).max(MIN_CHUNK_BYTES) / sample_bytes(settings.encoding)
 }
@@ -283,8 +288,9 @@ impl Chunk {
     }
 }
 
-/// The number of chunks comes first. Counting samples instead of bytes makes that number known in advance,
-/// so that only one chunk is in memory at a time. Redis accepts chunks of any size.
+/// Writes the number of chunks, followed by the chunks. A chunk is closed after a fixed number of samples
+/// rather than bytes, which works because Redis accepts chunks of any size. The number of chunks is therefore
+/// known in advance, and only one chunk needs to be in memory at a time.
 fn save_chunks(series: &Series, out: &mut dyn FieldSink) {
     let (encoding, samples_per_chunk) = (series.settings().encoding, samples_per_chunk(series.settings()));
     out.unsigned(series.sample_count().div_ceil(samples_per_chunk).max(1) as u64);

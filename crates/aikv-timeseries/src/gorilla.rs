@@ -4,12 +4,13 @@
 use crate::bits::{BitReader, BitWriter};
 
 /// The bit widths in which a change of the timestamp delta can be stored. Each change is preceded by up to
-/// six 1 bits, whose number is the index into this table.
+/// six 1 bits. The count of those bits is the index into this table.
 const CHANGE_WIDTHS: [u32; 7] = [0, 5, 8, 11, 15, 32, 64];
 const LEADING_BITS: u32 = 5;
 const LENGTH_BITS: u32 = 6;
 
-/// The state of an encoder or decoder of timestamps, which stores the change of each delta.
+/// The state of an encoder or decoder of timestamps. The encoding stores the difference between each delta
+/// and the previous delta.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TimestampCodec {
     pub previous: u64,
@@ -44,11 +45,13 @@ fn sign_extend(bits: u64, width: u32) -> i64 {
     if width == 0 { 0 } else { ((bits << (64 - width)) as i64) >> (64 - width) }
 }
 
-/// The state of an encoder or decoder of values, which stores the bits that differ from the previous value.
+/// The state of an encoder or decoder of values. The encoding stores the XOR of each value with the previous
+/// value.
 #[derive(Clone, Copy)]
 pub(crate) struct ValueCodec {
     pub previous: u64,
-    /// The numbers of zero bits on both sides of the current window. Their sum is at most 64.
+    /// The number of zero bits above the window, which is the part of the XOR that is stored. `trailing`
+    /// counts the zero bits below the window. The sum of the two is at most 64.
     pub leading: u32,
     pub trailing: u32,
 }

@@ -1,7 +1,8 @@
 //! [`LabelIndex`], which finds the series that may match a filter.
 //!
-//! The index stores only hashes, so it needs no copies of keys or labels. The caller finds each candidate by
-//! the hash of its key and tests the filter on its labels, which also rules out collisions.
+//! The index stores only hashes, so it needs no copies of keys or labels. The caller looks up each candidate
+//! series by the hash of its key, and then tests the filter on the labels of that series. This test also
+//! removes the candidates that result from hash collisions.
 
 use crate::{Label, LabelFilter, Labels};
 use foldhash::quality::RandomState;
@@ -9,7 +10,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::hash::BuildHasher;
 
-/// The memory of one posting in a B-tree whose nodes are two thirds full.
+/// The memory of one `Posting`, assuming that the B-tree nodes are two thirds full.
 const POSTING_BYTES: usize = 36;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +21,8 @@ struct Posting {
 
 #[derive(Default)]
 pub struct LabelIndex {
-    /// A count exceeds 1 if a series repeats a label or if hashes collide.
+    /// The number of times that each pair of label hash and key hash was inserted. The number exceeds 1 if a
+    /// series repeats a label or if hashes collide.
     postings: BTreeMap<Posting, u32>,
     hasher: RandomState,
 }
@@ -66,11 +68,12 @@ impl LabelIndex {
         self.postings.range(range).map(|(posting, _)| posting.key_hash)
     }
 
-    /// Returns the distinct key hashes of all series that match, and possibly others. The default filter
+    /// Returns the distinct key hashes of all series that match, and possibly others. For an empty filter,
     /// returns all series that have a label.
     pub fn candidates(&self, filter: &LabelFilter) -> Vec<u64> {
-        // Only the most selective expression is used. A list that is too long is read no further than the
-        // limit, which grows until a list fits.
+        // Use only one expression, preferably the one with the fewest candidates. To find it without reading
+        // long lists in full, read at most `limit` candidates per expression. Raise `limit` until the
+        // candidates of some expression fit.
         let lists = || filter.matchers.iter().filter_map(|matcher| matcher.required_labels());
         let mut limit = if lists().count() == 1 { usize::MAX } else { 16 };
         let mut hashes = Vec::new();

@@ -35,7 +35,7 @@ impl Labels {
 }
 
 impl<'a> Labels<&'a [u8]> {
-    /// Accepts any bytes. The list ends before the first incomplete label.
+    /// Accepts any bytes. If the bytes contain an incomplete label, the list ends before that label.
     pub fn from_bytes(bytes: &'a [u8]) -> Self {
         Labels(bytes)
     }
@@ -138,7 +138,7 @@ impl LabelFilter {
         self.matchers.iter().all(|matcher| matcher.matches(labels))
     }
 
-    /// Returns the most bytes that [`LabelFilter::matches`] reads for these labels.
+    /// Returns an upper bound on the bytes that [`LabelFilter::matches`] reads for these labels.
     pub fn cost_bytes(&self, labels: Labels<&[u8]>) -> usize {
         self.matchers.len() * labels.0.len()
     }

@@ -7,8 +7,9 @@
 //! - `labels`, `index`: labels, filters and the index that finds series by label.
 //! - `file`, `gorilla`: the RDB encoding.
 //!
-//! The division of the samples into blocks depends on the history of a series. Files and compaction results
-//! do not depend on that division, so a replica has the same bytes as its primary.
+//! The division of the samples into blocks depends on the history of a series. RDB files and compaction
+//! results do not depend on that division. They are therefore identical on a primary and its replica, even if
+//! the blocks differ.
 
 #![forbid(unsafe_code)]
 

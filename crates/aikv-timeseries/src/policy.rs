@@ -1,4 +1,5 @@
-//! The syntax of `ts-compaction-policy`, the rules of series that a write creates implicitly.
+//! The syntax of `ts-compaction-policy`. This option lists the compaction rules that a series gets when a
+//! write creates the series implicitly.
 
 use crate::{Aggregator, Buckets, MAX_TIMESTAMP};
 

@@ -6,10 +6,10 @@ use crate::reader::{Neighbors, Reader, Summation};
 use crate::{Aggregator, Buckets, Direction, MAX_TIMESTAMP, Sample, SampleFilter, Series, Span};
 
 const CELL_BYTES: usize = 8;
-/// The caller can end a query once in this many rows.
+/// Number of rows between calls of the `admit` callback, which lets the caller abort a query.
 const ROWS_PER_CHECK: usize = 1024;
 
-/// The point of a bucket that its row reports.
+/// Which point of a bucket is used as the timestamp of the bucket's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketTimestamp {
     Start,
@@ -23,7 +23,8 @@ pub struct Aggregation {
     pub aggregators: Vec<Aggregator>,
     pub buckets: Buckets,
     pub timestamp: BucketTimestamp,
-    /// Whether the empty buckets between the first and the last sample of the series have rows.
+    /// Whether empty buckets produce rows too. Applies only between the first and the last sample of the
+    /// series.
     pub reports_empty: bool,
 }
 
@@ -74,13 +75,14 @@ impl RangeQuery {
         self.aggregation.as_ref().map_or(1, |aggregation| aggregation.aggregators.len())
     }
 
-    /// Appends the result to `out`, and returns the number of samples that were read. `latest` is the open
-    /// bucket of the rule that writes to the series, if the query includes it.
+    /// Appends the result to `out`, and returns the number of samples that were read. `latest` implements the
+    /// `LATEST` option: it is the current value of the open bucket of the rule that writes to this series.
     ///
     /// # Errors
-    /// Returns the error of `admit`, which is called regularly because a result can be a hundred times larger
-    /// than its series. The argument is a number of rows whose work does not follow from the size of the
-    /// series: empty buckets, or rows with several values.
+    /// Returns the error of `admit`. That callback is called regularly, because a result can be a hundred
+    /// times larger than its series. Its argument is the number of rows to charge as extra work. Rows are
+    /// charged only if their cost is not bounded by the size of the series. That is the case if empty buckets
+    /// are reported, or if each row has several values.
     pub fn run<E>(
         &self,
         series: &Series,
@@ -218,7 +220,8 @@ pub fn reduce<'a>(
     let to_samples =
         |row: Row<'a>| row.values().map(move |value| Sample { timestamp: row.timestamp(), value });
     let mut samples: Vec<Sample> = results.flat_map(|bytes| rows(bytes, 1)).flat_map(to_samples).collect();
-    // A stable sort keeps the order of the series, and therefore the rounding of sums.
+    // Use a stable sort, so that samples with equal timestamps stay in the order of their series. The
+    // rounding of a sum depends on that order.
     let is_forward = query.direction == Direction::Forward;
     samples.sort_by_key(|sample| if is_forward { sample.timestamp } else { !sample.timestamp });
     let (mut out, without_numbers) = (Vec::new(), if reducer.is_count() { 0.0 } else { f64::NAN });

@@ -42,11 +42,12 @@ impl SampleFilter {
 #[derive(Clone, Copy)]
 pub(crate) struct Neighbors {
     pub before: Option<Sample>,
-    /// May be at that point itself.
+    /// A sample exactly at that point in time counts as `after`.
     pub after: Option<Sample>,
 }
 
-/// Whether an aggregation may use the sums of blocks, whose rounding depends on the history of a series.
+/// Whether an aggregation may use the precomputed sums of blocks. The rounding of the result then depends on
+/// the block boundaries, which depend on the history of the series.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Summation {
     Fast,
@@ -59,17 +60,19 @@ struct Decoded {
     samples: Vec<Sample>,
 }
 
-/// Reads a series in segments. Each block is a segment, and the tail is the last one.
+/// Reads a series in segments. Each block is a segment. The last segment is the tail, which holds the newest
+/// samples uncompressed.
 pub(crate) struct Reader<'a> {
     samples: &'a Samples,
     /// The timestamps within the retention period.
     retained: Span,
     filter: &'a SampleFilter,
-    /// A sample that follows the stored ones.
+    /// An additional sample that is read after the stored ones, for the `LATEST` option.
     extra: Option<Sample>,
-    /// Two adjacent segments fit, because a bucket can begin in one and end in the next.
+    /// Holds two adjacent decoded segments, because a bucket can begin in one and end in the next.
     cache: [Decoded; 2],
-    /// The last result of [`Reader::neighbors`]. Without it, each bucket of a gap would scan the whole gap.
+    /// The last result of [`Reader::neighbors`]. Without this cache, a query would scan a whole gap between
+    /// two samples again for each empty bucket in that gap.
     gap: Option<Neighbors>,
     samples_read: usize,
 }

@@ -20,14 +20,15 @@ pub struct Update {
     pub change: Change,
 }
 
-/// The effects of a write on the destinations of its series.
+/// The changes that a write to a source series causes in its destination series.
 #[derive(Default)]
 pub struct Compaction {
     /// In the order in which they must be applied.
     pub updates: Vec<Update>,
 }
 
-/// The bucket of the newest sample. The destination receives its value when a later bucket starts.
+/// The bucket of the newest sample. The value of this bucket is written to the destination when a later
+/// bucket starts.
 #[derive(Clone, Copy)]
 pub(crate) struct OpenBucket {
     pub start: u64,
@@ -114,8 +115,8 @@ impl Rule {
         }
     }
 
-    /// Handles the deletion of the samples in `deleted`, which ends at or before the former last timestamp.
-    /// `newest` is the last timestamp that remains.
+    /// Handles the deletion of the samples in `deleted`. That span must not extend past the sample that was
+    /// newest before the deletion. `newest` is the timestamp of the newest remaining sample.
     pub(crate) fn on_delete(
         &mut self,
         reader: &mut Reader<'_>,
@@ -133,7 +134,8 @@ impl Rule {
             }
         }
         if open <= Some(last) {
-            // An earlier bucket has reopened, so the destination must not have its sample yet.
+            // The newest remaining sample is in an earlier bucket, which therefore becomes the open bucket
+            // again. An open bucket has no sample in the destination, so delete that sample.
             if let Some(start) = open.filter(|start| *start < first) {
                 self.emit(Change::Delete(Span { from: start, to: start }), updates);
             }

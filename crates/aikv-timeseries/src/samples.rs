@@ -8,8 +8,9 @@ use aikv_sys::defrag::Defragger;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// A full tail is merged into the last block, so each sample is encoded 4.5 times on average. A longer tail
-/// would save some of that work, but takes 16 bytes per sample.
+/// The tail holds up to this many of the newest samples uncompressed. A full tail is merged into the last
+/// block, which encodes that block again. Each sample is therefore encoded 4.5 times on average. A longer
+/// tail would save some of that work, but would take 16 bytes per sample.
 const MAX_TAIL_SAMPLES: usize = 32;
 /// The tail grows in small steps, because many series never have more than a few samples.
 const TAIL_GROWTH: usize = 2;
@@ -91,7 +92,7 @@ impl Samples {
         }
     }
 
-    /// Empties the tail, into the last block if that has room.
+    /// Moves the samples of the tail into the last block, or into a new block if they do not fit.
     fn seal_tail(&mut self, encoding: Encoding) {
         let has_room = |last: &Block| last.len() + self.tail.len() <= MAX_BLOCK_SAMPLES;
         let merged = self.blocks.back().filter(|last| has_room(last));
@@ -101,7 +102,8 @@ impl Samples {
         self.replace_blocks(replaced, &samples, encoding);
     }
 
-    /// Replaces a range of blocks with as few blocks of about equal size as `samples` needs.
+    /// Replaces a range of blocks with new blocks that hold `samples`. Uses as few blocks as possible, all of
+    /// about equal size.
     fn replace_blocks(&mut self, range: Range<usize>, samples: &[Sample], encoding: Encoding) {
         let count = samples.len().div_ceil(MAX_BLOCK_SAMPLES);
         let runs = samples.chunks(samples.len().div_ceil(count.max(1)).max(1));

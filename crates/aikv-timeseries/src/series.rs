@@ -9,7 +9,7 @@ use aikv_sys::defrag::Defragger;
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
 
-/// The work of updating one destination, in decoded samples.
+/// Updating one destination costs about as much as decoding this many samples.
 const WORK_PER_RULE: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,14 +61,16 @@ impl DuplicatePolicy {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Settings {
-    /// The highest age of a sample, measured from the newest one. 0 keeps all samples.
+    /// The maximum age of a sample, relative to the newest sample. 0 keeps all samples.
     pub retention_ms: u64,
     /// The size of the chunks in files.
     pub chunk_bytes: u32,
     pub encoding: Encoding,
-    /// `None`, which occurs in files of Redis Stack, selects the server's default.
+    /// `None` selects the server's default. RDB files from Redis Stack can contain that value.
     pub duplicate_policy: Option<DuplicatePolicy>,
-    /// Under [`DuplicatePolicy::Last`], a sample is ignored if it is within both distances of the newest one.
+    /// Under [`DuplicatePolicy::Last`], a new sample is ignored if it is close to the newest sample in both
+    /// time and value. This field is the limit for the time, and `ignore_value_diff` is the limit for the
+    /// value.
     pub ignore_time_diff_ms: u64,
     pub ignore_value_diff: f64,
 }
@@ -94,7 +96,8 @@ pub enum AddError {
 }
 
 /// The names of the other keys that take part in compaction. Such a key can be deleted or replaced at any
-/// time, so a rule is in effect only while its destination names the source too.
+/// time, which leaves a stale name here. A rule therefore takes effect only if its destination also names
+/// this series as its source.
 #[derive(Clone, Default)]
 struct Links {
     source: Option<Box<[u8]>>,
@@ -251,15 +254,17 @@ impl Series {
         deleted
     }
 
-    /// Deletes the invisible samples. Call this before a change that could make them visible again, because
-    /// a replica may already have freed them.
+    /// Deletes the samples that are outside the retention period but have not been freed yet. Call this
+    /// before a change that could bring them back into that period. Otherwise they could reappear here, but
+    /// not on a replica that has already freed them.
     fn purge_expired(&mut self) {
         if let Some(to) = self.retained().from.checked_sub(1) {
             self.samples.delete(Span { from: 0, to }, self.settings.encoding);
         }
     }
 
-    /// Applies a change from the rule of another series. The duplicate policy has no effect on it.
+    /// Applies a change from the rule of another series. The duplicate policy does not apply to such a
+    /// change.
     pub fn apply(&mut self, change: Change) {
         match change {
             Change::Put(sample) if self.last().is_none_or(|last| last.timestamp < sample.timestamp) => {
@@ -323,7 +328,7 @@ impl Series {
         });
     }
 
-    /// Removes the source and the rules whose keys `is_kept` rejects.
+    /// Removes each link, to the source or to a destination, for whose key `is_kept` returns false.
     pub fn retain_links(&mut self, is_kept: impl Fn(&[u8]) -> bool) {
         self.change_links(|links| {
             links.source.take_if(|source| !is_kept(source));
@@ -355,7 +360,8 @@ impl Series {
         self.samples.memory_bytes() + sizes.map(allocated_bytes).sum::<usize>()
     }
 
-    /// Defragments a part, starting at `cursor` (initially 0). Returns the next cursor, or `None` when done.
+    /// Defragments part of the series, starting at `cursor` (initially 0). Returns the next cursor, or `None`
+    /// when done.
     pub fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
         defrag_slice(&mut self.labels.0, defragger);
         self.links.iter_mut().for_each(|links| defrag_box(links, defragger));

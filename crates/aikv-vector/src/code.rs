@@ -7,13 +7,14 @@ use aikv_sys::simd;
 
 /// The magnitude of the largest component of an 8-bit code.
 const INT8_MAX: f32 = 127.0;
-/// Below this dimension, floats are cheap and rounding errors do not average out.
+/// Vectors with fewer dimensions are stored as floats. They need little memory anyway, and have too few
+/// components for quantization errors to average out.
 const MIN_QUANTIZED_DIMENSIONS: usize = 32;
-/// Relative allowance in error bounds for the rounding of `f32` arithmetic.
+/// Error bounds are widened by this fraction, to allow for the rounding of `f32` arithmetic.
 const ROUNDING: f32 = 1e-5;
-/// The hardware prefetcher follows a longer code by itself.
+/// At most this many bytes of a code are prefetched. The hardware prefetcher loads the rest of a longer code.
 const PREFETCHED_BYTES: usize = 512;
-/// How many nodes ahead of a comparison the codes are prefetched.
+/// While one node is compared, the code of the node this many positions later is prefetched.
 const PREFETCH_DISTANCE: usize = 3;
 
 /// A distance function. Smaller distances mean more similar vectors.
@@ -43,7 +44,8 @@ impl Metric {
     }
 }
 
-/// Adds a term per component. The independent sums let the compiler vectorize the loop.
+/// Returns the sum of `term` over all pairs of components. Keeps eight independent partial sums, which lets
+/// the compiler vectorize the loop.
 fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
     let ((a_blocks, a_rest), (b_blocks, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
     let term = |x: f32, y: f32| term(f64::from(x), f64::from(y));
@@ -71,8 +73,8 @@ pub enum Quantization {
     Float,
     /// Signed bytes, scaled so that the largest magnitude is 127.
     Int8,
-    /// One bit that is set for a positive component, in little-endian 64-bit words. Approximates only the
-    /// cosine distance.
+    /// One bit per component, set if the component is positive. The bits are packed into little-endian 64-bit
+    /// words. Approximates only the cosine distance.
     Binary,
 }
 
@@ -198,7 +200,7 @@ impl Codes {
     fn quantize(&self, vector: &[f32], scale: &mut Scale) -> Vec<u8> {
         scale.range = vector.iter().fold(0.0, |range, x| x.abs().max(range));
         let factor = INT8_MAX / scale.range;
-        // For the zero vector, the product is NaN, which the cast turns into 0.
+        // For the zero vector, `x * factor` below is NaN, which the cast turns into 0.
         let mut bytes = vec![0; vector.len()];
         // With AVX2, rounding is an instruction instead of a function call.
         simd::vectorized(|| {
@@ -209,7 +211,9 @@ impl Codes {
         let rounded: Vec<f32> = dequantize(&bytes, scale.range).collect();
         scale.error = sum(vector, &rounded, |x, y| (x - y) * (x - y)).sqrt() as f32;
         if self.metric == Metric::L2 {
-            // The distance between the two rounded vectors has the smallest error for close vectors.
+            // Store the norm of the rounded vector instead of the exact norm. The L2 estimate is then the
+            // distance between two rounded vectors, which is more accurate for vectors that are close to each
+            // other.
             scale.norm = length(&rounded) as f32;
         }
         bytes
@@ -258,11 +262,12 @@ impl Codes {
         prefetch(self.scales.row(id).as_ptr());
     }
 
-    /// Compares `query` with each of `ids`. In a large index, waiting for memory takes most of that time.
+    /// Compares `query` with each of `ids`. In a large index, waiting for memory takes most of the time.
     #[inline]
     pub(crate) fn compare_each(&self, query: Code<'_>, ids: &[NodeId], mut visit: impl FnMut(Neighbor)) {
-        // Touching every code first lets the address translations overlap. Requesting all their cache lines
-        // at once would be slower, because the CPU tracks only a few outstanding loads.
+        // First prefetch only the first cache line of every code, so that the address translations overlap.
+        // Prefetching all cache lines of all codes at once would be slower, because the CPU tracks only a few
+        // outstanding loads.
         for id in ids {
             prefetch(self.components.row(*id).as_ptr());
             prefetch(self.scales.row(*id).as_ptr());
@@ -302,7 +307,7 @@ impl Codes {
         self.distance(self.get(a), self.get(b))
     }
 
-    /// Returns a number that the exact distance cannot be below, given the estimate for these codes.
+    /// Returns a lower bound on the exact distance. `estimate` is the distance between the codes `a` and `b`.
     #[inline]
     pub(crate) fn lower_bound(&self, a: Code<'_>, b: Code<'_>, estimate: f32) -> f32 {
         if self.quantization != Quantization::Int8 {
@@ -312,7 +317,7 @@ impl Codes {
             return f32::NEG_INFINITY;
         }
         let (a_error, b_error) = (a.scale.error, b.scale.error);
-        // |a.b - a'.b'| <= |a - a'| |b| + |a'| |b - b'|
+        // With a' and b' as the rounded vectors: |a.b - a'.b'| <= |a - a'| |b| + |a'| |b - b'|
         let dot_error = |a_norm: f32, b_norm: f32| {
             a_error * b_norm + (a_norm + a_error) * b_error + ROUNDING * (1.0 + a_norm * b_norm)
         };

@@ -19,7 +19,8 @@ pub struct IndexOptions {
 /// A collection of vectors that can be searched by distance.
 ///
 /// A new vector is *unlinked*: it is not part of the graph yet, and every search compares it with the query.
-/// Linking costs about as much as a thorough search, so the owner decides when it happens.
+/// Linking costs about as much as a thorough search, so the owner of the index decides when to link the
+/// vector.
 #[derive(Clone)]
 pub struct VectorIndex {
     options: IndexOptions,
@@ -29,7 +30,8 @@ pub struct VectorIndex {
     live: Vec<u64>,
     free: Vec<NodeId>,
     unlinked: BTreeSet<NodeId>,
-    /// The number of vectors that were linked or imported, which is the seed for the next level.
+    /// The number of vectors that were linked or imported. `link_next` uses this counter as the seed that
+    /// determines the level of a node.
     link_count: u64,
 }
 
@@ -207,7 +209,8 @@ impl VectorIndex {
     /// Restores the links of all vectors, in the order of their IDs.
     ///
     /// # Errors
-    /// Fails without a change if the links are inconsistent, a vector is linked, or the IDs have gaps.
+    /// Fails without a change if the links are inconsistent, a vector is already linked, or the IDs have
+    /// gaps.
     pub fn restore_links(&mut self, saved: &[SavedNode]) -> Result<(), InvalidGraph> {
         let rows = self.codes.rows();
         let is_valid = self.unlinked.len() == rows && saved.len() == rows && saved::is_consistent(saved);

@@ -1,11 +1,12 @@
 //! Saves and restores the links of a graph.
 //!
-//! A vector set restores its [`SavedNode`]s in one call. That validates them and keeps their order, so that a
-//! replica has the same graph as its primary. The graph of a search index is only a cache, which is saved
-//! from a [`GraphSnapshot`] and restored node by node with a [`GraphImport`].
+//! A vector set restores its [`SavedNode`]s in one call. That call validates the links and keeps their order,
+//! so that a replica has the same graph as its primary. The graph of a search index is only a cache. It is
+//! saved from a [`GraphSnapshot`] and restored node by node with a [`GraphImport`].
 //!
-//! The serialized form of a snapshot is a version byte, followed by the nodes. A node is its number of levels
-//! in one byte, and for each level a `u16` count and that many `u32` positions, all little-endian.
+//! The serialized form of a snapshot is a version byte, followed by the nodes. A node starts with one byte,
+//! its number of levels. Each level is a `u16` count of neighbors, followed by a `u32` for each neighbor: the
+//! position of that neighbor in the snapshot. All numbers are little-endian.
 
 use crate::code::Codes;
 use crate::graph::{Graph, MAX_LEVEL};
@@ -60,8 +61,8 @@ impl GraphSnapshot {
 
 /// Restores an encoded [`GraphSnapshot`] in small steps, between which vectors may be added and removed.
 ///
-/// A link is created in both directions when the later of its nodes is read. The graph is therefore valid
-/// after every step and for any input, but it is not fit for searching before the last step.
+/// A link is created in both directions when the second of its two nodes is read. The graph is therefore
+/// valid after every step and for any input, but it is not fit for searching before the last step.
 #[derive(Default)]
 pub struct GraphImport {
     /// The number of bytes that have been read after the version.
@@ -83,8 +84,8 @@ pub enum ImportStep {
 }
 
 impl GraphImport {
-    /// Handles one node. `nodes` has the present ID of each saved node, or `None` if its vector is gone. The
-    /// import stops reading at malformed data, and the remaining vectors stay unlinked.
+    /// Handles one node. `nodes` holds the current ID of each saved node, or `None` if its vector is gone.
+    /// The import stops reading at malformed data, and the remaining vectors stay unlinked.
     pub fn step(&mut self, index: &mut VectorIndex, saved: &[u8], nodes: &[Option<NodeId>]) -> ImportStep {
         if self.position < nodes.len() {
             let is_valid = self.copy_next(index, saved, nodes).is_some();
@@ -142,7 +143,8 @@ fn can_connect(graph: &Graph, id: NodeId, other: NodeId, level: usize) -> bool {
 
 /// Returns true if every link leads to another node on its level, and has a counterpart in that node.
 ///
-/// A checksum in which the two directions cancel out tests the symmetry. [`restore`] does not rely on it.
+/// The symmetry is tested with a checksum, in which the two directions of a link cancel out. Crafted input
+/// could pass that test, so [`restore`] also removes one-way links.
 pub(crate) fn is_consistent(nodes: &[SavedNode]) -> bool {
     let mut balance = 0u64;
     for (node, from) in nodes.iter().zip(0u32..) {
@@ -159,8 +161,8 @@ pub(crate) fn is_consistent(nodes: &[SavedNode]) -> bool {
     balance == 0 && nodes.iter().all(|node| node.levels.len() <= MAX_LEVEL + 1)
 }
 
-/// Copies consistent links into an empty graph, in which the ID of a node is its position. Links that exceed
-/// the capacity of a node, which Redis allows, are dropped.
+/// Copies consistent links into an empty graph, in which the ID of a node is its position. Redis can save
+/// more links than a node has room for. The excess links are dropped.
 pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode]) {
     let nodes = || saved.iter().zip((0..).map(NodeId));
     for (node, id) in nodes() {

@@ -1,7 +1,9 @@
 //! [`Search`], a resumable search for the nearest vectors.
 //!
-//! A search selects candidates by their codes, and gets from its [`Source`] the exact distance of each one
-//! that the error bound of the codes cannot exclude. A scan is therefore exact.
+//! A search first estimates distances from the codes, which are the stored and possibly quantized vectors.
+//! Each estimate has a known error bound. A node is a *contender* if, allowing for that error, it could be
+//! among the results. The search gets the exact distance of each contender from its [`Source`], so the
+//! results of a scan are exact.
 
 use crate::code::OwnedCode;
 use crate::traversal::{Nearest, Packed, Traversal};
@@ -9,24 +11,27 @@ use crate::{Metric, Neighbor, NodeId, Quantization, VectorIndex};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Scanning up to this many known matches of a filter is faster than traversing the graph.
+/// If a filter is known to match at most this many nodes, scanning them is faster than traversing the graph.
 pub const SCAN_LIMIT: usize = 5_000;
 /// Comparing two codes of this size is one unit of work.
 const BYTES_PER_WORK_UNIT: usize = 384;
 /// The cost of an exact distance, in comparisons of codes.
 const RESCORE_COST: usize = 20;
-/// Expanding a node costs about as much as scanning this many. A traversal whose filter is going to reject
-/// this fraction of the index is replaced by a scan.
+/// Expanding one node in a traversal costs about as much as scanning this many nodes. A traversal is
+/// therefore replaced by a scan if its filter is expected to reject more than `index.len() / EXPANSION_COST`
+/// nodes.
 const EXPANSION_COST: usize = 64;
-/// How many nodes ahead of a scan the codes are prefetched.
+/// While one node is scanned, the code of the node this many positions later is prefetched.
 const PREFETCH_DISTANCE: u8 = 6;
-/// A scan collects this many contenders and then examines the most promising ones first. Those exclude most
-/// of the others, which would cost an exact distance each if they were examined as they are found.
+/// A scan collects this many contenders and then examines the most promising ones first. Their exact
+/// distances rule out most of the other contenders. Examining the contenders in scan order would need many
+/// more exact distances.
 const CONTENDER_BATCH: usize = 256;
-/// A traversal is discarded if an estimate is off by this fraction of the distance that it covered. That
-/// happens if the vectors differ by less than the codes can resolve.
+/// A traversal is replaced by a scan if the error of an estimate exceeds this fraction of the distance to the
+/// farthest candidate. Such errors occur if the differences between the vectors are too small for the codes
+/// to represent.
 const MAX_RELATIVE_ERROR: f32 = 0.25;
-/// A range search also follows nodes that are this much beyond the radius, as a fraction of it.
+/// A range search also follows nodes that lie beyond the radius by up to this fraction of the radius.
 const RADIUS_MARGIN: f32 = 0.05;
 
 /// The owner of the vectors.
@@ -78,14 +83,16 @@ enum Phase {
 struct GraphWalk {
     traversal: Traversal,
     beam: Nearest,
-    /// Accepted nodes within the radius of an unlimited search. They do not take up room in the beam.
+    /// In a range search without a limit, the nodes that passed the filter and lie within the radius. They do
+    /// not take up room in `beam`, which holds the nearest of the other candidates.
     in_range: Vec<Neighbor>,
     rejected: usize,
 }
 
 impl GraphWalk {
-    /// Extrapolates the rejections so far to the point where the beam is full. Assuming two more accepted
-    /// nodes keeps a few early rejections from ending the traversal.
+    /// Estimates how many nodes the filter will have rejected by the time the beam is full, based on the
+    /// rejection rate so far. Adds two to the number of accepted nodes, so that a few early rejections do not
+    /// end the traversal.
     fn expected_rejections(&self) -> usize {
         let accepted = self.beam.len() + self.in_range.len() + 2;
         (self.rejected.saturating_mul(self.beam.limit()) / accepted).max(self.rejected)
@@ -144,13 +151,15 @@ impl Search {
         };
         let mut traversal = Traversal::new(index.codes(), 0);
         traversal.start_at(start);
-        // These nodes may be linked before the traversal ends, and must not be found twice.
+        // The unlinked nodes are scanned after the traversal. Mark them as seen, because a node that is
+        // linked in the meantime could otherwise be found twice.
         self.unlinked = index.unlinked().iter().copied().filter(|id| traversal.mark(*id)).collect();
         let walk = GraphWalk { traversal, beam: Nearest::new(ef), in_range: Vec::new(), rejected: 0 };
         self.phase = Phase::Traverse(Box::new(walk));
     }
 
-    /// Ends a traversal after this many nodes and keeps it from becoming a scan, so results may be missing.
+    /// Limits a traversal to this many nodes, and disables the usual fallback to a scan. Results may
+    /// therefore be missing.
     pub fn limit_visits(&mut self, visits: usize) {
         self.visits_left = Some(visits);
     }
@@ -243,8 +252,8 @@ impl Search {
         }
     }
 
-    /// Compares a node again, because it may have changed since it was scanned, and adds it to the results if
-    /// it qualifies. Returns the cost.
+    /// Adds a node to the results if it qualifies. First estimates its distance again, because the vector may
+    /// have changed since the scan. Returns the cost.
     fn examine(&mut self, index: &VectorIndex, source: &mut dyn Source, id: NodeId) -> usize {
         if !index.contains(id) {
             return 1;
@@ -300,7 +309,8 @@ impl Search {
     }
 
     fn finish_traversal(&mut self) -> usize {
-        // A beam with room means that the traversal ran out of nodes, and others may be unreachable.
+        // If the beam is not full, the traversal ran out of reachable nodes. The index may have other nodes
+        // that are unreachable, so fall back to a scan.
         let walk = match &mut self.phase {
             Phase::Traverse(walk) if walk.beam.is_full() || self.visits_left.is_some() => walk,
             _ => return self.restart_as_scan(),
@@ -330,7 +340,8 @@ impl Search {
         }
         let exact = self.add_result(index, source, candidate);
         let error = exact.map_or(0.0, |exact| (exact - candidate.distance).abs());
-        // An inner product has no natural zero, so its relative error has no meaning.
+        // Skip this check for the inner product. That distance has no natural zero, so a relative error has
+        // no meaning.
         if error > MAX_RELATIVE_ERROR * reach.abs() && index.options().metric != Metric::InnerProduct {
             return self.restart_as_scan();
         }

@@ -6,13 +6,14 @@ use crate::{Neighbor, NodeId};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// A [`Neighbor`] as an integer with the same order, which a heap can compare in one instruction.
+/// A [`Neighbor`] packed into an integer that sorts in the same order. A heap can compare two such integers
+/// in one instruction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Packed(i64);
 
 impl Packed {
-    /// Converts between the bits of a float and an integer with the order of [`f32::total_cmp`], in either
-    /// direction.
+    /// Converts the bits of a float to an integer that sorts like [`f32::total_cmp`]. The function is its own
+    /// inverse.
     #[inline]
     fn flip(bits: i32) -> i32 {
         bits ^ ((bits >> 31) & i32::MAX)
@@ -101,7 +102,8 @@ impl Traversal {
         Traversal { level, seen, frontier: BinaryHeap::with_capacity(512), batch: Vec::new() }
     }
 
-    /// Marks a node as seen, and returns true if it was unseen. Newer nodes count as seen.
+    /// Marks a node as seen, and returns true if it was unseen. A node that was added after the traversal
+    /// started counts as seen if its ID is beyond the bitmap.
     #[inline]
     pub(crate) fn mark(&mut self, id: NodeId) -> bool {
         let Some(word) = self.seen.get_mut(id.index() / 64) else { return false };
@@ -117,8 +119,9 @@ impl Traversal {
         }
     }
 
-    /// Removes the nearest node of the frontier if it is closer than `threshold`. Ties end the traversal,
-    /// which would otherwise visit every copy of a repeated vector.
+    /// Removes the nearest node of the frontier, and returns it if it is closer than `threshold`. A node
+    /// exactly at `threshold` ends the traversal. Otherwise the traversal would visit every copy of a
+    /// repeated vector.
     #[inline]
     pub(crate) fn next_within(&mut self, threshold: f32) -> Option<Neighbor> {
         let nearest = self.frontier.pop()?.0.unpack();
@@ -137,7 +140,8 @@ impl Traversal {
     ) -> usize {
         let links = graph.links(id, self.level);
         self.batch.resize(self.batch.len().max(links.len()), id);
-        // About half of the links are unseen, so a branch in this loop would often be mispredicted.
+        // This loop avoids branching on whether a node is unseen. About half of the nodes are, so such a
+        // branch would often be mispredicted.
         let mut unseen = 0;
         for &link in links {
             self.batch[unseen] = link;

@@ -5,9 +5,10 @@ use crate::code::{Code, Codes};
 use crate::traversal::{Nearest, Traversal};
 use crate::{Neighbor, NodeId};
 
-/// Links are chosen from at most this many candidates, which bounds the cost of a very large EF.
+/// Links are chosen from at most this many candidates, which bounds the cost of a very large `ef`.
 const MAX_CANDIDATES: usize = 2_048;
-/// A repair compares all pairs of nodes, so it handles the neighbors of a removed node in groups.
+/// The neighbors of a removed node are reconnected in groups of at most this size, because a repair compares
+/// all pairs of nodes in a group.
 const REPAIR_GROUP: usize = 64;
 
 /// Two members of a repair group, by their positions in it.
@@ -72,7 +73,8 @@ impl Graph {
         }
     }
 
-    /// A node with this many links or fewer does not lose one to make room for another node.
+    /// Returns the number of links that a node should have at least. `make_room` never drops a link to a node
+    /// that has this many links or fewer.
     fn min_degree(&self) -> usize {
         (self.m / 2).max(2)
     }
@@ -107,8 +109,9 @@ impl Graph {
         }
     }
 
-    /// Returns true if `candidate` can take a link to `id`. A full candidate drops its longest link whose
-    /// target is closer to `id`, because a search can reach that target by way of `id`.
+    /// Returns true if `candidate` can take a link to `id`. If `candidate` is full, tries to drop one of its
+    /// links, starting with the longest. A link can be dropped only if its target is closer to `id` than to
+    /// `candidate`. A search can then reach that target by way of `id`.
     fn make_room(&mut self, codes: &Codes, candidate: Neighbor, id: NodeId, level: usize) -> bool {
         if self.has_room(candidate.id, level) {
             return true;
@@ -126,8 +129,8 @@ impl Graph {
         true
     }
 
-    /// Puts `id` in the middle of a link of `full`. This needs no room in other nodes, and every node stays
-    /// reachable.
+    /// Replaces a link between `full` and one of its neighbors with two links, from `id` to each of those two
+    /// nodes. Neither node needs room for an additional link, and every node stays reachable.
     fn splice(&mut self, codes: &Codes, id: NodeId, full: NodeId, level: usize) {
         let links = self.links(id, level);
         if links.contains(&full) || links.len() + 2 > self.capacity(level) {
@@ -149,7 +152,7 @@ impl Graph {
                 codes.prefetch(*neighbor);
             }
             neighbors.iter().for_each(|neighbor| self.disconnect(id, *neighbor, level));
-            // Consecutive groups share a node, which keeps them connected.
+            // Consecutive groups share a node, which connects the groups to each other.
             for start in (0..neighbors.len()).step_by(REPAIR_GROUP - 1) {
                 self.repair(codes, &neighbors[start..neighbors.len().min(start + REPAIR_GROUP)], level);
             }
@@ -158,8 +161,8 @@ impl Graph {
         self.remove_node(id);
     }
 
-    /// Adds the shortest links that connect the group again (Kruskal's algorithm), and pairs up the members
-    /// that got no replacement for their lost link in this way.
+    /// Adds the shortest links that connect the group again (Kruskal's algorithm). Each member has lost its
+    /// link to the removed node, so two members are also linked if neither has received a new link yet.
     fn repair(&mut self, codes: &Codes, group: &[NodeId], level: usize) {
         let mut components: Vec<usize> = (0..group.len()).collect();
         let mut pairs = Vec::with_capacity(group.len() * group.len() / 2);
@@ -185,7 +188,7 @@ impl Graph {
         }
     }
 
-    /// Finds more links for a node whose saved neighbors are partly gone.
+    /// Finds more links for a loaded node, if too few of its saved links could be restored.
     pub(crate) fn replenish_loaded(&mut self, codes: &Codes, id: NodeId, level: usize) {
         let nearest = self.descend(codes, codes.get(id), level).map(|nearest| nearest.id);
         let mut starts = self.links(id, level).to_vec();

@@ -15,7 +15,8 @@ use upper::UpperLevels;
 /// The highest level, as in Redis.
 pub(crate) const MAX_LEVEL: usize = 16;
 const MIN_M: usize = 2;
-/// Rows of links have a fixed size, so a larger M would waste memory. It would not improve recall either.
+/// Upper limit for `GraphOptions::m`. Each node reserves space for its maximum number of links, so a larger
+/// value would waste memory. A larger value would not improve recall either.
 const MAX_M: usize = 128;
 
 /// The parameters of a graph.
@@ -196,7 +197,7 @@ impl Graph {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        // The nodes of a B-tree are about half full.
+        // Count `upper_nodes` twice, because the nodes of a B-tree are about half full.
         let upper_bytes =
             self.upper_links.memory_bytes() + 2 * self.upper_nodes.len() * size_of::<(u8, NodeId)>();
         self.nodes.memory_bytes() + self.base_links.memory_bytes() + upper_bytes

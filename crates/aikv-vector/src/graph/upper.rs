@@ -1,5 +1,5 @@
-//! The links on level 1 and above, for the one in M nodes that reaches those levels. No node has an
-//! allocation of its own, so that cloning a graph for a snapshot is cheap.
+//! The links on level 1 and above. Only about one in M nodes reaches those levels, where M is
+//! `GraphOptions::m`. No node has an allocation of its own, so that cloning a graph for a snapshot is cheap.
 
 use crate::NodeId;
 use crate::rows::SharedRows;
@@ -76,7 +76,8 @@ impl UpperLevels {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        // The capacity of the hash table depends on its random seed, so this uses its typical load instead.
+        // Assume that the hash table is half full. Its real capacity is not reproducible, because it depends
+        // on the table's random seed.
         let slot_bytes = 2 * (size_of::<Key>() + size_of::<Slot>());
         self.keys.len() * (slot_bytes + size_of::<Key>()) + self.links.memory_bytes()
     }
