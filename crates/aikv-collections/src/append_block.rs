@@ -12,8 +12,9 @@ struct Block {
     bytes: Box<[MaybeUninit<UnsafeCell<u8>>]>,
 }
 
-// SAFETY: a byte is written only by the block's single `AppendBlock` while no `BlockView` covers it, and is
-// read only through views. Sending a view to another thread orders the write before the reads.
+// SAFETY: only the block's single `AppendBlock` writes bytes, and it never writes a byte that a `BlockView`
+// covers. Bytes are read only through views. Sending a view to another thread orders the write before the
+// reads.
 unsafe impl Sync for Block {}
 
 impl Block {

@@ -169,7 +169,8 @@ impl Blob {
     }
 
     /// Reserves capacity for `additional` more bytes. If the blob must grow, the new capacity is twice the
-    /// required size. From a required size of 1 MiB, it is the required size plus 1 MiB.
+    /// required size. If the required size is 1 MiB or more, the new capacity is only 1 MiB larger than that
+    /// size.
     pub fn reserve(&mut self, additional: usize) {
         let required = self.len().checked_add(additional).expect("blob size overflow");
         if required > self.capacity() || self.is_shared() {
@@ -234,8 +235,8 @@ impl Blob {
         }
     }
 
-    /// Moves the allocation for active defragmentation. A shared blob is skipped because its other owners,
-    /// such as replies being sent, cannot be updated.
+    /// Moves the allocation for active defragmentation. A shared blob is skipped, because the pointers held
+    /// by its other owners cannot be updated. Such an owner is, for example, a reply that is being sent.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         if self.is_static() || self.is_shared() {
             return;

@@ -1,6 +1,7 @@
 //! Active defragmentation of standard library containers. Boxes, vectors and deques have a single allocation,
 //! which is moved. B-tree nodes are not accessible, so small trees are rebuilt instead. The other collections
-//! move their own allocations in a `defrag` method, or in `defrag_step` with a cursor if that can take long.
+//! move their own allocations in a `defrag` method. If that can take long, they have a `defrag_step` method
+//! with a cursor instead.
 //!
 //! These functions are safe because the caller borrows the container mutably, so no other pointer into it
 //! exists.
@@ -14,8 +15,8 @@ use std::ptr::NonNull;
 /// Larger trees are skipped, because rebuilding them would take too long.
 const MAX_REBUILD_LEN: usize = 16_384;
 /// Number of elements whose addresses are checked, each in a different node. The samples come from the start
-/// of the tree. Spreading them over the entire tree would need a traversal, which takes longer than the
-/// rebuild.
+/// of the tree. Spreading the samples over the entire tree would need a traversal, which takes longer than
+/// the rebuild.
 const REBUILD_SAMPLES: usize = 8;
 /// Maximum number of elements in a standard library B-tree node.
 const NODE_ELEMENTS: usize = 11;
@@ -79,8 +80,8 @@ pub fn defrag_deque<T>(owner: &mut VecDeque<T>, defragger: &mut Defragger) {
     }
 }
 
-/// Rebuilds a small set if at least half of the sampled nodes should move. The thread cache is off during a
-/// defrag time slice, so the new nodes do not reuse the sparse slabs.
+/// Rebuilds a small set if at least half of the sampled nodes should move. The new nodes do not end up in the
+/// same sparse slabs, because jemalloc's thread cache is off during a defrag time slice.
 pub fn rebuild_set<K: Ord>(owner: &mut BTreeSet<K>, defragger: &mut Defragger) {
     if should_rebuild(owner.len(), owner.iter().map(std::ptr::from_ref), defragger) {
         *owner = take(owner).into_iter().collect();

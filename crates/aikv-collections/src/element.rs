@@ -295,7 +295,8 @@ impl HashField {
     }
 
     /// Moves the allocation for active defragmentation. The owning table records the new address when its
-    /// `DictMut` guard is dropped. Expire times are indexed by hash, so they need no update.
+    /// `DictMut` guard is dropped. The expiry index needs no update, because it stores hash values and not
+    /// addresses.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         // SAFETY: the block has this layout, and this handle is the only pointer to it.
         if let Some(block) = unsafe { defragger.maybe_move(self.block, layout_of(self.size())) } {

@@ -1,6 +1,7 @@
-//! Seeded 64-bit hashes that are stable for the life of the process and unpredictable to clients. Everything
-//! that looks up a database key or refers to one by hash uses [`hash_key`], so that the hash is computed once
-//! per request and passed down. [`hash_bytes`] is for everything else, such as set members.
+//! Seeded 64-bit hashes that are stable for the life of the process and unpredictable to clients.
+//! [`hash_key`] is the only hash function for database keys, both for lookups and for references by hash. A
+//! key's hash can therefore be computed once per request and passed down. [`hash_bytes`] is for everything
+//! else, such as set members.
 //!
 //! In cluster mode, bits 8 to 21 of a key's hash hold the key's hash slot. Code that has only the hash, such
 //! as the timing wheel, can therefore find the table of that slot. This does not skew the tables, because
@@ -79,8 +80,8 @@ impl Seeds {
 
 thread_local!(static TABLE_SEED_COUNTER: Cell<u64> = const { Cell::new(0) });
 
-/// Swaps this thread's position in the sequence of table seeds, so that each of two servers in one test can
-/// have its own sequence.
+/// Swaps `counter` with this thread's position in the sequence of table seeds. This lets two servers in one
+/// test each have their own sequence.
 #[cfg(any(test, feature = "test-util"))]
 pub fn swap_table_seed_counter(counter: &mut u64) {
     *counter = TABLE_SEED_COUNTER.replace(*counter);

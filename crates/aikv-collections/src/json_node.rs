@@ -77,7 +77,7 @@ const FALSE: usize = 1;
 const TRUE: usize = 2;
 /// A signed 56-bit integer.
 const INT: usize = 3;
-/// A signed 48-bit integer, followed in the low 8 bits by the power of ten that divides it.
+/// A decimal number: a signed 48-bit integer divided by a power of ten. The low 8 bits hold the exponent.
 const DECIMAL: usize = 4;
 const WIDE_INT: usize = 5;
 const WIDE_UINT: usize = 6;
@@ -90,8 +90,9 @@ const INLINE_TEXT: usize = 16;
 /// Maximum length of an inline string.
 const MAX_INLINE_TEXT: usize = 7;
 
-/// The powers of ten by which a decimal's 48-bit integer is divided. Both operands are exact as doubles, so
-/// the quotient is the double closest to the decimal. Parsing the decimal's digits gives the same double.
+/// The powers of ten by which a decimal's 48-bit integer is divided. The integer and the power are both exact
+/// as doubles, so the quotient is the double closest to the decimal. Parsing the decimal's digits gives the
+/// same double.
 const POWERS: [f64; 10] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 
 /// Encodes `value` as an integer and a power of ten. Returns `None` if no such pair is exact.

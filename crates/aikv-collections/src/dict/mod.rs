@@ -1,9 +1,9 @@
 //! [`Dict`], the server's hash table, which uses extendible hashing (Fagin et al., 1979).
 //!
-//! A directory indexed by the top bits of the hash points to segments of at most 63 buckets, each one cache
-//! line. There is no table-wide rehash as in Redis. A full segment grows by one size class or splits in two,
-//! and no other element moves, so no operation stalls the server. The table stores 8-byte handles and needs
-//! only the key and hash of an element.
+//! The top bits of a hash are an index into a directory, which points to segments. A segment has at most 63
+//! buckets, and a bucket is one cache line. There is no table-wide rehash as in Redis. A full segment grows
+//! by one size class or splits in two, and no other element moves, so no operation stalls the server. The
+//! table stores 8-byte handles and needs only the key and hash of an element.
 //!
 //! - A lookup touches one directory word, one bucket and the element.
 //! - Elements are laid out in hash order. A scan cursor is therefore a position in hash space and stays valid
@@ -44,7 +44,8 @@ const MAX_MERGED_LEN: u32 = 224;
 /// `reserve` plans for at most this many elements per segment. The value is below the capacity of a segment,
 /// because hashes are not spread evenly. Most segments should then fit their share without splitting.
 const MAX_RESERVED_PER_SEGMENT: u32 = 410;
-/// The directory is halved when it has this many words per segment and no segment needs its full depth.
+/// The directory is halved when it has at least this many words per segment, unless some segment is as deep
+/// as the directory.
 const SPARSE_DIRECTORY: usize = 8;
 /// Prefetch distance, in buckets, when all elements of a segment are rehashed.
 const REHASH_PREFETCH_DISTANCE: u32 = 6;
@@ -450,7 +451,8 @@ impl<E: DictElement> Dict<E> {
         new.insert(new.home(window), slot_word(slot_address(word), window)).1
     }
 
-    /// Publishes a newly filled segment in the directory and deals with any clustering in it.
+    /// Publishes a newly filled segment in the directory. If the segment is clustered, rehashes it with a
+    /// salt. If it is clustered despite a salt, raises its clustering threshold instead.
     fn install_segment(&mut self, seeded: u64, mut segment: Segment) {
         self.update_directory(seeded, segment);
         if segment.is_clustered() {
@@ -572,8 +574,8 @@ impl<E: DictElement> Dict<E> {
         let mut distance = 0;
         for (half, half_seeded) in [(segment, seeded), (other, other_seeded)] {
             // At every fourth depth, the window of the merged segment starts four hash bits earlier. The slot
-            // words do not contain those bits. All elements of a half share the bits, so take them from
-            // `half_seeded`.
+            // words do not contain those bits. Within each of the two siblings, all elements have the same
+            // value in those bits, so take them from `half_seeded`.
             let regained =
                 if depth.is_multiple_of(4) { Some(window(half_seeded, depth - 1) & 0xf000) } else { None };
             half.for_each(|word| {
@@ -595,7 +597,7 @@ impl<E: DictElement> Dict<E> {
         self.segment(seeded)
     }
 
-    /// Points all directory words that share the segment's hash prefix at the segment.
+    /// Stores the segment in every directory word that has the segment's hash prefix.
     fn update_directory(&mut self, seeded: u64, segment: Segment) {
         let words = 1usize << (self.depth() - segment.depth);
         let first = self.index(seeded) & !(words - 1);
@@ -651,8 +653,8 @@ impl<E: DictElement> Dict<E> {
     fn drop_segment(&mut self, segment: Segment) {
         self.segments -= 1;
         self.segment_bytes -= segment.bytes();
-        // SAFETY: callers pass the last copy, because the segment was replaced in or truncated from the
-        // directory.
+        // SAFETY: callers pass the last copy, because the segment's directory words have been overwritten or
+        // removed.
         unsafe { segment.free() }
     }
 }

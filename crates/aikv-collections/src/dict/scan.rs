@@ -149,8 +149,9 @@ impl<E: DictElement> Dict<E> {
         let at_window = window(at << (64 - CURSOR_BITS), depth);
         let at_fraction = fraction(at_window, depth);
         let home_index = home(at_window, depth, segment.length);
-        // A cursor that was issued when the segment was deeper can have bits set beyond the end of the
-        // window. An element whose window ties with the cursor is then compared by its full hash.
+        // A cursor can have bits set beyond the end of the window, if it was issued when the segment was
+        // deeper. In that case, an element with the same window as the cursor must be compared by its full
+        // hash.
         let finer = at & ((1 << (CURSOR_BITS - 16 - window_start(depth))) - 1) != 0;
         let mut visited = 0;
         let mut index = home_index;

@@ -4,11 +4,11 @@
 //! A bucket has eight *lanes*. Each holds a *slot word*: a 48-bit element address and a 16-bit *window* of
 //! the element's hash.
 //!
-//! The top `depth` bits of a hash select the segment. The following bits select the *home* bucket as a
-//! fraction of the segment's length, so buckets are in hash order. The window starts at the hash bit `depth`,
-//! rounded down to a multiple of four. Comparing windows rejects nearly all other elements in a bucket. After
-//! a resize, and in three out of four splits, the window also determines an element's new position. The
-//! element itself then need not be read.
+//! The top `depth` bits of a hash select the segment. The following bits, read as a fraction between 0 and 1,
+//! are multiplied by the segment's length to select the *home* bucket. The buckets are therefore in hash
+//! order. The window starts at hash bit `n`, where `n` is `depth` rounded down to a multiple of four.
+//! Comparing windows rejects nearly all other elements in a bucket. After a resize, and in three out of four
+//! splits, the window also determines an element's new position. The element itself then need not be read.
 //!
 //! All buckets between an element's home and its actual bucket are full, so a lookup stops at the first
 //! bucket with an empty lane. Removal preserves this invariant by shifting elements back (Knuth's algorithm
@@ -26,8 +26,8 @@ use std::ptr::NonNull;
 
 /// Slot words per bucket.
 pub(super) const LANES: u32 = 8;
-/// Buckets in the longest regular segment, which fills 4096 bytes with its header. Only a segment that may
-/// not split (see `depth_limit`) grows longer.
+/// Buckets in the longest regular segment, which takes exactly 4096 bytes including its header. A segment
+/// grows longer only if `depth_limit` forbids it to split.
 pub(super) const MAX_REGULAR_LENGTH: u32 = 63;
 /// Maximum directory depth. Beyond it, the 48-bit scan cursor could not distinguish two buckets.
 pub(super) const MAX_DEPTH: u32 = 32;
@@ -208,8 +208,8 @@ const fn limit_of(length: u32) -> u32 {
     if length == 1 { LANES } else { ((length as u64 * LANES as u64 * 29) / 32) as u32 }
 }
 
-/// Returns the shortest regular length that fits `count` elements plus a sixteenth, or an irregular length if
-/// none does.
+/// Returns the number of buckets for `count` elements, with a sixteenth more as headroom. The result is the
+/// shortest of the regular `LENGTHS` that is large enough, or a longer, irregular length if none is.
 pub(super) fn length_for(count: u32) -> u32 {
     let required = count + count / 16 + 1;
     let irregular = || (u64::from(required) * 32).div_ceil(29 * u64::from(LANES)) as u32 + 1;
@@ -361,8 +361,9 @@ impl Segment {
         self.header().slack < 0
     }
 
-    /// Accepts the current clustering until the total probe distance has at least doubled. This is for a
-    /// segment that is still clustered after salting, because no salt can separate identical hashes.
+    /// Accepts the current clustering until the total probe distance has at least doubled. Call this for a
+    /// segment that is still clustered after salting. Salting it again would not help, because no salt can
+    /// separate identical hashes.
     pub(super) fn raise_threshold(&mut self) {
         let header = self.header_mut();
         header.slack = 2 * MAX_MEAN_PROBE_DISTANCE * i64::from(header.count) - header.slack;
@@ -456,8 +457,8 @@ impl Segment {
         word
     }
 
-    /// Finds the first element that overflowed past the bucket `passed`. Returns its bucket, its lane and its
-    /// distance from `passed`.
+    /// Finds the first element that overflowed past the bucket with index `passed`. Returns its bucket, its
+    /// lane and its distance from `passed`.
     #[inline(always)]
     fn find_overflowed(&self, passed: u32) -> Option<(u32, u32, u32)> {
         let (mut index, mut distance) = (passed, 1);

@@ -29,7 +29,8 @@ impl Epoch {
 
 /// Decides what happens when the owner modifies an object that is still borrowed.
 pub trait Borrower<V>: Send + Sync {
-    /// May block until `is_returned` is true. If the object is still borrowed afterward, it is copied.
+    /// May block until `is_returned` is true. If the object is still borrowed afterward, the owner gets a
+    /// copy from `copy`.
     fn wait(&self, is_returned: &dyn Fn() -> bool);
 
     /// Returns a deep copy, with which the owner continues.
@@ -45,8 +46,8 @@ pub struct Loan<V> {
 }
 
 impl<V> Loan<V> {
-    /// Returns the object. If another entry still shares it, first lets the borrower wait for the loan to
-    /// end. If the object is still shared after that, returns a copy.
+    /// Returns the object. If another entry still shares it, first calls `Borrower::wait`, which may block
+    /// until the loan ends. If the object is still shared after that, returns a copy.
     pub(super) fn into_object(self: Arc<Self>) -> Box<V> {
         let is_returned = || Arc::strong_count(&self) == 1;
         if !is_returned() {
@@ -91,7 +92,8 @@ impl<V> Entry<V> {
         }
     }
 
-    /// Takes the entry's reference to its loan, and leaves an integer payload.
+    /// Takes the entry's reference to its loan, and marks the entry's payload as an integer, which needs no
+    /// drop.
     pub(super) fn take_loan(&mut self) -> Arc<Loan<V>> {
         assert!(self.is_lent(), "the object must be lent");
         let word = self.word();
@@ -167,8 +169,9 @@ impl<V> Dict<Entry<V>> {
         visit: &mut dyn FnMut(PinnedEntry<'_, V>),
     ) -> u64 {
         self.scan(cursor, count, &mut |entry| {
-            // This second handle is the only one in use, because the table is mutably borrowed. It is never
-            // dropped, and `PinnedEntry` cannot move the block or change the key.
+            // Create a second handle to the entry. No other handle is in use, because the table is mutably
+            // borrowed. The second handle is never dropped, and `PinnedEntry` cannot move the block or change
+            // the key.
             let mut handle = ManuallyDrop::new(Entry { block: entry.block, value: PhantomData });
             visit(PinnedEntry(&mut handle));
         })

@@ -7,8 +7,9 @@
 //!
 //! `header | expire time? | payload word? | key length? | key bytes | inline value bytes`
 //!
-//! Header bits, from the lowest: kind 4, class 2, has-expiry 1, long-key 1, flag 1, epoch 2, is-lent 1, clock
-//! 24, inline length 12, key length 16. A key of 65,536 bytes or more stores its length in a separate word.
+//! The header fields and their widths in bits, from the lowest: kind 4, class 2, has-expiry 1, long-key 1,
+//! flag 1, epoch 2, is-lent 1, clock 24, inline length 12, key length 16. A key of 65,536 bytes or more
+//! stores its length in a separate word.
 
 mod loan;
 

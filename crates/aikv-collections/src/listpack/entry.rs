@@ -29,7 +29,8 @@ const MAX_INT_DIGITS: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ListpackValue<'a> {
     Int(i64),
-    /// Any other string. Can also hold an integer until `validate_and_normalize` has processed the listpack.
+    /// Any other string. In a listpack that has not passed through `validate_and_normalize`, this can also be
+    /// the text of an integer.
     Str(&'a [u8]),
 }
 
@@ -101,7 +102,7 @@ pub(super) fn decode(lp: &[u8], at: usize) -> (ListpackValue<'_>, usize) {
         return (ListpackValue::Int(i64::from(byte)), 2);
     }
     if byte & 0xe0 == INT_13 {
-        // Shift the sign, the highest of the 13 bits, to the top of a byte to sign-extend it.
+        // The highest of the 13 bits is the sign. Shift it to the top of a byte, so that the cast extends it.
         let high = i64::from((byte << 3) as i8) << 5;
         return (ListpackValue::Int(high | i64::from(lp[at + 1])), 3);
     }
@@ -177,7 +178,8 @@ fn little_endian(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
 }
 
-/// Returns the size of the backlen for a body of `length` bytes. As in Redis, 16,383 takes three bytes.
+/// Returns the size of the backlen for a body of `length` bytes. As in Redis, a length of 16,383 takes three
+/// bytes, although it would fit in two.
 #[inline]
 pub(super) fn backlen_size(length: usize) -> usize {
     match length {

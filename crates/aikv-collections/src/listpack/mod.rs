@@ -173,7 +173,8 @@ fn find_short(lp: &[u8], mut at: usize, needle: &[u8], stride: usize) -> Option<
                 return Some(at);
             }
             // The next offset is computed from the needle's length and not from a byte loaded from the
-            // listpack. The CPU can therefore run ahead through elements of that length.
+            // listpack. While consecutive elements have that length, the CPU can therefore start on the next
+            // element without waiting for a load.
             at = end + 1;
         } else if lp[at] == END {
             return None;
@@ -327,7 +328,8 @@ impl<'a> Appender<'a> {
     /// Removes the terminator and starts appending.
     #[inline]
     pub fn new(lp: &'a mut Vec<u8>) -> Self {
-        // An unknown count stays unknown, because anything added to it overflows the header field.
+        // An unknown count stays unknown. Its marker is the largest `u16`, so a higher count does not fit in
+        // the header either.
         let count = usize::from(u16::from_le_bytes([lp[4], lp[5]]));
         lp.pop();
         Appender { lp, count }
@@ -419,7 +421,7 @@ fn resize_range<B: Buffer>(
     let header_count = u16::from_le_bytes([header[4], header[5]]);
     let bytes = lp.splice(at, tail - at, inserted);
     let count = match header_count {
-        // Redis does not recount here either.
+        // As in Redis, an unknown count stays unknown even if elements are removed.
         UNKNOWN_COUNT => usize::MAX,
         header_count => usize::from(header_count) + added - removed,
     };

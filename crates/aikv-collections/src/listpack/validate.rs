@@ -90,7 +90,7 @@ fn validate_element<'a>(
     }
     let value = decode(elements, at).0;
     // Reject an element that does not use the shortest encoding, because replacement and comparison rely on
-    // that encoding. No server writes a longer one.
+    // that encoding. No server writes a longer encoding than necessary.
     if encoded_length(&value) != length + bytes {
         return None;
     }

@@ -531,8 +531,8 @@ impl Quicklist {
         Some(pos)
     }
 
-    /// Decompresses the nodes within the compress depth of either end. Compresses the `touched` node and the
-    /// nodes that have just left that range.
+    /// Decompresses the nodes within the compress depth of either end. Compresses the nodes that have just
+    /// left those two ranges, and the `touched` node if it lies outside them.
     fn recompress(&mut self, touched: Option<NodePosition>, limits: &QuicklistLimits) {
         let depth = limits.compress_depth as usize;
         if depth == 0 || self.nodes == 0 {

@@ -43,7 +43,8 @@ impl Default for QuicklistLimits {
 }
 
 impl QuicklistLimits {
-    /// Returns the maximum bytes and elements per node. The unlimited one is `usize::MAX`.
+    /// Returns the maximum bytes and elements per node. `fill` limits only one of the two, and the other is
+    /// `usize::MAX`.
     pub fn sizes(&self) -> (usize, usize) {
         match usize::try_from(self.fill) {
             Ok(count) => (usize::MAX, count.max(1)),
@@ -250,7 +251,7 @@ impl Buffer for QuicklistNode {
         let (start, old, tail) = (usize::from(self.start), self.uncompressed().len(), at + removed);
         let new = old + inserted - removed;
         let too_big = self.data.len() > MIN_SHRINK_BYTES && new < self.data.len() / 4 * 3;
-        // Move the shorter side.
+        // Move either the bytes before the change or the bytes after it, whichever are fewer.
         let moved = (start + removed).checked_sub(inserted).and_then(|start| u16::try_from(start).ok());
         let offset = match moved.filter(|_| at < old - tail && !too_big) {
             Some(moved) => {
@@ -274,7 +275,8 @@ const MIN_SHRINK_BYTES: usize = 512;
 
 impl QuicklistNode {
     /// Copies the listpack to a new allocation, leaving a gap of `inserted` bytes, and returns its start
-    /// offset. The spare space of the size class is put on the side nearer to the change.
+    /// offset. The allocation is rounded up to a size class, and the spare space goes to the end of the
+    /// listpack that is nearer to the change.
     fn reallocate(&mut self, at: usize, removed: usize, inserted: usize, old: usize) -> usize {
         let new = old + inserted - removed;
         let mut block = vec![0; size_class(new)].into_boxed_slice();

@@ -5,8 +5,8 @@
 //! Invariants, verified by `check`:
 //!
 //! - Leaves are linked in order, and no leaf is empty.
-//! - An inner node has at least two children, and stores the exact first member, first score and member count
-//!   of each.
+//! - An inner node has at least two children. For each child, it stores the exact first member, first score
+//!   and member count.
 //!
 //! Insertion needs only one pass, because it makes space on the way down. A full child either passes members
 //! to a sibling or is split. Removal climbs back up to merge nodes.
@@ -180,7 +180,8 @@ impl BTree {
         before + bound.slot_in(unsafe { leaf(node) })
     }
 
-    /// Returns the position of the first member not before `bound`, within the leaf that contains the bound.
+    /// Finds the leaf that contains `bound`. Returns the position of the first member in that leaf that is
+    /// not before `bound`.
     fn locate(&self, bound: &SortedBound<'_>) -> Option<TreePosition> {
         let mut pos = self.descend(|inner| bound.child_in(inner))?;
         // SAFETY: the leaf belongs to this tree, which is borrowed.
@@ -484,7 +485,7 @@ impl BTree {
         }
         parent.entries.counts[left] += parent.entries.counts[right];
         parent.remove(right);
-        // The merged node is empty only if the entire tree is, and `collapse_root` handles that.
+        // The merged node can be empty only if the entire tree is empty. `collapse_root` handles that case.
         if parent.entries.counts[left] > 0 {
             self.refresh_first(parent, left, height);
         }
@@ -546,8 +547,8 @@ impl BTree {
         // SAFETY: the position was just located in this tree, which is mutably borrowed.
         let leaf = unsafe { leaf(pos.leaf.cast()) };
         assert!(leaf.link(pos.slot) == link, "tree position holds a different member");
-        // Give up on the first and the last member of a leaf. One neighbor of such a member is in another
-        // leaf, and inner nodes may hold a copy of the first member's score.
+        // Do not update the first or the last member of a leaf in place. One neighbor of such a member is in
+        // another leaf, and inner nodes may hold a copy of the first member's score.
         if pos.slot == 0 || pos.slot + 1 == leaf.len() {
             return false;
         }

@@ -106,7 +106,7 @@ impl SortedSet {
         };
         let (old, link) = (member.score(), member.link());
         if old == score {
-            // 0.0 and -0.0 are the same score, so a zero keeps its original sign.
+            // Nothing to update. 0.0 and -0.0 compare equal, so an existing zero score keeps its sign.
         } else if self.tree.rescore_in_place(link, bytes, old, score) {
             member.set_score(score);
         } else {

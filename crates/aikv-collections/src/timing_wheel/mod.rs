@@ -7,15 +7,16 @@
 //! - Level 0 has slots of 1 ms, and a slot of each higher level spans 128 slots of the level below. Six
 //!   levels of 256 slots cover 278 years; anything later is kept in one overflow list.
 //! - An item is scheduled in the lowest level in which its deadline is fewer than 256 slots ahead.
-//! - The items of a higher-level slot *cascade*, or move to a lower level, while the preceding slot elapses.
-//!   Those two slots together span exactly the 256 slots of the level below, so the items fit in the lower
-//!   level as soon as the cascade starts. Even for a million items in one slot, the work is spread over the
-//!   preceding slot's duration and finishes long before the items are due.
+//! - The items of a higher-level slot *cascade*, which means that they move to a lower level. The cascade
+//!   runs during the time span of the preceding slot. Those two slots together span exactly the 256 slots of
+//!   the level below, so the items fit in the lower level as soon as the cascade starts. Even for a million
+//!   items in one slot, the work is spread over the preceding slot's duration and finishes long before the
+//!   items are due.
 //! - All work is counted in items and limited by the caller's budget.
 //!
-//! The owner must schedule an item when a key gets a deadline and has no item yet. It must schedule another
-//! item when the new deadline is earlier than the time for which the existing item was scheduled. A hash may
-//! be scheduled more than once; [`TimingWheel::compact`] removes the duplicates.
+//! The owner must schedule an item when a key without an item gets a deadline. If a key's deadline changes to
+//! a time before the scheduled time of its existing item, the owner must schedule another item. A hash may be
+//! scheduled more than once; [`TimingWheel::compact`] removes the duplicates.
 
 mod chain;
 mod defrag;
@@ -31,8 +32,8 @@ const LEVELS: usize = 6;
 const SLOTS: usize = 256;
 /// A slot of level `k` spans `2^(k * LEVEL_SHIFT)` ms.
 const LEVEL_SHIFT: u32 = 7;
-/// If the clock moves back by at most this much, the wheel keeps its time. After a larger jump, it resolves
-/// all items again.
+/// If the clock moves back by at most this much, the wheel's time stays unchanged. After a larger jump, the
+/// wheel resolves all items again.
 const BACKWARD_TOLERANCE_MS: i64 = 1000;
 /// Overflow items are rechecked after this many slots of the top level, which is well within the 256 slots of
 /// that level.
@@ -88,8 +89,8 @@ impl Level {
     }
 }
 
-/// Chains that were removed from their slots to be resolved and rescheduled. During compaction, also tracks
-/// which hashes have already been handled.
+/// Chains that were removed from their slots to be resolved and rescheduled. During compaction, this queue
+/// also tracks which hashes have already been handled.
 #[derive(Default)]
 struct RescheduleQueue {
     /// Each chain with the time at which it must be processed, earliest first.
@@ -97,8 +98,8 @@ struct RescheduleQueue {
     seen: Option<Box<SeenHashes>>,
 }
 
-/// The hashes that a compaction sweep has already resolved. For each of them, either a slot holds an item or
-/// the key no longer existed.
+/// The hashes that a compaction sweep has already resolved. Each of these hashes has either been rescheduled,
+/// or been discarded because its key no longer existed.
 ///
 /// The set is direct-mapped and lossy: a collision evicts the earlier hash. A duplicate of an evicted hash
 /// survives until the next sweep, which maps hashes to buckets differently.
@@ -180,8 +181,9 @@ impl TimingWheel {
     /// used for eviction and estimates.
     pub fn sample(&self, random: &mut dyn FnMut() -> u64, n: usize, visit: &mut dyn FnMut(u64)) {
         const PER_SLOT: usize = 4;
-        /// Sampling skips up to `2^MAX_SKIP_BITS` chunks of a chain, but rarely that many. The mean cost
-        /// stays low, and deep items are still seen occasionally.
+        /// Sampling skips a random number of chunks in a chain, up to `2^MAX_SKIP_BITS`. Small numbers are
+        /// far more likely. This keeps the mean cost low, but still reaches items deep in a chain
+        /// occasionally.
         const MAX_SKIP_BITS: u64 = 12;
         let mut remaining = n;
         let mut sample_chain = |chain: &Chain, random: &mut dyn FnMut() -> u64| {
@@ -312,7 +314,8 @@ impl TimingWheel {
             self.rescheduling.chains.push_front((now, std::mem::take(&mut self.overflow)));
             self.overflow_event = i64::MAX;
         }
-        // Then cascade items that are not due yet. This does not hold back the wheel's time.
+        // Then cascade items that are not due yet. The wheel's time has already advanced, even if the budget
+        // runs out here.
         if !self.reschedule_until(now, now + 1, &mut remaining, resolve)
             || !self.drain_slots(1, now, &mut remaining, resolve)
         {
@@ -376,8 +379,9 @@ impl TimingWheel {
         true
     }
 
-    /// Drains one slot per level, lowest level first. With `ahead == 0` that is the current slot; with 1 it
-    /// is the next slot, and level 0 is skipped. Returns false if the budget ran out first.
+    /// Drains one slot per level, lowest level first. If `ahead` is 0, drains the current slot of each level.
+    /// If `ahead` is 1, drains the next slot of each level except level 0. Returns false if the budget ran
+    /// out first.
     fn drain_slots(
         &mut self,
         ahead: i64,
@@ -409,9 +413,9 @@ impl TimingWheel {
 
     /// Resolves an item that was removed from its slot and reschedules it if its key still has a deadline.
     fn resolve_item(&mut self, hash: u64, earliest: i64, resolve: &mut dyn FnMut(u64) -> Option<i64>) {
-        // Record the hash as seen by the compaction sweep here, and not in `schedule`. The owner may schedule
-        // a later deadline for a hash whose older item still represents the earliest deadline. That older
-        // item must not be dropped as a duplicate.
+        // Mark the hash as seen for the compaction sweep. Doing this in `schedule` would be wrong: the owner
+        // may schedule a second item with a later deadline while the first item is still needed. If that call
+        // marked the hash, the sweep would drop the first item as a duplicate.
         self.rescheduling.mark_seen(hash);
         if let Some(deadline) = resolve(hash) {
             self.schedule(hash, deadline.max(earliest));
@@ -485,7 +489,7 @@ fn slot_of(unit: i64) -> usize {
     unit as usize % SLOTS
 }
 
-/// Returns the start time of a slot. The wheel's time cannot move past it until the slot is empty.
+/// Returns the start time of a slot. The wheel must empty the slot before it can advance past that time.
 fn start_of(level: usize, unit: i64) -> i64 {
     unit << (LEVEL_SHIFT * level as u32)
 }
