@@ -24,8 +24,8 @@ pub struct Jemalloc;
 /// Options that jemalloc reads on first use:
 ///
 /// - One arena, because the main thread does nearly all allocation.
-/// - Free pages return to the OS after 500 ms, because loading small keys leaves free pages behind. Those
-///   pages amount to about a tenth of the size of the keys.
+/// - Free pages return to the OS after only 500 ms. Loading small keys leaves many free pages behind, about a
+///   tenth of the memory that the keys use.
 /// - No thread caching of blocks above 4 KiB.
 #[cfg(not(miri))]
 #[used]
@@ -171,9 +171,9 @@ pub fn publish() {
     COUNTERS.set(local);
 }
 
-/// Removes `bytes` that the calling thread has just allocated from [`used_memory`]. The thread that frees the
-/// block must undo this with a negative number. If this call precedes the calling thread's next [`publish`],
-/// other threads never count the block either.
+/// Excludes a block of `bytes` bytes from [`used_memory`]. The calling thread must have just allocated the
+/// block. The thread that frees the block must undo the exclusion by passing the negated size. Call this
+/// before the next [`publish`], or other threads will count the block.
 pub fn exclude_from_used_memory(bytes: i64) {
     let mut local = counters();
     local.published += bytes;
@@ -261,7 +261,8 @@ struct SmallBin {
 }
 
 thread_local! {
-    /// Caches the name lookups. The cache is per thread because a lock could deadlock a fork child.
+    /// Caches the lookups of the `mallctl` names. The cache is per thread because a lock could deadlock a
+    /// fork child.
     static SMALL_BINS: Vec<SmallBin> = {
         let count = read_ctl::<u32>(c"arenas.nbins").unwrap_or(0) as usize;
         (0..count).map(SmallBin::new).collect()
@@ -329,7 +330,8 @@ pub(super) fn bin_stat(index: usize, name: &str) -> Option<Mib<6>> {
     Mib::lookup(&name)
 }
 
-/// A `mallctl` name with `N` components, translated to a MIB for fast repeated access.
+/// A `mallctl` name with `N` components, translated to a MIB (jemalloc's numeric form of a name) for fast
+/// repeated access.
 pub(super) struct Mib<const N: usize>([usize; N]);
 
 impl<const N: usize> Mib<N> {
@@ -434,7 +436,7 @@ pub fn set_background_thread(on: bool) -> bool {
         return write_ctl(c"background_thread", false);
     }
     // The purge thread inherits its creator's priority, so create it from a low-priority thread. At normal
-    // priority it stalls the event loop for milliseconds when both share a core.
+    // priority, the purge thread would stall the event loop for milliseconds if the two shared a core.
     let set = move || {
         crate::process::lower_thread_priority();
         // Register the exit hook, so that memory allocated by the spawning thread and freed here is counted.

@@ -3,9 +3,9 @@
 //! for an fsync is not delayed by a large lazy free. Results are collected in lists, and an eventfd wakes the
 //! event loop.
 //!
-//! Each thread's queue holds [`QUEUE_LIMIT`] jobs. When a queue is full, free jobs run inline,
-//! which slows down the producer, and fsync jobs block until there is space. A fork child must not use this
-//! module.
+//! Each thread's queue holds [`QUEUE_LIMIT`] jobs. If the lazy-free queue is full, the caller frees the value
+//! itself, which slows the caller down. If the fsync queue is full, the caller blocks until there is space. A
+//! fork child must not use this module.
 
 use std::any::Any;
 use std::io;
@@ -154,8 +154,8 @@ impl Worker {
 }
 
 /// Waits for the next job. Returns `None` when the queue is closed. Before blocking, flushes the allocator's
-/// thread cache. This thread never reuses the blocks that it freed, and each cached block keeps its slab from
-/// being released.
+/// thread cache. The flush is needed because this thread never reuses the blocks that it frees. They would
+/// stay in the cache and keep their slabs from being released.
 fn next_job(queue: &Receiver<Job>) -> Option<Job> {
     match queue.try_recv() {
         Err(TryRecvError::Empty) => {

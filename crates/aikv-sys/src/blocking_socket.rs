@@ -18,8 +18,8 @@ pub fn receive<'a>(socket: BorrowedFd<'_>, buffer: &'a mut [MaybeUninit<u8>]) ->
     Ok(unsafe { &mut *(std::ptr::from_mut(filled) as *mut [u8]) })
 }
 
-/// Sets `SO_RCVLOWAT`, so that the socket becomes readable only when `bytes` bytes are available, its buffer
-/// is full or the connection closes.
+/// Sets `SO_RCVLOWAT`, which delays readiness. The socket then becomes readable when `bytes` bytes are
+/// available, when its buffer is full, or when the connection closes.
 pub fn set_receive_low_watermark(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     let bytes = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
     let size = size_of_val(&bytes) as libc::socklen_t;

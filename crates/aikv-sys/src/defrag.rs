@@ -52,8 +52,8 @@ struct Bin {
     /// The time slice in which `full_slabs` was read.
     slice: u64,
     full_slabs: usize,
-    /// Address of the slab that served allocations at the last query. When it changes, the previous slab is
-    /// full.
+    /// Address of the slab that served allocations at the last query. A change of this address means that the
+    /// previous slab has become full.
     current: usize,
 }
 
@@ -102,9 +102,9 @@ impl Defragger {
         }
     }
 
-    /// Starts a time slice and disables the thread cache until [`Defragger::end_slice`]. If enabled, the
-    /// cache would hand out blocks from sparse slabs again, and its blocks would keep otherwise empty slabs
-    /// from being released.
+    /// Starts a time slice and disables the thread cache until [`Defragger::end_slice`]. The cache would
+    /// otherwise hand out blocks from sparse slabs again. Cached blocks would also keep empty slabs from
+    /// being released.
     pub fn begin_slice(&mut self) {
         alloc::set_thread_cache(false);
         alloc::refresh_stats();
@@ -147,8 +147,8 @@ impl Defragger {
             slabs = slabs.saturating_sub(1);
             used = used.saturating_sub(current.blocks - current.free);
         }
-        // Bias by one eighth toward moving. Otherwise, slabs that are all equally full would never be
-        // compacted.
+        // Also move blocks out of a slab that is up to one eighth fuller than the average. Otherwise, slabs
+        // that are all equally full would never be compacted.
         (found.blocks - found.free) * slabs <= used + used / 8
     }
 
@@ -187,7 +187,7 @@ impl Defragger {
         }
     }
 
-    /// Counts a hit for a container that was rebuilt because its blocks are not directly accessible.
+    /// Adds a rebuilt container to `hits`. A container is rebuilt if its blocks cannot be moved directly.
     pub fn record_rebuild(&mut self) {
         self.hits += 1;
     }

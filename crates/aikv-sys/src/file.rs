@@ -27,8 +27,8 @@ pub fn replace_atomically(path: &Path, write: impl FnOnce(&File) -> io::Result<(
     let written = create(&temporary).and_then(|file| {
         if let Ok(old) = fs::metadata(&path) {
             let mut mode = old.mode();
-            // Only root can change the owner. If the group cannot be preserved either, the new group must not
-            // inherit the old group's permissions.
+            // Try to keep the owner and group, which can fail unless this process runs as root. If the new
+            // file ends up in a different group, that group must not get the old group's permissions.
             if fchown(&file, Some(old.uid()), Some(old.gid())).is_err() && file.metadata()?.gid() != old.gid()
             {
                 mode &= !0o070;
@@ -65,10 +65,10 @@ pub fn temp_path_for_pid(path: &Path, pid: u32) -> PathBuf {
     path.with_file_name(format!(".{name}.{pid}.tmp"))
 }
 
-/// Deletes temporary files that killed processes left in `directory`. `path_for_pid` returns the file that a
-/// given process writes. Files of other running processes are kept. Files with this process's PID are
-/// deleted, because this process has no temporary files yet at startup. Such files come from an earlier run:
-/// in a container, every run has the same PID.
+/// Deletes the temporary files in `directory` that were left behind by killed processes. `path_for_pid`
+/// returns the file that a given process writes. Files of other running processes are kept. Files with this
+/// process's PID are deleted. This function runs at startup, so such files must come from an earlier run with
+/// the same PID, which is usual in a container.
 pub fn remove_stale_temp_files(directory: &Path, path_for_pid: impl Fn(u32) -> PathBuf) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -273,8 +273,8 @@ pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Takes a shared lock that makes [`lock_unused`] fail while the file is open. Best effort: some file systems
-/// do not support locks.
+/// Takes a shared lock. As long as `file` stays open, [`lock_unused`] fails for that file. Best effort: some
+/// file systems do not support locks.
 pub fn mark_in_use(file: &File) {
     drop(file.try_lock_shared());
 }
@@ -313,8 +313,9 @@ pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// An exclusive lock on a name in a directory, whether or not a file of that name exists. The lock creates no
-/// file and survives the replacement or deletion of the file. It is released when it is dropped.
+/// An exclusive lock on a name in a directory, whether or not a file of that name exists. Taking the lock
+/// creates no file. The lock survives the replacement or deletion of a file with that name, and is released
+/// on drop.
 ///
 /// A directory can be opened only for reading, which permits only shared locks. The owner therefore takes a
 /// shared lock on one byte of the directory, at an offset that is a hash of the name. The owner then checks

@@ -1,5 +1,5 @@
-//! Fork children, which see a copy-on-write snapshot of memory for RDB saves and AOF rewrites. A child must
-//! follow these rules:
+//! Child processes for RDB saves and AOF rewrites. A fork child sees a copy-on-write snapshot of memory. A
+//! child must follow these rules:
 //!
 //! - Read only data that the main thread owns.
 //! - Take no lock that another thread might have held at the time of the fork. This rules out `println!` and

@@ -1,15 +1,17 @@
-//! Kernels that compare vectors. On x86-64, AVX2 or AVX-512 is selected at run time. Elsewhere, the compiler
-//! vectorizes the portable code with the baseline instructions, such as NEON.
+//! Kernels (inner loops) that compare vectors for similarity search. On x86-64, AVX2 or AVX-512 is selected
+//! at run time. Elsewhere, the compiler vectorizes the portable code with the baseline instructions, such as
+//! NEON.
 //!
-//! Every kernel returns the same bits on every CPU, so that a replica builds the same graph as its primary.
-//! The kernels are `#[inline]` so that a debug build optimizes them together with their caller. Both
+//! Every kernel returns the same bits on every CPU, so that a replica builds the same HNSW graph as its
+//! primary. The kernels are `#[inline]` so that a debug build optimizes them together with their caller. Both
 //! arguments of a kernel must have the same length.
 
-/// Number of independent sums in a floating-point kernel. It fixes the order of the additions.
+/// Number of independent sums in a floating-point kernel. It determines the order of the additions, and
+/// therefore their rounding.
 const LANES: usize = 32;
 
-/// Returns the dot product of two vectors of signed bytes. No component may be -128, and there may be at most
-/// 131,072 of them. Otherwise the result is unspecified.
+/// Returns the dot product of two vectors of signed bytes. No component may be -128, and a vector may have at
+/// most 131,072 components. Otherwise the result is unspecified.
 #[inline]
 pub fn dot_i8(a: &[u8], b: &[u8]) -> i32 {
     #[cfg(target_arch = "x86_64")]
@@ -107,7 +109,8 @@ mod avx2 {
         for (x, y) in a_blocks.iter().zip(b_blocks) {
             // SAFETY: both types have 64 bytes, and every bit pattern is valid for them.
             let [x, y] = unsafe { transmute::<[[u8; 32]; 2], [__m256i; 2]>([*x, *y]) };
-            // The multiplication needs one unsigned operand, so the sign of `x` moves to `y`.
+            // The multiplication needs one unsigned operand, so take the absolute value of `x` and apply its
+            // sign to `y`.
             let pairs = _mm256_maddubs_epi16(_mm256_abs_epi8(x), _mm256_sign_epi8(y, x));
             sums = _mm256_add_epi32(sums, _mm256_madd_epi16(pairs, _mm256_set1_epi16(1)));
         }

@@ -15,8 +15,8 @@ pub type TransferLengths = [usize; SOCKETS_MAX];
 
 /// An io_uring instance for synchronous batches of socket operations.
 pub struct UringBatch {
-    /// `None` after a submission left entries in the queue. The ring cannot be reused then, because those
-    /// entries point to buffers that may be freed before the next call.
+    /// `None` once a submission has left unsubmitted entries in the queue. The ring cannot be reused after
+    /// that, because those entries point to buffers that may be freed before the next call.
     uring: Option<IoUring>,
 }
 

@@ -178,13 +178,15 @@ struct CalibrationPoint {
 /// The kernel clock used as the reference. It is never stepped and includes time spent suspended.
 const REFERENCE_CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
 
-/// Maximum TSC skew between cores. A counter that went back further was reset by a suspend.
+/// Maximum TSC skew between cores. If the counter goes back by more than this, a system suspend must have
+/// reset it.
 const MAX_TSC_SKEW: u64 = 1_000_000;
 
 /// Minimum interval between calibrations. Over shorter intervals, measurement overhead would dominate.
 const MIN_CALIBRATION_INTERVAL_NS: u64 = 100_000_000;
 
-/// A lag greater than this is not drift, but a suspend or a VM migration. The clock then steps forward.
+/// If the TSC clock lags behind the kernel clock by more than this, the cause is a suspend or a VM migration
+/// and not drift. The TSC clock then steps forward.
 const STEP_THRESHOLD_NS: i64 = 50_000_000;
 
 impl RealClock {
@@ -236,8 +238,8 @@ fn rebase_after_tsc_reset(mapping: &Cell<TscMapping>, calibrated: &Cell<Calibrat
 }
 
 /// Returns the mapping to use from `count` on. The new mapping uses the TSC rate measured since the last
-/// calibration. That rate is adjusted by at most 10%, so that the current error disappears over about one
-/// more calibration interval. Time never steps backward.
+/// calibration. That rate is adjusted by at most 10%, so that the current offset from the kernel clock
+/// disappears over about one more calibration interval. Time never steps backward.
 fn adjust_mapping(mapping: TscMapping, last: CalibrationPoint, count: u64, system_ns: u64) -> TscMapping {
     let (counts, ns) = (count - last.count, system_ns - last.system_ns);
     let measured = ((u128::from(ns) << 32) / u128::from(counts)) as u64;
@@ -311,7 +313,7 @@ fn tsc_frequency() -> Option<u64> {
 }
 
 /// Returns true if the TSC runs at a constant rate in all power states (CPUID 0x80000007, EDX bit 8) and the
-/// kernel trusts it, as shown by its choice of clock source.
+/// kernel uses the TSC as its clock source. The second condition shows that the kernel trusts the TSC.
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 fn is_tsc_reliable() -> bool {
     use core::arch::x86_64::__cpuid;

@@ -20,11 +20,11 @@ const STACK_BYTES: usize = 128 * 1024;
 /// Set by the first crash. A second crash during the report terminates the process without another report.
 static REPORTING: AtomicBool = AtomicBool::new(false);
 
-/// The Git commit that crash reports name.
+/// The Git commit that is printed in crash reports.
 static COMMIT: OnceLock<&str> = OnceLock::new();
 
-/// Installs handlers that log a crash report before a fatal signal terminates the process, and a stack trace
-/// on SIGALRM. Also sets up an alternate signal stack for the calling thread.
+/// Installs handlers that log a crash report before a fatal signal terminates the process, and a handler that
+/// logs a stack trace on SIGALRM. Also sets up an alternate signal stack for the calling thread.
 pub fn install_crash_handler(commit: &'static str) -> io::Result<()> {
     COMMIT.get_or_init(|| commit);
     let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());

@@ -44,7 +44,8 @@ pub struct LogOptions {
     /// Number of rotated files to keep, named `name.1` (the newest), `name.2` and so on.
     pub rotate_count: u32,
     pub format: LogFormat,
-    /// Also send each message to syslog. Only the first call to [`init`] with this set takes effect.
+    /// Also send each message to syslog. Syslog is configured once, by the first call to [`init`] in which
+    /// this field is set.
     pub syslog: Option<SyslogOptions>,
 }
 
@@ -86,8 +87,8 @@ static FILTER: RwLock<Option<env_filter::Filter>> = RwLock::new(None);
 static REOPEN: AtomicBool = AtomicBool::new(false);
 /// The encoded [`LogFormat`], which a fork child must be able to read without a lock.
 static FORMAT: AtomicU8 = AtomicU8::new(LogFormat::DEFAULT.encode());
-/// The descriptor for crash reports and fork children: the log file, or else standard output. The value is -1
-/// before `init` or if both are disabled.
+/// The descriptor for crash reports and fork children: the log file, or standard output if there is no log
+/// file. The value is -1 before `init`, and if both destinations are disabled.
 static RAW_FD: AtomicI32 = AtomicI32::new(-1);
 /// Standard output if it is enabled in addition to the file, otherwise -1.
 static RAW_CONSOLE: AtomicI32 = AtomicI32::new(-1);

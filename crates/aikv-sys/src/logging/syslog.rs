@@ -31,7 +31,7 @@ pub struct SyslogOptions {
 
 struct Syslog {
     options: SyslogOptions,
-    /// Not connected, so that a restart of the daemon needs no reconnect.
+    /// The socket is not connected, so it keeps working after the daemon restarts.
     socket: UnixDatagram,
     /// Set while sending fails. Messages are then dropped without waiting for the daemon.
     is_failing: AtomicBool,

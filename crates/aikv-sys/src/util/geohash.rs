@@ -20,7 +20,8 @@ pub const LATITUDE_MAX: f64 = 85.051_128_78;
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 /// Half the width of the Web Mercator map in meters.
 const MERCATOR_HALF_WIDTH: f64 = 20_037_726.37;
-/// Above these latitudes, cells are much narrower than at the equator.
+/// Above this latitude, in degrees, cells are much narrower than at the equator, so a search uses a coarser
+/// grid. Above `NARROWER`, the grid is coarser still.
 const NARROW: f64 = 66.0;
 const NARROWER: f64 = 80.0;
 const DEGREE: f64 = PI / 180.0;
@@ -270,7 +271,7 @@ fn estimate_steps(radius_m: f64, latitude: f64) -> u32 {
         radius_m *= 2.0;
         steps += 1;
     }
-    // Use two steps less, so that the radius usually fits within the neighboring cells.
+    // Make the grid two steps coarser, so that the radius usually fits within the neighboring cells.
     steps -= 2 + i32::from(latitude.abs() > NARROW) + i32::from(latitude.abs() > NARROWER);
     steps.clamp(1, MAX_STEPS as i32) as u32
 }
@@ -305,7 +306,7 @@ pub fn cells(shape: Shape, center: Point) -> Vec<Cell> {
     let mut found = vec![cell];
     for offset in NEIGHBOR_OFFSETS.into_iter().skip(1).filter(|offset| !is_useless(*offset)) {
         let neighbor = cell.neighbor(offset.0, offset.1);
-        // Skip a duplicate caused by wraparound. As in Redis, the first cell is not compared.
+        // Skip a duplicate caused by wraparound. As in Redis, a duplicate of the center cell is kept.
         if found.len() > 1 && found.last() == Some(&neighbor) {
             continue;
         }

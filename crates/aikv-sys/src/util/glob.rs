@@ -10,8 +10,9 @@ pub enum Case {
     Insensitive,
 }
 
-/// Number of `*` groups at which a pattern stops matching. Redis has this limit because its matcher recurses
-/// for each group. This matcher does not, but clients and the Redis tests can observe the limit.
+/// A pattern with this many `*` groups matches nothing. Redis has this limit because its matcher recurses for
+/// each group. This matcher does not recurse, but keeps the limit because clients and the Redis tests can
+/// observe it.
 const STAR_LIMIT: usize = 1001;
 
 /// Returns true if the entire `text` matches `pattern`. The syntax is `*`, `?`, `[a-z]`, `[^a-z]`, and `\x`

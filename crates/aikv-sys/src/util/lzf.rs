@@ -52,14 +52,15 @@ impl Compressor {
         self.prepare_table(1 << bits, len);
         let base = self.base;
         let seen = &mut self.seen[..1 << bits];
-        // Each literal run needs a control byte, and fixed-size copies may write past the end of the data.
+        // Make the buffer longer than the input. Each literal run needs a control byte, and fixed-size copies
+        // may write past the end of the data.
         out.resize(input.len() + input.len() / MAX_LITERALS + 2 * MAX_LITERALS, 0);
         let (mut at, mut literals, mut to) = (0, 0, 0);
         while let Some(word) = word_at(input, at) {
             let slot = (word.wrapping_mul(0x9e37_79b1) >> (32 - bits)) as usize;
             let before = std::mem::replace(&mut seen[slot], base + at as u32);
-            // Combine the three conditions into one branch, because each is hard to predict. A stale entry is
-            // clamped to `at`, which means "no candidate".
+            // An entry from an earlier input is clamped to `at`, which means "no candidate". The `if` below
+            // combines its three conditions into one branch, because each condition is hard to predict.
             let start = (before.wrapping_sub(base) as usize).min(at);
             let is_same = word_at(input, start) == Some(word);
             if !(is_same & (start < at) & (at - start <= MAX_DISTANCE)) {
