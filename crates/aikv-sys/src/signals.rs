@@ -31,8 +31,8 @@ const HANDLED: [(Signal, libc::c_int); 4] = [
 
 static PENDING: [AtomicBool; HANDLED.len()] = [const { AtomicBool::new(false) }; HANDLED.len()];
 
-/// What the signal handler itself does on SIGINT and SIGTERM. In some modes, the handler exits without
-/// waiting for the event loop, which may be busy.
+/// The signal handler's own reaction to SIGINT and SIGTERM. In some modes, the handler exits without waiting
+/// for the event loop, which may be busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum SignalMode {

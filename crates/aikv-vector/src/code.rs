@@ -265,9 +265,9 @@ impl Codes {
     /// Compares `query` with each of `ids`. In a large index, waiting for memory takes most of the time.
     #[inline]
     pub(crate) fn compare_each(&self, query: Code<'_>, ids: &[NodeId], mut visit: impl FnMut(Neighbor)) {
-        // First prefetch only the first cache line of every code, so that the address translations overlap.
-        // Prefetching all cache lines of all codes at once would be slower, because the CPU tracks only a few
-        // outstanding loads.
+        // Start by prefetching only the first cache line of every code, so that the address translations
+        // overlap. Prefetching all cache lines of all codes at once would be slower, because the CPU tracks
+        // only a few outstanding loads.
         for id in ids {
             prefetch(self.components.row(*id).as_ptr());
             prefetch(self.scales.row(*id).as_ptr());
