@@ -3,8 +3,8 @@
 use aikv_sys::clock::UnixMs;
 use std::collections::VecDeque;
 
-/// The check that failed. Variants are ordered by how many checks had passed before; when several selectors
-/// deny a command, the greatest reason is reported.
+/// The check that failed. The variants are in the order of the checks. If several selectors deny a command,
+/// the reason that comes last in this order is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialReason {
     Command,

@@ -208,8 +208,8 @@ impl Acl {
         self.users.remove(name).is_some()
     }
 
-    /// Returns a copy of the default user with `password` as its only password, or with `nopass` if it is
-    /// empty. Implements `requirepass`.
+    /// Returns a copy of the default user with `password` as its only password, or with `nopass` if
+    /// `password` is empty. Implements `requirepass`.
     pub(crate) fn default_with_password(&self, password: &[u8]) -> User {
         self.with_password(User::clone(self.default_user()), password)
     }

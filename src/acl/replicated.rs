@@ -13,8 +13,8 @@ use std::sync::Arc;
 #[derive(Clone, Default)]
 pub(crate) struct ReplicatedUsers(BTreeMap<Vec<u8>, Vec<u8>>);
 
-/// The node directory holds a copy of the replicated users. This is the state of that copy, compared with the
-/// user changes that the node has applied.
+/// The state of the copy of the replicated users in the node directory, relative to the user changes that the
+/// node has applied.
 pub(crate) enum StoredUsers {
     /// The node has started and not yet caught up with its cluster. The users in the copy take precedence,
     /// because loading the snapshot and replaying the log pass through older versions of the users.

@@ -39,7 +39,8 @@ impl Acl {
             // removal fails harmlessly if ACL SETUSER has already removed the password.
             let _ = default.apply(&[b"<", config.requirepass.as_bytes()].concat(), rules);
         }
-        // A directive cannot delete an included user, but it can replace it with a disabled one.
+        // An included file would recreate a user that has been deleted. A directive cannot delete that user,
+        // but it can replace the user with a disabled one.
         let deleted = implied.keys().filter(|name| !self.users.contains_key(*name));
         users.extend(deleted.map(|name| User::new(name, rules)));
         let directive = |user: &User| {
@@ -50,7 +51,8 @@ impl Acl {
         users.iter().map(directive).collect()
     }
 
-    /// Returns the users that a start would create if the main configuration file declared none.
+    /// Returns the users that the server would create at startup if the main configuration file declared
+    /// none.
     fn implied_users(&self, config: &Config) -> Users {
         let default = self.with_password(self.unrestricted_default_user(), config.requirepass.as_bytes());
         let included = config.included_users.iter().filter_map(|directive| {

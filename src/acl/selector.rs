@@ -329,7 +329,8 @@ impl Selector {
             let sign: &[u8] = match p.permissions {
                 READ => b"%R~",
                 WRITE => b"%W~",
-                // `~*` would be read back as `allkeys`, after which no pattern may follow.
+                // Write `%RW~*`, because `~*` would be read back as `allkeys`, after which no pattern may
+                // follow.
                 _ if p.pattern == b"*" && self.keys.len() > 1 => b"%RW~",
                 _ => b"~",
             };
@@ -358,8 +359,8 @@ impl Selector {
         parts.join(&b' ')
     }
 
-    /// Like [`Selector::describe`], in parentheses. Quotes are special there, and a rule that ends with `)`
-    /// would close the selector, so such rules are quoted.
+    /// Like [`Selector::describe`], but in parentheses. A rule is quoted if it contains a quote, which is
+    /// special inside parentheses, or if it ends with `)`, which would close the selector.
     pub(crate) fn describe_in_parentheses(&self) -> Vec<u8> {
         let mut text = b"(".to_vec();
         for rule in self.describe().split(|byte| *byte == b' ') {

@@ -1,5 +1,5 @@
-//! ACL users. A stored user is never modified: rules are applied to a copy, which then replaces it, so an
-//! invalid rule changes nothing.
+//! ACL users. A stored user is never modified. Rules are applied to a copy, which then replaces the stored
+//! user, so an invalid rule changes nothing.
 
 use super::catalog::{CommandCatalog, CommandId};
 use super::selector::{ChannelMatch, READ, Selector, WRITE};
@@ -36,7 +36,7 @@ pub struct RuleContext<'a> {
 }
 
 impl User {
-    /// Creates a disabled user with no passwords that may not run any command.
+    /// Creates a disabled user that has no passwords and may not run any command.
     pub fn new(name: &[u8], rules: RuleContext<'_>) -> User {
         User {
             name: name.to_vec(),
@@ -104,7 +104,7 @@ impl User {
         Err(closest.expect("a user has a selector"))
     }
 
-    /// Returns true if a selector allows reading the key, with whichever command.
+    /// Returns true if a selector allows reading the key, regardless of which commands that selector allows.
     pub(crate) fn can_read_key(&self, key: &[u8]) -> bool {
         self.selectors.iter().any(|selector| selector.can_read_key(key))
     }

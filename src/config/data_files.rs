@@ -1,5 +1,5 @@
-//! Rules for the options that locate the data files: the `{port}` placeholder in `dir`, valid file names, and
-//! combinations of options that would prevent a save or the next start.
+//! Rules for the options that locate the data files. They cover the `{port}` placeholder in `dir`, valid file
+//! names, and combinations of options that would prevent a save or the next start.
 
 use super::{Config, Engine};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ const PORT_PLACEHOLDER: &str = "{port}";
 /// The file that a server with the `aidb` engine locks to claim its data directory.
 pub(crate) const LOCK_FILE: &str = "aikv.lock";
 
-/// The prefix of the directories that receive data files which the server must not overwrite.
+/// The name prefix of the directories where the server sets aside data files that it must not overwrite.
 pub(crate) const KEPT_DIR_PREFIX: &str = "kept-";
 
 /// Leaves room within `NAME_MAX` (255) for the prefixes and suffixes of temporary and archived files.
@@ -83,9 +83,9 @@ impl Config {
         }
     }
 
-    /// Returns the configuration that CONFIG REWRITE must write for the next start to find the same data.
-    /// `dir` keeps its `{port}` placeholder if that still expands to the directory in use. After `CONFIG SET
-    /// port`, it may expand to another directory.
+    /// Returns the configuration that CONFIG REWRITE must write, so that the next start finds the same data.
+    /// `dir` keeps its `{port}` placeholder only if the result still expands to the directory in use. That
+    /// may no longer be true after `CONFIG SET port`.
     pub(super) fn for_next_start(&self) -> Config {
         let mut config = self.clone();
         if let Some(template) = &self.dir_template
@@ -93,7 +93,8 @@ impl Config {
         {
             config.dir.clone_from(template);
         }
-        // A cluster node turns the AOF off, but `appendonly no` would contradict the engine at startup.
+        // A cluster node turns the AOF off while it runs. Save `appendonly yes` anyway, because `appendonly
+        // no` would conflict with the `aidb` engine at startup.
         config.appendonly |= self.storage_engine == Engine::Aidb;
         config
     }

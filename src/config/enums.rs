@@ -197,7 +197,7 @@ choices! {
     OomScoreAdj {
         /// The score is left unchanged.
         No = "no",
-        /// `oom-score-adj-values` are added to the score at startup.
+        /// `oom-score-adj-values` are added to the score that the process had at startup.
         Relative = "yes",
         /// `oom-score-adj-values` replace the score.
         Absolute = "absolute",

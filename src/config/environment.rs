@@ -143,8 +143,8 @@ fn by_key(key: &str) -> Option<&'static OptionSpec> {
     OPTIONS.iter().find(|option| keys(option).any(|known| known == key))
 }
 
-/// Returns the key that the operator probably meant. An unnoticed typo could leave the server without its
-/// password.
+/// Returns the option key that the operator probably meant by the unknown `key`. Typos are worth reporting,
+/// because an unnoticed one could leave the server without its password.
 fn intended_key(key: &str) -> Option<String> {
     if let Some(stem) = key.strip_suffix(FILE_SUFFIX)
         && let Some(intended) = intended_key(stem)

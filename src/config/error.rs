@@ -73,7 +73,8 @@ impl ConfigError {
     }
 
     /// Returns the multi-line report in Redis' format, which the Redis test suite expects on standard error.
-    /// The report is empty unless the error is in a line of redis.conf syntax, because it would add nothing.
+    /// The report is empty unless the error is in a line of redis.conf syntax. For other errors, it would add
+    /// nothing to the one-line message.
     pub(crate) fn redis_report(&self) -> String {
         let (Some(line), Some(text)) = (self.line, &self.redis.line) else { return String::new() };
         let source = match self.file {

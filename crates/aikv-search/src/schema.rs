@@ -106,7 +106,8 @@ impl Schema {
         &self.fields[id.0]
     }
 
-    /// As in Redis, an index that declares all its text to be in another language does not segment Chinese.
+    /// As in Redis, Chinese is not segmented if the index explicitly declares another language for all of its
+    /// text.
     pub fn cjk_runs(&self) -> CjkRuns {
         let has_one_language =
             self.flags.contains(IndexFlags::NAMES_LANGUAGE) && self.language_field.is_none();

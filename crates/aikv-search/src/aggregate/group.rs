@@ -11,8 +11,8 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use std::collections::{VecDeque, btree_set};
 use std::hash::BuildHasher;
 
-/// A row belongs to one group for each combination of the elements of its array keys. One row is processed
-/// without a pause, so their number is limited.
+/// A row belongs to one group for each combination of the elements of its array keys. The query cannot pause
+/// in the middle of a row, so the number of groups per row is limited.
 const MAX_GROUPS_PER_ROW: usize = 1 << 16;
 /// Limits the bytes that are processed for a row that belongs to several groups. A row is never split over
 /// time slices.
@@ -33,13 +33,15 @@ struct Group {
     accumulators: Vec<Accumulator>,
 }
 
-/// An entry of the hash table. It has the hash, so that growing the table does not read the groups.
+/// An entry of the hash table. The entry stores the hash of its key, so that the table can grow without
+/// reading the groups.
 struct GroupRef {
     hash: u32,
     position: u32,
 }
 
-/// The table takes the bucket from the low bits of a hash, and a tag from the high bits.
+/// Expands a 32-bit hash to 64 bits. The table needs both ends: it takes the bucket from the low bits of a
+/// hash, and a tag from the high bits.
 fn widen(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -52,7 +54,8 @@ pub(super) struct Grouper {
     groups: VecDeque<Group>,
     /// The key of the current row. The buffer is reused.
     key: Vec<Value>,
-    /// The distinct values that the last group has counted, which may be too many to free in one step.
+    /// The sets of distinct values from the group that was popped last. They are freed in steps, because they
+    /// may be too large to free at once.
     garbage: Vec<btree_set::IntoIter<Value>>,
     max_groups: usize,
     rng: Rng,

@@ -18,7 +18,7 @@ const DEFAULT_K: usize = 10;
 const DEFAULT_WINDOW: usize = 20;
 const DEFAULT_RRF_CONSTANT: f64 = 60.0;
 const DEFAULT_LINEAR_WEIGHTS: [f64; 2] = [0.3, 0.7];
-/// The name of the distance in a range query, which yields none without a name.
+/// The alias that a range query gives to its distance. Without an alias, the query would yield no distance.
 const RANGE_DISTANCE: &str = "__vsim_distance";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub struct Hybrid {
     vector_options: Vec<VectorOption>,
     filter: Option<Vec<u8>>,
     fusion: Fusion,
-    /// The number of hits of each ranking that take part.
+    /// The number of hits that each ranking contributes to the fusion.
     window: usize,
     /// The names of the scores, by ranking.
     aliases: [Option<String>; 2],

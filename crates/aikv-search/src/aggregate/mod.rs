@@ -1,8 +1,8 @@
 //! The pipeline of FT.AGGREGATE and FT.HYBRID.
 //!
 //! [`Steps`] are the parsed arguments. A [`Plan`] binds their property names to columns, and lists the
-//! [`Input`]s that the caller must read from each document. A [`Pipeline`] then needs only those rows, so it
-//! can run on any node of a cluster.
+//! [`Input`]s that the caller must read from each document. A [`Pipeline`] needs only the rows of those
+//! inputs and not the documents, so it can run on any node of a cluster.
 
 mod arguments;
 mod codec;
@@ -38,7 +38,7 @@ pub const SCORE_PROPERTY: &str = "__score";
 pub enum AggregateError {
     #[error("Bad arguments for {option}: {problem}")]
     BadArguments { option: &'static str, problem: ArgumentProblem },
-    /// A malformed option that has a text of its own.
+    /// A malformed option that has its own error message.
     #[error("{0}")]
     Malformed(&'static str),
     #[error("Unknown argument `{argument}` in {option}")]

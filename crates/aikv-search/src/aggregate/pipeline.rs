@@ -55,7 +55,8 @@ pub enum Output {
     Done,
 }
 
-/// Counts retained values as if none were shared, which also bounds the size of the results.
+/// Tracks the memory of the values that the stages retain. A shared value is counted once for each use, so
+/// the limit also bounds the size of the results.
 pub(super) struct Memory {
     available_bytes: usize,
 }
@@ -149,7 +150,8 @@ impl Pipeline {
     }
 
     fn read(&mut self, source: &mut impl RowSource, row: &mut Row, work: &mut Work) -> bool {
-        // If a LIMIT receives every row of the source, the rows beyond it only have to be counted.
+        // If no stage before a LIMIT can drop or reorder rows, the rows after the LIMIT's window only have to
+        // be counted, not read.
         let first = self.stages.iter_mut().find(|stage| !matches!(stage, Stage::Apply { .. }));
         match first {
             Some(Stage::Limit { window, input_rows }) if *input_rows >= window.end() => {

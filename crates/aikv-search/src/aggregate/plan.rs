@@ -1,7 +1,7 @@
 //! Binds the property names of [`Steps`] to columns, and determines what must be read from each document.
 //!
-//! Every LOAD is moved to the start, so that documents are read in one place. A field of the schema that a
-//! step uses is loaded without LOAD.
+//! Every LOAD is moved to the start, so that documents are read in one place. If a step uses a field of the
+//! schema, that field is loaded even if no LOAD names it.
 
 use super::group::Grouping;
 use super::sort::{SortKey, Window};
@@ -239,7 +239,8 @@ impl Planner<'_> {
         Ok(column)
     }
 
-    /// Returns the column of a property that a step reads. `unknown` makes the step's error.
+    /// Returns the column of a property that a step reads. `unknown` builds the error for a property that
+    /// does not exist.
     fn resolve(
         &mut self,
         name: &str,

@@ -64,7 +64,8 @@ impl Window {
     }
 }
 
-/// Rows without a value come last in both directions. Null, the key of their group, is the least value.
+/// Rows without a value come last in both directions. GROUPBY gives such rows the key null, which does count
+/// as a value and is less than all others.
 fn compare_rows(keys: &[SortKey<usize>], left: &[Option<Value>], right: &[Option<Value>]) -> Ordering {
     let mut orderings = keys.iter().map(|key| {
         let (left, right) = (cell(left, key.property), cell(right, key.property));

@@ -42,8 +42,8 @@ pub(super) struct NamedReducer {
     pub name: String,
 }
 
-/// SORTBY and LIMIT. As in Redis, all of those between two GROUPBY steps form one step, which has the
-/// position of the first.
+/// SORTBY and LIMIT. As in Redis, all SORTBY and LIMIT clauses between two GROUPBY steps are merged into one
+/// step. That step runs at the position of the first clause.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Arrangement {
     pub keys: Vec<SortKey<String>>,
@@ -107,7 +107,7 @@ impl Steps {
         Ok(())
     }
 
-    /// Changes the arrangement after the latest GROUPBY, which is created if necessary.
+    /// Changes the arrangement that follows the latest GROUPBY. Creates the arrangement if there is none yet.
     fn arrange<T>(&mut self, change: impl FnOnce(&mut Arrangement) -> T) -> T {
         let latest = self.list.iter_mut().rfind(|step| matches!(step, Step::Arrange(_) | Step::Group { .. }));
         if let Some(Step::Arrange(arrangement)) = latest {

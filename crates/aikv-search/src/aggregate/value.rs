@@ -162,7 +162,7 @@ impl Hash for Value {
     }
 }
 
-/// Keeps the recursion out of [`Value::hash`], so that it can be inlined.
+/// Keeps the recursion out of [`Value::hash`], so that the compiler can inline that method.
 #[inline(never)]
 fn hash_nested(items: &impl Hash, state: &mut impl Hasher) {
     items.hash(state);

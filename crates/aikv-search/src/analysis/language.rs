@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::index::small_bytes::SmallBytes;
 
-/// Longer tokens are not words, and some stemmers need more than linear time.
+/// Longer tokens are not stemmed. They are not real words, and some stemmers need more than linear time.
 const MAX_WORD_BYTES: usize = 256;
 /// The number of entries in the stem cache. The cache is allocated on first use and takes about 230 KB.
 const CACHED_STEMS: usize = 4_096;

@@ -44,7 +44,8 @@ impl Matcher {
 /// and `\` escapes. The time is at most the product of both lengths.
 pub fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
     let (mut pattern_at, mut text_at) = (0, 0);
-    // The positions after the last `*`, from which a mismatch retries one character later.
+    // The positions in the pattern and the text just after the last `*`. After a mismatch, that `*` consumes
+    // one more character, and matching resumes from there.
     let mut retry: Option<(usize, usize)> = None;
     while let Some((_, char_len)) = first_char(&text[text_at..]) {
         let advance = match &pattern[pattern_at..] {
@@ -80,8 +81,9 @@ pub fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
 pub(crate) enum FuzzyMatch {
     Yes,
     No,
-    /// The candidate and the terms after it do not match, up to the string that consists of its first
-    /// `prefix_len` bytes and `next`. Without `next`, no later term with those first bytes matches.
+    /// The candidate does not match, and a sorted scan can skip ahead. The next possible match starts with
+    /// the first `prefix_len` bytes of the candidate, followed by `next`. If `next` is `None`, the scan can
+    /// skip all terms that start with those bytes.
     NoneBefore {
         prefix_len: usize,
         next: Option<char>,
@@ -102,8 +104,8 @@ impl FuzzyMatcher {
 
     pub(crate) fn check(&self, term: &[u8]) -> FuzzyMatch {
         let width = 2 * self.max + 1;
-        // After `row` characters of the term, `band[k]` is their distance to `row + k - max` characters of
-        // the word.
+        // After `row` characters of the term, `band[k]` is the distance between those characters and the
+        // first `row + k - max` characters of the word.
         let column = |row: usize, k: usize| (row + k).checked_sub(self.max).filter(|j| *j <= self.word.len());
         let mut band = [FAR; 2 * MAX_DISTANCE + 2];
         for (k, cell) in band[..width].iter_mut().enumerate() {

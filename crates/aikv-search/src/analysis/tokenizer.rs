@@ -1,8 +1,9 @@
 //! Splits text into words.
 //!
 //! As in Redis, `_` is part of a word, `\` escapes the next character, and other ASCII punctuation separates
-//! words. Unlike in Redis, so do line breaks and Unicode spaces and punctuation. Each Chinese, Japanese or
-//! Korean (CJK) character is a token, because those scripts do not mark the boundaries of words.
+//! words. Unlike in Redis, line breaks, Unicode spaces and Unicode punctuation also separate words. Each
+//! Chinese, Japanese or Korean (CJK) character is a token, because those scripts do not mark the boundaries
+//! of words.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -140,15 +141,16 @@ pub fn is_cjk(token: &[u8]) -> bool {
     first_char(token).is_some_and(|(c, _)| classify(c) == Class::Cjk)
 }
 
-/// Returns both characters if `token` is a CJK character that another one directly follows in `text`.
+/// If `token` is a CJK character and the next character in `text` is also one, returns the pair.
 pub(crate) fn cjk_pair<'a>(text: &'a [u8], token: &Token<'_>) -> Option<&'a [u8]> {
     let rest = &text[token.range.end..];
     let (_, len) = first_char(rest).filter(|_| is_cjk(&token.text) && is_cjk(rest))?;
     Some(&text[token.range.start..token.range.end + len])
 }
 
-/// Splits a word of a query into the terms at consecutive positions. There are several terms only if
-/// the word has CJK characters or Unicode punctuation. ASCII punctuation was escaped, so it does not split.
+/// Splits a word of a query into the terms at consecutive positions. There are several terms only if the word
+/// has CJK characters or Unicode punctuation. Any ASCII punctuation in the word was escaped in the query, so
+/// it does not split the word.
 pub(crate) fn split_query_word(word: &str, runs: CjkRuns) -> Vec<Vec<u8>> {
     if word.is_ascii() {
         return vec![word.as_bytes().to_ascii_lowercase()];

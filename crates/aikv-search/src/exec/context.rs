@@ -24,7 +24,7 @@ pub(super) struct Budget {
 
 impl Budget {
     pub(super) fn new(limits: Limits) -> Budget {
-        // Occurrences refer to their positions with 32-bit offsets.
+        // The memory limit is capped, because each `Occurrence` refers to its positions with a 32-bit offset.
         Budget {
             expansions: limits.max_expansions,
             memory_bytes: limits.max_memory_bytes.min(i32::MAX as usize),
@@ -60,7 +60,7 @@ impl Budget {
     }
 }
 
-/// The details about matches that must outlive the matching.
+/// The details that must be recorded for each match, because they are needed after the match is found.
 #[derive(Clone, Copy)]
 pub(super) struct Needs {
     pub(super) scores: bool,
@@ -82,7 +82,7 @@ pub(super) struct Context<'a> {
     pub(super) work: &'a mut Work,
 }
 
-/// A resumable pass over a set of IDs that keeps those that pass a test.
+/// A resumable pass over a set of IDs. It keeps the IDs that satisfy a test.
 #[derive(Default)]
 pub(super) struct Filter {
     next_id: u32,

@@ -1,9 +1,10 @@
 //! Query execution in time slices.
 //!
-//! An [`Execution`] sees the documents that were live when it started. It computes the exact set of matches,
-//! narrows it to the nearest neighbors for KNN, and selects the best hits. A hit that was deleted, changed or
-//! expired in the meantime is replaced by the next one. The last slice then runs the query again on the
-//! documents that have changed and merges those hits, so that a key is never lost because it was written.
+//! An [`Execution`] sees the documents that were live when it started. The execution computes the exact set
+//! of matches, narrows that set to the nearest neighbors for KNN, and selects the best hits. A hit that was
+//! deleted, changed or expired in the meantime is replaced by the next best match. The last slice then runs
+//! the query again on the documents that have changed, and merges the new hits into the result. A key is
+//! therefore never missed just because it was written during the query.
 
 mod context;
 mod node;
@@ -73,7 +74,8 @@ pub struct Execution {
     budget: Budget,
     epoch: u64,
     state: State,
-    /// The finished pass over the older documents, if this execution only catches up with writes.
+    /// Set if this execution is the catch-up pass, which searches only the documents written during the
+    /// query. Holds the finished first pass.
     earlier: Option<Box<Execution>>,
 }
 
@@ -128,12 +130,13 @@ impl Execution {
         })
     }
 
-    /// Returns the names under which the query yields vector distances. That of a KNN clause is first.
+    /// Returns the names under which the query yields vector distances. The name from a KNN clause comes
+    /// first.
     pub fn distance_names(&self) -> &[Vec<u8>] {
         &self.state.plan.distance_names
     }
 
-    /// Advances the time by which hits must not have expired.
+    /// Advances the expiry cutoff. A document that expires at or before the cutoff cannot be a hit.
     pub fn set_expiry_cutoff(&mut self, expiry_cutoff_ms: i64) {
         self.state.request.expiry_cutoff_ms = expiry_cutoff_ms;
     }
@@ -158,7 +161,8 @@ impl Execution {
                 return Ok(Progress::Pending);
             }
         }
-        // A vector search drops changed documents without notice, because their nodes are gone.
+        // A vector search does not set `has_lost_hits`: it never finds a document whose graph nodes have been
+        // removed. Such a query therefore catches up if any document of the snapshot has changed.
         let live = index.documents().live();
         if self.state.has_lost_hits
             || (self.state.plan.has_vector_search() && !self.snapshot.live.is_subset(live))
@@ -168,9 +172,9 @@ impl Execution {
         Ok(Progress::Done)
     }
 
-    /// Brings a finished query up to date. Every document that was written since the snapshot has a new ID,
-    /// and the hits are the best of all others, so only those two sets can contain the current hits. This
-    /// pass is not interrupted, because further writes could otherwise delay the end forever.
+    /// Brings a finished query up to date. A current hit is either a hit of the finished pass, or a document
+    /// that was written since the snapshot. Each such document has a new ID, so a second pass searches the
+    /// new IDs. That pass is not interrupted, because further writes could otherwise delay the end forever.
     fn catch_up(&mut self, index: &Index, source: &dyn DocumentSource) -> Result<(), ExecError> {
         let (state, live) = (&mut self.state, index.documents().live());
         state.matches &= live;
@@ -182,7 +186,8 @@ impl Execution {
         let placeholder = Request::new(Query { root: Node::new(NodeKind::Empty), knn: None });
         let next = Execution::new(index, std::mem::replace(&mut state.request, placeholder))?;
         let earlier = std::mem::replace(self, next);
-        // The neighbors are selected again from both sets. Other hits keep their ranks and are merged.
+        // With KNN, the second pass selects the neighbors again from the old neighbors and the new documents,
+        // so the first pass is dropped. Without KNN, `finish` merges the hits of both passes.
         self.earlier = earlier.state.plan.knn.is_none().then(|| Box::new(earlier));
         if let Some(in_keys) = &self.state.candidates {
             candidates &= in_keys;
@@ -194,8 +199,8 @@ impl Execution {
         }
     }
 
-    /// Returns the results. All hits are live if this follows the last step directly. If the query is not
-    /// done, the hits are the best of the matches that have been ranked so far.
+    /// Returns the results. All hits are live if the index has not changed since the last step. If the query
+    /// is not done, the hits are the best of the matches that have been ranked so far.
     pub fn finish(mut self, index: &Index) -> Results {
         let (limit, criterion, earlier) =
             (self.state.request.limit, self.state.criterion, self.earlier.take());
@@ -287,8 +292,8 @@ impl State {
         }
     }
 
-    /// Takes the hits from the ranking, without those that are no longer visible. Returns false if other
-    /// matches must replace them.
+    /// Takes the hits from the ranking, without those that are no longer visible. Returns false if the
+    /// ranking must run again to replace the lost hits.
     fn take_ranked(&mut self, index: &Index) -> bool {
         self.ranked = self.ranking.take();
         if self.request.keeps_changed_hits && !self.plan.has_vector_search() {
@@ -349,7 +354,7 @@ pub struct Results {
     total: u64,
     ranked: Ranked,
     terms: OnceCell<Vec<Vec<u8>>>,
-    /// The pass that found the hits which did not change during the query, if others did.
+    /// The results of the first pass, if a second pass had to catch up with writes during the query.
     earlier: Option<Box<Results>>,
 }
 
@@ -406,7 +411,8 @@ impl Results {
     pub fn matched_terms(&self) -> &[Vec<u8>] {
         self.terms.get_or_init(|| {
             let mut terms = Vec::new();
-            // The pass that catches up stops at the first clause that no changed document matches.
+            // Use the plan of the first pass. The catch-up pass may not have read all terms, because it stops
+            // at the first clause that no changed document matches.
             self.earlier.as_deref().unwrap_or(self).plan.root.visit(&mut |node| {
                 if let Kind::Terms(leaf) = &node.kind {
                     terms.extend(leaf.terms().iter().map(|term| display_term(&term.text).to_vec()));

@@ -1,8 +1,8 @@
 //! The plan of a query: a tree whose nodes compute sets of documents.
 //!
 //! A node receives the set of documents that can still match, so a selective clause makes later clauses
-//! cheap. Each node holds its own position, and a time slice resumes by descending the tree again. Positions
-//! are IDs and terms, which stay meaningful when the index changes between slices.
+//! cheap. Each node holds its own cursor, and a time slice resumes by descending the tree again. A cursor is
+//! a document ID or a term, so it stays valid when the index changes between slices.
 
 use roaring::RoaringBitmap;
 

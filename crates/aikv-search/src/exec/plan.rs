@@ -18,14 +18,16 @@ use crate::schema::{Field, FieldFlags, FieldId, FieldKind, IndexFlags, VectorAlg
 
 /// Matching a pattern with one term takes time proportional to both lengths, and cannot be interrupted.
 const MAX_PATTERN_BYTES: usize = 1_024;
-/// Planning cannot be interrupted, and these clauses can each refer to the same large parameter.
+/// The limit for shape and vector range clauses. Each of them can refer to the same large parameter, and
+/// planning cannot be interrupted.
 const MAX_COSTLY_CLAUSES: usize = 256;
 const MAX_SHAPE_POINTS: usize = 8_192;
 const CLAUSE_WORK: usize = 300;
 const TAG_WORK: usize = 40;
 /// The search width without EF_RUNTIME. Redis' default of 10 misses about one neighbor in eight.
 const DEFAULT_EF: usize = 32;
-/// The estimates of clauses whose size is unknown, in the order in which they should run.
+/// Placeholder estimates for clauses whose number of matches is unknown. The values ascend in the order in
+/// which such clauses should run.
 const RANGE_ESTIMATE: u64 = 1 << 40;
 const PATTERN_ESTIMATE: u64 = RANGE_ESTIMATE + 1;
 const NEGATION_ESTIMATE: u64 = RANGE_ESTIMATE + 2;
@@ -285,7 +287,7 @@ impl<'a> Planner<'a> {
         Node::new(Kind::Terms(Box::new(leaf)), estimate)
     }
 
-    /// Plans a word together with its synonyms, its sound and its stem.
+    /// Plans a word together with its synonyms, its phonetic code and its stem.
     fn word(&mut self, text: &str, scope: Scope) -> Planned {
         let pieces = split_query_word(text, self.index.schema().cjk_runs());
         let ([word], false) = (&pieces[..], self.request.verbatim || text.is_empty()) else {
@@ -332,7 +334,8 @@ impl<'a> Planner<'a> {
     }
 
     fn text_pattern(&mut self, pattern: &Pattern, scope: Scope) -> Planned {
-        // CJK text has no word boundaries, so a phrase already matches every substring.
+        // For a CJK pattern, search for a phrase instead. CJK text has no word boundaries, so the phrase
+        // already matches at any place in the text.
         let is_cjk = |piece: &Vec<u8>| analysis::is_cjk(piece);
         if pattern.kind != PatternKind::Wildcard
             && self.index.schema().cjk_runs() == CjkRuns::Split

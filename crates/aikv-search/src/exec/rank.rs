@@ -228,8 +228,8 @@ impl Ranking {
             let allowance = cx.work.remaining().min(Work::QUANTUM) as usize;
             let len = (allowance / (1 + per_match)).clamp(1, MAX_BATCH_LEN);
             batch.clear();
-            // The IDs that win ties come first. Values often grow with the ID, as timestamps do, and then
-            // most matches never enter the heap.
+            // Start at the end whose IDs win ties. Sort values often grow with the ID, as timestamps do. The
+            // best matches are then seen first, and most others never enter the heap.
             if self.is_backward() {
                 batch.extend(matches.range(unseen).rev().take(len).map(DocId));
                 batch.reverse();
@@ -305,7 +305,8 @@ impl Ranking {
         Ok(last)
     }
 
-    /// Returns the score that a further match must exceed to become a hit, if there is one.
+    /// Returns the score that a further match must exceed to become a hit. Returns `None` unless the order is
+    /// by score and the heap is full.
     #[inline]
     fn score_threshold(&self) -> Option<f64> {
         let is_full = matches!(self.criterion, Criterion::Score) && self.heap.len() == self.capacity;

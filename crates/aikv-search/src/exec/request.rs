@@ -44,7 +44,7 @@ pub enum Order {
     Unordered,
 }
 
-/// A query that exceeds a limit fails. Its result is never truncated.
+/// The resource limits of a query. A query that exceeds one fails instead of returning a truncated result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The number of terms and tags that all patterns of a query may expand to.
@@ -97,7 +97,7 @@ pub struct Request {
     /// Documents that expire at or before this Unix time are ignored.
     pub expiry_cutoff_ms: i64,
     /// Set by a caller that reads the hits later and looks up changed documents by their keys. The query then
-    /// keeps such hits instead of replacing them, unless it has a vector search.
+    /// keeps a hit even if its document has changed. A query with a vector search ignores this flag.
     pub keeps_changed_hits: bool,
     pub limits: Limits,
 }

@@ -103,7 +103,7 @@ impl ScoringWork {
     }
 }
 
-/// Returns at most how many pairs of a clause and a document are scored if `node` has `count` matches.
+/// Returns an upper bound for the number of (clause, document) pairs to score if `node` has `count` matches.
 fn scored_pairs(node: &Node, count: u64) -> u64 {
     let count_of = |child: &Node| match node.kind {
         Kind::And(_) => count,
@@ -182,8 +182,8 @@ impl Evaluation<'_> {
         self.node(self.root, &documents)
     }
 
-    /// Returns the score of a match whose clauses have the score `words`. If that score is at most
-    /// `threshold`, the result may be any other number that is at most `threshold`.
+    /// Returns the final score of a match. `words` is the combined score of its clauses. If the final score
+    /// is at most `threshold`, the result may be inexact, but is also at most `threshold`.
     #[inline]
     pub(super) fn total(&mut self, id: DocId, words: f64, threshold: Option<f64>, work: &mut Work) -> f64 {
         let document = self.index.document_score(id);

@@ -14,13 +14,15 @@ use crate::index::small_bytes::SmallBytes;
 use crate::index::text::DERIVED_MARK;
 use crate::work::Progress;
 
-/// The occurrences are grouped by this many IDs, so that each group can be sorted in one step.
+/// The occurrences are grouped into windows of this many document IDs, so that each window can be sorted in
+/// one step.
 const WINDOW_IDS: usize = 2_048;
 /// The work of finding a block of postings and reading its IDs.
 const BLOCK_WORK: usize = 80;
-/// With more IDs of a set for each entry of a block, looking up the entries is faster than merging.
+/// Selects how a posting list is intersected with a set of IDs. If the set has more than this many IDs per
+/// entry of the list, looking up each entry is faster than merging.
 const MERGED_IDS_PER_ENTRY: u64 = 4;
-/// An upper bound for most blocks.
+/// Most blocks have at most this many entries.
 const ENTRIES_PER_BLOCK: u64 = 200;
 /// The work of one lookup in a B-tree.
 pub(super) const LOOKUP_WORK: usize = 30;
@@ -56,9 +58,11 @@ struct Expansion {
 #[derive(Default)]
 struct ListCursor {
     next_id: u32,
-    /// The size of the largest body that has been copied. A position takes at least one byte.
+    /// The size of the largest posting body that has been copied. This bounds the number of word positions in
+    /// one document, because a position takes at least one byte.
     max_body_bytes: usize,
-    /// The live documents so far, if the length of the list is not exact.
+    /// The number of live documents found in the list so far. `None` unless scoring needs that number and the
+    /// list may also contain other documents.
     counted: Option<u64>,
 }
 
@@ -74,7 +78,8 @@ pub(super) struct TermsLeaf {
     sorted_windows: usize,
     /// Copies of the posting bodies, if the query needs positions.
     bodies: Vec<u8>,
-    /// The position of the last lookup in its window. Lookups are mostly in ascending order.
+    /// The index at which the last lookup ended within its window. The next lookup tries there first, because
+    /// lookups are mostly in ascending order.
     hint: Cell<usize>,
 }
 

@@ -136,8 +136,9 @@ impl KeyTest {
     }
 }
 
-/// A numeric range or a circle. The size of a range is not known in advance, so the node walks the tree until
-/// that has cost as much as testing the column of every candidate would, and then does the latter.
+/// A numeric range or a circle. The number of matches is not known in advance, so the node starts by walking
+/// the tree of values. Once that walk has cost as much as testing every candidate would, the node switches to
+/// testing the candidates' values in the column.
 pub(super) struct RangeLeaf {
     field: FieldId,
     test: KeyTest,

@@ -11,9 +11,10 @@ use crate::index::{DocId, Index, record};
 use crate::schema::{FieldId, FieldKind};
 use crate::work::Progress;
 
-/// The work units in one unit of the vector index.
+/// The work units that correspond to one unit of the vector index's own allowance.
 const WORK_PER_COMPARISON: usize = 3;
-/// A FLAT field is searched through a list of nodes up to this length. Building the list cannot be resumed.
+/// With at most this many candidates, a search of a FLAT field first lists their nodes. The number is limited
+/// because building the list cannot be interrupted.
 const MAX_LISTED_NODES: u64 = 50_000;
 
 #[derive(Clone, Copy)]
@@ -29,7 +30,8 @@ pub(super) struct VectorLeaf {
     ef: usize,
     /// The position of this search among the distance names of the query.
     pub(super) name_index: Option<usize>,
-    /// The nodes to find in addition to k, to make up for dead documents and those with several vectors.
+    /// The number of nodes to find in addition to k. Some nodes yield no new hit, because their document is
+    /// dead or has several vectors.
     spare: usize,
     search: Option<Search>,
     distances: HashMap<DocId, f32>,
@@ -95,7 +97,8 @@ impl VectorLeaf {
 
     fn strategy(&self, cx: &mut Context<'_>, vectors: &VectorField, within: &RoaringBitmap) -> Strategy {
         let max_listed = if vectors.has_graph() { SCAN_LIMIT as u64 } else { MAX_LISTED_NODES };
-        // Without a real filter, a small graph is still faster than a scan.
+        // Scan a list only if the filter excludes at least a tenth of the documents. Otherwise the graph is
+        // faster, even if it is small.
         if within.len() <= max_listed && within.len() < cx.snapshot.live.len() * 9 / 10 {
             cx.work.charge(within.len() as usize);
             return Strategy::Among(within.iter().flat_map(|id| vectors.nodes(DocId(id))).copied().collect());

@@ -10,7 +10,7 @@ const MAX_BYTES: usize = 1 << 20;
 const MAX_PROPERTIES: usize = 1024;
 const MAX_DEPTH: usize = 128;
 
-/// The operators by spelling. An operator precedes those that are a prefix of it.
+/// The operators by spelling. Longer operators come before their prefixes, such as `<=` before `<`.
 const OPERATORS: [(&str, Operator); 14] = [
     ("||", Operator::Or),
     ("&&", Operator::And),

@@ -32,7 +32,8 @@ pub(super) struct FieldMatcher {
     /// `None` disables all expansions.
     language: Option<Language>,
     forms: HashSet<Form>,
-    /// The tokens of the query words that contain CJK characters, each of which is a token.
+    /// The query words that contain CJK characters, each as a sequence of tokens. Every CJK character is a
+    /// separate token.
     sequences: Vec<Vec<Vec<u8>>>,
     /// The patterns and fuzzy terms, which are compared with every word.
     inexact: Vec<Matcher>,

@@ -169,8 +169,8 @@ impl<'a, I: Iterator<Item = &'a [u8]>> Arguments<'_, I> {
     }
 }
 
-/// The work and the output that a [`Highlighter`] may still cause. Both can be a product of the sizes of the
-/// request and of the documents.
+/// The work and the output that a [`Highlighter`] may still cause. Both need a limit, because they can grow
+/// with the size of the request multiplied by the size of the documents.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
     pub work: usize,

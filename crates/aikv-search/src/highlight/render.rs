@@ -46,8 +46,8 @@ impl Fragment<'_> {
     }
 }
 
-/// Returns the fragments with the most distinct matches in text order, each followed by the separator.
-/// Without matches, returns the start of the text.
+/// Selects the fragments that have the most distinct matching words. Returns them in text order, each
+/// followed by the separator. Without matches, returns the start of the text.
 pub(super) fn summarize(text: &[u8], matches: &[Match], tags: &Tags, summary: &Summary) -> Vec<u8> {
     if matches.is_empty() {
         let words = summary.context_words.saturating_mul(summary.fragments).saturating_add(1);

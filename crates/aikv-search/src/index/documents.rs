@@ -21,7 +21,7 @@ use super::id_table::IdTable;
 use super::small_bytes::SmallBytes;
 use crate::analysis::Language;
 
-/// The measures of a document's text by which scorers normalize.
+/// The statistics of a document's text that scorers use to normalize a score.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) struct Norms {
     /// The number of words, multiplied by the weights of their fields.
@@ -43,13 +43,15 @@ impl Metadata {
     }
 }
 
-/// The documents that were live at one moment. They do not change and stay readable while this exists.
+/// The documents that were live at one moment. These documents do not change, and stay readable while the
+/// snapshot exists.
 pub(crate) struct Snapshot {
     pub(crate) live: Arc<RoaringBitmap>,
     pub(crate) average_length: f64,
 }
 
-/// The snapshots that share one version of the live set, and the IDs that were retired after that version.
+/// Tracks the snapshots that share one version of the live set. Also lists the IDs that were retired after
+/// that version.
 struct Generation {
     snapshots: Weak<RoaringBitmap>,
     retired: Vec<DocId>,
@@ -79,7 +81,8 @@ pub(crate) struct Documents {
     norms: Column<Norms>,
     metadata: Column<Metadata>,
     expire_times: Column<Option<i64>>,
-    /// Includes retired documents, which a query that started earlier must not count if they had expired.
+    /// Includes retired documents. A query that started earlier can still see such a document, and needs its
+    /// expire time to decide whether to count it.
     expiries: BTreeSet<Expiry>,
     total_length: u64,
     heap_bytes: usize,

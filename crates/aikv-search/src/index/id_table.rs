@@ -13,7 +13,7 @@ pub(super) struct IdTable {
     heap_bytes: usize,
 }
 
-/// Uses bits that the hash tables ignore.
+/// Selects a table. Uses the middle bits of the hash, which the tables themselves ignore.
 fn table_number(hash: u64) -> usize {
     (hash >> 40) as usize % TABLES
 }

@@ -35,8 +35,8 @@ use crate::analysis::{Language, StopWords, Synonyms};
 use crate::schema::{Field, FieldId, Schema};
 use crate::work::{Progress, Work};
 
-/// Identifies one version of a document. An ID is reused, but not while an execution or its results exist
-/// that can contain it.
+/// Identifies one version of a document. IDs are reused. An ID stays reserved as long as any execution or its
+/// results could contain that ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DocId(pub(crate) u32);
 

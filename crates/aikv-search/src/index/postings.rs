@@ -34,7 +34,8 @@ fn push_varint(out: &mut Vec<u8>, value: impl Into<u128>) {
 /// Reads a number from the front of `bytes`. Lists are never loaded from files, so they are well-formed.
 #[inline(always)]
 fn read_varint(bytes: &mut &[u8]) -> u128 {
-    // Numbers of one and of two bytes alternate unpredictably, so they share a path without a branch.
+    // One-byte and two-byte numbers alternate unpredictably, so both are decoded by the same branch-free
+    // code.
     if let [first, second, ..] = **bytes
         && first & second < 0x80
     {
@@ -179,7 +180,8 @@ impl Block {
         self.last_id = entry.id;
     }
 
-    /// Returns a copy of the block `bytes` with an additional entry. Only the next entry is encoded again.
+    /// Returns a copy of the block `bytes` with an additional entry. Of the existing entries, only the
+    /// successor of the new one is encoded again.
     fn with_entry(bytes: &[u8], entry: Entry<'_>) -> Vec<u8> {
         let mut entries = Entries::new(bytes);
         let (mut prefix_len, mut last_id) = (0, 0);
@@ -336,7 +338,7 @@ impl Postings {
         Entries::new(short).chain(blocks.iter().flat_map(|block| Entries::new(&block.bytes)))
     }
 
-    /// Starts to load what an insertion reads first into the CPU cache.
+    /// Prefetches the memory that an insertion reads first into the CPU cache.
     #[inline]
     pub(crate) fn prefetch(&self) {
         match self {

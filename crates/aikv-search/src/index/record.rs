@@ -97,7 +97,8 @@ pub(super) fn geohash(text: &[u8]) -> Result<u64, IndexingError> {
     if longitude.abs() > LONGITUDE_MAX || latitude.abs() > LATITUDE_MAX {
         return Err(IndexingError::GeoCoordinates { longitude, latitude });
     }
-    // The upper limits themselves lie just outside the last cell of the grid.
+    // Move a coordinate at its upper limit slightly inward, because the limit itself lies just outside the
+    // last cell of the grid.
     let point =
         Point { longitude: longitude.min(LONGITUDE_MAX - 1e-9), latitude: latitude.min(LATITUDE_MAX - 1e-9) };
     Ok(geohash::score(point) as u64)

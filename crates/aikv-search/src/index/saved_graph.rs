@@ -14,16 +14,17 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::work::{Progress, Work};
 
-/// The work of copying the links of one node, and of finding new links for one.
+/// The work of copying the links of one node.
 const COPY_WORK: usize = 100;
+/// The work of finding new links for one node.
 const REPAIR_WORK: usize = 2_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the saved vector graph is corrupt")]
 pub struct CorruptGraph;
 
-/// The graph of a field on its way to or from a file. The graph of an index is encoded only when the file is
-/// written, which a background save does on its own thread or in its child process.
+/// The graph of a field on its way to or from a file. Encoding is deferred until the file is written. In a
+/// background save, it therefore runs on the snapshot thread or in the child process.
 #[derive(Clone)]
 pub struct SavedGraph(Form);
 
@@ -106,9 +107,9 @@ impl Layout<'_> {
 pub(super) struct PendingGraph {
     data: Arc<Vec<u8>>,
     seed: u64,
-    /// For each fingerprint, a position whose vector has not been seen.
+    /// For each fingerprint, the position of a saved node that no vector has claimed yet.
     unclaimed: HashMap<u64, u32>,
-    /// For each position, another one with the same fingerprint.
+    /// For each position, another position with the same fingerprint, if there is one.
     duplicates: Vec<Option<u32>>,
     /// The present ID of the node at each position.
     nodes: Vec<Option<NodeId>>,

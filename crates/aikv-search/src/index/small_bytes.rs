@@ -23,8 +23,8 @@ impl SmallBytes {
         SmallBytes::Inline { len: source.len() as u8, bytes }
     }
 
-    /// Returns the first eight bytes of an inline string, padded with zeros. Two heads that differ have the
-    /// order of their strings, which saves a call of `memcmp`.
+    /// Returns the first eight bytes of an inline string, padded with zeros. If two heads differ, they
+    /// compare in the same order as their strings, which saves a call of `memcmp`.
     #[inline]
     fn head(&self) -> Option<u64> {
         let SmallBytes::Inline { bytes, .. } = self else { return None };

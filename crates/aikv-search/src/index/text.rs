@@ -1,7 +1,8 @@
 //! The inverted index that all text fields share.
 //!
 //! Besides its words, a document is indexed under their stems, phonetic codes and synonym groups. These
-//! derived terms start with a byte that UTF-8 never uses, so they sort after all words and differ from them.
+//! derived terms start with a byte that UTF-8 never uses. They therefore sort after all words and never
+//! collide with a word.
 
 use std::ops::Bound;
 
@@ -191,7 +192,8 @@ impl TextIndex {
 
     pub(super) fn insert(&mut self, id: DocId, document: DocumentTerms, flags: IndexFlags) -> Norms {
         let DocumentTerms { mut drafts, norms, .. } = document;
-        // Most of the time goes to cache misses. They overlap if each stage is a short loop of its own.
+        // Most of the time goes to cache misses. Running each stage as a separate short loop lets the CPU
+        // overlap those misses.
         drafts.keys().for_each(|term| self.dictionary.prefetch(term));
         let drafts: Vec<_> =
             drafts.iter_mut().map(|(term, draft)| (self.dictionary.find_or_add(term), draft)).collect();
@@ -212,7 +214,8 @@ impl TextIndex {
         norms
     }
 
-    /// Removes the documents in `dead` from all posting lists, and the terms that have no others.
+    /// Removes the documents in `dead` from all posting lists. Also removes each term whose list becomes
+    /// empty.
     pub(super) fn sweep(
         &mut self,
         dead: &RoaringBitmap,

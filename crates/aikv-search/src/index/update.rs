@@ -1,7 +1,8 @@
 //! Applies writes to an index, and does the work that writes leave behind.
 //!
-//! Tags, numbers, shapes and vectors are updated in place. A document gets a new ID if its text changes,
-//! because its old postings cannot be found without the old text, or if a query is reading the index.
+//! Tags, numbers, shapes and vectors are updated in place. A document gets a new ID in two cases. One is a
+//! change of its text, because the old postings cannot be found without the old text. The other is a change
+//! while a query is reading the index.
 
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -16,9 +17,11 @@ use crate::document::{Attribute, Document};
 use crate::schema::{FieldId, FieldKind};
 use crate::work::{Progress, Work};
 
-/// A sweep reads all postings, so it waits until there is one purged ID for this many live ones.
+/// A sweep starts only when there is at least one purged ID for this many live IDs, because a sweep reads all
+/// postings.
 const LIVE_PER_PURGED: u64 = 4;
-/// With fewer purged IDs there is no sweep, and equal scores in a small index stay in insertion order.
+/// The minimum number of purged IDs for a sweep. Until a sweep runs, those IDs are not reused, so documents
+/// with equal scores in a small index stay in insertion order.
 const MIN_PURGED: u64 = 256;
 /// The work of linking one vector.
 const LINK_WORK: usize = 20_000;
@@ -81,7 +84,8 @@ impl Index {
     /// Returns false if the key is not in the index.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         let Some(id) = self.documents.find(key) else { return false };
-        // A query drops the retired documents among its neighbors anyway, so their vectors can go now.
+        // Remove the vectors now, even if a running query can still see the document. That query would drop a
+        // retired document from its neighbors anyway.
         self.vector_fields_mut().for_each(|field| field.set(id, &[]));
         if let Some(id) = self.documents.retire(id) {
             self.purge(id);

@@ -53,7 +53,7 @@ pub(crate) struct VectorField {
     /// The document and the fingerprint of each node. The rows of a removed node are stale.
     documents: Rows<u32>,
     fingerprints: SharedRows<u64>,
-    /// No other vector is linked until this graph has been applied.
+    /// A graph from a file that has not been applied yet. While this is set, new vectors are not linked.
     pending_graph: Option<PendingGraph>,
 }
 
@@ -179,7 +179,8 @@ impl VectorField {
         Ok(())
     }
 
-    /// Applies the loaded graph to the vectors that it knows. All other vectors are then linked as usual.
+    /// Applies the loaded graph to the vectors that were saved in it. All other vectors are then linked as
+    /// usual.
     pub(super) fn finish_loading(&mut self, work: &mut Work) -> Progress {
         let Some(graph) = &mut self.pending_graph else { return Progress::Done };
         let progress = graph.apply(&mut self.index, work);

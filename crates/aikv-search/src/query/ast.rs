@@ -144,7 +144,7 @@ pub struct Attributes {
     pub slop: Option<u32>,
     pub in_order: Option<bool>,
     pub phonetic: Option<bool>,
-    /// A word matches neither its stem, its synonyms nor its sound. The query syntax cannot set this.
+    /// Disables the matching of stems, synonyms and phonetic codes. The query syntax cannot set this.
     pub is_verbatim: bool,
 }
 

@@ -155,7 +155,8 @@ impl Parser<'_> {
         Ok(self.bound(|name, value| ParseError::NumericParameter { name, value })?.value)
     }
 
-    /// `invalid` makes the error from the name and the value of a parameter that is not a number.
+    /// Consumes one bound. If it is a parameter that is not a number, `invalid` builds the error from the
+    /// parameter's name and value.
     fn bound(&mut self, invalid: fn(String, String) -> ParseError) -> Result<Bound, ParseError> {
         let mut is_exclusive = self.eat(b'(');
         let sign = if self.eat(b'-') { -1.0 } else { 1.0 };

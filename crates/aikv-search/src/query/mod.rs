@@ -68,7 +68,7 @@ impl Params {
     }
 }
 
-/// Everything besides its text that determines the meaning of a query.
+/// The settings that, together with its text, determine the meaning of a query.
 #[derive(Clone, Copy)]
 pub struct ParseOptions<'a> {
     pub dialect: Dialect,

@@ -11,7 +11,8 @@ use super::{
 };
 use crate::analysis;
 
-/// The upper bound of [`ParseOptions::max_depth`]. All code that walks a query is recursive.
+/// The upper bound of [`ParseOptions::max_depth`]. Protects the stack, because all code that walks a query is
+/// recursive.
 const MAX_DEPTH: usize = 128;
 /// A query can refer to one large parameter many times, and each reference makes a copy.
 const MAX_SUBSTITUTED_BYTES: usize = 64 << 20;
@@ -47,7 +48,8 @@ pub fn parse(text: &[u8], options: &ParseOptions<'_>) -> Result<Query, ParseErro
     Ok(Query { root, knn })
 }
 
-/// The tokens at which a sequence of clauses ends in dialect 1, besides those that cannot start a clause.
+/// Selects which tokens end a sequence of clauses in dialect 1. A token that cannot start a clause always
+/// ends the sequence.
 #[derive(Clone, Copy)]
 enum Extent {
     Group,
@@ -264,7 +266,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Appends the words of `text` that are not stop words. The rule is the one that splits documents.
+    /// Appends the words of `text` that are not stop words. The text is split by the same rules as a
+    /// document.
     fn push_words(&self, text: &[u8], words: &mut Vec<String>) {
         let all = analysis::whole_words(text).map(|word| lossy(&word));
         words.extend(all.filter(|word| !(self.options.is_stop_word)(word)));

@@ -1,5 +1,6 @@
 //! Compares random queries with a scan of all documents. Each time slice has one step, and random writes and
-//! maintenance run between the slices. A result must be exact for the start or for the end of its query.
+//! maintenance run between the slices. A result must exactly match the data at either the start or the end of
+//! its query.
 
 use aikv_sys::util::geohash::{self, Point};
 use aikv_sys::util::rng::{Rng, test_seed};
