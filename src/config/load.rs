@@ -100,14 +100,15 @@ impl Loader {
         Ok(())
     }
 
-    /// Makes the next directive for `option` count as its first. The value is kept.
+    /// Makes the next directive for `option` count as its first. This call does not change the option's
+    /// value.
     pub(super) fn forget(&mut self, option: &OptionSpec) {
         self.seen.retain(|(given, _)| given.name != option.name);
     }
 
     /// Adds a `user` directive: a name followed by rules. If another file has declared the same user, this
-    /// directive replaces that declaration. This lets CONFIG REWRITE save changes to a user from an included
-    /// file. A duplicate within one file is kept, and is rejected when the users are created.
+    /// directive replaces that declaration. CONFIG REWRITE relies on this to override a user that an included
+    /// file declares. A duplicate within one file is kept, and is rejected when the users are created.
     pub(super) fn add_user(&mut self, directive: String, location: &Location) {
         let name_of =
             |directive: &str| split_args(directive.as_bytes()).and_then(|args| args.into_iter().next());
@@ -169,8 +170,8 @@ impl Loader {
         Ok((self.config, self.warnings))
     }
 
-    /// With `cluster-mode single`, enables cluster mode and failover on SIGTERM, unless those options are
-    /// set.
+    /// With `cluster-mode single`, turns on `cluster-enabled` and sets `shutdown-on-sigterm` to `failover`.
+    /// An option that the user has set explicitly is left unchanged.
     fn apply_single_mode_defaults(&mut self) {
         if !self.config.is_single_mode() {
             return;

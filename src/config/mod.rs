@@ -173,8 +173,8 @@ impl Config {
         self.min_replicas_to_write > 0 && self.min_replicas_max_lag > 0
     }
 
-    /// Returns the name and value of every option that matches the glob `pattern`. Only a pattern without
-    /// wildcards finds hidden options. A matching alias is returned under the alias name.
+    /// Returns the name and value of every option that matches the glob `pattern`. A hidden option matches
+    /// only a pattern without wildcards. A matching alias is returned under the alias name.
     pub fn get(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
         self.get_all(&[pattern])
     }

@@ -1,7 +1,7 @@
-//! CONFIG REWRITE: produces file contents that load as the current configuration, in the file's existing
-//! syntax. Comments, ordering and unchanged lines are preserved. Options missing from the file are added only
-//! if they differ from their defaults or from what an included file sets. Values from the environment are
-//! never written. The caller writes the file.
+//! CONFIG REWRITE: produces the new contents of the configuration file, in the file's existing syntax.
+//! Loading those contents yields the current configuration. Comments, ordering and unchanged lines are
+//! preserved. Options missing from the file are added only if they differ from their defaults or from what an
+//! included file sets. Values from the environment are never written. The caller writes the file.
 
 use super::error::{ConfigError, Location};
 use super::load::{ConfigSyntax, Loader};
@@ -113,9 +113,10 @@ impl ConfFile {
         file
     }
 
-    /// Applies and classifies a line. Returns `None` if the line would prevent a start. A line with an
-    /// invalid value, or an `include` of an unreadable file, sets nothing. The affected options are then
-    /// rewritten if their current values differ from the loaded ones.
+    /// Applies and classifies a line. Returns `None` if the line is an invalid directive that would prevent a
+    /// start. Two errors are tolerated: an invalid value for an option, and an `include` of an unreadable
+    /// file. Such a line sets nothing, so the affected options are rewritten if their current values differ
+    /// from the loaded ones.
     fn apply(&mut self, line: &[u8]) -> Option<LineKind> {
         if line.is_empty() || line.starts_with(b"#") {
             return Some(LineKind::Other);

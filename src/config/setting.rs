@@ -161,7 +161,7 @@ pub(super) struct Int {
     pub max: i128,
     /// Accepted values outside this range are silently clamped to it.
     pub clamp: Option<(i128, i128)>,
-    /// The minimum shown in the startup error, if 0 is accepted only to disable the feature.
+    /// The minimum shown in the startup error. Set for options that accept 0 only to disable the feature.
     pub displayed_min: Option<i128>,
 }
 

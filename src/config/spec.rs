@@ -22,8 +22,8 @@ pub(crate) const DENY_LOADING: OptionFlags = 32;
 /// The apply hook runs even if the value is unchanged, because the file that it names may have changed.
 pub(crate) const VOLATILE: OptionFlags = 64;
 /// Lets CONFIG SET set an `IMMUTABLE` option to its current value. Some tools write back everything that
-/// CONFIG GET returns, skipping only the options that are immutable in Redis. AiKv-specific options use this
-/// flag so that those tools work.
+/// CONFIG GET returns, skipping only the options that are immutable in Redis. Options that are immutable only
+/// in AiKv have this flag, so that those tools work.
 pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
 
 /// The action needed to put a changed option into effect. The server performs the action, so that the

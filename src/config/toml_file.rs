@@ -49,7 +49,8 @@ fn key_of_line(line: &str) -> Option<&str> {
     Some(line.split_once('=')?.0.trim()).filter(|key| !key.contains(' '))
 }
 
-/// Describes the second definition of the section or key `name` on `line`, which follows the `earlier` lines.
+/// Builds the error message for a section or key `name` that `line` defines a second time. `earlier` holds
+/// the lines before `line`.
 fn duplicate_message(name: &str, line: &str, earlier: &[&str]) -> String {
     let place =
         |index: Option<usize>| index.map_or_else(String::new, |index| format!(" on line {}", index + 1));

@@ -87,8 +87,8 @@ pub(crate) mod event {
 }
 
 bitflags::bitflags! {
-    /// Subscribers of the change log. The other bits are the [`EventClass`]es that have a subscriber, so
-    /// that one test decides whether a change is recorded.
+    /// Subscribers of the change log. The bits that have no name here are the [`EventClass`]es that have a
+    /// subscriber. One test can therefore decide whether a change is recorded.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Subscribers: u32 {
         /// A client is watching a key.

@@ -29,7 +29,7 @@ pub struct Db {
     pub(super) wheel: Option<Box<TimingWheel>>,
     expire_window: ExpireWindow,
     pub(super) snapshot: DbScan,
-    /// Has the labels of exactly the time series in `tables`.
+    /// Indexes the labels of every time series in `tables`, and of no other.
     pub(super) labels: LabelIndex,
 }
 
@@ -364,9 +364,9 @@ impl Db {
         }
     }
 
-    /// Runs a refill step immediately if volatile keys have become rare. Eviction samples rare volatile keys
-    /// from the wheel, and could remove them faster than the refill scan adds them. Returns false if there
-    /// was nothing to do.
+    /// Runs a refill step immediately if volatile keys have become rare. In that case, eviction finds its
+    /// candidates in the wheel, and could remove them faster than the periodic refill steps add them. Returns
+    /// false if there was nothing to do.
     pub(super) fn refill_if_volatile_rare(&mut self, now_ms: i64) -> bool {
         let is_due = self.volatile() > 0 && self.expire_window.should_become_unbounded(self.totals);
         if is_due {
@@ -416,7 +416,7 @@ impl Db {
         self.remove_slot(slot)
     }
 
-    /// Moves the entries of a hash slot to a new database, which is good only for scanning and dropping.
+    /// Moves the entries of a hash slot to a new database, which may only be scanned and dropped.
     pub(super) fn split_off_slot(&mut self, slot: u16) -> Db {
         let SlotTable { entries, counts } = self.remove_slot(slot);
         let snapshot = self.snapshot.split_off();

@@ -17,8 +17,8 @@ const POOL_SIZE: usize = 16;
 const STALE_FACTOR: usize = 4;
 
 /// If more than this many bytes await lazy free, eviction frees values on the main thread, except for very
-/// large ones. This slows down clients that write faster than the background thread can free, so memory stays
-/// near `maxmemory`.
+/// large ones. This slows down clients whose writes outpace the lazy-free thread, so memory stays near
+/// `maxmemory`.
 const MAX_LAZY_FREE_BACKLOG: usize = 64 << 20;
 /// Volatile keys count as rare if there are more than this many entries per volatile key.
 const RARE_VOLATILE_RATIO: usize = 16;
@@ -188,7 +188,8 @@ impl Keyspace {
         if database.expire_window().is_unbounded() {
             return None;
         }
-        // Schedule all of the rare volatile keys now, to avoid scanning the table for each victim.
+        // Add all volatile keys to the wheel now. Later evictions can then find them there, instead of
+        // scanning the table for each victim.
         while database.refill_if_volatile_rare(self.now_ms) {}
         let mut volatile = database.iter().filter(|e| e.expiry().is_some());
         volatile.find_map(|e| Some(hash_key(e.key())).filter(|hash| is_eligible(*hash, &e)))
@@ -206,8 +207,8 @@ fn is_evictable(
     (scope == EvictionScope::AllKeys || entry.expiry().is_some()) && !is_hash_in_slots(invisible_slots, hash)
 }
 
-/// Visits about `samples` random volatile entries with their hashes. Samples the table unless volatile keys
-/// are rare. In that case it samples the wheel, which is biased toward recently set expire times.
+/// Visits about `samples` random volatile entries with their hashes. Normally samples the table. If volatile
+/// keys are rare, samples the wheel instead, which is biased toward recently set expire times.
 pub(super) fn sample_volatile(
     database: &Db,
     rng: &mut Rng,

@@ -7,8 +7,8 @@ use aikv_collections::timing_wheel::WheelProgress;
 
 /// Keys deleted or rescheduled per database in one event loop iteration, which keeps iterations short.
 const EXPIRE_BUDGET: usize = 400;
-/// Wheel items swept per iteration when active expiry is off. Higher, because a primary can send many writes
-/// in one iteration.
+/// Wheel items swept per iteration when active expiry is off. This exceeds `EXPIRE_BUDGET`, because a replica
+/// can receive many writes from its primary in one iteration.
 const SWEEP_BUDGET: usize = 4000;
 /// Extra items that a wheel may hold before it is swept, on top of two items per volatile key.
 const MAX_STALE_ITEMS: usize = 1024;
@@ -82,7 +82,8 @@ impl Keyspace {
         let stale = wheel.len() > sweep_threshold(&self.dbs[db]);
         let mut field_budget = FIELD_EXPIRE_BUDGET;
         // If the deletion of an expired key is postponed, the key must stay in the wheel, even if its retry
-        // time is outside the window. No refill scan would schedule the key again.
+        // time is outside the window. A refill scan would not add the key again, because it looks only for
+        // expire times beyond the previous window.
         let window = self.dbs[db].expire_window();
         let should_keep = |at: &i64| window.covers(*at) || *at <= now_ms + INVISIBLE_RECHECK_MS;
         let mut resolve = |hash| self.resolve_due(db, hash, &mut field_budget).filter(should_keep);

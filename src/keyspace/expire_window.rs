@@ -9,7 +9,7 @@ use super::slot_tables::KeyCounts;
 
 /// Length of the window when it is set or advanced.
 pub(super) const WINDOW_MS: i64 = 15 * 60_000;
-/// A refill scan starts this long before the window ends, which is enough for 600 million keys.
+/// A refill scan starts this long before the window ends, which is enough time to scan 600 million keys.
 const REFILL_LEAD_MS: i64 = 5 * 60_000;
 /// Entries visited per scan step. One step runs per millisecond.
 pub(super) const REFILL_STEP_ENTRIES: usize = 2000;

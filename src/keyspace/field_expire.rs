@@ -1,5 +1,5 @@
-//! Expiry of hash fields. Fields share the timing wheel of their database with keys: an item represents the
-//! earliest expire time of an entry or any of its fields.
+//! Expiry of hash fields. Fields and keys share the timing wheel of their database. A wheel item stands for
+//! the earliest expire time among a key and its fields.
 //!
 //! Code that modifies a hash in place must call [`Keyspace::update_field_expiry`]. Inserting, removing or
 //! replacing an entry updates the wheel automatically.
@@ -9,7 +9,8 @@ use super::keys::is_hash_in_slots;
 use super::{DeleteReason, ExpirePolicy, HashedKey, Keyspace, free_entry};
 use crate::value::{Entry, hash, next_field_expiry};
 
-/// Interval at which an expired key in an invisible slot is checked again.
+/// Interval at which an expired key is checked again while its slot is invisible to clients, as during an
+/// import.
 pub(super) const INVISIBLE_RECHECK_MS: i64 = 1_000;
 
 /// Interval at which a hash is checked again while a snapshot is writing it.
@@ -92,8 +93,8 @@ impl Keyspace {
         let Some(mut entry) = self.dbs[db].get_mut(key) else { return (0, false) };
         let old = next_field_expiry(&entry);
         if old.is_none_or(|at| at > cutoff_ms) {
-            // No field has expired, so return before modifying the hash. A modification can wait for a
-            // snapshot, which would delay a mere read.
+            // No field has expired, so return before modifying the hash. A modification may have to wait for
+            // the snapshot thread, and a read should not be delayed like that.
             return (0, true);
         }
         let mut fields = Vec::new();

@@ -8,8 +8,8 @@ use aikv_collections::dict::DictRef;
 use aikv_collections::hash::slot_of_hash;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
-/// Number of random draws before giving up on finding a visible, unexpired key. As in Redis, RANDOMKEY then
-/// returns an expired key under [`ExpirePolicy::Hide`], because there may be no other.
+/// Number of random draws before giving up on finding a visible, unexpired key. Under [`ExpirePolicy::Hide`],
+/// RANDOMKEY then returns an expired key, as in Redis, because all keys may have expired.
 pub(super) const MAX_RANDOM_TRIES: usize = 100;
 
 /// Returns true if the key's hash slot is set in `slots`.

@@ -4,8 +4,8 @@ use aikv_sys::background::Background;
 use std::any::Any;
 use std::sync::Arc;
 
-/// A handle to the lazy-free thread. The server owns the background threads, and they are joined when both
-/// the server's reference and this handle have been dropped.
+/// A handle to the lazy-free thread. The server and this handle share the background threads, which are
+/// joined once both have dropped their reference.
 pub struct LazyFreeHandle(Arc<Background>);
 
 impl LazyFreeHandle {
@@ -18,7 +18,8 @@ impl LazyFreeHandle {
         LazyFreeHandle(Arc::new(Background::inline()))
     }
 
-    /// Drops a value in the background. `weight` is its free effort.
+    /// Drops a value in the background. `weight` is its free effort, which is roughly its number of
+    /// allocations.
     pub(super) fn drop_later(&self, value: Box<dyn Any + Send>, weight: usize) {
         self.0.drop_later(value, weight);
     }

@@ -152,11 +152,11 @@ pub struct Keyspace {
     now_ms: i64,
 }
 
-/// With lazy free enabled, a value with a higher free effort is freed in the background (`LAZYFREE_THRESHOLD`
-/// in Redis).
+/// With lazy free enabled, a value is freed in the background if its free effort (roughly its number of
+/// allocations) exceeds this. Matches `LAZYFREE_THRESHOLD` in Redis.
 const LAZY_FREE_THRESHOLD: usize = 64;
-/// A value with a higher free effort is always freed in the background, regardless of the options, so that it
-/// does not block clients.
+/// A value whose free effort exceeds this is always freed in the background, regardless of the options, so
+/// that freeing it does not block clients.
 const MAX_SYNC_FREE_EFFORT: usize = 1024;
 
 impl Keyspace {
@@ -200,7 +200,8 @@ impl Keyspace {
     }
 
     /// Returns the time at or before which keys and hash fields count as expired. Under
-    /// [`ExpirePolicy::Ignore`] this is `i64::MIN`, so nothing expires however late the AOF is replayed.
+    /// [`ExpirePolicy::Ignore`] this is `i64::MIN`, so no key expires during an AOF replay, no matter how old
+    /// the AOF is.
     #[inline]
     pub(crate) fn expiry_cutoff_ms(&self) -> i64 {
         if self.expire_policy == ExpirePolicy::Ignore { i64::MIN } else { self.now_ms }
@@ -374,7 +375,8 @@ impl Keyspace {
         let mut take_payload = || payload.take().expect("payload must be used only once");
         let database = &mut self.dbs[db];
         let (mut field_expiry, mut old_labels) = ((None, None), None);
-        // Also replace an expired key that the policy only hides.
+        // Look up with `ExpirePolicy::Active`, so that an expired key is removed even if the current policy
+        // would only hide it.
         let found = match database.lookup(key, cutoff_ms, ExpirePolicy::Active) {
             db::EntryLookup::Found(mut entry) => {
                 let clock = self.access.after_write(entry.clock(), &mut self.rng);
@@ -516,8 +518,8 @@ impl Keyspace {
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
-    /// Records a write that adds `count`, possibly 0, to the dirty counter, such as the number of elements
-    /// added.
+    /// Records a write and adds `count` to the dirty counter. `count` may be 0. It is typically the number of
+    /// elements that were changed.
     #[inline]
     pub(crate) fn record_writes(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, count: usize) {
         self.changes.dirty += count as u64;
@@ -581,7 +583,8 @@ impl Keyspace {
         }
     }
 
-    /// Drops `garbage` on the background thread. `weight` is its free effort.
+    /// Drops `garbage` on the background thread. `weight` is its free effort, which is roughly its number of
+    /// allocations.
     pub(crate) fn drop_later(&self, garbage: Box<dyn std::any::Any + Send>, weight: usize) {
         self.free_thread.drop_later(garbage, weight);
     }
@@ -591,8 +594,8 @@ impl Keyspace {
         &self.free_thread
     }
 
-    /// Replaces the lazy-free handle and returns the old one. A fork child needs this because it has no
-    /// threads.
+    /// Replaces the lazy-free handle and returns the old one. A fork child needs this, because the lazy-free
+    /// thread does not exist in the child.
     pub(crate) fn replace_free_thread(&mut self, free_thread: LazyFreeHandle) -> LazyFreeHandle {
         std::mem::replace(&mut self.free_thread, free_thread)
     }
@@ -642,8 +645,8 @@ fn set_clock(entry: &mut Entry, old: u32, new: u32) {
     }
 }
 
-/// Frees an entry. Uses the background thread if `lazy` is set and the value is large enough to benefit, or
-/// if freeing it here would block clients.
+/// Frees an entry. Uses the background thread if `lazy` is set and the value is large enough to benefit. A
+/// value that is so large that freeing it would block clients always goes to that thread.
 fn free_entry(free_thread: &LazyFreeHandle, entry: Entry, lazy: bool) {
     if free_effort_exceeds(&entry, if lazy { LAZY_FREE_THRESHOLD } else { MAX_SYNC_FREE_EFFORT }) {
         let bytes = memory_bytes(&entry);

@@ -1,6 +1,6 @@
 //! Finds the largest keys without a client-side scan. A slow background scan visits a few hundred keys at a
-//! time and keeps the largest. A pass over a million keys takes a few minutes, so keys are also checked when
-//! a command is observed accessing them.
+//! time and keeps the largest. A pass over a million keys takes a few minutes. To find a new big key sooner,
+//! the server also checks the keys of slow commands, and of the commands that it samples for the dashboard.
 
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::Entry;

@@ -30,7 +30,8 @@ const MAX_LOADING_SLICE_NS: u64 = 20_000_000;
 const CHECK_INTERVAL_NS: u64 = 1_000_000_000;
 /// Interval between fragmentation checks during AOF loading, which may finish within a second.
 const LOADING_CHECK_INTERVAL_NS: u64 = 50_000_000;
-/// Pause after a pass that moved almost nothing, because the remaining allocations cannot be moved.
+/// Pause after a pass that moved almost nothing. Such a pass shows that the remaining allocations cannot be
+/// moved.
 const BACKOFF_NS: u64 = 10_000_000_000;
 /// A pass that moved fewer allocations than this triggers the pause.
 const BACKOFF_THRESHOLD: u64 = 100;
@@ -132,7 +133,8 @@ impl DefragState {
     /// Returns the milliseconds until the next slice, or `None` if no pass is running.
     pub(crate) fn next_slice_in_ms(&self, now_ns: u64, hz: u32) -> Option<u64> {
         let due_ns = self.last_slice_ns + period_ns(self.cpu_percent, hz);
-        // Return at least 1, so that the event loop still sleeps when something prevents slices from running.
+        // Return at least 1 ms. Otherwise the event loop would spin while a slice is due but not allowed to
+        // run.
         (self.cpu_percent > 0).then(|| (due_ns.saturating_sub(now_ns) / 1_000_000).max(1))
     }
 

@@ -51,7 +51,7 @@ enum EvictionResult {
 /// The state of eviction under `maxmemory`.
 #[derive(Debug, Default)]
 pub struct EvictionState {
-    /// Whether memory was above the limit, with nothing to evict, at the last command.
+    /// True if, at the last command, memory was above the limit and no key could be evicted.
     pub out_of_memory: bool,
     /// Whether eviction is currently not allowed.
     pub eviction_paused: bool,
@@ -180,7 +180,8 @@ impl EvictionState {
 
     /// Returns the microseconds since memory usage rose above `maxmemory`, or 0 if it is within the limit.
     pub(crate) fn current_exceeded_us(&self, now_ns: u64) -> u64 {
-        // The limit may have been exceeded after the command read the clock.
+        // The subtraction saturates, because memory may have exceeded the limit after the caller read
+        // `now_ns`.
         self.exceeded_since_ns.map_or(0, |since| now_ns.saturating_sub(since) / 1000)
     }
 

@@ -16,7 +16,7 @@ const MAX_STABLE_CHANGE: usize = 1000;
 const MAX_MOVES_PER_SLICE: u64 = 200;
 /// Maximum number of segments examined per call, which also takes about 0.2 ms.
 const MAX_STEPS_PER_SLICE: usize = 1000;
-/// Each pass empties the sparser half of the partly filled slabs.
+/// Number of passes in one compaction. Each pass empties the sparser half of the partly filled slabs.
 const PASSES: u8 = 3;
 
 /// The state of key table compaction.

@@ -152,7 +152,7 @@ impl MetricsHistory {
             // The subtraction saturates because CONFIG RESETSTAT resets the counters.
             let exact_rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds.max(1e-3);
             let rate = |now: u64, then: u64| exact_rate(now, then) as u64;
-            // A single error must not be rounded down to none.
+            // Keep the fractional part of these rates, so that a single error is not rounded down to zero.
             row.errors = exact_rate(totals.errors, before.errors);
             row.refusals = exact_rate(totals.refusal_count(), before.refusal_count());
             row.redirects = exact_rate(totals.redirects, before.redirects);

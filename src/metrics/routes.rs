@@ -90,7 +90,7 @@ enum ParseError {
 impl<'a> Request<'a> {
     /// Parses the HTTP/1.x request head at the start of `received`. Invalid header lines are ignored.
     fn parse(received: &'a [u8]) -> Result<Request<'a>, ParseError> {
-        // `httparse` would skip empty lines and keep waiting.
+        // Reject a leading empty line here, because `httparse` would skip it and keep waiting for a request.
         if matches!(received, [b'\r' | b'\n', ..]) {
             return Err(ParseError::Malformed);
         }
@@ -164,7 +164,8 @@ impl Router {
             let failure = (path != "/livez").then(|| "the server is starting".to_owned());
             return Response::probe(if failure.is_some() { "ready" } else { "alive" }, failure);
         };
-        // Probes and load balancers connect from other hosts and send no credentials.
+        // The health checks need no authorization, because probes and load balancers connect from other hosts
+        // and send no credentials.
         match path {
             "/health" => return health(snapshot, query, now_ns),
             "/readyz" => return Response::probe("ready", snapshot.readiness_failure(now_ns)),

@@ -253,8 +253,8 @@ impl Pubsub {
     }
 
     /// Reallocates a name if active defrag selects it. Returns the new allocation and the indexes of the
-    /// subscribers, on which the caller must call `Subscriptions::replace_name`. Names are reference counted,
-    /// so a missed subscriber only keeps the old allocation alive.
+    /// subscribers. The caller must call `Subscriptions::replace_name` for each of those clients. Skipping a
+    /// client is safe: names are reference counted, so that client only keeps the old allocation alive.
     pub(crate) fn defrag_name(
         &mut self,
         kind: SubscriptionKind,

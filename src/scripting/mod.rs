@@ -33,8 +33,8 @@ pub struct RunningScript {
     pub single_slot: bool,
     /// The hash slot of the script's keys, once known.
     pub slot: Option<u16>,
-    /// The declared keys. They are recorded only while their slot is being migrated, when other keys of the
-    /// slot may be on another node.
+    /// The declared keys. They are recorded only during a migration of their slot, because other keys of that
+    /// slot may then be on another node.
     pub keys: Vec<Box<[u8]>>,
     /// The script has run a write command and can no longer be killed.
     pub wrote: bool,

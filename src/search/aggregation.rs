@@ -37,7 +37,7 @@ pub(crate) struct Hits {
     results: Results,
     position: usize,
     format: JsonFormat,
-    /// For each distance of the query, its position in the results.
+    /// For each distance name that was passed to `new`, its position among the distance names of `results`.
     distances: Vec<Option<usize>>,
     /// The words and stems of the query. The set is built when `matched_terms()` first needs it.
     terms: OnceCell<HashSet<Vec<u8>>>,
@@ -48,7 +48,7 @@ pub(crate) struct HitRow<'a> {
     pub row: Row,
     pub key: &'a [u8],
     pub score: f64,
-    /// The first distance that the query yields, which is that of its KNN clause if it has one.
+    /// The first distance that the query yields. If the query has a KNN clause, this is the KNN distance.
     pub distance: Option<f64>,
 }
 

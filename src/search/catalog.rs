@@ -177,7 +177,8 @@ impl Catalog {
         definition: Definition,
         config: &Config,
     ) -> Result<IndexId, SearchError> {
-        // An earlier flush must not drop the new index.
+        // Apply the pending changes first. Otherwise a flush that preceded this command would drop the new
+        // index.
         self.sync(ks);
         if self.find_name(db, name).is_some() {
             return Err(INDEX_EXISTS);
@@ -292,7 +293,8 @@ impl Catalog {
     }
 
     fn apply_changes(&mut self, ks: &Keyspace) {
-        // One command often records a key several times, and a script may write one key in a loop.
+        // Skip consecutive entries for the same key. One command often records a key several times, and a
+        // script may write one key in a loop.
         let mut previous = None;
         for change in ks.changes.unindexed() {
             match change {
@@ -335,7 +337,8 @@ impl Catalog {
                 continue;
             }
             free_later(ks, entry.take_documents());
-            // The new ID ends the queries and cursors that refer to the old documents.
+            // Assign a new ID, so that running queries and cursors, which refer to the old documents, no
+            // longer find the index.
             entry.id = self.next_id();
             self.register(entry);
         }
@@ -400,7 +403,8 @@ impl Catalog {
         Some(entry)
     }
 
-    /// Schedules the work that no write has announced, such as purging documents that a query has released.
+    /// Schedules background work that arose without a write. For example, a deleted document can be purged
+    /// once the last query that could read it has ended.
     pub(crate) fn schedule_maintenance(&mut self) {
         self.busy
             .extend(self.entries.values().filter(|entry| entry.has_background_work()).map(|entry| entry.id));

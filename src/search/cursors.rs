@@ -38,7 +38,8 @@ pub(crate) struct Cursors {
 }
 
 impl Cursors {
-    /// IDs follow the clock, so that an ID from before a restart or from another node finds no cursor.
+    /// IDs are derived from the current time. An ID from before a restart or from another node is therefore
+    /// unlikely to match a cursor.
     pub(crate) fn allocate_id(&mut self, now_unix_ms: i64) -> CursorId {
         self.last_id = CursorId(now_unix_ms.max(self.last_id.0 + 1));
         self.last_id
@@ -49,7 +50,8 @@ impl Cursors {
         self.idle.insert(id, IdleCursor { cursor, expiry_unix_ms });
     }
 
-    /// Removes a cursor of `index`. The ACL check of a command covers only the index that it names.
+    /// Removes and returns a cursor, provided that it belongs to `index`. A cursor of another index is
+    /// refused, because the ACL check covers only the index that the command names.
     pub(crate) fn take(&mut self, id: CursorId, index: IndexId, now_unix_ms: i64) -> Option<Cursor> {
         self.idle
             .get(&id)

@@ -196,10 +196,12 @@ impl<'a> KeyDocument<'a> {
 
     fn json_values<'n>(&self, path: Option<&JsonPath>, root: &'n Node) -> Vec<Value<'n>> {
         let Some(path) = path else { return Vec::new() };
-        // A path such as `$..*` can match each array and string many times, so the values are charged too.
+        // Charge the matched values as well as the path, because a path such as `$..*` can match each array
+        // and string many times.
         let read =
             |budget: &Budget| path.select(root, budget)?.into_iter().map(|it| convert(it, budget)).collect();
-        // No field type accepts an object, so the engine counts a path that is too expensive as a failure.
+        // If the path is too expensive, return an object. No field type accepts an object, so the engine
+        // counts an indexing failure.
         self.allowance.spend(root, read).unwrap_or_else(|_| vec![Value::Object])
     }
 }
@@ -245,7 +247,8 @@ impl Document for KeyDocument<'_> {
         }
     }
 
-    /// Ignores hash fields, because the document is indexed again without a field that has expired.
+    /// Returns only the expire time of the key. When a hash field expires, the document is instead indexed
+    /// again without that field.
     fn expire_ms(&self) -> Option<i64> {
         self.entry.expiry()
     }

@@ -170,7 +170,8 @@ impl CatalogEntry {
         match document.filter(|document| self.passes_filter(key, document)) {
             Some(document) => {
                 self.usage.idle_since = None;
-                // The write has succeeded in any case. The index counts a failure for FT.INFO.
+                // Ignore an indexing error, because the write itself has already succeeded. The index counts
+                // the failure for FT.INFO.
                 let _ = self.index.update(key, &document);
             }
             None => {
@@ -179,8 +180,8 @@ impl CatalogEntry {
         }
     }
 
-    /// Returns true if the index has a document for `key`, which may have expired. A key that a scan may not
-    /// have reached is indexed first.
+    /// Returns true if the index has a document for `key`, which may have expired. While a scan is running,
+    /// it may not have reached the key yet, so a missing key is indexed first.
     pub(crate) fn has_indexed(&mut self, ks: &Keyspace, key: &[u8]) -> bool {
         if self.scan.is_some() && self.schema().covers_key(key) && self.index.doc_id(key).is_none() {
             self.refresh(ks, key);

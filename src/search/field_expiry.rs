@@ -1,7 +1,8 @@
 //! The hashes of an index that have fields with a TTL, ordered by their next expire time.
 //!
-//! A field can be expired long before it is deleted, especially on a replica. The change log reports only the
-//! deletion, so the index reads such a hash again before the first query that must not see the field.
+//! A field can expire long before it is deleted, especially on a replica. The change log reports only the
+//! deletion. The first query after the expire time must not see the field, so the hash is indexed again
+//! before that query runs.
 
 use foldhash::HashMap;
 use std::collections::BTreeSet;

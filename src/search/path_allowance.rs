@@ -1,8 +1,8 @@
 //! Limits the work of reading the JSON paths of a schema from one document.
 //!
-//! A write cannot fail or pause because of an index, and a path such as `$..*..*..*` needs time that grows
-//! exponentially with its length. The limit depends only on the document, so that a replica indexes the same
-//! documents as its primary.
+//! A limit is needed because a path such as `$..*..*..*` takes time that grows exponentially with its length.
+//! Indexing is part of a write, which cannot fail or pause because of an index. The limit depends only on the
+//! document, so that a replica indexes the same documents as its primary.
 
 use crate::budget::{Budget, BudgetLimits, Exceeded};
 use crate::value::json::{JsonView, Node};

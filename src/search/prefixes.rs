@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(super) struct PrefixTable {
     indexes: HashMap<Vec<u8>, Vec<IndexId>>,
-    /// The number of keys of `indexes` that have each length.
+    /// For each prefix length, the number of prefixes in `indexes` that have that length.
     lengths: BTreeMap<usize, usize>,
 }
 

@@ -102,7 +102,8 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     let mut files = Vec::new();
     if has_data_files(root, config) {
-        // Other datasets below a data directory are not part of it, such as `./data/6379` below `.`.
+        // `root` is a data directory, so take only its own files and its AOF. A subdirectory may hold the
+        // dataset of another server, such as `./data/6379` below `.`.
         list_files(root, 1, &mut files)?;
         let is_aof = |path: &Path| has_suffix(path, ".manifest") || is_aof_part(path);
         files.retain(|path| path.parent() == Some(root) || is_aof(path));
@@ -137,7 +138,8 @@ fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     Ok(datasets)
 }
 
-/// Returns the only candidate, or else the only preferred one. Fails if that leaves a choice.
+/// Returns the candidate if there is exactly one. If there are several, returns the preferred one, and fails
+/// unless exactly one is preferred.
 fn choose(
     mut candidates: Vec<PathBuf>,
     root: &Path,
@@ -157,7 +159,7 @@ fn choose(
     Ok(candidates.pop())
 }
 
-/// Lists the files under `dir`, except hidden, temporary and kept ones.
+/// Lists the files under `dir`. Skips hidden files, temporary files and `kept-*` directories.
 fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

@@ -23,7 +23,7 @@ pub(super) fn check(mut config: Config) -> Result<(), StartupError> {
         let result = if path.is_empty() { Ok(()) } else { check_output_file(Path::new(path), &dir) };
         check_path(option, Path::new(path), result)
     };
-    // The server starts without its pid file.
+    // This is only a warning, because the server starts even if it cannot write its pid file.
     if let Some(problem) = check_output("pidfile", &config.pidfile) {
         print(&format!("Warning: {problem}\n"));
     }

@@ -44,8 +44,8 @@ pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupE
     if (config.appendonly || !config.save.is_empty())
         && let Err(error) = check_writable(Path::new("."))
     {
-        // Only warn if `dir` is the startup directory. Redis starts even in a read-only directory, and tools
-        // that never save rely on that.
+        // If `dir` is the startup directory, log a warning instead of failing. Redis starts even in a
+        // read-only directory, and tools that never save rely on that.
         if config.dir != config.start_dir {
             return Err(dir_error(config, &error));
         }
@@ -99,7 +99,8 @@ fn lock_rdb(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupErr
     if locks.lock_rdb(Path::new("."), &config.dbfilename) {
         return Ok(());
     }
-    // The lock may belong to the previous server on this port, which is still exiting.
+    // Check the port before switching files. The lock may belong to the previous server on this port, which
+    // is still exiting.
     check_port(config)?;
     let in_use = format!("{} is in use by another server", config.dir.join(&config.dbfilename).display());
     let lock = || locks.lock_rdb(Path::new("."), &config.dbfilename).then_some(()).ok_or(());
@@ -114,8 +115,8 @@ fn lock_rdb(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupErr
     Ok(())
 }
 
-/// Returns to the RDB file that [`lock_rdb`] chose in an earlier run, so that the order in which servers
-/// start does not matter.
+/// If [`lock_rdb`] switched this server to a file of its own in an earlier run, uses that file again. The
+/// order in which servers start then does not matter.
 fn use_port_rdb_if_present(config: &mut Config) {
     let name = port_rdb_name(config);
     if config.storage_engine != Engine::Aidb && Path::new(&name).is_file() {

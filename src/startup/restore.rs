@@ -1,6 +1,6 @@
-//! Implements `aikv --restore`. A server without sockets loads a copy of the backup, which verifies
-//! everything that a real start would, and saves the result as an RDB file. Only then are the existing data
-//! files moved aside and replaced by that file, from which either engine can start.
+//! Implements `aikv --restore`. A server without sockets loads a copy of the backup and saves the result as
+//! an RDB file. Loading verifies everything that a real start would verify. Only then are the existing data
+//! files moved aside and replaced by the new RDB file. Either engine can start from that file.
 
 use super::backup_source::{self, Dataset};
 use super::{StartupError, data_dir, print};
@@ -48,7 +48,7 @@ pub(super) fn restore(mut config: Config, backup: &Path) -> Result<(), StartupEr
     let restored = verify(&config, backup, &scratch)
         .map_err(|reason| failed(format!("{reason}. The data directory is unchanged.")))
         .and_then(|verified| install(&config, &verified).map_err(|error| failed(io_error_text(&error))));
-    // The next restore removes whatever remains.
+    // Ignore an error here, because the next restore removes whatever remains.
     let _ = fs::remove_dir_all(&scratch);
     restored
 }
@@ -121,8 +121,8 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
     Ok(Verified { rdb, keys: server.total_keys(), is_empty: server.is_dataset_empty() })
 }
 
-/// Copies `dataset` to `aof_dir`, because loading can truncate an AOF. A single file becomes the base, which
-/// may be in RDB format, consist of commands, or both.
+/// Copies `dataset` to `aof_dir`, because loading can truncate an AOF. A backup that is a single file becomes
+/// the base file of the AOF. A base file may contain RDB data, commands, or both.
 fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
     fs::create_dir_all(aof_dir.path())?;
     let copy = |from: &Path, to: &Path| {
@@ -173,7 +173,8 @@ fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
 /// exist.
 fn install(config: &Config, verified: &Verified) -> io::Result<()> {
     let (aof_dir, target) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
-    // When root runs the restore, the service user must still be able to read the file.
+    // Give the file the owner of the data directory. If root runs the restore, the service user must still be
+    // able to read the file.
     let dir = fs::metadata(&config.dir)?;
     let _ = chown(&verified.rdb, Some(dir.uid()), Some(dir.gid()));
     let mut kept = KeptDir::new(&config.dir, Clock::real().wall_ms() / 1000);

@@ -25,7 +25,8 @@ impl ErrorStats {
         if let Some(n) = self.codes.get_mut(code) {
             *n += 1;
         } else if !code.iter().all(is_safe) {
-            // Replace before counting, so that two codes never become two lines with the same name.
+            // Replace the unsafe bytes before counting. Otherwise two different codes could appear in INFO as
+            // two lines with the same name.
             let safe: Vec<u8> = code.iter().map(|byte| if is_safe(byte) { *byte } else { b'_' }).collect();
             return self.count(&safe);
         } else if !self.disabled {

@@ -1,6 +1,7 @@
 //! Hot-key tracking. A HOTKEYS session examines all commands or a random sample. Separately, while the
-//! dashboard is open, the commands of a fraction of the event-loop iterations are sampled. Both kinds of
-//! tracking share the slow log's check after each command, so they cost nothing when off.
+//! dashboard is open, the commands of a fraction of the event-loop iterations are sampled. Tracking costs
+//! nothing while it is off, because it needs no check of its own after each command. It runs behind the
+//! duration check that the slow log already makes.
 
 use super::top_k::{TopK, WeightedKey};
 use aikv_sys::clock::{MonoMs, Now, UnixMs};
@@ -276,7 +277,8 @@ impl HotKeys {
         };
         session.totals.all.add(ns, bytes);
         session.in_sample = session.options.sample == 1 || session.rng.below(session.options.sample) == 0;
-        // Only stop counting here. `is_active` records the end of the session.
+        // If the session has run for its full duration, only stop counting here. `is_active` records the end
+        // of the session later.
         let max_duration_ms = session.options.duration_s * 1000;
         self.tracking = max_duration_ms == 0 || session.duration_ms(now) < max_duration_ms;
         session.in_sample || !session.options.slots.is_empty() || self.samples.is_some()

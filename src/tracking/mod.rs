@@ -147,8 +147,8 @@ pub struct Tracking {
 
 /// Base number of keys evicted per `shrink` call. The effort grows while the table stays too large.
 const SHRINK_BATCH_KEYS: usize = 100;
-/// Clients that no longer track are purged from a key's list when the list is longer than twice the number of
-/// tracking clients plus this number.
+/// Clients that have stopped tracking are removed from a key's list lazily. A purge runs when the list is
+/// longer than `2 * tracking clients + STALE_CLIENTS_MAX`.
 const STALE_CLIENTS_MAX: usize = 16;
 
 impl Tracking {
@@ -345,8 +345,8 @@ fn check_overlap(current: Option<&BTreeSet<Box<[u8]>>>, given: &[Box<[u8]>]) -> 
 /// Returns a member of `set` that overlaps `prefix`, meaning that one of the two starts with the other. The
 /// members must not overlap each other.
 fn overlapping<'a>(set: &'a BTreeSet<Box<[u8]>>, prefix: &[u8]) -> Option<&'a [u8]> {
-    // Test the empty prefix separately. It is added by default without an overlap check, so it is the only
-    // member that can overlap other members.
+    // Test the empty prefix separately. That prefix is added by default, without an overlap check, so it is
+    // the only member that can overlap other members.
     let before = set.first().filter(|first| first.is_empty());
     let below = || set.range::<[u8], _>((Unbounded, Excluded(prefix))).next_back();
     let from = || set.range::<[u8], _>((Included(prefix), Unbounded)).next();

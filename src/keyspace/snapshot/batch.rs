@@ -5,11 +5,13 @@ use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{MAX_INLINE, NewPayload, Payload};
 use std::io;
 
-/// An object within both of these limits (free effort and bytes) is copied. Sharing an object with the
-/// writer, called a *loan*, enlarges the object permanently.
+/// An object is copied if its free effort (roughly its number of allocations) is within this limit and its
+/// size is within `TINY_BYTES`. A larger object is shared with the writer, which is called a *loan*. Tiny
+/// objects are not shared, because a loan enlarges an object permanently.
 const TINY_EFFORT: usize = 64;
 const TINY_BYTES: usize = 16 << 10;
-/// Copying a value above this free effort or size would delay other clients noticeably.
+/// A value counts as large if its free effort exceeds this or its size exceeds `LARGE_BYTES`. Copying such a
+/// value would delay other clients noticeably.
 const LARGE_EFFORT: usize = 1000;
 const LARGE_BYTES: usize = 1 << 20;
 /// Assumed size of one key and its value. A batch uses it to estimate how many records to reserve.
@@ -20,11 +22,11 @@ const BYTES_PER_RECORD: usize = 64;
 pub(super) enum SizeClass {
     /// Copied, or shared if it is a blob.
     Small,
-    /// An object that is shared with the writer. A command that modifies it before it is written makes a
-    /// copy.
+    /// An object that is shared with the writer. If a command modifies the object before the writer has saved
+    /// it, the command makes a copy.
     Medium,
-    /// Shared with the writer, which writes it ahead of the other batches. A command that would modify it
-    /// waits until it is written.
+    /// A value that is shared with the writer and saved ahead of the other batches. A command that would
+    /// modify the value waits until the writer has saved it.
     Large,
 }
 
@@ -93,7 +95,8 @@ pub(super) struct Batch {
     /// The number that the database had when the snapshot started.
     pub db: usize,
     records: Vec<Record>,
-    /// The keys and inline values of `records`. One buffer saves the event loop an allocation per key.
+    /// The keys and inline values of `records`. With a single buffer, the event loop does not have to
+    /// allocate for each key.
     text: Vec<u8>,
     entries: Vec<Entry>,
     /// Estimated memory that this batch keeps alive.

@@ -66,7 +66,7 @@ pub struct SnapshotOptions {
     pub writer: SnapshotWriter,
     /// The snapshot is aborted if writes are waiting and the writer makes no progress for this long.
     pub stall_timeout_ms: u64,
-    /// Disables one barrier, so that tests can show that they detect its absence.
+    /// Disables one barrier. Tests use this to prove that they would detect a missing barrier.
     pub skipped_barrier: Option<Barrier>,
 }
 
@@ -136,7 +136,9 @@ impl Keyspace {
         let used_dbs = self.dbs.iter().filter(|db| !db.is_empty()).count();
         let batch_bytes = (OPEN_BATCHES_BYTES / used_dbs.max(1)).clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES);
         for (number, db) in self.dbs.iter_mut().enumerate().filter(|(_, db)| !db.is_empty()) {
-            // This blocks only after three snapshots in a row were canceled before their scan could finish.
+            // If entries still carry the next epoch, finish the previous scan first. That blocks the event
+            // loop, but happens only after three snapshots in a row were canceled before their scan could
+            // finish.
             while !db.snapshot.can_start() {
                 db.scan_for_snapshot(db.len());
             }
@@ -212,7 +214,8 @@ impl Keyspace {
         self.snapshots.waiters.take_if(|waiters| is_closed || waiters.completed != completed).is_some()
     }
 
-    /// Stops capturing. An unfinished scan continues without output, so that the epochs can be reused.
+    /// Stops capturing. An unfinished scan continues, but only to update the epochs of the entries. Later
+    /// snapshots can then reuse the old epoch numbers.
     fn end_snapshot(&mut self) {
         let bytes = self.snapshot_bytes();
         let Some(snapshot) = self.snapshots.current.take() else { return };
@@ -277,8 +280,9 @@ impl Keyspace {
         None
     }
 
-    /// Returns the estimated memory that the current snapshot holds. It does not count toward `maxmemory`,
-    /// because evicting keys would only make it grow.
+    /// Returns the estimated memory that the current snapshot holds. This memory does not count toward
+    /// `maxmemory`. Eviction could not reduce it, because the snapshot must capture each unsaved key that is
+    /// evicted.
     pub(crate) fn snapshot_bytes(&self) -> usize {
         let snapshot = self.snapshots.current.as_ref();
         snapshot.map_or(0, |snapshot| snapshot.queue.held_bytes() + snapshot.detached_bytes)

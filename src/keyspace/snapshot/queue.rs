@@ -17,10 +17,11 @@ use std::time::Duration;
 /// The scan pauses at this many queued bytes. That is enough to keep the writer busy until the event loop
 /// resumes the scan. A larger queue takes longer to fill, and the scan occupies a whole core meanwhile.
 const SCAN_LIMIT: usize = 2 << 20;
-/// When a lane (one of the two parts of the queue) has this many bytes, commands that would add to it are
-/// postponed.
+/// Commands that would add to a lane are postponed once the lane holds this many bytes. A lane is one of the
+/// two parts of the queue.
 const POSTPONE_LIMIT: usize = 20 << 20;
-/// The event loop waits when a lane has this many bytes. Only writes that cannot be postponed get that far.
+/// The event loop waits when a lane has this many bytes. Only writes that cannot be postponed can fill a lane
+/// to this limit.
 const WAIT_LIMIT: usize = 28 << 20;
 /// `POSTPONE_LIMIT` and `WAIT_LIMIT` apply to the lane of large values only if it holds at least this many
 /// values. Deleting one huge value therefore delays no other write.
@@ -275,7 +276,7 @@ impl SnapshotQueue {
         }
     }
 
-    /// Frees a written batch, which also returns its shared values.
+    /// Frees a written batch, which also drops the writer's references to shared values.
     fn release(&self, batch: Batch, lane: Lane) {
         let (bytes, address) = (batch.bytes(), batch.value_address());
         drop(batch);

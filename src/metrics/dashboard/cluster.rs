@@ -1,5 +1,5 @@
-//! The dashboard's cluster view. The main thread only shares the topology and the health assessment that it
-//! already has, and the HTTP thread derives the view when a dashboard polls.
+//! The dashboard's cluster view. The main thread only passes on the topology and the health assessment that
+//! it already has. The HTTP thread builds the view from them when a dashboard polls.
 
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, node_name};
 use aikv_cluster::ids::{GroupId, NodeId, SlotRange, Term};
@@ -72,7 +72,8 @@ impl<'a> ClusterView<'a> {
         ClusterView { metadata: metadata.pop(), shards, critical_domains }
     }
 
-    /// Describes a shard that has slots and no leader. `cluster_state` reports that only after two seconds.
+    /// Describes a shard that has slots and no leader. The dashboard shows this at once, whereas
+    /// `cluster_state` reports it only after two seconds.
     pub(super) fn leaderless_shard(&self) -> Option<String> {
         let shard = self.shards.iter().find(|shard| !shard.has_leader && !shard.slots.is_empty())?;
         Some(format!("shard {} has no leader", shard.id.as_ref()?))

@@ -1,5 +1,6 @@
-//! Decides when the dashboard's status badge is red. The badge reports more than `/health` does, because a
-//! load balancer must not react to a short election or to a failed save.
+//! Decides when the dashboard's status badge is red. The badge reports more problems than `/health` does,
+//! such as a short election or a failed save. `/health` omits those, because a load balancer must not react
+//! to them.
 
 use super::cluster::ClusterView;
 use crate::metrics::history::{MetricsHistory, Refusal};

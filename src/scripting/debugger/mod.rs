@@ -125,7 +125,8 @@ enum SessionState {
     Running,
     /// Stopped at this line and reading debugger commands.
     Stopped(i32, StopReason),
-    /// Stopped at this line and running an `eval` that started at this monotonic time, in nanoseconds.
+    /// Stopped at this line and running an `eval`. The last field is the monotonic time at which the `eval`
+    /// started, in nanoseconds.
     Evaluating(i32, StopReason, u64),
 }
 
@@ -149,9 +150,9 @@ pub(crate) struct Debugger {
 }
 
 impl Debugger {
-    /// Creates a session that stops at the first line of `body`. If the script runs for `limit_ms` without a
-    /// stop, the debugger stops it. An `eval` that runs for `limit_ms` is aborted. `now_ns` is monotonic
-    /// time.
+    /// Creates a session that stops at the first line of `body`. If the script runs for `limit_ms` without
+    /// reaching a breakpoint or step, the debugger interrupts it and waits for commands. An `eval` that runs
+    /// for `limit_ms` is aborted. `now_ns` is monotonic time.
     pub(crate) fn new(body: &[u8], limit_ms: u64, now_ns: u64) -> Debugger {
         let len = body.iter().rposition(|byte| !matches!(byte, b'\r' | b'\n')).map_or(0, |last| last + 1);
         let lines = body[..len].split(|byte| *byte == b'\n').map(<[u8]>::to_vec);

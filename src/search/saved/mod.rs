@@ -98,7 +98,7 @@ impl SavedCatalog {
         keyspace: &mut Keyspace,
         config: &Config,
     ) -> Result<(), String> {
-        // A pending flush must not remove what is installed here.
+        // Apply the pending changes first. Otherwise an earlier flush would remove what is installed here.
         catalog.sync(keyspace);
         catalog.dictionaries.clone_from(&self.dictionaries);
         for index in &self.indexes {
@@ -159,7 +159,8 @@ impl SavedIndex {
                 log::warn!("A saved graph of the search index '{name}' is invalid and will be rebuilt");
             }
         }
-        // SKIPINITIALSCAN applied only to the keys that existed when the index was first created.
+        // Scan even if the definition has SKIPINITIALSCAN. That option applied only to the keys that existed
+        // when the index was first created.
         catalog.rescan(id);
         Ok(id)
     }

@@ -51,7 +51,8 @@ impl SavedCatalog {
         keyspace: &mut Keyspace,
         config: &Config,
     ) -> Result<(), String> {
-        // A pending flush would change the IDs of the indexes.
+        // Apply the pending changes first, because a flush among them would invalidate the index IDs that are
+        // collected below.
         catalog.sync(keyspace);
         catalog.dictionaries.clone_from(&self.dictionaries);
         let existing: Vec<_> =

@@ -78,7 +78,7 @@ pub(super) struct TermsLeaf {
     sorted_windows: usize,
     /// Copies of the posting bodies, if the query needs positions.
     bodies: Vec<u8>,
-    /// The index at which the last lookup ended within its window. The next lookup tries there first, because
+    /// The position in its window that the last lookup found. The next lookup starts there if it can, because
     /// lookups are mostly in ascending order.
     hint: Cell<usize>,
 }

@@ -47,7 +47,8 @@ mod field_type {
     pub(super) const SHAPE: u64 = 32;
 }
 
-/// The vector algorithms. A graph is saved as `TIERED`, followed by its own number.
+/// The vector algorithms. An HNSW or SVS-VAMANA field is saved as `TIERED`, followed by the number of its
+/// actual algorithm.
 mod algorithm {
     pub(super) const FLAT: u64 = 0;
     pub(super) const HNSW: u64 = 1;
@@ -76,7 +77,7 @@ const TEXT_PHONETIC: u64 = 0x8;
 const TAG_CASE_SENSITIVE: u64 = 0x1;
 const DEFAULT_EF_RUNTIME: u64 = 10;
 
-// The file has the position in each of the following lists.
+// The file stores each of the following values as its position in the list.
 
 const COORDINATE_SYSTEMS: [CoordinateSystem; 2] = [CoordinateSystem::Flat, CoordinateSystem::Spherical];
 const METRICS: [DistanceMetric; 3] =

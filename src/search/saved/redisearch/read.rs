@@ -1,5 +1,5 @@
 //! Translates `ft_index0` into the arguments of FT.CREATE, which are then validated like those of a client.
-//! Every loop reads input in each round, so a corrupt count ends at the end of the data.
+//! Every iteration of a loop consumes input, so a loop with a corrupt count stops at the end of the data.
 
 use super::{
     COORDINATE_SYSTEMS, DEFAULT_EF_RUNTIME, FIELD_OPTIONS, LANGUAGES, METRICS, TAG_CASE_SENSITIVE,
@@ -101,7 +101,8 @@ impl Reader<'_> {
         let score = self.input.double()?;
         self.push_pair("SCORE", score);
         let language = LANGUAGES.split(' ').nth(usize::try_from(self.input.unsigned()?).ok()?)?;
-        // The format does not record whether the default was named, which would disable CJK segmentation.
+        // The format does not record whether English, the default, was given explicitly. Assume that it was
+        // not, because an explicit `LANGUAGE english` would disable CJK segmentation.
         if language != Language::English.name() {
             self.push_pair("LANGUAGE", language);
         }
@@ -204,7 +205,8 @@ impl Reader<'_> {
     fn hnsw(&mut self) -> Option<()> {
         self.copy_number("M")?;
         self.copy_number("EF_CONSTRUCTION")?;
-        // The file does not record whether the value was given. AiKv's own default has a better recall.
+        // The file does not record whether EF_RUNTIME was given explicitly. Omit the option if it has Redis'
+        // default value, because AiKv's own default has a better recall.
         let ef_runtime = self.input.unsigned()?;
         if ef_runtime != DEFAULT_EF_RUNTIME {
             self.push_pair("EF_RUNTIME", ef_runtime);

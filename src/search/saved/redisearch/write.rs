@@ -1,5 +1,5 @@
-//! Writes index definitions as `ft_index0`, so that Redis can load them. AiKv itself prefers its aux fields,
-//! which also have the indexes and options that this format cannot express.
+//! Writes index definitions as `ft_index0`, so that Redis can load them. When AiKv loads the file, it prefers
+//! its own aux fields. Those also contain the indexes and options that `ft_index0` cannot express.
 
 use super::{
     COORDINATE_SYSTEMS, DEFAULT_EF_RUNTIME, FIELD_OPTIONS, LANGUAGES, METRICS, TAG_CASE_SENSITIVE,
