@@ -18,9 +18,9 @@ impl<E: DictElement> Dict<E> {
     /// is both the start and the end, as in [`Dict::scan`]. The table may change between calls, in which case
     /// a bucket may be visited twice or skipped.
     ///
-    /// This is safe because only the table holds the addresses: directory words point to segments and slot
-    /// words to elements, and both are updated here. No element guard can exist while the table is mutably
-    /// borrowed.
+    /// Moving segments and elements is safe because only the table holds their addresses. Directory words
+    /// point to segments, and slot words point to elements. Both kinds of word are updated here. No element
+    /// guard can exist while the table is mutably borrowed.
     pub fn defrag_step(
         &mut self,
         cursor: u64,

@@ -18,7 +18,8 @@ use std::iter::Peekable;
 
 /// The work of preparing one word of the query for one field.
 const CLAUSE_WORK: usize = 100;
-/// The bytes of tags and separators that can be written in one unit of work. Each is copied several times.
+/// The number of tag and separator bytes that count as one unit of work. The number is low because these
+/// bytes are copied several times.
 const BYTES_PER_WORK_UNIT: usize = 4;
 
 /// The HIGHLIGHT and SUMMARIZE options of a query.
@@ -28,7 +29,8 @@ pub struct Markup {
     summaries: Vec<Scoped<Summary>>,
 }
 
-/// Settings with the names of their fields. An empty list means all fields.
+/// The settings of one clause, and the names of the index fields that they apply to. An empty list means all
+/// fields.
 #[derive(Clone, Debug)]
 struct Scoped<T> {
     fields: Vec<Vec<u8>>,
@@ -69,7 +71,7 @@ impl Markup {
         !self.highlights.is_empty() || !self.summaries.is_empty()
     }
 
-    /// Returns the number of clauses and of the field names in them.
+    /// Returns the number of clauses plus the number of field names in those clauses.
     fn size(&self) -> usize {
         let highlights = self.highlights.iter().map(|clause| 1 + clause.fields.len());
         highlights.chain(self.summaries.iter().map(|clause| 1 + clause.fields.len())).sum()

@@ -66,8 +66,9 @@ impl Server {
             self.export_key(&mut export, &key);
         }
         if export.cursor.has_sent_all_keys() && export.window.has_space() {
-            // Resend all queued keys in one step. A write to a queued key also queues the other keys of that
-            // write. If the queue were drained gradually, it might never become empty.
+            // Resend all marked keys in one step. If a multi-key command writes to a marked key, its other
+            // keys are marked too. If the keys were resent gradually, the export might therefore never
+            // finish.
             for key in export.cursor.take_keys_to_resend() {
                 if !export.state.has_failed() {
                     self.export_key(&mut export, &key);
