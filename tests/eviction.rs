@@ -240,7 +240,7 @@ fn eviction_spreads_across_databases() {
     }
 }
 
-/// The invalidation messages for tracking clients use more memory than the eviction of their key frees.
+/// Evicting a tracked key sends invalidation messages, which use more memory than the eviction frees.
 fn invalidation_messages_do_not_cause_evictions() {
     let mut node =
         TestServer::new(&[("maxmemory-policy", "allkeys-lru"), ("maxmemory-eviction-tenacity", "100")]);

@@ -189,7 +189,7 @@ fn random_series(rng: &mut Rng, key: &[u8], count: u64) -> Entry {
         let sample = Sample { timestamp: n * 50 + rng.below(50), value: rng.below(100) as f64 / 10.0 };
         series.add(sample, DuplicatePolicy::Block, &mut Compaction::default()).expect("timestamps ascend");
     }
-    // All module types have the tag of JSON.
+    // All module types share the type tag of JSON.
     Entry::new(key, ValueType::Json as u8, module_type::payload(series), None)
 }
 

@@ -384,7 +384,7 @@ fn owner_of(slot: u16, idx: usize) -> Option<usize> {
     })
 }
 
-/// Makes one attempt to move a slot from the shard of node `from` to that of node `to`. A move key by key
+/// Makes one attempt to move a slot from the shard of node `from` to that of node `to`. A key-by-key move
 /// follows the steps of `redis-cli`. Returns `None` if the attempt must be repeated.
 fn try_move_slot(slot: u16, from: usize, to: usize, is_atomic: bool) -> Option<()> {
     let (source, target, number) = (primary_of(from)?, primary_of(to)?, slot.to_string());
@@ -407,8 +407,8 @@ fn try_move_slot(slot: u16, from: usize, to: usize, is_atomic: bool) -> Option<(
     operate(source.idx, &["CLUSTER", "SETSLOT", &number, "NODE", &target.id]).map(drop)
 }
 
-/// Moves the workers' slots between the shards until `stop` is set, in turn key by key and atomically. Each
-/// move is retried until it is complete. Returns the number of moves.
+/// Moves the workers' slots between the shards until `stop` is set, alternating between key-by-key and atomic
+/// migration. Each move is retried until it is complete. Returns the number of moves.
 fn run_resharding(stop: &AtomicBool) -> usize {
     let mut moves = 0;
     for round in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
@@ -416,7 +416,8 @@ fn run_resharding(stop: &AtomicBool) -> usize {
         let slot = key_slot(format!("list:{}", round % WORKERS).as_bytes());
         let Some(to) = primary_of((round + round / WORKERS) % NODES) else { continue };
         let Some(from) = owner_of(slot, to.idx).filter(|from| *from != to.idx) else { continue };
-        // The topology of a partitioned node is outdated, so the owner must agree.
+        // A partitioned node has an outdated topology, so check that the supposed owner also lists itself as
+        // the owner.
         if owner_of(slot, from) != Some(from) || primary_of(from).is_none_or(|source| source.idx == to.idx) {
             continue;
         }
@@ -550,7 +551,8 @@ fn run_under_faults(program: &str, balancer_port: Option<u16>, inject: &mut dyn 
         })
     };
     let workers: Vec<_> = stats.iter().enumerate().map(start).collect();
-    // Redis 7.0 has no atomic slot migration, so another server gets only the faults.
+    // Redis 7.0 has no atomic slot migration, so a server other than AiKv is tested with faults only, and no
+    // slots move.
     let stop_resharding = Arc::clone(&stop);
     let moves_slots = other_program().is_none() && balancer_port.is_none();
     let resharding = moves_slots.then(|| std::thread::spawn(move || run_resharding(&stop_resharding)));

@@ -1,9 +1,9 @@
 //! AOF benchmarks: the CPU time of GET and SET under `appendfsync everysec`, as in the shipped configuration.
 //!
-//! Under `appendfsync always`, they measure write throughput with group commit, and the cost to reads of
-//! other keys. Each connection sends its next request once it has the previous reply. The write throughput
-//! benchmark drives all connections from one thread, because 50 threads would cost more CPU time than any of
-//! the servers.
+//! Under `appendfsync always`, the benchmarks measure write throughput with group commit, and how much those
+//! writes slow down reads of other keys. Each connection sends its next request once it has the previous
+//! reply. The write throughput benchmark drives all connections from one thread, because 50 threads would
+//! cost more CPU time than any of the servers.
 
 use crate::client::{Client, encode};
 use crate::load;
@@ -152,8 +152,8 @@ pub fn sets_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
     ]
 }
 
-/// Measures how much GET throughput 50 connections lose under `always` compared with `no` while 8 others send
-/// SETs.
+/// Measures how much GET throughput is lost under `always`, compared with `no`. 50 connections send GETs
+/// while 8 others send SETs.
 pub fn gets_during_sets(_: &[ServerKind]) -> Vec<BenchResult> {
     let servers = ["always", "no"].map(|policy| start(ServerKind::Aikv, &options(policy)));
     let mut rates = [Vec::new(), Vec::new()];

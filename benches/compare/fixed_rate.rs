@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 pub struct FixedRate {
     pub requests_per_second: u32,
     pub connections: usize,
-    /// Number of requests that are due at the same time. The client sleeps between bursts, which is accurate
-    /// to a millisecond. With a burst of 1, it spins instead.
+    /// Number of requests that are due at the same time. The client sleeps between bursts, and a sleep is
+    /// accurate to a millisecond. With a burst of 1, the client spins instead.
     pub burst: u32,
     /// Length of each reply in bytes.
     pub reply_len: usize,
@@ -25,7 +25,7 @@ struct Connection {
     unsent: Vec<u8>,
     /// When each unanswered request was due.
     due_times: VecDeque<Instant>,
-    /// Bytes received of the next reply.
+    /// How many bytes of the next reply have arrived.
     received: usize,
 }
 

@@ -1,6 +1,6 @@
-//! Measures how much freeing a collection of five million elements stalls other clients, whether it is
-//! deleted, overwritten or expired. A shared machine pauses any process occasionally, so slow PINGs are also
-//! counted on the idle server as a baseline.
+//! Measures how much other clients stall while the server frees a collection of five million elements. The
+//! collection is deleted, is overwritten or expires. A shared machine pauses any process occasionally, so
+//! slow PINGs are also counted on the idle server as a baseline.
 
 use crate::client::Client;
 use crate::probes::{COLLECTIONS, bench_result};
@@ -30,7 +30,8 @@ pub fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     let (mut before, mut during, mut commands) = (0, 0, 0.0);
     for collection in COLLECTIONS {
         for (cause, request) in FREE_REQUESTS {
-            // Building the 16 collections takes minutes, which would look like a hang.
+            // Print the progress. Building the 16 collections takes minutes, which would otherwise look like
+            // a hang.
             println!("  {}, {cause}", collection.command.escape_ascii());
             collection.fill(&mut client, b"big", LEN);
             client.request(&[b"SET", b"other", b"value"]);

@@ -142,7 +142,8 @@ const fn small(
     Benchmark { name, pipeline: 64, prepare, make, reply_len }
 }
 
-/// Returns how many collections of `SIZE` elements to create, which is too many for the CPU caches.
+/// Returns how many collections of `SIZE` elements to create. Together, they are too large for the CPU
+/// caches.
 const fn collection_count<const SIZE: u64>() -> u64 {
     if SIZE < 50 { 200_000 } else { 40_000 }
 }
@@ -415,7 +416,8 @@ fn lrange(out: &mut Vec<u8>, _: u64) {
     encode(out, &[b"LRANGE", b"list", b"0", b"99"]);
 }
 
-/// Creates a stream whose last ID is so high that new IDs only increment it and have a constant length.
+/// Creates a stream whose last ID is far in the future. XADD then only increments the sequence number, so all
+/// new IDs have the same length.
 fn stream(client: &mut Client, _: u16) {
     client.request(&[b"XADD", b"stream", b"9999999999999-1000000000", b"sensor", b"1", b"value", b"2"]);
 }

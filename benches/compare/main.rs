@@ -1,8 +1,9 @@
 //! `make bench`: compares AiKv with other servers in a single run.
 //!
 //! The server is pinned to one core and the client to another. Absolute times mean little on a shared
-//! machine, so the main result is the ratio of AiKv's CPU time per request, as accounted by the kernel, to
-//! that of the best baseline. CPU time is measured over several rounds in which the servers take turns.
+//! machine, so the main result is a ratio: AiKv's CPU time per request divided by that of the best baseline.
+//! The kernel's accounting provides the CPU time. CPU time is measured over several rounds in which the
+//! servers take turns.
 //!
 //! # Environment
 //!
@@ -28,7 +29,7 @@
 //!
 //! The exit code is 1 if a benchmark fails, exceeds its limit in `docs/performance.md` or newly misses its
 //! goal. Two processes of the same binary can differ by 10%, so a request benchmark that appears worse is run
-//! three times and the median counts.
+//! three times, and the median is used.
 #![allow(clippy::disallowed_types)] // Benchmarks measure real time.
 
 mod aof;

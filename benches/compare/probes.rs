@@ -190,8 +190,8 @@ fn memory_of_collections(baselines: &[ServerKind]) -> Vec<BenchResult> {
 /// Counts the inserts that take more than 1 ms while the server grows to ten million keys.
 ///
 /// A shared machine pauses any process occasionally, and the first access to a page can be slow under a
-/// hypervisor. As a baseline, the same keys are then overwritten, which grows nothing and spends as much time
-/// in commands.
+/// hypervisor. As a baseline, the same keys are then overwritten. That pass spends as much time in commands,
+/// but no table grows.
 fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     const KEYS: u64 = 10_000_000;
     let server =
@@ -210,7 +210,8 @@ fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     ]
 }
 
-/// Measures how late 1000 keys with known expire times are deleted among a million other volatile keys.
+/// Measures how long keys remain after their expire time. The 1000 measured keys are mixed with a million
+/// other volatile keys.
 fn expiry_lag(baselines: &[ServerKind]) -> Vec<BenchResult> {
     const OTHERS: u64 = 1_000_000;
     const DUE: u64 = 1000;
@@ -260,7 +261,7 @@ fn lag_p99(client: &mut Client, expire_times: &[Instant], others: u64) -> f64 {
 }
 
 /// Compares the throughput of 50 busy connections on a server with 10,000 idle connections and on one with
-/// none. The servers take turns, and the median over pairs of turns counts.
+/// none. The two servers take turns, and the result is the median over all pairs of turns.
 fn idle_connections(baselines: &[ServerKind]) -> Vec<BenchResult> {
     const IDLE: usize = 10_000;
     const PAIRS: usize = 61;

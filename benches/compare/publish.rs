@@ -9,8 +9,9 @@ use std::time::Instant;
 
 /// Number of subscribers of the single channel.
 const SUBSCRIBERS: usize = 100;
-/// Pipeline depths. Each subscriber receives a pipeline's messages in one write, whose kernel cost is about
-/// the same for every server. The smaller the depth, the more the kernel dominates the results.
+/// Pipeline depths. Each subscriber receives a pipeline's messages in one write. The kernel's cost for that
+/// write is about the same for every server. The smaller the depth, the more the kernel dominates the
+/// results.
 const PIPELINE_DEPTHS: [usize; 2] = [16, 64];
 /// Rounds in which the servers take turns.
 const ROUNDS: usize = 5;

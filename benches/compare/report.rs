@@ -131,7 +131,7 @@ To measure on your own machine, run:
 The [performance notes](design/performance-notes.md) analyze the CPU time.
 ";
 
-/// Starts the end of the page, which belongs to `make bench-search`.
+/// The heading of the last part of the page. `make bench-search` writes that part.
 const SEARCH_HEADING: &str = "\n## Search and vector sets\n";
 
 /// The rows of one section.
@@ -179,7 +179,7 @@ impl Report {
         result.status(self.row(&result.name)) == Status::Worse
     }
 
-    /// Returns true if the result misses a goal that the recorded row does not miss.
+    /// Returns true if the result misses its goal, unless the recorded row already misses it.
     pub fn is_newly_missed(&self, result: &BenchResult) -> bool {
         let previous = self.row(&result.name);
         result.status(previous) == Status::Missed && !previous.is_some_and(Row::is_missed)

@@ -187,8 +187,8 @@ fn proc_field_bytes(pid: u32, file: &str, field: &str) -> Option<f64> {
     proc_field(pid, file, field).map(|kib| kib as f64 * 1024.0)
 }
 
-/// Returns the bytes that a child process no longer shares with its parent or has allocated, or 0 if it has
-/// exited.
+/// Returns the private memory of a child process in bytes: pages that it has allocated, and pages that it no
+/// longer shares with its parent. Returns 0 if the child has exited.
 pub fn private_bytes(pid: u32) -> f64 {
     proc_field_bytes(pid, "smaps_rollup", "Private_Dirty:").unwrap_or(0.0)
 }

@@ -14,7 +14,8 @@ pub struct BenchResult {
     pub goal: Goal,
 }
 
-/// The goal of a benchmark. A ratio is relative to the best baseline, and is undecided if none is installed.
+/// The goal of a benchmark. A ratio is relative to the best baseline. If no baseline is installed, a goal for
+/// the ratio is neither met nor missed.
 #[derive(Clone, Copy)]
 pub enum Goal {
     /// The ratio must stay within the limit in `docs/performance.md`, which the first run sets.
@@ -30,7 +31,7 @@ pub enum Goal {
 /// The only unit for which a higher value is better.
 pub const REQUESTS_PER_SECOND: &str = "requests/s";
 
-/// A regression limit allows a ratio this much worse than the first one, to absorb the noise.
+/// A regression limit is worse than the first recorded ratio by this factor, to allow for noise.
 const TIME_TOLERANCE: f64 = 1.15;
 const MEMORY_TOLERANCE: f64 = 1.05;
 const LIMIT_PREFIX: &str = "limit ";

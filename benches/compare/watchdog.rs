@@ -6,7 +6,8 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-/// Interval at which the processes of an overdue benchmark are killed, because it may start new ones.
+/// Interval at which the processes of an overdue benchmark are killed. One kill is not enough, because the
+/// benchmark may start new processes.
 const KILL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs a benchmark and prints its duration. Returns `None` if it panics or exceeds `limit`.
@@ -25,8 +26,9 @@ pub fn run<T>(name: &str, limit: Duration, benchmark: impl FnOnce() -> T) -> Opt
     result
 }
 
-/// Waits until the channel closes, and returns true if that took longer than `limit`. From then on, kills the
-/// processes that the benchmark has started. It waits only for those, so its next read fails.
+/// Waits until the channel closes, and returns true if that took longer than `limit`. Once the limit has
+/// passed, kills the processes that the benchmark has started. A benchmark blocks only on those processes, so
+/// killing them makes its next read fail and ends it.
 fn watch(name: &str, limit: Duration, finished: &Receiver<()>) -> bool {
     let is_running_after = |wait| finished.recv_timeout(wait) == Err(RecvTimeoutError::Timeout);
     if !is_running_after(limit) {

@@ -118,7 +118,7 @@ impl World {
         worker == WORKERS - 1
     }
 
-    /// Returns true for the connections of two workers in single mode.
+    /// Returns true if the connection should use the service port. In single mode, workers 0 and 1 do so.
     pub fn prefers_service_port(&self, conn_id: u64) -> bool {
         let owner = self.connections.get(&conn_id).map(|connection| connection.owner);
         self.is_single_mode && matches!(owner, Some(ConnOwner::Worker(0 | 1)))

@@ -24,8 +24,8 @@ use std::time::Duration;
 pub const PORT: u16 = 7000;
 
 thread_local! {
-    /// The nodes that have moved. This is not part of the world, so that [`host`] works while that is
-    /// borrowed.
+    /// The nodes that have moved. This map is not part of the `World`, so that [`host`] works while the
+    /// `World` is borrowed.
     static MOVED_HOSTS: RefCell<BTreeMap<usize, String>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -94,7 +94,8 @@ impl SimServer {
         let options = [("save", ""), ("cluster-enabled", "yes"), ("cluster-node-timeout", "1500")];
         let options = options.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         config.set(&options).expect("known options");
-        // A failover blocks the operator, who should get to do more than that during the faults.
+        // Shorten the failover timeout. A failover blocks the operator, who would otherwise have little time
+        // for other actions during the faults.
         let options = [("cluster-zone", zone), ("cluster-manual-failover-timeout", "2000")];
         config.set(&options.map(|(name, value)| (name.as_bytes(), value.as_bytes()))).expect("known options");
         // With `thread`, the scan of a Raft snapshot spans many iterations, so that faults and writes hit it.

@@ -57,7 +57,8 @@ impl Browser {
         }
     }
 
-    /// Narrows the window to a phone, and asserts that the page does not scroll sideways or cut off a cell.
+    /// Narrows the window to the width of a phone, and asserts that the page does not scroll sideways or cut
+    /// off a cell.
     pub fn assert_fits_phone(&mut self) {
         let size = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": false });
         self.call("Emulation.setDeviceMetricsOverride", size);

@@ -1,5 +1,6 @@
-//! A TCP proxy that can cut its connections on demand. Its port stays the same when the server restarts on
-//! another one, so replicas connect to the proxy. Its threads run until the test process exits.
+//! A TCP proxy that can cut its connections on demand. Replicas connect through the proxy, because its port
+//! stays the same when the server restarts on another port. The proxy's threads run until the test process
+//! exits.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -20,7 +21,7 @@ pub struct FaultProxy {
 struct ProxyState {
     /// The server port to which new connections are forwarded.
     target: AtomicU16,
-    /// Remaining bytes from the server until all connections are cut.
+    /// How many more bytes the server may send before all connections are cut.
     byte_budget: AtomicU64,
     open: Mutex<Vec<TcpStream>>,
 }
@@ -110,7 +111,7 @@ impl ProxyState {
         let _already_closed = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
     }
 
-    /// Subtracts `bytes` from the budget and returns the budget before that. An exhausted budget becomes
+    /// Subtracts `bytes` from the budget and returns the previous budget. An exhausted budget becomes
     /// unlimited.
     fn consume_budget(&self, bytes: u64) -> u64 {
         let order = (Ordering::SeqCst, Ordering::SeqCst);

@@ -31,9 +31,9 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Returns a guard that only one test can hold at a time. Tests that depend on timing take it, and so do the
-/// tests that would disturb them by saturating the CPU or by opening thousands of sockets. Take it first, so
-/// that it is released after the test's servers have stopped.
+/// Returns a guard that only one test can hold at a time. Tests that depend on timing take the guard. So do
+/// tests that could disturb that timing, by saturating the CPU or by opening thousands of sockets. Take the
+/// guard before starting any server, so that it is released after the test's servers have stopped.
 pub fn serial_guard() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     // A failed test must not fail the others.
@@ -70,7 +70,7 @@ pub fn must_have(program: &str) -> bool {
 }
 
 /// Like [`must_have`], but also requires a real Redis whose version starts with `version` (empty for any).
-/// Some systems install Valkey as `redis-server`, and its texts differ.
+/// Some systems install Valkey as `redis-server`, and Valkey's messages differ from those of Redis.
 pub fn must_have_redis(program: &str, version: &str) -> bool {
     if !must_have(program) {
         return false;

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The first port and the number of ports to use. The range is below the kernel's ephemeral ports (32768 and
 /// up, `ip_local_port_range`), so that an outgoing connection cannot take a port between the check and the
 /// server's start. Override it with `AIKV_PORTS=first:count` on a shared machine. A full run of the
-/// integration tests takes several thousand ports, and must not wrap around while a server restarts.
+/// integration tests uses several thousand ports. The range must be large enough not to wrap around, or
+/// another test could take the port of a server that is restarting.
 const PORTS: (u32, u32) = (11_000, 21_000);
 
 /// Returns a free port, a different one on each call. Each process starts at a different offset in the range.
@@ -28,8 +29,9 @@ pub fn free_port() -> u16 {
     panic!("all of {count} ports are in use");
 }
 
-/// Checks a port by binding without listening. A child process that another thread is spawning inherits the
-/// socket until it calls `exec`, and a listening socket would block the server's own bind.
+/// Checks a port by binding without listening. If another thread is spawning a child process, the child holds
+/// a copy of this socket until it calls `exec`. If the socket were listening, that copy would make the
+/// server's own bind fail.
 pub fn is_free(port: u16) -> bool {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     socket.set_reuse_address(true).expect("a socket option");

@@ -262,7 +262,7 @@ fn every_command_requires_matching_read_write_permissions() {
     };
     for (name, arity, key_specs) in commands_with_keys(&fixture) {
         let keys: Vec<&KeySpec> = key_specs.iter().filter(|spec| !spec.has("not_key")).collect();
-        // The access of SET and BITFIELD depends on their other arguments.
+        // The access that SET and BITFIELD need depends on their other arguments.
         if keys.iter().any(|spec| spec.has("variable_flags")) {
             continue;
         }
@@ -275,7 +275,7 @@ fn every_command_requires_matching_read_write_permissions() {
             writes = keys.iter().any(|spec| spec.has("RW"));
         }
         if ["BF.", "CF.", "CMS.", "TOPK.", "TDIGEST."].iter().any(|prefix| name.starts_with(prefix)) {
-            // RedisBloom declares no access flags either, and declares some keys of reads as RW.
+            // RedisBloom declares no access flags either, and declares some keys of read commands as RW.
             const RETURNS_DATA: &[&str] = &["CMS.INCRBY", "TDIGEST.MERGE", "TOPK.ADD", "TOPK.INCRBY"];
             let is_dump = name.ends_with(".DEBUG") || name.ends_with(".SCANDUMP");
             writes = !is_dump && keys.iter().any(|spec| spec.has("RW"));

@@ -1,5 +1,5 @@
-//! Tests each path by which key names, values or messages reach a client against a restricted user. The
-//! paths are listed in `docs/design/request-handling.md`. Everything that the user must not see contains
+//! Tests that a restricted user receives no forbidden key names, values or messages, on any path to a client.
+//! The paths are listed in `docs/design/request-handling.md`. Everything that the user must not see contains
 //! `SECRET`.
 
 use aikv::testing::client::ConnInfo;
@@ -9,8 +9,8 @@ use aikv::testing::server::Server;
 
 const START_MS: i64 = 1_767_225_600_000;
 const FLUSH_CACHE: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
-/// The ways in which a connection of the user `wide` becomes restricted: by a command of the administrator,
-/// or by one of its own.
+/// The ways in which a connection of the user `wide` becomes restricted: through a command that the
+/// administrator sends, or one that the connection itself sends.
 const RESTRICTIONS: [(Sender, &str); 3] = [
     (Sender::Admin, "ACL SETUSER wide resetkeys resetchannels ~mine:* &mine:*"),
     (Sender::Client, "AUTH narrow x"),
@@ -116,7 +116,7 @@ fn write_only_user_cannot_probe_json_with_filters() {
     }
 }
 
-/// As in Redis, the permission to run these commands is the permission to list names.
+/// As in Redis, a user who may run these commands may see all the names that they list.
 #[test]
 fn listing_names_needs_the_command_permission() {
     let mut fixture = Fixture::new();

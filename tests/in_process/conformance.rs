@@ -226,8 +226,8 @@ fn specs_match_redis_reference_data() {
     for command in table().commands() {
         let spec = command.spec;
         let name = name_of(spec);
-        // RediSearch and RedisTimeSeries declare no arity. The former declares index names as keys, and the
-        // latter omits the destinations of rules.
+        // Skip the commands of RediSearch and RedisTimeSeries, which declare no arity. RediSearch also
+        // declares index names as keys, and RedisTimeSeries omits the destination keys of rules.
         let is_undeclared = ["search", "timeseries"].contains(&spec.group);
         if AIKV_ONLY.contains(&name.as_str()) || spec.origin().0 == "Valkey" || is_undeclared {
             continue;

@@ -69,7 +69,7 @@ fn shipped_configs_change_only_the_listed_defaults() {
         assert_eq!(config.bind, ["127.0.0.1", "-::1"]);
         assert_eq!((config.storage_engine, config.metrics_port), (Engine::Aidb, 9121));
         let options = config.get(b"*").into_iter().filter(|option| !defaults.contains(option));
-        // The engine implies `appendonly`.
+        // Leave out `appendonly`, which the `storage-engine` setting implies.
         options.map(|(name, _)| name).filter(|name| *name != "appendonly").collect::<Vec<_>>()
     };
     assert_eq!(changed(SHIPPED), ["bind", "storage-engine", "dir", "metrics-port"]);

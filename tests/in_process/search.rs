@@ -125,8 +125,8 @@ fn dropping_the_documents_during_the_initial_scan_deletes_all() {
     assert_eq!(fixture.finish(), "+OK");
 }
 
-/// Returns a server with a vector set in which `e0` is nearest to the query of [`NEAREST`], then `e1`, and
-/// so on.
+/// Returns a server with a vector set whose elements `e0`, `e1` and so on are increasingly far from the query
+/// of [`NEAREST`].
 fn with_vector_set() -> Fixture {
     let mut fixture = Fixture::new();
     for n in 0..100 {
@@ -394,7 +394,7 @@ fn every_command_that_names_a_forbidden_index_is_denied() {
     let mut fixture = Fixture::with_index();
     fixture.call("FT.ALIASADD alias i\r\nACL SETUSER u on nopass +@all ~other");
     let table = command_table();
-    // GC ignores its index.
+    // Skip FT.CURSOR GC, which ignores its index argument.
     let specs =
         table.commands().iter().map(|command| command.spec).filter(|spec| spec.name != "ft.cursor|gc");
     let mut checked = 0;
@@ -446,7 +446,7 @@ fn vector_set_search_with_a_selective_filter_is_exact() {
 fn vector_set_keeps_its_size_and_its_elements_under_churn() {
     const ELEMENTS: usize = 200;
     let (mut fixture, mut rng) = (Fixture::new(), Rng::from_seed(test_seed()));
-    // The names all have four digits.
+    // All element names have four digits, so that their length does not affect the memory usage.
     let mut live: Vec<usize> = (1000..1000 + ELEMENTS).collect();
     live.iter().for_each(|element| _ = fixture.call(&random_vadd(&mut rng, *element)));
     let size = |fixture: &mut Fixture| fixture.call("MEMORY USAGE v")[1..].parse::<usize>().unwrap();

@@ -1,6 +1,6 @@
 //! Checks the rules for the source tree that rustfmt and Clippy do not enforce: layers, file headers, size
-//! limits and vocabulary. The checks work on the text of formatted code. Each has a planted fault that proves
-//! that it can fail.
+//! limits and vocabulary. The checks work on the text of formatted code. Each check is also tested on a
+//! deliberate violation, to prove that it can fail.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -54,7 +54,7 @@ const SOURCE_ROOTS: &[&str] = &["src", "crates"];
 /// The paths that are searched for retired words.
 const TEXT_ROOTS: &[&str] = &["src", "crates", "tests", "benches", "docs", "README.md"];
 
-/// Generated from text in `src/`, which is checked instead.
+/// These files are not checked. They are generated from text in `src/`, and that text is checked.
 const GENERATED_FILES: &[&str] = &["docs/commands.md", "docs/config.md"];
 
 struct File {
@@ -107,8 +107,8 @@ fn check_layers(file: &File) -> Vec<Violation> {
     violations
 }
 
-/// Finds the `super::` chains that reach the crate root from a module `file_depth` levels below it. They
-/// would bypass the check of `crate::` paths.
+/// Finds the `super::` chains that reach the crate root from a module `file_depth` levels below it. Such
+/// chains would bypass the check of `crate::` paths.
 fn relative_imports_of_root(code: &str, file_depth: usize) -> Vec<Violation> {
     let mut in_inline_module = false;
     check_lines(code, |line| {

@@ -22,7 +22,8 @@ fn fill(client: &mut Client) {
         "XADD stream 5-0 c 1",
         "XDEL stream 1-2",
         "XGROUP CREATE stream group 0",
-        // A consumer that never read an entry would need RDB version 11, which Redis 7.0 cannot load.
+        // Let every consumer read an entry. A consumer that never read one would need RDB version 11, which
+        // Redis 7.0 cannot load.
         "XREADGROUP GROUP group first COUNT 1 STREAMS stream >",
         "XREADGROUP GROUP group busy STREAMS stream >",
         "XADD emptied 7-7 a b",

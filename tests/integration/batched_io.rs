@@ -78,7 +78,7 @@ fn requests_sent_before_disconnect_are_executed() {
     }
     common::signal(server.child.id(), libc::SIGCONT);
     if has_io_threads {
-        // Requests on different I/O threads have no order.
+        // Requests on different I/O threads can run in any order, so LLEN may overtake the pipelines.
         common::wait_until("the requests have run", || server.connect().line("LLEN list") == Reply::Int(81));
     }
     assert_eq!(server.connect().line("LLEN list"), Reply::Int(81));

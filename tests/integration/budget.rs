@@ -1,4 +1,5 @@
-//! Tests of the request budget: small requests that multiply stored data must fail without changing it.
+//! Tests of the request budget: a small request that would produce many copies of stored data must fail and
+//! leave that data unchanged.
 
 use crate::common::port::free_port;
 use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
@@ -7,7 +8,7 @@ use tempfile::TempDir;
 
 const MEMORY: &str = "request-memory-limit";
 const WORK: &str = "request-work-limit";
-/// For a request that reaches both limits at about the same time.
+/// The error text to expect if a request reaches both limits at about the same time.
 const EITHER: &str = "the request needs more";
 const LUA_MEMORY: &str = "not enough memory";
 const LIMIT_BYTES: usize = 4 << 20;
@@ -151,7 +152,7 @@ const NESTED_TEXT: &str = "JSON.SET k $ «[»6\"«x»10000\"«]»6";
 const NESTED_KEY: &str = "JSON.SET k $ «[»6{\"«x»10000\":true}«]»6";
 const NESTED_ARRAY: &str = "JSON.SET k $ «[»7«0,»5000null«]»7";
 const GRID: &str = "JSON.SET k $ [«0,»49null] ; JSON.SET k $[*] [«0,»49null]";
-/// A small document with a huge text, because its objects share one long key.
+/// A document that needs little memory but is huge as JSON text, because its objects share one long key.
 const SHARED_KEYS: &str = "JSON.SET k $ [[«0,»999null]] ; JSON.SET k $[0][*] {\"«x»20000\":0}";
 
 #[test]
@@ -304,7 +305,8 @@ fn commands_of_a_transaction_or_script_share_one_budget() {
     assert!((5..30).contains(&served), "{served}");
     let fill = "EVAL for~i=1,1e6~do~redis.call('set',i,ARGV[1])~end 0 «x»60000";
     assert_error(&run(&mut client, fill), MEMORY, fill);
-    // Overwriting one key allocates only the propagated commands, which are copied twice more.
+    // Overwriting one key does not grow the dataset. Only the propagated commands need memory, and they are
+    // copied two more times.
     let overwrite =
         "EVAL for~i=1,1e6~do~redis.call('set','n',i)~redis.call('set','s',ARGV[1])~end 0 «x»60000";
     assert_error(&run(&mut client, overwrite), MEMORY, overwrite);
@@ -388,7 +390,7 @@ fn replica_and_aof_have_no_budget() {
     assert_eq!(state(&mut reader), expected);
 }
 
-/// The documented guarantee, with the default budget.
+/// Checks the documented bound on memory usage, with the default budget.
 #[test]
 fn server_with_maxmemory_100mb_stays_within_2_gib() {
     let (dir, port) = (TempDir::new().unwrap(), free_port());

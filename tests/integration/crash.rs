@@ -187,7 +187,8 @@ enum Workload {
     WritesOnly,
     /// Another client runs [`disrupt`] during the writes.
     WithDisruptions,
-    /// Snapshots of this `snapshot-method` run back to back, and each kill follows the start of one.
+    /// Snapshots with this `snapshot-method` run back to back, and the server is killed after one of them has
+    /// started.
     DuringSnapshots(&'static str),
 }
 

@@ -51,8 +51,8 @@ fn aof_size(dir: &Path) -> u64 {
     files.map(|file| file.expect("a file").metadata().expect("its size").len()).sum()
 }
 
-/// After a large argument arrives in chunks, the socket must not keep waiting for that many bytes before it
-/// delivers short debugger commands.
+/// While a large argument arrives in chunks, the socket is set to wait for many bytes. That setting must be
+/// undone afterward, or short debugger commands would never be delivered.
 #[test]
 fn large_script_sent_in_chunks_can_be_debugged() {
     let dir = dir();
@@ -79,7 +79,8 @@ fn large_script_sent_in_chunks_can_be_debugged() {
 #[test]
 fn forked_session_discards_writes_and_does_not_block_server() {
     let dir = dir();
-    // Disable AOF checksums: one would be appended after a second without writes and change the size.
+    // Disable AOF checksums. The server appends one after a second without writes, which would change the
+    // file size.
     let options = ["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--aof-checksum", "no"];
     let server = ServerProcess::aikv(dir.path(), &options);
     let mut other = server.connect();

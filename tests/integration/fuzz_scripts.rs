@@ -1,6 +1,6 @@
-//! Runs random hostile scripts against a real server. Whatever functions they call with whatever values,
-//! including from callbacks, coroutines and metamethods, the server must survive, SCRIPT KILL must stop them,
-//! and memory must stay bounded.
+//! Runs random hostile scripts against a real server. The scripts call any function with any values,
+//! including from callbacks, coroutines and metamethods. The server must survive, SCRIPT KILL must stop the
+//! scripts, and memory must stay bounded.
 //!
 //! The seed is printed. `AIKV_SEED` reproduces a run, `AIKV_SCRIPTS` sets the number of scripts, and `make
 //! fuzz` starts the long run.

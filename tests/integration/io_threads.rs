@@ -1,4 +1,4 @@
-//! Tests of `io-threads`. Any other test runs with workers too if `AIKV_IO_THREADS=3` is set.
+//! Tests of `io-threads`. Set `AIKV_IO_THREADS=3` to run the other tests with I/O threads (workers) too.
 
 use crate::common::port::free_port;
 use crate::common::{Client, Reply, ServerProcess, encode_request, http_get, serial_guard, wait_until};
@@ -142,7 +142,8 @@ fn written_replies_do_not_wake_the_main_thread() {
     let before = number(&mut client, "eventloop_cycles");
     for _ in 0..REQUESTS {
         client.assert_reply(b"PING\r\n", "+PONG\r\n");
-        // Without a pause, an acknowledgment could share its iteration with the next request.
+        // Without a pause, the worker's acknowledgment of a written reply could share an iteration with the
+        // next request, which would hide an extra wakeup.
         std::thread::sleep(Duration::from_millis(1));
     }
     let iterations = number(&mut client, "eventloop_cycles") - before;
@@ -163,7 +164,8 @@ fn input_of_a_postponed_client_is_limited_and_its_disconnect_is_detected() {
     socket2::SockRef::from(&flooder).set_linger(Some(Duration::ZERO)).unwrap();
     drop(flooder);
     wait_until("the reset is detected", || number(&mut admin, "connected_clients") == 1);
-    // This input exceeds the input window but fits in the socket buffer, so the close can follow it.
+    // This input is more than a worker may read ahead, but it fits in the socket buffer. The half-close
+    // therefore reaches the server while some input is unread.
     let mut client = fixture.connect();
     client.send_raw(&b"SET k v\r\n".repeat(5000));
     client.stream().shutdown(Shutdown::Write).unwrap();
@@ -220,7 +222,8 @@ fn replicas_and_debugged_clients_move_to_the_main_thread() {
     admin.line("SET k v");
     wait_until("the key is replicated", || replica.connect().inline("GET k") == "v");
     assert!(admin.inline("CLIENT LIST TYPE replica").contains(" io-thread=0 "));
-    // The session must not start while the worker can still read the debugger's commands.
+    // The debugging session must not start before the worker has stopped reading the socket, or the worker
+    // could consume the debugger's commands.
     let mut client = fixture.connect();
     client.assert_reply(b"SCRIPT DEBUG SYNC\r\nEVAL \"return 7\" 0\r\n", "+OK\r\n");
     assert!(format!("{:?}", client.read()).contains("Stopped at 1"));
@@ -248,7 +251,8 @@ fn client_that_kills_itself_after_its_output_was_dropped_is_closed() {
     let (mut admin, mut client) = (fixture.connect(), fixture.connect());
     admin.call(&[b"SET", b"k", &vec![b'v'; 600_000]]);
     let id = client.inline("CLIENT ID");
-    // The first reply is with the worker when the second batch of requests drops the output.
+    // The worker still holds the first reply when the second batch of requests exceeds the output buffer
+    // limit, which drops the client's output.
     let first_batch = format!("GET k\r\n{}", "PING\r\n".repeat(63));
     let kill = format!("CLIENT KILL ID {} SKIPME no", &id[1..]);
     client.send_raw(format!("{first_batch}MULTI\r\nGET k\r\nGET k\r\n{kill}\r\nEXEC\r\n").as_bytes());
@@ -258,8 +262,9 @@ fn client_that_kills_itself_after_its_output_was_dropped_is_closed() {
 
 // ---- stress ----
 
-/// Sends a random pipeline and checks that every byte that comes back belongs to it. The connection ends
-/// with a reset, an unread reply, a half-close, QUIT or, if it is named `victim`, at any point by CLIENT KILL.
+/// Sends a random pipeline and checks that every byte that comes back belongs to it. The connection ends with
+/// a reset, an unread reply, a half-close or QUIT. If the connection is named `victim`, CLIENT KILL can also
+/// end it at any point.
 fn run_session(fixture: &Fixture, rng: &mut Rng) {
     let (mut client, socket) = fixture.try_connect(rng.below(2) == 0).unwrap();
     let is_victim = rng.below(2) == 0;

@@ -205,7 +205,7 @@ fn password_and_host_check_restrict_access() {
     fixture.server.connect().line("CONFIG SET metrics-password open:sesame");
     fixture.wait_for("/metrics", "401 Unauthorized");
     assert!(fixture.get("/health").ends_with("ready\n"), "/health needs no password");
-    // `prometheus:open:sesame` and `prometheus:sesame`.
+    // The two credentials below are `prometheus:open:sesame` and `prometheus:sesame` in Base64.
     let with = |code: &str| {
         fixture.send_raw(format!("GET /metrics HTTP/1.1\r\nAuthorization: Basic {code}\r\n\r\n").as_bytes())
     };
@@ -296,7 +296,7 @@ fn badge_reports_failures_that_the_health_check_does_not() {
     fixture.wait_for("/data", "\"unhealthy_reason\":\"the last save failed");
     fixture.wait_for("/health", "200 OK");
 
-    // The memory shortage may begin and end between two snapshots.
+    // Repeat the shortage until it is reported, because it may begin and end between two metrics snapshots.
     wait_until("the refused write", || {
         client.line("CONFIG SET maxmemory 1");
         assert!(matches!(client.line("SET a 1"), Reply::Error(_)));

@@ -327,7 +327,7 @@ fn migrate_to_self_times_out() {
 }
 
 /// Starts a scripted target and returns its port. On each connection, the target sends the given replies, one
-/// per read, then stays silent for `after` and closes.
+/// per read, then waits for `after` and closes the connection.
 fn scripted_target(connections: Vec<Vec<&'static str>>, after: Duration) -> u16 {
     let tcp_listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let port = tcp_listener.local_addr().expect("an address").port();

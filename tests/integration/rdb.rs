@@ -158,7 +158,7 @@ fn corrupt_rdb_is_reported_and_aborts_startup() {
     let file = dir.path().join("dump.rdb");
     let valid = fs::read(&file).expect("read the RDB");
     let mut flipped = valid.clone();
-    // Flip a bit in a value. In a key, the result could be a duplicate key, which is a different error.
+    // Flip a bit in a value. Flipping one in a key could produce a duplicate key, which is a different error.
     flipped[valid.windows(6).rposition(|bytes| bytes == b"value:").expect("a value")] ^= 4;
     for corrupt in [&flipped[..], &valid[..valid.len() / 2]] {
         fs::write(&file, corrupt).expect("write the corrupt RDB");

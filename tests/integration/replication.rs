@@ -390,8 +390,9 @@ fn run_fault_round(trio: &mut Trio) -> &'static str {
         2 | 3 => {
             let old = trio.primary;
             if trio.rng.below(2) == 0 && !trio.has_option("--repl-backlog-size", "16kb") {
-                // Cut the links first, so that the replicas have different offsets. Skip this with a small
-                // backlog, where it could leave them in a full resync.
+                // Cut the links first, so that the replicas have different offsets. Skip the cut if the
+                // backlog is small, because the replicas could then be in a full resync when the primary
+                // dies.
                 trio.proxy().cut();
                 trio.pause(30);
             }
@@ -450,7 +451,7 @@ fn promote(trio: &mut Trio) {
     let offset = |node: &usize| trio.nodes[*node].offset();
     let furthest = trio.replicas().into_iter().max_by_key(offset).expect("there are replicas");
     for node in trio.replicas() {
-        // Even the other replica must have the writes that both acknowledged.
+        // Even the replica with the lower offset must have the writes that both replicas acknowledged.
         check_markers(trio, node, if node == furthest { 1 } else { 2 });
     }
     assert_eq!(trio.nodes[furthest].client().line("REPLICAOF NO ONE"), Reply::Text("OK".into()));
@@ -681,7 +682,8 @@ fn replica_emptied_by_failed_resync_does_full_resync() {
     wait_until("it has all data", || digest(&third) == digest(&first));
 }
 
-/// The primary dies while a replica loads its RDB. That RDB may be the only remaining copy of the data.
+/// The primary dies while a replica loads the RDB that the primary sent. That RDB may be the only remaining
+/// copy of the data.
 #[test]
 fn replica_keeps_received_rdb_when_primary_dies_during_load() {
     let dirs = [(); NODES].map(|()| tempfile::TempDir::new().expect("a directory"));

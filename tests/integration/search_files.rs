@@ -60,7 +60,7 @@ pub fn assert_indexes(client: &mut Client) {
     assert_eq!(client.line("FT.DICTDUMP words"), Reply::Array(vec![Reply::Text("alpha".into())]));
 }
 
-/// Creates the indexes, and one more that `ft_index0` cannot express.
+/// Creates the indexes, and one more that RediSearch's RDB format (`ft_index0`) cannot express.
 fn fill(server: &ServerProcess) {
     let mut client = server.connect();
     create_indexes(&mut client);
@@ -182,7 +182,8 @@ fn module_data_alone_restores_the_indexes() {
 #[test]
 fn corrupt_graph_is_rebuilt() {
     let mut rdb = plain_rdb();
-    // The chunk follows the name, the length of the value, and the number of the field as a list.
+    // Find the graph data. It follows the name of the aux field, the length of its value, and the
+    // list-encoded number of the vector field.
     let chunk = position(&rdb, b"aikv-index-graph").expect("a saved graph") + "aikv-index-graph".len() + 11;
     rdb[chunk..chunk + 12].fill(0xff);
     let dir = dir_with_rdb(&rdb);

@@ -513,7 +513,7 @@ fn info_counts_the_time_above_maxmemory() {
     let mut client = server.connect();
     client.assert_reply(b"CONFIG SET maxmemory 1\r\n", "+OK\r\n");
     for _ in 0..20 {
-        // The timer restarts when INFO itself is admitted.
+        // RESETSTAT clears the timer, and the `maxmemory` check that precedes INFO starts it again.
         client.assert_reply(b"CONFIG RESETSTAT\r\nINFO stats\r\n", "+OK\r\n");
         let ms = field(&client.request_bulk(b""), "current_eviction_exceeded_time");
         assert!(ms.parse::<u64>().is_ok_and(|ms| ms < 20_000), "{ms}");
@@ -527,7 +527,7 @@ fn a_half_closed_connection_gets_its_replies() {
     client.send_raw(&b"PING\r\n".repeat(500));
     client.stream().shutdown(std::net::Shutdown::Write).expect("half a connection");
     assert_eq!(client.read_until_closed(), "+PONG\r\n".repeat(500));
-    // This also holds for a reply that is held for an fsync.
+    // A half-closed connection also gets a reply that has to wait for an fsync.
     let server = start(&["--appendonly", "yes", "--appendfsync", "always"]);
     for _ in 0..20 {
         let mut client = server.connect();
@@ -779,8 +779,9 @@ fn script_time_is_not_attributed_to_its_commands() {
     assert!(us("cmdstat_get") * 4 < us("cmdstat_eval"), "{stats}");
 }
 
-/// The replacement depends on link order, so only the final binary can show that it works. The Tcl tests run
-/// the same script against the release binary.
+/// AiKv replaces Lua's `lstring.c` with its own string table. That replacement depends on the link order, so
+/// only the final binary can show that it works. The Tcl tests run the same script against the release
+/// binary.
 #[test]
 fn own_lua_string_table_is_linked() {
     let server = start(&[]);

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 /// Stops the writer after its first key.
 const STALL_WRITER: &str = "CONFIG SET rdb-key-save-delay 1000000000";
-/// Creates 75 MB of values, each too small to be written ahead of the others.
+/// Creates 75 MB of values. Each is below the size at which a snapshot writes a value ahead of all others.
 const POPULATE_BLOBS: &str = "DEBUG POPULATE 150 key 500000";
 const MEMORY_LIMIT: usize = 64 << 20;
 
@@ -105,7 +105,8 @@ fn large_values_are_written_instead_of_copied() {
     assert_eq!(number(&mut client, "snapshot_copied_values"), 0);
     run(&mut client, &["DEBUG RELOAD NOSAVE"]);
     assert_eq!(client.line("DEBUG DIGEST"), digest);
-    // The event loop waits for an undeclared key, and copies the value if the writer does not return it.
+    // If a script writes to an undeclared key, the event loop waits for the snapshot writer to release the
+    // value. The writer is stalled here, so the event loop then copies the value.
     run(&mut client, &[STALL_WRITER, "BGSAVE"]);
     assert_eq!(eval(&mut client, "return redis.call('HSET', 'declared', 'new', 1)"), Reply::Int(1));
     assert_eq!(number(&mut client, "snapshot_blocking_waits"), 1);
@@ -138,7 +139,8 @@ fn stalled_writer_aborts_within_the_memory_limit_and_keeps_the_old_file() {
     assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("temp-")).count(), 0);
 }
 
-/// An entry has only four epochs, and a failed snapshot leaves entries in several of them.
+/// Each snapshot advances an epoch counter that has only four values, and failed snapshots leave entries with
+/// several different epochs.
 #[test]
 fn snapshot_is_complete_after_any_number_of_failed_ones() {
     let dir = TempDir::new().unwrap();
@@ -195,7 +197,8 @@ fn replica_that_does_not_read_delays_no_write() {
     run(&mut replica, &["REPLCONF capa eof", "REPLCONF rdb-only 1"]);
     replica.send_raw(b"SYNC\r\n");
     wait_until("the transfer", || client.info("rdb_bgsave_in_progress") == "1");
-    // These values exceed all buffers, so the writer must get past them.
+    // The deleted values are too large to stay in memory buffers. The snapshot writer must therefore save
+    // them even though the replica is not reading.
     (0..100).for_each(|i| run(&mut client, &[&format!("DEL key:{i}")]));
     assert_eq!(number(&mut client, "snapshot_stalls"), 0);
     load_transfer(&mut client, dir.path(), replica.into_stream());

@@ -623,8 +623,8 @@ fn enabling_tls_cluster_keeps_cluster_port() {
     for tls_cluster in ["no", "yes"] {
         let mut node =
             ServerProcess::aikv(dir.path(), &[&options[..], &["--tls-cluster", tls_cluster]].concat());
-        // Wait for a write, because a node killed before its first acknowledgment may start over on another
-        // port.
+        // Wait until a write succeeds. A node that is killed before it has acknowledged a write may start
+        // over on another port.
         let mut client = node.connect();
         client.line("CLUSTER ADDSLOTSRANGE 0 16383");
         wait_until("a write", || matches!(client.line("INCR n"), Reply::Int(_)));

@@ -87,7 +87,8 @@ impl Workload {
 
     /// Takes a snapshot under this workload.
     fn snapshot_cost(self, server: &ServerProcess, keys: u64) -> SnapshotCost {
-        // Otherwise the snapshot could reuse freed pages that are still resident.
+        // Purge first. Otherwise the snapshot could reuse freed pages that are still resident, which would
+        // hide its cost.
         assert_eq!(Client::connect(server.port).line("MEMORY PURGE").trim(), "+OK");
         std::thread::scope(|scope| {
             let snapshot = scope.spawn(|| run_bgsave(server));
@@ -110,7 +111,8 @@ fn run_bgsave(server: &ServerProcess) -> SnapshotCost {
         let sampled = Instant::now();
         let child_bytes: f64 = children.iter().copied().map(private_bytes).sum();
         extra_bytes = extra_bytes.max(server.resident_bytes() - before + child_bytes);
-        // A sample walks the child's page tables. Keep its share of the CPU small.
+        // Each sample walks the child's page tables, which is slow. Sleep long enough that sampling takes
+        // only a small share of the CPU.
         std::thread::sleep(SAMPLE_INTERVAL.max(10 * sampled.elapsed()));
     }
     assert!(client.line("INFO persistence").contains("rdb_last_bgsave_status:ok"), "BGSAVE has failed");

@@ -11,7 +11,7 @@ const ROUNDS: usize = 3;
 /// Measures GET and SET.
 pub fn cpu_per_request(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let start = |kind: ServerKind| {
-        // Valkey's threads spin, so their CPU time does not reflect the cost of a request.
+        // Skip Valkey. Its threads spin, so their CPU time does not reflect the cost of a request.
         (!kind.name().starts_with("Valkey")).then(|| {
             let server = ServerProcess::start_on_both_cores(kind, &["--io-threads", "2"]);
             let loaded = LoadedServer::with_connections(server, load::named("GET pipeline 1"), CONNECTIONS);

@@ -53,7 +53,8 @@ impl FilledServer {
     }
 }
 
-/// Measures all ranges. Their servers run at the same time, so that they wait for the allocators only once.
+/// Measures all ranges. The servers for all ranges run at the same time, so that the benchmark waits only
+/// once for the allocators to release unused memory.
 pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let fill =
         |sizes| all_servers(baselines).map(|kind| FilledServer::start(kind, sizes)).collect::<Vec<_>>();

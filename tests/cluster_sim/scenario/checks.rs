@@ -18,7 +18,8 @@ pub fn call_key_at(first: usize, key: u8, append: Option<u32>) -> Result<RespRep
     let mut args = command_for(key, append);
     let db = world(|world| world.db_of(&args[1]));
     if db != 0 {
-        // The operator sends one request per connection.
+        // The operator sends only one request per connection, so a script must both select the database and
+        // run the command.
         let script = format!("redis.call('select', {db}) return redis.call(unpack(ARGV))");
         args = [vec!["EVAL".to_owned(), script, "1".to_owned(), args[1].clone()], args].concat();
     }

@@ -88,7 +88,7 @@ fn lose_zone(nodes: &[usize]) -> Result<(), String> {
         world(|world| if has_power { world.isolate(idx, Direction::Both) } else { world.cut_power(idx) });
     }
     append_without(nodes)?;
-    // The nodes may be marked as failed by then, which moves votes.
+    // After this pause, the lost nodes may be marked as failed, which moves their votes to other nodes.
     pause(2_500);
     append_without(nodes)?;
     world(|world| world.network.cut_links.clear());
@@ -96,7 +96,7 @@ fn lose_zone(nodes: &[usize]) -> Result<(), String> {
     Ok(())
 }
 
-/// Without zones, each shard of such a cluster has three witnesses.
+/// Without zones, each shard of this six-node cluster has three witnesses.
 #[test]
 fn history_is_linearizable_without_zones() {
     run_seeds(1, u64::MAX, |seed| {
@@ -129,7 +129,7 @@ fn majority_recovers_from_power_loss_under_fsync_always() {
     });
 }
 
-/// Makes the logs and the topology move on, by a random amount.
+/// Advances the logs and the topology by a random amount.
 fn make_progress(size: usize) -> Result<(), String> {
     (0..random(3) * 15).try_for_each(|_| append_to_all(0))?;
     if random(2) == 0 {
@@ -183,7 +183,8 @@ fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_leas
     });
 }
 
-/// The witnesses form a majority, and their logs start after those of the data members have ended.
+/// The data members are restored from older copies than the witnesses. The witnesses form a majority, and
+/// their logs start after the last entry of the data members.
 #[test]
 fn cluster_recovers_when_all_witnesses_are_newer_than_the_data() {
     run_seeds(1, u64::MAX, |seed| {
@@ -203,7 +204,8 @@ fn cluster_recovers_when_all_witnesses_are_newer_than_the_data() {
     });
 }
 
-/// The copy may be older than the node's witnesses, or from a time when the node was its shard's only voter.
+/// The copy may date from before the node hosted any witnesses, or from a time when the node was its shard's
+/// only voter.
 #[test]
 fn one_restored_node_loses_no_write() {
     run_seeds(3, u64::MAX, |seed| {

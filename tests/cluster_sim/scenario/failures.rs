@@ -50,7 +50,8 @@ pub fn run_single_mode_handovers(seed: u64) -> Result<SimStats, String> {
         world(|world| (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker))));
         for successor in (1..=6).map(|round| round % size) {
             step_until(Duration::from_millis(300), || false);
-            // Only the successor's disk has no delay, so it has the last entries before they are committed.
+            // Delay all disks except the successor's, so that the successor stores the last entries before
+            // they are committed.
             for idx in (0..size).filter(|idx| *idx != successor) {
                 world(|world| world.delay_disk(idx, 60_000));
             }
@@ -229,7 +230,8 @@ pub fn run_with_stalled_disk(seed: u64) -> Result<SimStats, String> {
                 let info = call(idx, &["CLUSTER", "INFO"])?.text();
                 let is_marked_failed =
                     !is_replaced && call(idx, &["CLUSTER", "NODES"])?.text().contains("fail");
-                // A primary without a replica acknowledges no write, which the others must eventually report.
+                // If no replica can take over, the stalled primary acknowledges no write. The other nodes
+                // must eventually report that the cluster is down.
                 let is_ok = info.contains("cluster_state:ok");
                 if is_marked_failed || (is_ok != is_replaced && (is_replaced || round == LAST_ROUND)) {
                     return Err(format!("node {idx}, while the disk of node {stalled} is stalled: {info}"));

@@ -47,7 +47,8 @@ fn connecting_meets(size: usize, extra: usize) -> Vec<Meet> {
     shuffled(edges.map(meet).collect())
 }
 
-/// Sends all MEETs, with up to `spread_ms` between them, before it reads a reply. Returns those that failed.
+/// Sends all MEETs, with up to `spread_ms` between them, and only then reads the replies. Returns the MEETs
+/// that failed.
 fn meet_concurrently(meets: &[Meet], spread_ms: usize) -> Vec<(Meet, String)> {
     let send = |meet: &Meet| {
         pause_ms(random_below(spread_ms + 1));
@@ -133,8 +134,8 @@ fn run_meets_under_faults(seed: u64) -> Result<SimStats, String> {
     })
 }
 
-/// Two nodes with the same slots join a cluster at once. Both pass the handshake, so the cluster must reject
-/// one merge, and the rejected node must accept topology changes again.
+/// Two nodes with the same slots join a cluster at the same time. Both pass the handshake, so the cluster
+/// must reject one of the two merges. Afterward, the rejected node must accept topology changes again.
 fn run_conflicting_meets(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(4, 1), &|_, size| {
         (0..size).for_each(|idx| world(|world| world.boot(idx)));
@@ -154,7 +155,8 @@ fn run_conflicting_meets(seed: u64) -> Result<SimStats, String> {
     })
 }
 
-/// One node of each cluster is down during a series of merges, and for longer than the node timeout.
+/// One node of each cluster is down during a series of merges. It stays down for longer than the node
+/// timeout.
 fn run_merge_with_absent_nodes(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(3 - seed as usize % 2, 3), &|config, size| {
         (0..size).for_each(|idx| world(|world| world.boot(idx)));
@@ -200,7 +202,7 @@ fn run_resets(seed: u64) -> Result<SimStats, String> {
         make_cluster(config, size)?;
         append_to_all(0)?;
         pause_ms(2_000);
-        // The default seeds include FORGET and then RESET in a cluster of two.
+        // One of the default seeds covers FORGET followed by RESET in a cluster of two nodes.
         reset_and_rejoin(size, (seed as usize / 4) % 3)?;
         reset_and_rejoin(size, random_below(3))
     })

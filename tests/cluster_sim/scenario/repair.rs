@@ -51,7 +51,7 @@ fn topology() -> Result<Arc<Topology>, String> {
     world(|world| world.newest_topology()).ok_or_else(|| "all nodes are down".to_owned())
 }
 
-/// Returns the current primary of the shard that initially had the node `shard` as its primary.
+/// Returns the current primary of a shard. `shard` is the index of the node that was its first primary.
 fn primary(shard: usize) -> Result<usize, String> {
     let size = world(|world| world.nodes.len());
     (shard..size)
@@ -180,7 +180,8 @@ impl Tool {
         if succeeded { Ok(()) } else { Err(format!("node {node} did not take slot {slot}")) }
     }
 
-    /// Repairs the slot like `redis-cli --cluster fix`. A closed slot is skipped unless `search_owners` is set.
+    /// Repairs the slot like `redis-cli --cluster fix`. A slot that is neither migrating nor importing is
+    /// skipped unless `search_owners` is set.
     fn fix(&mut self, search_owners: bool) -> Result<(), String> {
         let (topology, slot) = (topology()?, self.slot);
         let is_importing = |node: &usize| {
@@ -220,8 +221,8 @@ impl Tool {
         }
     }
 
-    /// Assigns the slot to the primary with the most keys if it has no owner. An interrupted repair can leave
-    /// it so, because DELSLOTS takes a slot from a primary that is marked as failed.
+    /// If the slot has no owner, assigns it to the primary with the most keys. An interrupted repair can
+    /// leave a slot without an owner, because DELSLOTS takes a slot from a primary that is marked as failed.
     fn cover(&mut self) -> Result<(), String> {
         if topology()?.owner_of(self.slot).is_some() {
             return Ok(());
@@ -255,7 +256,8 @@ fn fill_all() -> Result<Vec<Slot>, String> {
 
 fn interrupted_resharding(size: usize, seed: u64) -> Result<(), String> {
     let slots = fill_all()?;
-    // Under faults, MIGRATE can leave a key on both nodes, which may mislead the tool into closing the slot.
+    // Under faults, MIGRATE can leave a key on both nodes. That may mislead the tool into clearing the slot's
+    // migration state, so these runs repair with `search_owners`.
     let has_faults = seed.is_multiple_of(2);
     if has_faults {
         world(|world| world.schedule(10_000, SimEvent::Fault));
@@ -290,7 +292,8 @@ fn take_over(node: usize) -> Result<(), String> {
     })
 }
 
-/// One node misses migrations between the other two shards. One node of each shard is then lost.
+/// One node is down while slots migrate between the two shards that it does not belong to. One node of each
+/// shard is then lost.
 fn takeover_with_stale_node(size: usize, seed: u64) -> Result<(), String> {
     let slots = fill_all()?;
     let stale = SHARDS + random(SHARDS);
@@ -306,7 +309,8 @@ fn takeover_with_stale_node(size: usize, seed: u64) -> Result<(), String> {
     let lost: Vec<usize> = (0..size).filter(|node| !survivors.contains(node)).collect();
     lost.iter().for_each(|node| world(|world| world.kill(*node)));
     pause(1_000);
-    // A node that reaches no other must continue with its old topology. No key may be deleted even then.
+    // A node that cannot reach any other node must continue with its old topology. No key may be deleted even
+    // then.
     let is_isolated = seed.is_multiple_of(3);
     if is_isolated {
         world(|world| world.isolate(stale, Direction::Both));
@@ -329,7 +333,8 @@ fn takeover_with_stale_node(size: usize, seed: u64) -> Result<(), String> {
     slots.iter().try_for_each(Slot::check_reachable)
 }
 
-/// A node is lost and forgotten in the middle of a resharding. Without a replica, its own keys are gone.
+/// A node is lost and forgotten in the middle of a resharding. If that node has no replica, its keys are
+/// lost.
 fn forget_lost_node(size: usize) -> Result<(), String> {
     let mut slots = fill_all()?;
     let (from, lost) = (random(SHARDS), random(size));
@@ -370,7 +375,7 @@ fn forgetting_a_lost_node_keeps_all_other_keys() {
     run_seeds(2, u64::MAX, |seed| run(seed, 1 + (seed % 2) as usize, forget_lost_node));
 }
 
-/// Each commit costs an fsync on every node, so their number decides how long a resharding takes.
+/// Each commit costs an fsync on every node, so the number of commits determines how long a resharding takes.
 #[test]
 fn resharding_a_slot_takes_three_commits() {
     run_seeds(1, 1, |seed| {

@@ -31,7 +31,8 @@ pub struct Links {
 }
 
 impl World {
-    /// Returns the index of the node to which `idx` has or can open a connection under this node ID.
+    /// Returns the index of the node with the ID `node_id`, if node `idx` has a connection to it or can open
+    /// one.
     pub(super) fn link_to(&mut self, idx: usize, node_id: &NodeId) -> Option<usize> {
         let links = &self.nodes[idx].links;
         if let Some(to) = links.open.get(node_id) {

@@ -36,11 +36,11 @@ const START_MS: i64 = 1_767_225_600_000;
 /// Raft tick duration. Longer than in production, which reduces the number of events.
 pub const TICK_US: u64 = 20_000;
 
-/// More consecutive iterations without sleeping than this indicate a busy loop.
+/// A thread that runs more than this many iterations without sleeping is in a busy loop.
 const MAX_BUSY_ITERATIONS: u64 = 10_000;
 
-/// A scheduled event. A leading `(usize, u64)` of a thread, timer or disk event is a node index and its
-/// incarnation; the event is ignored if that process has ended.
+/// A scheduled event. Thread, timer and disk events start with `(usize, u64)`, which are a node index and the
+/// incarnation of its process. Such an event is ignored if that process has ended.
 pub enum SimEvent {
     /// Runs one iteration of the node's Raft thread.
     RaftThread(usize, u64),
@@ -141,7 +141,7 @@ struct WrittenBatch {
 /// A simulated machine with one server process.
 pub struct SimNode {
     pub node_id: NodeId,
-    /// The `cluster-zone` from the next start on. By default, each node has its own zone.
+    /// The `cluster-zone` that the node uses at its next start. By default, each node has its own zone.
     pub zone: String,
     cluster_secret: String,
     incarnation: u64,
@@ -257,8 +257,8 @@ pub fn world<R>(action: impl FnOnce(&mut World) -> R) -> R {
     WORLD.with_borrow_mut(|world| action(world.as_mut().expect("a simulation is running")))
 }
 
-/// Closes a connection. Does nothing if the world is borrowed, which happens when it drops the server that
-/// owns the connection.
+/// Closes a connection. Does nothing if the `World` is borrowed. That happens when the `World` drops the
+/// server that owns the connection.
 pub fn close_connection(conn_id: u64) {
     WORLD.with(|world| {
         if let Ok(mut world) = world.try_borrow_mut()

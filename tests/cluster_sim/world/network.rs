@@ -57,7 +57,7 @@ impl World {
         self.last_connection
     }
 
-    /// Returns the client's IP address of a connection.
+    /// Returns the IP address of a connection's client.
     pub fn client_host(&self, conn_id: u64) -> String {
         match self.connections.get(&conn_id).map(|connection| connection.owner) {
             Some(ConnOwner::Node(idx) | ConnOwner::Meet(idx, _)) => host(idx),

@@ -111,7 +111,7 @@ impl World {
         outgoing.into_iter().for_each(|conn_id| self.close_connection(conn_id));
     }
 
-    /// Restarts a node with an empty disk and a new secret, and after a hard reset with a new node ID.
+    /// Restarts a node with an empty disk and a new secret. After a hard reset, the node also gets a new ID.
     pub(super) fn reset(&mut self, idx: usize, mode: ResetMode) {
         self.kill(idx);
         let node = &mut self.nodes[idx];

@@ -68,7 +68,8 @@ fn node_at_maxmemory_evicts_and_accepts_writes() {
         let set = client.try_call(&[b"SET", format!("key:{number}").as_bytes(), &value]);
         assert_eq!(set, Some(Reply::Text("OK".into())), "{number}");
     }
-    // The values that a running Raft snapshot holds do not count toward `maxmemory`.
+    // Poll, because values that a running Raft snapshot holds do not count toward `maxmemory`, which delays
+    // eviction.
     wait_until("eviction down to maxmemory", || matches!(client.line("DBSIZE"), Reply::Int(..=30)));
     assert!(matches!(client.line("DBSIZE"), Reply::Int(10..)), "{:?}", client.line("DBSIZE"));
 }

@@ -38,7 +38,8 @@ fn member<'a>(data: &'a Value, address: &str) -> &'a Value {
 
 #[test]
 fn nodes_announce_their_dashboards_and_the_lag_of_a_stopped_replica() {
-    // These servers become nodes at run time, when two of them have already failed to open the port.
+    // These servers start standalone and become cluster nodes later. By then, two of them have already failed
+    // to open the shared metrics port.
     let mut cluster = start_shard(&[]);
     assert!(cluster.nodes[1].log().contains("is in use, so this node uses port"));
     let ports = [0, 1, 2].map(|node| metrics_port(&cluster, node));

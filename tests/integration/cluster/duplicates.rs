@@ -57,7 +57,7 @@ fn copy_of_a_running_node_serves_nothing_and_exits() {
     assert_eq!(cluster.run(0, "GET key"), Reply::Text("new".into()));
 }
 
-/// A stopped process leaves its connections open and silent, as a power loss does.
+/// SIGSTOP simulates a power loss: the node's connections stay open, but the node sends nothing.
 #[test]
 fn node_moves_while_its_old_connections_are_open() {
     let (mut cluster, dir) = cluster_with_copy();

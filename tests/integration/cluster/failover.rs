@@ -136,7 +136,7 @@ fn replicas_are_reported_and_no_failover_is_respected() {
     wait_until("the primary role", || matches!(cluster.run(0, "SET alpha 2"), Reply::Text(_)));
 }
 
-/// All nodes have the option, as they would with a shared configuration file.
+/// All nodes have `cluster-replica-no-failover`, as they would with a shared configuration file.
 #[test]
 fn forced_failover_overrides_no_failover() {
     const OPTION: [&str; 2] = ["--cluster-replica-no-failover", "yes"];
@@ -178,8 +178,8 @@ fn witness_lets_last_of_three_data_nodes_take_over() {
     wait_until("the fail flag", || text(cluster.run(3, "CLUSTER NODES")).contains(",fail"));
     let Reply::Array(slots) = cluster.run(3, "CLUSTER SLOTS") else { panic!("a list of slots") };
     assert!(matches!(&slots[0], Reply::Array(range) if range.len() == 4), "expected two nodes: {slots:?}");
-    // The fourth node takes over the vote as a witness. It then has three WALs: that of this shard, the
-    // metadata group's and its own shard's.
+    // The fourth node becomes a witness and replaces the killed node as a voter. It then has three WALs: one
+    // each for this shard, the metadata group and its own shard.
     let logs = || {
         std::fs::read_dir(cluster.dirs[3].path().join("cluster"))
             .expect("read the cluster directory")
@@ -238,7 +238,8 @@ fn takeover_recovers_shard_without_quorum() {
     assert_eq!(run(1, &[b"SET", b"key", b"other"]), Some(Reply::Text("OK".into())));
     cluster.restart(0);
     wait_until("the replica role", || cluster.nodes[0].connect().info("role") == "slave");
-    // The old primary disconnects a client whose reply it holds when it learns of the takeover.
+    // Retry the read. When the old primary learns of the takeover, it disconnects any client whose reply it
+    // is holding.
     let reply = (0..3).find_map(|_| run(0, &[b"GET", b"key"]));
     assert_eq!(reply, Some(Reply::Text("other".into())), "{}", cluster.describe());
     wait_until("the old primary to load the data", || has(&cluster, 0));

@@ -1,5 +1,5 @@
-//! Guards the format of the node directory. `tests/fixtures/node-format-N` is the directory of a node that a
-//! release with format N wrote, and every later release must load it.
+//! Guards the format of the node directory. `tests/fixtures/node-format-N` is a node directory written by a
+//! release with format N. Every later release must load it.
 //!
 //! After raising the format version, add its directory and keep the older ones:
 //! `AIKV_UPDATE_FIXTURES=1 cargo test --test integration cluster::format::directories`
@@ -50,7 +50,8 @@ fn write_fixture(to: &Path) {
     cluster.assign_slots(1);
     cluster.run_ok(0, "SET in-snapshot 1");
     let mut client = cluster.nodes[0].connect();
-    // One entry that exceeds the threshold is compacted entirely, so the fixture stays small.
+    // Write a single entry that exceeds the threshold. Compaction then removes that whole entry from the log,
+    // so the fixture stays small.
     let filler = vec![b'x'; (SNAPSHOT_THRESHOLD_MIB + 1) << 20];
     client.line("MULTI");
     client.call(&[b"SET", b"filler", &filler]);
@@ -88,7 +89,8 @@ fn directories_of_all_formats_are_loaded() {
         if format >= SEARCH_VERSION.0 {
             assert_eq!(cluster.run(0, "FT.SEARCH saved *"), Reply::Array(vec![Reply::Int(0)]));
         }
-        // The node has recorded its new protocol version with its proposals.
+        // FT.CREATE needs a recent cluster version. The node's proposals above have recorded its new protocol
+        // version in the topology.
         cluster.run_ok(0, "FT.CREATE new SCHEMA n NUMERIC");
     }
 }

@@ -305,7 +305,7 @@ fn meet_stops_reading_an_endless_reply() {
 
 #[test]
 fn announced_bus_port_selects_the_listening_port_of_redis() {
-    // Below 21864, the default cluster port differs from that of Redis.
+    // Use a client port below 21864, for which AiKv's default cluster port differs from that of Redis.
     let port = crate::common::free_port_with_bus_port(7100..8000);
     let (dir, bus_port) = (tempfile::tempdir().unwrap(), (port + 10_000).to_string());
     let options = ["--port", &port.to_string(), "--cluster-announce-bus-port", &bus_port];

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 const GUIDE: &str = include_str!("../../../docs/cluster.md");
-/// The guide uses the ports 7000 to 7009, and these plus 2000 for the dashboards.
+/// The guide uses the ports 7000 to 7009, and 9000 to 9009 for the dashboards.
 const GUIDE_PORTS: u16 = 10;
 const KEYS: usize = 30;
 
@@ -37,7 +37,7 @@ fn blocks() -> Vec<Block> {
 struct Sandbox {
     dir: tempfile::TempDir,
     first_port: u16,
-    /// Leads the process group of all scripts, and kills it when its input is closed.
+    /// The leader of the process group of all scripts. It kills the group when its standard input is closed.
     reaper: Child,
 }
 
@@ -61,7 +61,7 @@ impl Sandbox {
         Sandbox { dir, first_port, reaper: reaper.spawn().unwrap() }
     }
 
-    /// Starts a script whose ports are those of the guide.
+    /// Starts a script, after replacing the guide's ports in it with those of the sandbox.
     fn spawn(&self, script: &str) -> Child {
         let port_prefix = (self.first_port / GUIDE_PORTS).to_string();
         let script = regex::Regex::new(r"700(\d)\b").unwrap().replace_all(script, format!("{port_prefix}$1"));
@@ -78,8 +78,8 @@ impl Sandbox {
         String::from_utf8_lossy(&std::fs::read(self.dir.path().join("output")).unwrap()).into_owned()
     }
 
-    /// Runs a script, which must succeed. `redis-cli` exits with 0 after an error reply, so the output
-    /// counts.
+    /// Runs a script, which must succeed. Also checks the output for errors, because `redis-cli` exits with 0
+    /// after an error reply.
     fn run(&self, script: &str) -> String {
         let mut child = self.spawn(script);
         wait_until(script, || child.try_wait().unwrap().is_some());
@@ -152,7 +152,7 @@ impl Sandbox {
         wait_until("all nodes to know the primaries", || (0..5).all(agrees));
     }
 
-    /// Creates the situation that a section starts from.
+    /// Puts the cluster in the state that a section of the guide assumes.
     fn prepare(&self, heading: &str) {
         match heading {
             "Change node addresses" => {
@@ -224,7 +224,8 @@ fn quick_start_and_runbooks_work_as_written() {
         section.iter().for_each(|block| drop(sandbox.run(&block.script)));
         sandbox.verify(heading);
     }
-    // A renamed section would silently lose its failure and its checks.
+    // Check that these headings still exist. `prepare` and `verify` match on headings, so they would silently
+    // skip a renamed section.
     for heading in [
         "Create a cluster",
         "Restart a node",
@@ -255,7 +256,8 @@ fn local_cluster_stops_on_signal_and_restarts_with_its_data() {
             sandbox.output().contains("Press Ctrl-C")
         });
         assert_eq!(sandbox.call(&["INCR", "runs"]), Some(Reply::Int(count)));
-        // The script treats SIGINT alike, but a test in the background inherits that signal as ignored.
+        // Send SIGTERM. The script handles SIGINT in the same way, but SIGINT is ignored if the test runs as
+        // a background job.
         signal(child.id(), libc::SIGTERM);
         wait_until("the script to end", || child.try_wait().unwrap().is_some());
         assert!(child.wait().unwrap().success());

@@ -118,7 +118,7 @@ fn rdb_file_is_restored_into_cluster_without_overwriting() {
     import(&["--replace"]).expect(true, "Replaced 48 existing keys");
     assert_eq!(dataset(&target.nodes), dataset(&source));
 
-    // Neither a key in another database nor a wrong checksum lets any key through.
+    // If the file has a key in another database or a wrong checksum, no key at all is imported.
     (0..2).for_each(|node| target.run_ok(node, "FLUSHALL"));
     let mut corrupt = std::fs::read(&path).unwrap();
     *corrupt.last_mut().unwrap() ^= 1;
@@ -206,7 +206,8 @@ fn follow_translates_cross_slot_commands_and_survives_lag() {
     for line in ["MULTI", "INCR b", "INCR c", "EXEC", "MULTI", "INCR {t}a", "INCR {t}b", "EXEC"] {
         client.line(line);
     }
-    // The import applies these commands only after the first expire time has passed.
+    // Suspend the import, so that it applies these commands after the original expire time of `kept` has
+    // passed.
     import.process.signal(libc::SIGSTOP);
     for line in ["MULTI", "SET kept 1 PX 50", "SET gone 1 PX 60", "INCR kept", "PERSIST kept", "EXEC"] {
         client.line(line);

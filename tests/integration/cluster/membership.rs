@@ -154,8 +154,8 @@ fn restarted_node_is_discovered_at_new_address() {
     }
 }
 
-/// The topology has only the old addresses, so one node must MEET the others. That node announces its new
-/// address, and the others do not.
+/// The topology has only the old addresses, so one node must MEET the others. That node sets
+/// `cluster-announce-ip` to its new address, and the others do not set the option.
 #[test]
 fn meet_reconnects_nodes_after_all_addresses_change() {
     let bind_list = |host: &str| format!("{host} 127.0.0.1");

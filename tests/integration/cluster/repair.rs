@@ -30,9 +30,9 @@ use Step::{Importing, Migrating, Move, Stable, Unassign};
 
 struct Case {
     steps: &'static [Step],
-    /// Number of keys that are reachable after the repair on Redis 8.8. It hides the keys of a slot that a node
-    /// neither owns nor imports, so the tool cannot find them. `None` means that the result depends on the
-    /// tool's random choice of an owner. AiKv must keep all keys in every case.
+    /// Number of keys that are reachable after the repair on Redis 8.8. Redis hides the keys of a slot that a
+    /// node neither owns nor imports, so the tool cannot find them. `None` means that the result depends on
+    /// the tool's random choice of an owner. AiKv must keep all keys in every case.
     on_redis: Option<usize>,
 }
 
@@ -59,7 +59,8 @@ const OPEN_SLOTS: &[Case] = &[
     case(&[Importing(1), Importing(2), Migrating(2), to_1(2), Move { keys: 6, to: 2 }]),
 ];
 
-/// An uncovered slot stops the cluster, and with it MIGRATE, so each of these is repaired on its own.
+/// A slot without an owner takes the cluster down, which makes MIGRATE fail. Each of these cases is therefore
+/// repaired on its own.
 const UNCOVERED_SLOTS: &[Case] = &[
     Case { steps: &[Unassign], on_redis: None },
     Case { steps: &[Importing(1), to_1(KEYS), Stable(1), Unassign], on_redis: None },
@@ -219,8 +220,8 @@ fn fix_covers_slots_and_keeps_all_keys() {
 #[test]
 fn fix_merges_the_keys_of_multiple_owners() {
     on_all_servers(|mut test| {
-        // The search sends two commands for every slot. After each, a debug build would verify all slots of a
-        // node with at most 1000 keys.
+        // Give each node more than 1000 keys, to keep the test fast. With fewer keys, a debug build verifies
+        // all slots after each command, and the tool's search for owners sends two commands for every slot.
         for (index, slot) in [9_999, 10_000, 16_383].into_iter().enumerate() {
             let tag = (0..).find(|tag: &u32| key_slot(tag.to_string().as_bytes()) == slot).expect("a tag");
             let pairs: Vec<String> = (0..1001).map(|key| format!("{{{tag}}}{key} 1")).collect();
@@ -286,7 +287,8 @@ fn transaction_returns_the_result_of_each_cluster_command() {
     assert_eq!(exec(&lines), Reply::Array(replies));
     assert!(text(test.cluster.run(0, "CLUSTER NODES")).contains(" 0-9999 12000\n"));
 
-    // These cannot wait for their result, so they must not report success.
+    // A takeover in a transaction and a slot change in a script cannot wait for their result, so they must
+    // not report success.
     let takeover = error("ERR CLUSTER FAILOVER is not allowed inside a transaction");
     assert_eq!(exec(&["CLUSTER FAILOVER TAKEOVER"]), Reply::Array(vec![takeover]));
     let reply = test.cluster.run(0, "EVAL return(redis.call('cluster','addslots',1)) 0");

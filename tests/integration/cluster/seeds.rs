@@ -1,5 +1,5 @@
-//! Declarative bootstrap with real processes: founding in both modes, lost disks, changed addresses, initial
-//! data, and the message for each mistake.
+//! Declarative bootstrap with real processes: creating a cluster in both modes, lost disks, changed
+//! addresses, initial data, and the message for each mistake.
 
 use super::harness::{call, text};
 use crate::common::port::free_port;
@@ -54,7 +54,7 @@ impl Fleet {
         self.wait_until_formed(count);
     }
 
-    /// Starts the last of three nodes.
+    /// Starts the one node of three that is not running, and waits until the cluster is complete.
     fn form_again(&mut self, index: usize) {
         self.start(index, &[]);
         self.wait_until_formed(3);
@@ -86,8 +86,8 @@ impl Fleet {
         info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).map(str::to_owned)
     }
 
-    /// Waits until the first `count` nodes list exactly each other, and every member of every group votes or
-    /// learns as planned.
+    /// Waits until the first `count` nodes list exactly each other, and every member of every group is a
+    /// voter or a learner, as planned.
     fn wait_until_formed(&self, count: usize) {
         let ids: Vec<String> = (0..count).map(|index| self.text(index, "CLUSTER MYID")).collect();
         let is_formed = |index: usize| {
@@ -103,7 +103,8 @@ impl Fleet {
         wait_until("the cluster to form", || (0..count).all(is_formed));
     }
 
-    /// Waits until CLUSTER INFO and the log say that the node waits for something that contains `reason`.
+    /// Waits until CLUSTER INFO and the log report that the node is waiting, with an explanation that
+    /// contains `reason`.
     #[track_caller]
     fn wait_for_reason(&self, index: usize, reason: &str) {
         wait_until(reason, || {
@@ -166,7 +167,7 @@ fn single_mode_cluster_survives_a_wiped_disk_and_new_addresses() {
         cluster_id.is_some() && (0..3).all(|index| fleet.cluster_info(index, "cluster_id") == cluster_id)
     );
 
-    // The survivor must not help two empty nodes found a second cluster.
+    // The survivor must not help two empty nodes create a second cluster.
     for index in [1, 2] {
         fleet.wipe(index);
     }
@@ -279,18 +280,19 @@ fn waiting_node_serves_no_data_and_names_each_obstacle() {
 fn extra_node_prevents_founding_and_two_clusters_are_refused() {
     let mut fleet = Fleet::new(3, &["--cluster-initial-nodes", "1"]);
     let seeds: Vec<String> = fleet.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    // Node 0 stays empty, because its own seed does not respond.
+    // Node 0 stays empty, because the only seed in its list does not respond.
     fleet.start(0, &["--cluster-seeds", "127.0.0.1:1"]);
     fleet.start(1, &[]);
     fleet.wait_for_reason(1, "exactly 1 empty nodes to found a cluster, but the seeds show 2");
     fleet.start(1, &["--cluster-seeds", &seeds[0]]);
     fleet.wait_for_reason(1, "cluster-seeds does not include this node");
 
-    // Node 1 still probes node 0, and would join the cluster that node 0 founds.
+    // Stop node 1 first. It still probes node 0, and would join the cluster that node 0 is about to create.
     fleet.nodes[1] = None;
     [0, 1].into_iter().for_each(|index| fleet.start(index, &["--cluster-seeds", &seeds[index]]));
     wait_until("two clusters", || (0..2).all(|index| fleet.cluster_info(index, "cluster_id").is_some()));
-    // The other mode keeps node 2 from joining in a round in which only one cluster responds.
+    // Give node 2 a different `cluster-mode`. Otherwise it would join a cluster whenever only one of the two
+    // clusters responds to a round of probes.
     fleet.start(2, &["--cluster-mode", "single"]);
     fleet.wait_for_reason(2, "the seeds to show only one cluster");
     fleet.start(0, &[]);

@@ -32,7 +32,8 @@ fn delslots_preserves_keys() {
     cluster.nodes[0].kill();
     cluster.restart(0);
     wait_until("the primary role", || cluster.nodes[0].connect().info("role") == "master");
-    // This proposal is applied after any that the node made when it became primary.
+    // Use a proposal as a barrier. It is applied after any proposals that the node made when it became
+    // primary.
     wait_until("the proposal", || cluster.run(0, "CLUSTER DELSLOTS 1") == Reply::Text("OK".into()));
     assert_eq!(cluster.run(0, "CLUSTER COUNTKEYSINSLOT 5061"), Reply::Int(1));
 }
@@ -126,7 +127,7 @@ fn migrate_works_on_open_slot_regardless_of_owner() {
     cluster.run_ok(0, "CLUSTER DELSLOTS 865");
     cluster.run_ok(0, &format!("CLUSTER SETSLOT 865 NODE {to}"));
     cluster.run_ok(0, &format!("CLUSTER SETSLOT 865 IMPORTING {to}"));
-    // Node 1 may be a learner in the metadata group, and apply these changes after their replies.
+    // Node 1 may be a learner in the metadata group, so it may apply these changes later than node 0 replies.
     wait_until("node 1 to own the slot", || cluster.run(1, "EXISTS {alpha}1") == Reply::Int(1));
     assert_eq!(cluster.migrate("{alpha}2"), Reply::Text("OK".into()));
     assert_eq!(

@@ -145,7 +145,8 @@ fn failed_migration_has_an_end_time() {
     cluster.meet();
     cluster.assign_slots(2);
     let target = text(cluster.run(1, "CLUSTER MYID"));
-    // Only the target's main thread may stop, because the target can be the metadata leader.
+    // Block only the target's main thread. Its Raft thread must keep running, because the target can be the
+    // metadata leader.
     let mut sleeper = cluster.nodes[1].connect();
     sleeper.send(&[b"DEBUG", b"SLEEP", b"600"]);
     cluster.run_ok(0, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE 865 865 NODE {target}"));

@@ -23,7 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A third of the series are in [`BUSY_SLOT`], and each of those has a rule.
+    /// A third of the series are in [`BUSY_SLOT`], and each of those has a compaction rule.
     fn start(nodes: usize) -> Fixture {
         let cluster = Cluster::start(nodes, &["--cluster-enabled", "yes"]);
         cluster.meet();

@@ -48,7 +48,8 @@ fn check_reports_missing_permissions() {
     let readable = [(".", 0o755), ("a.conf", 0o644), ("b.conf", 0o644), ("locked", 0o555)];
     let aof = [("open", 0o777), ("open/appendonlydir", 0o777), ("open/appendonlydir/a.aof", 0o444)];
     readable.iter().chain(&aof).for_each(|(name, mode)| set_mode(name, *mode).unwrap());
-    // The build directory may be closed to other users, but an inherited descriptor is not.
+    // Run the binary through an inherited file descriptor, because an unprivileged user may have no access to
+    // the build directory.
     let check = |file: &str| {
         let mut command = Command::new("/proc/self/fd/0");
         command.stdin(fs::File::open(AIKV).unwrap()).args(["--check-config", file]);

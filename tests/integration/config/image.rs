@@ -42,7 +42,7 @@ fn external_address() -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Returns the status of a GET request from another address than loopback, if possible.
+/// Returns the status of a GET request that is sent from a non-loopback address, if there is one.
 fn status(port: u16, path: &str) -> String {
     let host = external_address().unwrap_or([127, 0, 0, 1].into());
     let mut stream = TcpStream::connect((host, port)).unwrap();

@@ -104,7 +104,8 @@ fn rejection(program: &str, name: &str, value: &str) -> Option<String> {
     (!errors.contains(">>> 'no-such-option")).then(|| errors.trim().lines().last().unwrap_or("").to_owned())
 }
 
-/// Returns the values that `program` accepts among its default and those that its error messages suggest.
+/// Returns the values that `program` accepts for an option. The candidates are the option's default and the
+/// values that the error messages suggest.
 fn accepted_values(program: &str, name: &str, default: &str) -> BTreeSet<String> {
     let mut candidates = vec![default.to_owned()];
     for invalid in ["-7777777777", "0", "18446744073709551615"] {

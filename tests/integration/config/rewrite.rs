@@ -35,7 +35,8 @@ fn rewrite_overrides_changed_included_directives() {
         ["ACL SETUSER app <x >y", "ACL DELUSER gone", "CONFIG SET hz 10", "REPLICAOF NO ONE"].as_slice();
     let mut server = start(dir.path(), aikv(&["a.conf"], &[]));
     server.connect().assert_reply(b"CONFIG SET save \"5 5\"\r\n", "+OK\r\n");
-    // The second rewrite starts from the overriding lines.
+    // The first rewrite adds lines that override the included file. The second rewrite must preserve their
+    // effect.
     for lines in [changes, &[]] {
         server = rewrite_and_restart(server, &dir, lines, &["a.conf"]);
         let logins = ["app y", "own x", "app x", "gone x"].map(|user| can_log_in(&server, user));

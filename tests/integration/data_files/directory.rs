@@ -18,7 +18,8 @@ fn port_placeholder_survives_config_rewrite_while_it_finds_the_data() {
         assert_eq!([client.inline("SAVE"), client.inline("CONFIG REWRITE")], ["+OK", "+OK"]);
         assert!(dir.path().join(format!("a/{}/dump.rdb", server.port)).is_file());
         assert_contains(&fs::read_to_string(dir.path().join(name)).unwrap(), text);
-        // On the new port, the placeholder would lead to an empty directory.
+        // After a port change, `{port}` would expand to an empty directory, so CONFIG REWRITE must not keep
+        // the placeholder.
         assert_eq!(client.inline(&format!("CONFIG SET port {}", free_port())), "+OK");
         assert_eq!(client.inline("CONFIG REWRITE"), "+OK");
         server.kill();
@@ -196,7 +197,8 @@ fn replica_killed_before_its_aof_rewrite_has_all_acknowledged_data() {
         let dir = TempDir::new().unwrap();
         let args = ["--rdb-key-save-delay", "50000", "--repl-diskless-load", mode];
         let mut replica = resynced_replica(dir.path(), &primary, &args);
-        // In a transaction, as Sentinel sends it, the promotion itself cannot wait for the rewrite.
+        // Promote the replica in a transaction, as Sentinel does. There, the command cannot wait for the AOF
+        // rewrite.
         let mut client = replica.connect();
         client.assert_reply(b"MULTI\r\nREPLICAOF NO ONE\r\nEXEC\r\n", "+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n");
         fill(&mut client, "new", 2);

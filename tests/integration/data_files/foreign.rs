@@ -15,7 +15,8 @@ fn foreign_rdb_is_loaded_if_aof_has_no_keys() {
         let mut server = ServerProcess::aikv(dir.path(), args);
         assert_contains(&server.log(), &format!("Loading RDB file {}/dump.rdb", dir.path().display()));
         assert_eq!(key_count(&server), 10);
-        // The file now belongs to the new AOF, so it must not bring the keys back.
+        // The RDB file has been loaded into the new AOF. After a flush, a restart must not load that file
+        // again.
         server.connect().inline("FLUSHDB");
         server.shut_down(b"NOSAVE");
         assert_eq!(keys_at_start(dir.path(), args), 0, "{args:?}");
@@ -91,7 +92,8 @@ fn aof_copied_over_running_server_is_kept_and_no_write_is_lost() {
     {
         let dir = data_dir_with(AIDB, "old", 3);
         let mut server = ServerProcess::aikv(dir.path(), AIDB);
-        // Without this, the server could react to a partial copy, and keep it in two parts.
+        // Suspend the server during the copy. Otherwise it could detect a partial copy, and preserve the
+        // files in two separate parts.
         server.signal(libc::SIGSTOP);
         shell(dir.path(), &script);
         server.signal(libc::SIGCONT);

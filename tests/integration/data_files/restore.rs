@@ -109,7 +109,8 @@ fn aof_that_lost_its_manifest_is_restored_from_its_base_file() {
 #[test]
 fn misplaced_data_is_named_at_startup_and_the_printed_command_loads_it() {
     let source = data_dir_with(AIDB, "backup", 10);
-    // Each script runs next to `data/own`. The number is the count of keys that the server already has.
+    // Each script runs in the parent of `data`, and `data/own` stands for the server's data directory. The
+    // number after a script is how many keys the server already has.
     let cases = [
         ("cp -r $FROM/appendonlydir $FROM/dump.rdb .", 0),
         ("cp $FROM/dump.rdb .", 3),

@@ -80,7 +80,7 @@ const SAMPLES: &[Sample] = &[
         read: &["CMS.INFO %", "CMS.QUERY % item1 item150 other"],
     },
     Sample {
-        // Redis decays counters at random, which this decay practically prevents.
+        // Redis decays counters at random. A decay factor of 1e-300 practically prevents that.
         create: &["TOPK.RESERVE % 5 1000 4 1e-300"],
         add: &["TOPK.INCRBY % item# #"],
         read: &["TOPK.INFO %", "TOPK.LIST % WITHCOUNT", "TOPK.COUNT % item1 item150 other"],
@@ -147,7 +147,8 @@ fn rdb_file_with_every_type_moves_to_aikv_and_back() {
         keys().map(|(key, ..)| original.client.inline(&format!("TYPE {key}"))).collect();
     assert_eq!(types, value_types().map(|kind| format!("+{}", kind.name())).collect(), "extend SAMPLES");
 
-    // The writes after each move show that the state behind the visible content has arrived too.
+    // Write again after each move, to check that the internal state was transferred along with the visible
+    // content.
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut aikv = start_from_copy(&mut original, AIKV, &[], dirs[0].path());
     assert_equal("in AiKv", &mut original, &mut aikv);

@@ -166,8 +166,9 @@ fn command(rng: &mut Rng) -> Vec<String> {
     [vec![format!("JSON.{}", args[0])], args[1..].to_vec()].concat()
 }
 
-/// Returns true for known `JSON.DEL` bugs in RedisJSON. It deletes too few members whose names share a
-/// prefix. If recursive descent matches an element twice, it keeps that element or also deletes the next one.
+/// Returns true for known `JSON.DEL` bugs in RedisJSON. If member names share a prefix, RedisJSON deletes too
+/// few members. If recursive descent matches an element twice, RedisJSON keeps that element or also deletes
+/// the next one.
 fn is_known_del_bug(args: &[Vec<u8>], theirs: &[u8], ours: &[u8]) -> bool {
     let count = |reply: &[u8]| String::from_utf8_lossy(reply).trim().strip_prefix(':')?.parse::<u64>().ok();
     let is_recursive = args.iter().any(|arg| arg.windows(2).any(|two| two == b".."));

@@ -41,7 +41,7 @@ fn differ_by_one(theirs: &[u8], ours: &[u8]) -> bool {
 }
 
 fn differs_by_module_categories(theirs: &[u8], ours: &[u8]) -> bool {
-    // Redis has had `array` only since 8.8.
+    // The categories of the modules, and `array`, which Redis added in 8.8.
     const OPTIONAL: &[&str] =
         &["array", "json", "search", "bloom", "cuckoo", "cms", "topk", "tdigest", "timeseries"];
     let names = |reply: &[u8]| -> Vec<String> {
@@ -463,7 +463,7 @@ fn compare(
         let args: Vec<Vec<u8>> = template.iter().map(|arg| arg.generate(&mut rng)).collect();
         let name = String::from_utf8_lossy(&args[0]).into_owned();
         // Keep commands whose replies need special handling out of transactions, because their replies would
-        // be nested in that of EXEC. Redis 8.2 also omits the reply to AUTH there.
+        // be nested in that of EXEC. Also keep AUTH out, because Redis 8.2 omits its reply in a transaction.
         let unordered = UNORDERED.contains(&name.as_str());
         let unordered = unordered || ["DEBUG", "XINFO", "XPENDING", "ACL", "AUTH"].contains(&name.as_str());
         if should_skip(&args) || (in_multi && (unordered || has_known_difference(&name))) {

@@ -19,8 +19,8 @@ const SETTLE_ITERATIONS: usize = 20;
 ///
 /// `M` is the destination of blocking moves. It never appears together with other keys in a blocking pop,
 /// because Redis 7.2 changed which key serves such a client: the first listed key instead of the one that
-/// became ready. `DISCARD` precedes `CLIENT REPLY`, because Redis corrupts the reply of an `EXEC` that
-/// contains it.
+/// became ready. `DISCARD` precedes `CLIENT REPLY`, because Redis corrupts the reply of `EXEC` if the
+/// transaction contains `CLIENT REPLY`.
 const REQUESTS: &[&str] = &[
     "LPUSH K V",
     "RPUSH K V V",

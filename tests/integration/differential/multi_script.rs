@@ -154,7 +154,7 @@ fn script(rng: &mut Rng) -> Vec<u8> {
 }
 
 fn digest(rng: &mut Rng) -> Vec<u8> {
-    // The SHA-1 of `return 1` in both cases, that of `return KEYS`, and an invalid one.
+    // The SHA-1 of `return 1` in lowercase and in uppercase, that of `return KEYS`, and an invalid one.
     const DIGESTS: &[&str] = &[
         "e0e1f9fabfc9d4800c877a703b823ac0578ff8db",
         "E0E1F9FABFC9D4800C877A703B823AC0578FF8DB",
@@ -333,8 +333,8 @@ pub fn normalize(args: &[Vec<u8>], reply: Vec<u8>) -> Vec<u8> {
     reply
 }
 
-/// Returns the parts of an ACL GETUSER reply on which 7.0 and 7.4 agree. Omits the commands, whose rules are
-/// kept as written since 7.2, and `sanitize-payload`, which 7.0 does not report.
+/// Returns the parts of an ACL GETUSER reply on which 7.0 and 7.4 agree. Omits the command rules, which Redis
+/// keeps as written since 7.2. Also omits `sanitize-payload`, which 7.0 does not report.
 fn flags_and_keys(text: &str) -> String {
     let lines: Vec<&str> = text.split("\r\n").filter(|line| !line.starts_with(['$', '*'])).collect();
     let mut shown = Vec::new();

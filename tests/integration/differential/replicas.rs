@@ -1,6 +1,6 @@
-//! Runs random commands on a primary and compares its replicas with it: AiKv with replicas of every kind, and
-//! every other server with an AiKv replica. `AIKV_PEERS` lists additional server binaries, separated by `:`.
-//! DUMP payloads differ between versions, so values are compared by content.
+//! Runs random commands on a primary and compares its replicas with it. An AiKv primary gets a replica of
+//! every kind of server, and every other primary gets an AiKv replica. `AIKV_PEERS` lists additional server
+//! binaries, separated by `:`. DUMP payloads differ between versions, so values are compared by content.
 
 use super::Arg::{self, Field, Fixed, Key, OneOf, Value};
 use super::{COMMAND_GROUPS, Session, format_command, from_env};
@@ -157,8 +157,8 @@ struct KnownBugs {
     /// Redis 8.2 participates. FUNCTION FLUSH sometimes crashes 8.2.3 (`freeClient` in
     /// `functionsLibCtxClearCurrent`).
     flush: bool,
-    /// The primary is not AiKv. There, a BITFIELD that fails on overflow creates a key without propagating
-    /// it.
+    /// The primary is not AiKv. On other servers, a BITFIELD that fails on overflow creates a key but does
+    /// not propagate the creation.
     overflow: bool,
     /// Valkey participates. Unlike the others, its SORT rejects a number that is followed by a zero byte.
     sort: bool,

@@ -83,7 +83,8 @@ const COUNT_MIN: Family = Family {
     has_equal_dumps: true,
 };
 
-/// RedisBloom decays counters at random, so the decay is either certain or practically impossible.
+/// RedisBloom decays counters at random, so these templates make the decay either certain or practically
+/// impossible.
 const TOP_K: Family = Family {
     prefix: "TOPK",
     templates: &[
@@ -100,8 +101,8 @@ const TOP_K: Family = Family {
     has_equal_dumps: false,
 };
 
-/// The digests stay too small for merging centroids, which Redis also does in reads. Redis cannot query a
-/// single observation.
+/// The digests stay so small that no centroids are merged. In larger ones, the results could differ, because
+/// Redis also merges centroids during reads. Redis cannot query a single observation.
 const T_DIGEST: Family = Family {
     prefix: "TDIGEST",
     templates: &[
@@ -199,7 +200,7 @@ struct Comparison {
 }
 
 impl Comparison {
-    /// Returns `None` if no reference is named.
+    /// Returns `None` if `AIKV_REDISBLOOM` is not set.
     fn start() -> Option<Comparison> {
         let Ok(setting) = std::env::var("AIKV_REDISBLOOM") else {
             println!("skipped: AIKV_REDISBLOOM=PROGRAM:MODULE is not set");
@@ -243,7 +244,7 @@ impl Comparison {
         }
     }
 
-    /// Moves the value of each server to the other one.
+    /// Swaps the values of `key` between the two servers.
     fn exchange(&mut self, family: &Family, key: &str) {
         let is_chunked = matches!(family.prefix, "BF" | "CF") && self.rng.below(2) == 0;
         let [theirs, ours] = [&mut self.redis, &mut self.aikv].map(|session| {
@@ -325,7 +326,8 @@ fn small_t_digests_match_redisbloom() {
     compare_family(&T_DIGEST);
 }
 
-/// Without reads between the writes and without equal values, both servers merge the same centroids.
+/// Both servers merge the same centroids, provided that all values differ and no reads run between the
+/// writes.
 #[test]
 fn large_t_digests_match_redisbloom() {
     let Some(mut comparison) = Comparison::start() else { return };

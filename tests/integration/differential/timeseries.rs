@@ -11,7 +11,8 @@ const AGGREGATORS: &str = "min max sum avg count first last range std.p std.s va
 const POLICIES: &str = "block last last first min max sum";
 /// `source` has a rule to `closed`, and `appended` has one to `weighted`. `recent` has a retention period.
 const ALL_KEYS: &str = "a b c source closed recent appended weighted";
-/// Redis does not update the last sample of `closed` if a late sample adds a bucket at its end.
+/// Omits `closed`. Redis does not update the last sample of that series if a late sample adds a bucket at its
+/// end.
 const KEYS_WITH_LAST_SAMPLE: &str = "a b c source recent appended weighted";
 const COMMANDS_PER_EPISODE: u64 = 250;
 
@@ -80,7 +81,7 @@ impl Generator {
             ["a", "source", "recent RETENTION 60 UNCOMPRESSED"]
                 .map(|key| format!("TS.CREATE {key} {}", self.settings())),
         );
-        // Redis 1.12 can crash if TS.DEL reopens a bucket of a compressed destination.
+        // RedisTimeSeries 1.12 can crash if TS.DEL reopens a bucket of a compressed destination.
         lines.push("TS.CREATE closed UNCOMPRESSED".to_owned());
         lines.extend(["appended", "weighted"].map(|key| format!("TS.CREATE {key} LABELS all 1")));
         let aggregator = self.pick(AGGREGATORS.trim_end_matches(" twa"));
@@ -93,7 +94,7 @@ impl Generator {
         lines
     }
 
-    /// Avoids these defects of Redis 1.12:
+    /// Avoids these defects of RedisTimeSeries 1.12:
     ///
     /// - `twa` reads its neighbors without the filters, and miscounts empty buckets with `BUCKETTIMESTAMP`.
     /// - Other aggregators omit the empty buckets at both ends of the range.
@@ -106,7 +107,7 @@ impl Generator {
             name => name,
         };
         let is_empty = !aggregator.is_empty() && !is_reversed && self.rng.below(3) == 0;
-        // Redis 1.12 reports a wrong timestamp for an empty bucket that starts before 0.
+        // RedisTimeSeries 1.12 reports a wrong timestamp for an empty bucket that starts before 0.
         let (from, length) = (self.past() + if is_empty { 25 } else { 0 }, self.past());
         let is_bounded = self.rng.below(3) > 0 && (aggregator == "twa" || !is_empty);
         let mut line = if is_bounded { format!("{from} {}", from + length) } else { "- +".to_owned() };
@@ -137,10 +138,10 @@ impl Generator {
     fn write(&mut self) -> String {
         match self.rng.below(40) {
             0 => format!("TS.DEL {} {} {}", self.pick("a b source"), self.past(), self.past()),
-            // Redis 1.12 can lose a sample after the chunk size has shrunk.
+            // RedisTimeSeries 1.12 can lose a sample after the chunk size has shrunk.
             1 => format!("TS.ALTER {} CHUNK_SIZE 4096 {}", self.pick("a b c"), self.settings()),
             2 => format!("TS.CREATE {} {}", self.pick("a b c"), self.settings()),
-            // Redis 1.12 keeps the labels of an overwritten series in its index.
+            // RedisTimeSeries 1.12 keeps the labels of an overwritten series in its index.
             3 => self.pick("DEL b|RENAMENX b c|RENAMENX c b|COPY a c|DEL c").to_owned(),
             4..7 => {
                 let (name, key) = (self.pick("TS.INCRBY TS.DECRBY"), self.pick("a b source"));
@@ -293,7 +294,8 @@ fn time_series_move_between_aikv_and_redis() {
         std::fs::copy(source.process.dir().join("dump.rdb"), dir.path().join("dump.rdb")).unwrap();
         let process = ServerProcess::start(to.0, dir.path(), to.1, Readiness::Logged);
         let mut target = process.connect();
-        // The open buckets continue, and the loaded chunks accept samples at their end and in their middle.
+        // After loading, the open buckets must continue to aggregate, and the chunks must accept samples both
+        // at their end and in their middle.
         for first in [900_000, 5] {
             assert_eq!(
                 difference(&mut source.client, &mut target, "TS.MRANGE - + LATEST WITHLABELS FILTER all=1"),

@@ -31,7 +31,8 @@ fn filter(rng: &mut Rng, depth: usize) -> String {
     if depth == 0 {
         return pick(rng, OPERANDS).to_owned();
     }
-    // A tab separates tokens without splitting the argument. Redis rejects `null)`.
+    // A tab separates tokens without splitting the argument. A tab also precedes `)`, because Redis rejects
+    // `null)`.
     let text = format!("{}\t{}\t{}", filter(rng, depth - 1), pick(rng, OPERATORS), filter(rng, depth - 1));
     match rng.below(4) {
         0 => format!("({text}\t)"),
@@ -119,7 +120,7 @@ fn fill(client: &mut Client, rng: &mut Rng) {
     }
 }
 
-/// Checks that the copy has the same elements, and that its graph leads to the nearest of them.
+/// Checks that the copy has the same elements, and that a search of its graph finds the nearest one.
 fn assert_copied(original: &mut Client, copy: &mut Client, rng: &mut Rng) {
     for (key, ..) in SETS {
         let names = texts(call(original, &format!("VRANGE {key} - +")));

@@ -8,7 +8,8 @@ use aikv_sys::util::checksum::Crc64;
 use std::net::TcpListener;
 
 const REPLID: &str = "0123456789012345678901234567890123456789";
-/// The start of a JSON value: the RDB type and the module ID, without its last byte, the encoding version.
+/// The start of a JSON value: the RDB type and the module ID. The last byte of the ID, which is the encoding
+/// version, is left out.
 const JSON_HEADER: &[u8] = b"\x07\x81\x45\xe2\x52\x38\xdf\x91\x2c";
 
 /// Returns an RDB file without a checksum.
@@ -158,9 +159,10 @@ fn primary_decides_which_messages_are_duplicates() {
     let mut primary = ScriptedPrimary::start("", &rdb(b""));
     let mut client = primary.replicate(&[
         "XADD x IDMP p m 1-0 f v",
-        // Redis propagates a duplicate unchanged. By the replica's clock, its record has long expired.
+        // Redis propagates a duplicate unchanged. By the replica's clock, the IDMP record of the original
+        // message has long expired.
         "XADD x IDMP p m * f v",
-        // The record has expired on the primary too.
+        // The IDMP record has now expired on the primary too, so this message is a new entry.
         "XADD x IDMP p m 2-0 f v",
     ]);
     let entries = call(&mut client, &["XRANGE", "x", "-", "+"]);

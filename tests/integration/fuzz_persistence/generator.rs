@@ -1,5 +1,6 @@
-//! Generates requests from the usage lines of the command table. The name of an argument selects its values,
-//! which mix a few common ones, so that commands find each other's data, with boundary cases.
+//! Generates requests from the usage lines of the command table. The name of an argument selects a list of
+//! values. Each list has boundary cases and a few common values. The common values let commands find each
+//! other's data.
 
 use super::snapshot::{DATABASES, Value};
 use aikv::testing::command::spec::Spec;
@@ -93,7 +94,8 @@ const INDEX_FIELDS: &[&str] = &[
     "a AS % GEO",
     "a AS % VECTOR HNSW 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2",
 ];
-/// Nesting depth of the deepest JSON argument. Two of them exceed the limit for an argument.
+/// Nesting depth of the deepest JSON argument. `setup` nests one such value in another, which doubles the
+/// depth.
 const JSON_DEPTH: usize = 127;
 
 /// Returns true for the name of a key that the generator uses.

@@ -27,7 +27,7 @@ const ROUNDS_LONG: u64 = 500;
 /// The replica is compared after each batch.
 const BATCHES_PER_ROUND: usize = 10;
 const COMMANDS_PER_BATCH: usize = 100;
-/// Number of further batches that consist of the write commands that have not succeeded yet.
+/// Maximum number of extra batches, which run only the write commands that have not succeeded yet.
 const MAX_EXTRA_BATCHES: usize = 50;
 
 /// Write commands that a standalone server cannot run.
@@ -36,8 +36,9 @@ const CLUSTER_ONLY: &[&str] = &["cluster|trimslots"];
 const COMMON_OPTIONS: &str = "--enable-debug-command yes --appendonly yes \
     --appendfsync no --auto-aof-rewrite-percentage 0 --repl-diskless-sync-delay 0 --repl-ping-replica-period 9999 \
     --proto-max-bulk-len 1mb --stream-idmp-duration 86400";
-/// The primary leaves its compact encodings early and the replica does not, so no result may depend on them.
-/// The two servers also have different defaults for filters.
+/// These options make the primary leave its compact encodings earlier than the replica, which checks that no
+/// result depends on the encoding. They also give the primary different defaults for Bloom and cuckoo
+/// filters.
 const PRIMARY_OPTIONS: &str = "--hash-max-listpack-entries 4 --set-max-listpack-entries 4 \
     --set-max-intset-entries 4 --zset-max-listpack-entries 4 --list-max-listpack-size 3 --list-compress-depth 1 \
     --stream-node-max-entries 3 --bf-error-rate 0.1 --bf-initial-size 3 --bf-expansion-factor 1 \
@@ -140,8 +141,8 @@ impl Run {
         }
     }
 
-    /// Runs commands without looking at their keys first, which would remove what has expired. Some commands run
-    /// in transactions, and blocking commands wait on connections of their own.
+    /// Runs commands without reading their keys first, because such a read would remove expired keys and
+    /// fields. Some commands run in transactions, and blocking commands wait on connections of their own.
     fn run_unchecked(&mut self, specs: &[&'static Spec]) {
         let mut blocked = Vec::new();
         for _ in 0..COMMANDS_PER_BATCH {

@@ -1,7 +1,8 @@
 //! Checks that a threaded snapshot contains exactly the data from the moment at which it started.
 //!
 //! `SAVE` provides the expected contents. An AOF rewrite then starts with its scan paused, and commands run
-//! between steps of one bucket. The new base must equal the saved file, and the whole AOF the live data.
+//! while the scan advances one bucket at a time. The new base must equal the saved file, and the whole AOF
+//! must equal the live data.
 
 use super::generator::{Generator, Request, Timeouts};
 use super::snapshot::{Activity, DATABASES, Inspector, assert_equal, call};
@@ -87,7 +88,8 @@ fn read_rdb(path: &Path) -> BTreeSet<String> {
     contents.lines
 }
 
-/// Runs `workload` during a snapshot. Returns an error unless the snapshot has the data from before.
+/// Runs `workload` during a snapshot. Returns an error unless the snapshot has the data from before the
+/// workload.
 fn check_snapshot(
     server: &ServerProcess,
     client: &mut Client,
@@ -121,7 +123,8 @@ fn populate(client: &mut Client, generator: &mut Generator, round: usize) {
             call(client, &request);
         }
     }
-    // These values are copied, lent and written first, respectively.
+    // The sizes cover the three ways in which a snapshot captures a value. It copies a small value, shares a
+    // medium one, and shares a large one and writes it first.
     let elements = [1, 200, 1, 1100][round % 4].to_string();
     call(client, &["EVAL", GROW, "0", &elements, &generator.below(2).to_string()]);
     let key = generator.any_key();
@@ -184,7 +187,8 @@ const BARRIER_SETUP: &[&str] = &[
     "DEBUG SLEEP 0.003",
 ];
 
-/// Each barrier, a command that depends on it, and the number of keys that remain.
+/// The name of each snapshot write barrier, a command that depends on that barrier, and the number of keys
+/// that remain after the command.
 const BARRIER_CASES: &[(&str, &str, usize)] = &[
     ("write", "SET string 2", 4),
     ("read-mut", "XACK stream group 1", 4),

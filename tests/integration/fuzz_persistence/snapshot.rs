@@ -120,7 +120,7 @@ pub enum Activity {
     Ignore,
 }
 
-/// Reads snapshots. Keys and fields that expire while the test may still be running count as deleted.
+/// Reads snapshots. A key or field counts as deleted if it could expire before the test ends.
 pub struct Inspector {
     /// Unix time in ms before which the test ends.
     horizon_ms: i64,
@@ -179,7 +179,7 @@ impl Inspector {
             b"vectorset" => read_vector_set(client, key),
             b"TSDB-TYPE" => {
                 let mut info = read("TS.INFO", "");
-                // A rule depends on its other key, which may be about to expire.
+                // Ignore compaction rules. A rule also depends on a second key, which may be about to expire.
                 info.remove_fields(&["memoryUsage", "chunkCount", "sourceKey", "rules"]);
                 Value::Array(vec![info, read("TS.RANGE", "- +"), read("DEBUG DIGEST-VALUE", "")])
             }

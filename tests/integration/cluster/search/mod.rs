@@ -211,7 +211,7 @@ fn queries_survive_failover_and_restart() {
     assert_same_replies(&cluster.nodes[3], &reference);
     wait_until_redundant(&cluster);
     cluster.nodes[0].kill();
-    // The helper repeats a query that fails, but accepts any result.
+    // `call` retries a query that fails, but returns the first result. That result must already be complete.
     let (mut port, args) =
         (cluster.nodes[1].port, QUERIES[1].split(',').map(str::as_bytes).collect::<Vec<_>>());
     assert_eq!(call(&[port], &mut port, &args), Some(query(&mut reference.connect(), QUERIES[1])));

@@ -2,8 +2,8 @@
 //! printed; set `AIKV_SEED` to repeat a run.
 //!
 //! The model reads the keys instead of remembering the writes, so a write whose reply is lost cannot change
-//! the verdict. The test also assumes no roles, so it tolerates an election at any time. A query may fail and
-//! is then repeated, but every result must be exact.
+//! the verdict. The test also does not assume which nodes are primaries, so it tolerates an election at any
+//! time. A query may fail and is then repeated, but every result must be exact.
 
 use super::wait_until_redundant;
 use crate::cluster::harness::{Cluster, call};
@@ -117,7 +117,8 @@ impl World {
         }
     }
 
-    /// Repeats `attempt` until it returns true. Writes follow the first attempt, and queries follow each one.
+    /// Repeats `attempt` until it returns true. Runs writes after the first attempt, and checks the queries
+    /// after each later attempt.
     fn converge(&mut self, what: &str, attempt: impl Fn(&World) -> bool) {
         attempt(self);
         self.write();

@@ -40,7 +40,8 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
     assert!(has_text(service.cluster.dirs[2].path(), "~app:*"), "the log has the user");
     assert!(!service.cluster.dirs.iter().any(|dir| has_text(dir.path(), PASSWORD)));
 
-    // Only the first of these entries has a SELECT, and a snapshot replaces it.
+    // Only the first of the following log entries contains a SELECT, and a snapshot replaces that entry. The
+    // later writes must still go to database 7.
     assert_eq!(client.line("SELECT 7"), ok());
     let snapshots = |index: usize| service.info(index, "raft_snapshots_saved");
     let (before, value) = ([0, 1, 2].map(snapshots), vec![b'x'; 1 << 20]);
@@ -72,7 +73,8 @@ fn replicated_users_override_the_acl_file_until_it_is_loaded_on_the_service_port
     assert_eq!((client.line("ACL DELUSER revoked"), client.line("ACL SETUSER app")), (Reply::Int(1), ok()));
     let changed = names(&["app", "default", "kept"]);
     wait_for_reply(&service, follower, "ACL USERS", &changed);
-    // A change on a node's own port stays there, and the file does not bring a revoked user back.
+    // An ACL change on a node's own port is not replicated. ACL LOAD on that port does not bring back a
+    // revoked user.
     service.cluster.run_ok(follower, "ACL SETUSER local");
     assert_eq!(client.line("ACL USERS"), changed);
     service.cluster.run_ok(follower, "ACL LOAD");

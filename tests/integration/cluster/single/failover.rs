@@ -5,8 +5,8 @@ use crate::common::port::free_port;
 use crate::common::{Reply, ServerProcess, http_get, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// A standalone client that appends to a list in its own database, and tries the next node after any
-/// disconnect.
+/// A client without cluster support. It appends to a list in its own database, and tries the next node after
+/// any disconnect.
 #[derive(Default)]
 struct Writer {
     db: usize,

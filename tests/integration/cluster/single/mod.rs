@@ -28,7 +28,7 @@ fn assert_error(reply: Reply, part: &str) {
 }
 
 impl ServiceCluster {
-    /// Starts three nodes that found a cluster through `cluster-seeds`.
+    /// Starts three nodes that create a cluster through `cluster-seeds`.
     pub fn start(args: &[&str]) -> ServiceCluster {
         ServiceCluster::start_with(|_| args.iter().map(|arg| (*arg).to_owned()).collect())
     }

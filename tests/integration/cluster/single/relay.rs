@@ -152,8 +152,8 @@ fn node_secret(service: &ServiceCluster, index: usize) -> String {
     file.split_whitespace().find(|word| word.len() == 64).expect("a secret").to_owned()
 }
 
-/// Acts as a follower on the loopback address that relays a client from `client_addr` to a node. Returns
-/// `None` if the node does not accept the client.
+/// Connects to a node over loopback, and pretends to be a follower that relays a client from `client_addr`.
+/// Returns `None` if the node does not accept the client.
 fn relay(service: &ServiceCluster, index: usize, secret: &str, client_addr: &str) -> Option<Client> {
     let address = format!("127.0.0.1:{}", service.cluster.cluster_ports[index]);
     let mut stream = TcpStream::connect(address).expect("the cluster port is open");

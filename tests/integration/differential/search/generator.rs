@@ -2,15 +2,16 @@
 //!
 //! The generator avoids these differences, which `docs/search.md` lists:
 //!
-//! - RediSearch lets one occurrence satisfy a word that a phrase repeats.
+//! - If a phrase repeats a word, RediSearch also matches a document that has the word only once.
 //! - In dialect 1, RediSearch continues a list of tags after its `}` if a `|` follows.
 //! - RediSearch counts each vector as an occurrence of the most frequent word, which lowers a TFIDF score.
-//! - In an intersection, RediSearch sometimes uses only one of a word and its stem, for the score and for the
-//!   distance between words.
+//! - In an intersection, RediSearch sometimes uses either a word or its stem, but not both, to compute the
+//!   score and the distance between words.
 //! - RediSearch extends the slop of a group to the clauses beside the group. Likewise, the option FILTER
 //!   becomes a part of a phrase.
 //! - A negated VECTOR_RANGE of RediSearch can match a document within the range.
-//! - In an intersection, RediSearch can miss the last document that has a negated word only in other fields.
+//! - In an intersection with a negated word, RediSearch can miss the last document if that document has the
+//!   word only in other fields.
 //! - A fuzzy term of RediSearch also matches stems, and some words with one more letter.
 //! - RediSearch keeps the document that RENAME overwrites.
 //! - In dialect 3, RediSearch returns the only value of a SORTABLE field without the array.

@@ -119,7 +119,8 @@ fn search_commands_match_redisearch() {
     servers.assert_no_differences();
 }
 
-/// No document is replaced, because RediSearch counts the old one until its garbage collector runs.
+/// No document is replaced, because RediSearch counts the old version in its scores until its garbage
+/// collector runs.
 #[test]
 fn text_scores_match_redisearch() {
     let Some(mut servers) = Servers::start() else { return };
