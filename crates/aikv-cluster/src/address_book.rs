@@ -2,11 +2,12 @@
 //! the nodes may restart elsewhere, and the metadata group may then have no quorum with which to record the
 //! new addresses.
 //!
-//! When a node is observed at another address, a probe checks that the node responds there and not at its
-//! recorded address. This node then dials the new address and reports it to the moved node, which proposes
-//! the topology change. Until that change is applied, this node also reports the address to all other nodes.
-//! They verify the address with a probe of their own. As long as the nodes can reach each other indirectly,
-//! every node thus learns the address of every other.
+//! When this node observes another node at a new address, it sends a probe. The probe checks that the other
+//! node responds at the new address and no longer at the recorded one. This node then connects to the new
+//! address and reports that address to the moved node, which proposes the topology change. Until that change
+//! is applied, this node also reports the address to all other nodes. They verify the address with a probe of
+//! their own. As long as the nodes can reach each other indirectly, every node thus learns the address of
+//! every other.
 
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;
@@ -54,19 +55,21 @@ pub enum ProbeResult {
 /// The work that a reconciliation produced.
 #[derive(Default)]
 pub struct AddressWork {
-    /// Changes to verify. Report each answer to [`AddressBook::on_probe_result`].
+    /// Address changes to verify with a probe. Pass each probe's result to [`AddressBook::on_probe_result`].
     pub probes: Vec<AddressChange>,
     pub messages: Vec<(NodeId, ClusterMessage)>,
 }
 
-/// Returns a node's address in the topology, unless its host is not an IP address.
+/// Returns a node's address in the topology. Returns `None` if the node is not listed or its host is not an
+/// IP address.
 fn recorded_address(topology: &Topology, node_id: &NodeId) -> Option<SocketAddr> {
     let contact = topology.contact(node_id)?;
     Some(SocketAddr::new(contact.host.parse().ok()?, contact.cluster_port))
 }
 
 impl AddressBook {
-    /// Returns a node's address according to a confirmed move or else the topology.
+    /// Returns a node's new address if a probe has confirmed a move. Otherwise, returns the address in the
+    /// topology.
     pub fn known_address(&self, topology: &Topology, node_id: &NodeId) -> Option<SocketAddr> {
         let recorded = recorded_address(topology, node_id)?;
         let moved = self.moved.get(node_id).filter(|moved| moved.recorded == recorded);

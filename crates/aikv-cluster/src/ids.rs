@@ -91,13 +91,15 @@ integer_newtype! {
 }
 
 integer_newtype! {
-    /// Counts the changes of the definitions in the topology.
+    /// The version of the definitions in the topology, such as search indexes. Increases with each change to
+    /// them.
     #[derive(Default)]
     Revision(pub u64)
 }
 
 integer_newtype! {
-    /// Identifies a request to all shards. Random, so that a response cannot match after a restart.
+    /// Identifies a request to all shards. The ID is random, so that a response to a request from before a
+    /// restart does not match a new request.
     GatherId(pub u64)
 }
 
@@ -197,17 +199,17 @@ impl MemberId {
     }
 
     /// Returns the next ID of this metadata member. The ID changes when the member's cluster merges into
-    /// another, or when its log must be discarded. The new ID is predictable. If another metadata group
-    /// addresses a node by that ID, the node knows that the group has absorbed its cluster. This works even
-    /// if the node has missed the whole merge.
+    /// another, or when its log must be discarded. The new ID is predictable, so that a node can detect a
+    /// merge that it has missed entirely: if another metadata group addresses the node by the new ID, that
+    /// group has absorbed the node's cluster.
     pub fn successor(self) -> MemberId {
         MemberId(self.0.wrapping_add(2))
     }
 
     /// Returns true if this ID results from `earlier` by one or more merges.
     pub fn succeeds(self, earlier: MemberId) -> bool {
-        /// A generous limit on the number of merges. A cluster merges only into one that is at least as
-        /// large, so a node rarely takes part in more than a few merges.
+        /// A generous limit on the number of merges. A cluster merges only into another cluster that is at
+        /// least as large, so a node rarely takes part in more than a few merges.
         const MAX_MERGES: u64 = 1 << 16;
         (1..=2 * MAX_MERGES).contains(&self.0.wrapping_sub(earlier.0))
     }

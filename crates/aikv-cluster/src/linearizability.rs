@@ -2,8 +2,8 @@
 //!
 //! Each key holds a list to which clients append unique numbers, so the final list fixes the order of all
 //! writes. The checker verifies that no acknowledged append is lost, duplicated or reordered, and that each
-//! read returned a state that existed while it ran. The cluster simulation in `tests/` includes this file
-//! too, so it must depend only on `std`.
+//! read returned a state that existed at some time during that read. The cluster simulation in `tests/`
+//! includes this file too, so it must depend only on `std`.
 
 use std::collections::HashMap;
 
@@ -34,7 +34,7 @@ pub struct Op {
 }
 
 /// An invocation or completion: the time, whether it is a completion, the list length that the operation
-/// observed, and the list length after it.
+/// observed, and the list length after the operation.
 type HistoryEvent = (u64, bool, usize, usize);
 
 /// Checks the operations on one key against its final list, `last`. `may_be_lost` returns true for an append
@@ -82,7 +82,7 @@ pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -
 }
 
 /// Checks real-time order: if operation A completed before operation B started, B must not observe an older
-/// state than A.
+/// state than A did.
 fn check_real_time_order(mut events: Vec<HistoryEvent>) -> Result<(), String> {
     // At equal times, invocations sort before completions, so those operations count as concurrent.
     events.sort_unstable();

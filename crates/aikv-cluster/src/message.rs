@@ -14,7 +14,8 @@ use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
 use std::net::SocketAddr;
 
-/// Maximum size of an encoded message. One Raft entry holds at least one complete execution unit.
+/// Maximum size of an encoded message. The limit is large because a Raft entry must hold at least one whole
+/// command, transaction or script.
 pub const MAX_MESSAGE_BYTES: usize = MAX_ENTRY_BYTES + (1 << 20);
 /// Payloads of at least this many bytes are shared instead of copied when encoded or decoded.
 pub const ZERO_COPY_MIN_BYTES: usize = 64 * 1024;
@@ -40,10 +41,12 @@ pub enum ClusterMessage {
     /// leadership to `member_id`. For `member_id` itself, this is an invitation to take over. A member that
     /// is ready accepts the invitation by sending the same message back.
     TransferLeadership { shard_id: ShardId, member_id: MemberId },
-    /// The sender is about to force a takeover. A receiver with the same plan and a higher node ID postpones
-    /// its own takeover. The position is that of the newest topology that the sender has.
+    /// The sender is about to force a takeover. If the receiver is about to force one too and has a higher
+    /// node ID, the receiver postpones its own takeover. The position identifies the newest topology that the
+    /// sender has.
     TakeoverIntent(MetaPosition),
-    /// A response to a takeover intent: the sender's encoded topology, which is newer.
+    /// A response to a takeover intent: the sender's encoded topology, which is newer than the position in
+    /// the intent.
     TopologyOffer { position: MetaPosition, topology: String },
     /// A response to a takeover intent: the sender is in contact with the leader of this metadata group.
     MetaLeaderAlive(GroupId),
@@ -52,9 +55,10 @@ pub enum ClusterMessage {
     ObservedAddress(String),
     /// The state of the sender's Raft members, for monitoring.
     NodeReport(NodeReport),
-    /// The nodes that the sender has found at an address other than the one in its topology.
+    /// Nodes that have moved, each with its new address. The sender's topology still has their old addresses.
     MovedNodes(Vec<(NodeId, SocketAddr)>),
-    /// The sender's cluster has frozen this topology and asks to merge into the receiver's cluster.
+    /// The sender's cluster asks to merge into the receiver's cluster. The field is the sender's topology,
+    /// which is frozen until the merge is decided.
     MergeRequest(Box<Topology>),
     /// The sender's cluster will never accept this merge.
     MergeRejected(MergeId),
@@ -64,12 +68,14 @@ pub enum ClusterMessage {
     MigrationChunk(MigrationChunk),
     /// The target primary's response to a chunk of migration data.
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
-    /// A request to all shards, or a response. Needs [`crate::version::SEARCH_VERSION`].
+    /// A request to all shards, or a response to one. Requires protocol version
+    /// [`crate::version::SEARCH_VERSION`].
     FanOut(FanOutMessage),
 }
 
-/// The end of a metadata log. A greater position has the newer topology. A later group ranks above an earlier
-/// one. Logs of the same group are compared as in an election (Raft paper, section 5.4.1).
+/// The end of a metadata log. A greater position has the newer topology. A takeover replaces the metadata
+/// group with one that has a higher ID, so group IDs are compared first. Logs of the same group are compared
+/// as in an election (Raft paper, section 5.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MetaPosition {
     pub group_id: GroupId,

@@ -64,8 +64,9 @@ enum State {
     Failed(GatherError),
 }
 
-/// Collects the parts of one client request. The owner passes responses to [`Gather::on_message`], calls
-/// [`Gather::poll`] after each of them and at [`Gather::next_poll`], and sends [`Gather::take_outgoing`].
+/// Collects the parts of one client request. The caller passes each response to [`Gather::on_message`]. The
+/// caller runs [`Gather::poll`] after each response and at the time that [`Gather::next_poll`] returns, and
+/// sends the messages from [`Gather::take_outgoing`].
 pub struct Gather {
     id: GatherId,
     audience: Audience,
@@ -83,7 +84,8 @@ pub struct Gather {
 }
 
 impl Gather {
-    /// Creates a request whose parts may have `max_bytes` in total. The first [`Gather::poll`] starts it.
+    /// Creates a request. `max_bytes` limits the total size of its parts. The first call to [`Gather::poll`]
+    /// starts the request.
     pub fn new(id: GatherId, audience: Audience, payload: Bytes, max_bytes: usize) -> Gather {
         Gather {
             id,

@@ -1,11 +1,13 @@
-//! Requests that cover the keys of all shards, such as a search. The node that has the client, called the
-//! coordinator, divides the slots among their primaries and collects one *part* of the result from each.
+//! Requests that cover the keys of all shards, such as a search. The node to which the client is connected is
+//! the *coordinator*. The coordinator sends each primary a request for the slots of its shard, and collects
+//! one *part* of the result from each primary.
 //!
-//! Every request names its slots, and a primary responds only if it serves all of them. Each key therefore
-//! appears in exactly one part, even if the nodes have different topologies. The requests and the parts are
-//! opaque here. See "Requests to all shards" in `docs/design/cluster.md`.
+//! Every request names its slots, and a primary returns a part only if it serves all of those slots. Each key
+//! therefore appears in exactly one part, even if the nodes have different topologies. The requests and the
+//! parts are opaque here. See "Requests to all shards" in `docs/design/cluster.md`.
 //!
-//! This file has the messages and the checks of a primary. `gather` is the coordinator's state machine.
+//! This file defines the messages, and the checks that a primary makes on a request. `gather` is the
+//! coordinator's state machine.
 
 mod gather;
 #[cfg(test)]
@@ -26,7 +28,7 @@ pub const PROGRESS_INTERVAL_MS: u64 = 250;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestId {
     pub gather: GatherId,
-    /// Counts the requests of a [`Gather`] over all of its attempts.
+    /// Numbers the requests that one [`Gather`] sends. The numbering continues across retries.
     pub seq: u64,
 }
 
@@ -34,12 +36,13 @@ pub struct RequestId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
-    /// No keys. Any node responds with an empty part once it has the request's revision or a later one.
+    /// No keys. The receiver need not be a primary. The receiver responds with an empty part once its
+    /// definitions have reached the request's revision.
     Node,
     /// The keys of slots that the receiver's shard owns.
     Owned(Vec<SlotRange>),
     /// The keys that have moved to the receiver's shard in a key-by-key migration. These are all keys of the
-    /// slot except those that the source has already covered.
+    /// slot except those in `covered`, which the migration's source has already included in its own part.
     Imported { slot: SlotRange, covered: Vec<ByteString> },
 }
 
@@ -57,12 +60,14 @@ pub enum Pacing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub scope: Scope,
-    /// The revision of the definitions under which all parts must be computed.
+    /// The revision of the topology's definitions, such as search indexes. All parts must be computed under
+    /// this revision.
     pub revision: Revision,
     pub pacing: Pacing,
 }
 
-/// A slot that is migrating key by key, as its source saw it when it computed its part.
+/// A slot that is migrating key by key. The fields describe the moment at which the migration's source
+/// computed its part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenSlot {
     pub slot: SlotRange,

@@ -54,7 +54,8 @@ impl Model {
         self.topology.apply(self.topology.version + 1, &change).expect("valid change");
     }
 
-    /// Takes the next step in the migration of `slot`. As with MIGRATE, the target gets a key first.
+    /// Takes the next step in the migration of `slot`. As with MIGRATE, the target receives a key before the
+    /// source deletes it.
     fn advance_migration(&mut self, slot: u16) {
         let source = self.topology.primary_of_slot(slot).unwrap().clone();
         let target = self.keys.keys().find(|node| **node != source).unwrap().clone();

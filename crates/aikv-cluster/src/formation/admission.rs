@@ -1,7 +1,9 @@
 //! How an empty node enters an existing cluster.
 //!
-//! 1. A member proposes [`TopologyChange::AdmitNode`], which also removes the node's predecessor.
-//! 2. When the node learns that the change is committed, it starts a provisional cluster of one.
+//! 1. A member proposes [`TopologyChange::AdmitNode`], which adds the node. If the node has lost its disk and
+//!    returned with a new ID, the change also removes its old topology entry, the *predecessor*.
+//! 2. When the node learns that the change is committed, it starts a provisional cluster that contains only
+//!    itself.
 //! 3. The metadata leader contacts the node, which follows that leader as it would after a merge. In each
 //!    group, the node catches up as a learner before it takes over its predecessor's vote.
 
@@ -12,10 +14,10 @@ use crate::topology::{Admission, ClusterNode, JoiningNode, NodeDetails, Origin, 
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::rng::Rng;
 
-/// How long a new node waits for a possible predecessor to stop. This applies to a listed node that has the
-/// same host name but another address. If the listed node is still reporting after this time, it is a
-/// different node and not the predecessor. The health reports of a dead node time out much sooner, even on an
-/// overloaded member.
+/// How long a new node waits for a possible predecessor to stop. The wait applies if the topology lists a
+/// node with the new node's host name but another address. If the listed node still sends health reports
+/// after this time, it is a different node and not the predecessor. The health reports of a dead node time
+/// out much sooner, even on an overloaded member.
 const NAMESAKE_WAIT_MS: u64 = 30_000;
 
 /// A member's view of its cluster.
@@ -25,7 +27,7 @@ pub struct Membership<'a> {
     pub topology: &'a Topology,
     /// The member is in contact with a leader of its metadata group.
     pub has_leader: bool,
-    /// The nodes that have reported to the member in the last seconds.
+    /// The nodes that have sent the member a health report in the last few seconds.
     pub running_nodes: &'a [NodeId],
 }
 
@@ -87,8 +89,8 @@ impl Membership<'_> {
         })))
     }
 
-    /// Returns the new node's predecessor: the topology entry that it had before it lost its disk. Returns
-    /// `None` for an additional node.
+    /// Returns the new node's predecessor: the topology entry that the node had before it lost its disk.
+    /// Returns `None` if the new node replaces no entry.
     fn find_predecessor(&self, join: &JoinRequest) -> Result<Option<&NodeId>, WaitReason> {
         let is_running = |node_id: &NodeId| node_id == self.node_id || self.running_nodes.contains(node_id);
         let nodes = self.topology.nodes.iter().filter(|(node_id, _)| !join.responders.contains(*node_id));
@@ -124,9 +126,9 @@ fn resemblance(old: &ClusterNode, new: &NodeProfile) -> Option<Resemblance> {
     }
 }
 
-/// The IDs with which a node joins. They are derived from the node ID. An empty node has never used its node
-/// ID in a cluster, so the derived IDs are unused too. The node and the members that admit it can each
-/// compute them without storing anything.
+/// The member and shard IDs with which a node joins, all derived from the node ID. An empty node has never
+/// used its node ID in a cluster, so the derived IDs are unused too. The node and the members that admit it
+/// can each compute them without storing anything.
 struct FirstIds {
     /// The node's entry in its provisional topology.
     provisional: JoiningNode,
@@ -154,7 +156,8 @@ fn first_id_source(node_id: &NodeId) -> Rng {
     Rng::from_seed(crc64(node_id.as_bytes()))
 }
 
-/// Returns the ID of the data member that a node has in its provisional topology, if it ever had one.
+/// Returns the ID that a node's data member gets in the node's provisional topology. If the node never had
+/// such a topology, no member has this ID.
 pub(crate) fn provisional_member_id(node_id: &NodeId) -> MemberId {
     MemberId::random(&mut first_id_source(node_id))
 }

@@ -6,15 +6,15 @@
 //!
 //! 1. The node with the lowest ID proposes a [`Plan`].
 //! 2. Each node durably accepts that plan.
-//! 3. A node that sees the plan accepted by all starts its Raft members. From then on it responds to probes
-//!    as a member of the cluster. One such response is enough for another founder to start its own Raft
-//!    members.
+//! 3. When a node sees that all nodes have accepted the plan, it *starts* the plan by starting its Raft
+//!    members. From then on, the node responds to probes as a member of the cluster. One such response is
+//!    enough for another founder to start its own Raft members.
 //!
 //! Two nodes cannot start different plans. A node changes its accepted plan only between rounds, and every
 //! round of step 3 includes every node. Suppose that X starts plan P and Y starts plan Q. In its last round,
-//! Y saw that X had accepted Q. X must have switched to P afterward, and before its own last round. Y's last
-//! round therefore began before X's. By the same argument, X's last round began before Y's, which is a
-//! contradiction.
+//! Y saw that X had accepted Q. X must have switched to P after that response, and before X's own last round
+//! began. Y's last round therefore began before X's. By the same argument, X's last round began before Y's,
+//! which is a contradiction.
 
 use super::probe::{Difference, Peer};
 use super::{
@@ -38,7 +38,7 @@ pub enum Decision {
 /// The state of a node without Raft members.
 pub struct EmptyNode {
     /// All plans that this node has accepted, with the current one last. Earlier plans are kept, because
-    /// another node may have started one of them just before this node accepted the next.
+    /// another node may have started an earlier plan just before this node accepted a newer one.
     accepted: Vec<Plan>,
     /// The request for the next round.
     join: Option<JoinRequest>,
@@ -137,8 +137,8 @@ impl EmptyNode {
         if sponsors.is_empty() {
             return Err(WaitReason::NoQuorum(cluster_id));
         }
-        // Choose the member that will propose the admission. The choice is random, because any one member may
-        // be unable to reach the metadata leader.
+        // Choose the member that will propose the admission. The choice is random, because a fixed choice
+        // could keep picking a member that cannot reach the metadata leader.
         let sponsor = sponsors[self.rng.below(sponsors.len() as u64) as usize].clone();
         self.join = Some(JoinRequest {
             sponsor,
@@ -196,10 +196,10 @@ impl EmptyNode {
 
     fn advance_founding(&mut self, view: View<'_>) -> Result<Decision, WaitReason> {
         let View { profile, settings, round } = view;
-        // For every accepted plan, a majority of its founders must have responded. A cluster needs a majority
-        // of its founders to accept writes. If a majority is still empty or is only just starting, that
-        // cluster has no writes, and its plan can be abandoned safely. If a majority is missing, the cluster
-        // may have accepted writes.
+        // Wait unless every accepted plan has a majority of its founders among the responders. Another node
+        // may have started such a plan, and the resulting cluster needs a majority of its founders to accept
+        // writes. If a majority responded as empty, that cluster had accepted no writes, so its plan can be
+        // abandoned safely. Otherwise, the missing founders may have accepted writes.
         if let Some(plan) = self.accepted.iter().find(|plan| !plan.has_majority_in(round)) {
             return Err(WaitReason::LostFounders(plan.cluster_id()));
         }

@@ -1,5 +1,5 @@
-//! Declarative bootstrap (`cluster-seeds`): how empty nodes create a cluster or join one, without a command.
-//! See `docs/design/bootstrap.md`.
+//! Declarative bootstrap (`cluster-seeds`): how empty nodes create a cluster or join one without an
+//! operator's command. An *empty* node has no Raft members yet. See `docs/design/bootstrap.md`.
 //!
 //! A node probes all of its seeds, waits for every reply and then decides. That is one [`Round`]. A probe
 //! never changes an empty node, so the only writer of a node's state is the node itself.

@@ -64,9 +64,9 @@ impl Plan {
         2 * present.count() > self.founders.len()
     }
 
-    /// Distributes the founders over the shards, each with its intended primary first. The founders are
-    /// sorted by zone and host, and then assigned to the shards in turn. The shards take their primaries from
-    /// different zones.
+    /// Returns the founders of each shard, with the shard's intended primary first. The founders are sorted
+    /// by zone and host, and then assigned to the shards in turn. Shard 0 takes its first founder as the
+    /// primary, shard 1 its second, and so on, which spreads the primaries over the zones.
     fn shard_members(&self) -> Vec<Vec<&NodeProfile>> {
         let mut founders: Vec<&NodeProfile> = self.founders.iter().collect();
         founders.sort_by_key(|founder| (&founder.zone, &founder.address.host, founder.address.port));
@@ -123,7 +123,8 @@ impl Plan {
     /// Returns the Raft members with which a founder starts. `rdb_path` is the path of the first snapshot's
     /// file, and is used only on the [`Plan::data_source`].
     ///
-    /// The data member comes last. Once it is on disk, the node counts as a member of the cluster.
+    /// The data member is last in the result. Once that member is on disk, the node counts as a member of the
+    /// cluster.
     ///
     /// # Panics
     /// Panics if the node is not a founder.

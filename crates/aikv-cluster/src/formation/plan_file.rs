@@ -1,7 +1,7 @@
 //! The plan file, which holds the plans that an empty node has accepted.
 //!
-//! The file exists from the creation of the node ID until the node's first Raft members are on disk. It thus
-//! also proves that the ID has never been used in a Raft group.
+//! The file exists from the creation of the node ID until the node's first Raft members are on disk. The
+//! file's presence therefore also proves that the ID has never been used in a Raft group.
 
 use super::Plan;
 use crate::node_file::{PLAN_FILE, corruption_error};

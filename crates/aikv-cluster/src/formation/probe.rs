@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Maximum number of failed probes that a message names.
+/// Maximum number of failed probes that are listed in a message for the operator.
 const MAX_LISTED_FAILURES: usize = 3;
 
 /// The options that must be equal on all nodes that create a cluster together.
@@ -97,7 +97,7 @@ pub struct ProbeResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// The node has no Raft members. `plan` is the one that it has durably accepted last.
+    /// The node has no Raft members. `plan` is the latest plan that the node has durably accepted.
     Empty { plan: Option<Plan> },
     Member {
         cluster_id: ClusterId,
@@ -149,7 +149,7 @@ impl Peer {
     }
 }
 
-/// The replies to one probe of every seed. All were sent after the prober's previous decision.
+/// The results of probing every seed once. All probes were sent after the prober's previous decision.
 pub struct Round {
     /// By node ID, because a node may have several addresses.
     pub(super) peers: BTreeMap<NodeId, Peer>,
@@ -165,7 +165,8 @@ pub struct Round {
 
 impl Round {
     pub fn new(mut replies: Vec<SeedReply>) -> Round {
-        // Sort, so that the choice among a node's addresses and the messages do not depend on timing.
+        // Sort the replies, so that their arrival order affects neither which address is kept for a node nor
+        // the text of the operator's messages.
         replies
             .sort_by_cached_key(|reply| (reply.host.parse::<IpAddr>().ok(), reply.host.clone(), reply.port));
         let size = replies.len();
@@ -209,7 +210,7 @@ impl Round {
         self.size
     }
 
-    /// Explains why some seeds did not count. Empty if all responded.
+    /// Describes the probes that failed. The result is empty if all addresses responded.
     pub(super) fn describe_failures(&self) -> Vec<String> {
         let shown = self.failures.iter().take(MAX_LISTED_FAILURES).cloned();
         let hidden = self.failures.len().saturating_sub(MAX_LISTED_FAILURES);
@@ -254,7 +255,8 @@ impl Round {
         })
     }
 
-    /// Returns `profile`, which describes the prober, with the host at which the others can reach it.
+    /// Returns a copy of the prober's own `profile`, with the host set to one at which other nodes can reach
+    /// the prober.
     pub(super) fn locate_prober(&self, profile: &NodeProfile) -> NodeProfile {
         let is_loopback = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let dialed = self.peers.get(&profile.node_id).map(|peer| peer.host.as_str());

@@ -11,7 +11,7 @@ fn settings(initial_nodes: usize, shards: usize) -> Settings {
     Settings { mode, initial_nodes, shards, protocol_version }
 }
 
-/// Describes node `n{n}` on the machine `m{n}`, which does not know its own IP address.
+/// Describes node `n{n}` on the machine `m{n}`. The node does not know its own IP address.
 fn profile(n: usize) -> NodeProfile {
     NodeProfile {
         node_id: format!("n{n}").into(),
@@ -34,7 +34,8 @@ fn replies(nodes: &[usize], settings: Settings) -> Vec<SeedReply> {
     nodes.iter().map(|n| reply(*n, profile(*n), settings)).collect()
 }
 
-/// Returns the first topology of nodes in the zones that the letters name.
+/// Returns the first topology of a cluster that has one node per letter in `zones`. The letter is the node's
+/// zone.
 fn founded(zones: &str, shards: usize) -> Topology {
     let settings = settings(zones.len(), shards);
     let node = |n: usize| NodeProfile { zone: zones[n..=n].to_owned(), ..profile(n) };
@@ -83,8 +84,8 @@ fn first_topology_covers_all_slots_and_survives_the_loss_of_a_zone() {
     }
 }
 
-/// Lets `n0` answer the join request of the new node `id` on `machine` at `host`, and applies its proposal.
-/// The nodes in `silent` are down.
+/// Lets `n0` answer the join request of the new node `id` on `machine` at `host`, and applies the change that
+/// `n0` proposes. The nodes in `silent` are down.
 fn admit(topology: &mut Topology, id: &str, machine: &str, host: &str, silent: &[&str]) -> WaitReason {
     let mut profile = NodeProfile { node_id: id.into(), machine: machine.to_owned(), ..profile(0) };
     host.clone_into(&mut profile.address.host);

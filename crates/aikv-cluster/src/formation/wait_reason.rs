@@ -3,8 +3,8 @@
 use crate::ids::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// What a node is waiting for. `Display` continues the words "waiting for", and gives the next step if the
-/// operator must act.
+/// The reason why a node is waiting. The `Display` text completes a sentence that starts with "Waiting for",
+/// and gives the next step if the operator must act.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum WaitReason {
@@ -93,7 +93,7 @@ fn in_parentheses(failures: &[String]) -> String {
 }
 
 impl WaitReason {
-    /// Returns true for a step that every start passes through.
+    /// Returns true if the wait is a normal step of startup and needs no action from the operator.
     pub fn is_routine(&self) -> bool {
         use WaitReason::{Acceptance, Admission, FirstContact, FirstRound, Predecessor};
         matches!(self, FirstRound | Acceptance | Admission(_) | Predecessor(_) | FirstContact(_))

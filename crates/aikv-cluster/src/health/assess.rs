@@ -70,8 +70,8 @@ impl<'a> GroupView<'a> {
             Some(shard) => shard.members.iter().chain(&shard.witnesses).map(member).collect(),
             None => topology.nodes.iter().map(|(id, node)| member((&node.meta_member_id, id))).collect(),
         };
-        // Include members that the topology no longer lists. The group removes such a member later, and needs
-        // a quorum to do so.
+        // Include members that the topology no longer lists. Such a member may still vote until its group
+        // removes it, and that removal needs a quorum.
         for (node_id, received) in reports {
             for report in received.report.members.iter().filter(|report| report.group_id == group_id) {
                 if members.iter().all(|listed| listed.id != report.member_id) {
@@ -85,9 +85,8 @@ impl<'a> GroupView<'a> {
     /// Returns the time of the latest report that shows the group serving.
     pub(super) fn last_served_us(&self) -> Option<u64> {
         let shard = self.group_id.shard_id().and_then(|id| self.topology.shards.get(&id));
-        // This node may have no recent report from the primary only because the link between the two is
-        // broken. A follower that is in contact with that primary therefore also counts as evidence that the
-        // group serves.
+        // The primary's reports may be missing only because its link to this node is broken. A follower that
+        // is in contact with that primary therefore also counts as evidence that the group serves.
         let follows_silent_primary = |report: &MemberReport| {
             let is_silent =
                 |id| self.members.iter().any(|member| member.id == id && member.received_us.is_none());
@@ -100,8 +99,8 @@ impl<'a> GroupView<'a> {
         self.members.iter().filter(shows_serving).filter_map(|member| member.received_us).max()
     }
 
-    /// Returns the group's health. `is_up` is whether the group has served recently, and `is_meta_up` is the
-    /// same for the metadata group.
+    /// Returns the group's health. `is_up` is whether the group has served recently, and `is_meta_up` is
+    /// whether the metadata group has served recently.
     pub(super) fn health(&self, is_up: bool, is_meta_up: bool) -> GroupHealth {
         let recent = || self.members.iter().filter_map(Member::recent_report);
         let newest = self.members.iter().filter_map(|member| member.report);
@@ -181,8 +180,8 @@ impl<'a> GroupView<'a> {
     }
 }
 
-/// Returns a member's state. The leader decides whether a member is reachable, because only the leader's
-/// links matter for the quorum.
+/// Returns a member's state. If the leader has sent a report, that report determines whether the member is
+/// reachable, because only the leader's links matter for the quorum.
 fn member_state(member: &Member<'_>, leader: Option<&MemberReport>) -> MemberState {
     let report = member.recent_report();
     let is_reachable = leader.map_or(report.is_some(), |leader| {

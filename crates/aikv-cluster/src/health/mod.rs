@@ -52,8 +52,8 @@ pub struct MemberReport {
     pub voters: Vec<MemberId>,
     /// The members that do not respond to this member. Empty unless this member is the leader.
     pub silent_members: Vec<MemberId>,
-    /// The number of committed entries that each member has not stored. Empty unless this member leads a
-    /// shard. A member that has acknowledged nothing in this term is omitted.
+    /// For each member, the number of committed entries that it has not stored. Empty unless this member
+    /// leads a shard. A member that has acknowledged nothing in this term is omitted.
     #[serde(default)]
     pub lag_entries: BTreeMap<MemberId, u64>,
     pub last_index: LogIndex,
@@ -123,8 +123,8 @@ pub struct GroupHealth {
     pub term: Term,
     pub leader: Option<NodeId>,
     pub members: Vec<MemberHealth>,
-    /// Completes the sentence "The group is waiting for". `None` if the group serves, or stopped so recently
-    /// that a failover may be in progress.
+    /// Completes the sentence "The group is waiting for". `None` if the group is serving, or if it stopped
+    /// serving so recently that a failover may be in progress.
     pub waiting_for: Option<String>,
 }
 
@@ -161,7 +161,8 @@ pub struct ClusterHealth {
     pub groups: BTreeMap<GroupId, GroupHealth>,
     /// The last report of each node, including this one.
     pub nodes: BTreeMap<NodeId, NodeReport>,
-    /// Number of leaders that this node's shard and the metadata group have had since this node started.
+    /// Number of leaders that this node's shard has had since this node started. The next field is the same
+    /// count for the metadata group.
     pub shard_leader_changes: u64,
     pub meta_leader_changes: u64,
 }

@@ -39,14 +39,15 @@ struct Outage {
 pub struct HealthMonitor {
     reports: BTreeMap<NodeId, ReceivedReport>,
     groups: BTreeMap<GroupId, GroupHistory>,
-    /// The topology up to which changes were logged.
+    /// The topology at the last call to `log_topology`, which logs the changes since then.
     logged_topology: Option<Arc<Topology>>,
     shard_leader_changes: u64,
     meta_leader_changes: u64,
 }
 
 impl HealthMonitor {
-    /// Stores a node's report. Returns true if the node had no recent one, because it is new or was down.
+    /// Stores a node's report. Returns true if there was no recent report from that node, because the node is
+    /// new or was down.
     pub fn record(&mut self, node_id: &NodeId, report: NodeReport, now_us: u64) -> bool {
         let old = self.reports.insert(node_id.clone(), ReceivedReport { report, received_us: now_us });
         old.is_none_or(|old| now_us >= old.received_us + REPORT_TIMEOUT_US)
@@ -84,8 +85,8 @@ impl HealthMonitor {
                 history.leader_term = health.term;
                 self.meta_leader_changes += u64::from(id.is_meta());
                 self.shard_leader_changes += u64::from(my_shard == Some(id));
-                // Log only other leaders of this node's groups. This node logs its own election elsewhere,
-                // and `log_topology` logs the primaries of other shards.
+                // Log the leader only if it is another node and this node belongs to the group. This node
+                // logs its own election elsewhere, and `log_topology` logs the primaries of other shards.
                 if leader != my_id && local.iter().any(|member| member.group_id == id) {
                     let (leader, group, term) = (node_name(topology, leader), group_name(id), health.term);
                     log.notices.push(format!("Node {leader} is the leader of {group} in term {term}"));

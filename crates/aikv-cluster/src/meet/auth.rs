@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use subtle::ConstantTimeEq;
 
-/// Maximum number of credentials that a server offers or accepts in one proof.
+/// Maximum number of credentials that a server offers or accepts in one `CLUSTER INVITE PROVE`.
 const MAX_CREDENTIALS: usize = 64;
 /// Maximum length of a reply before the other server has authenticated.
 const MAX_UNAUTHENTICATED_REPLY_BYTES: u64 = 4096;
@@ -96,7 +96,8 @@ impl SessionKey {
         hex(&nonce) + &hex(&data)
     }
 
-    /// Reverses [`SessionKey::seal`] after hex decoding. Returns `None` for another key or modified data.
+    /// Reverses [`SessionKey::seal`] after hex decoding. Returns `None` if the data was sealed with another
+    /// key or has been modified.
     fn open<T: DeserializeOwned>(&self, purpose: &str, sealed: &[u8]) -> Option<T> {
         let mut bytes = sealed.to_vec();
         let (nonce, data) = bytes.split_first_chunk_mut()?;

@@ -1,12 +1,13 @@
 //! The `CLUSTER MEET` protocol. The server that receives the command, the initiator, sends requests to the
 //! client port of the other server, because a standalone server has no cluster port yet.
 //!
-//! 1. [`MeetRequest::Check`] changes nothing. It finds the mistakes that an operator can make.
+//! 1. [`MeetRequest::Check`] changes nothing. This request detects operator mistakes, such as a MEET of a
+//!    server with itself.
 //! 2. [`MeetRequest::Join`] exchanges topologies, and both sides evaluate [`Introduction::next_step`]. The
 //!    initiator repeats the request until each node's topology lists the other node.
 //!
-//! The handshake only starts a merge. The two metadata groups decide it; see [`crate::topology::merge`].
-//! [`auth`] authenticates and encrypts each request.
+//! The handshake only starts a merge. The metadata groups of the two clusters decide whether the merge
+//! happens; see [`crate::topology::merge`]. [`auth`] authenticates and encrypts each request.
 
 pub mod auth;
 
@@ -82,7 +83,7 @@ pub struct Introduction {
     pub topology: Topology,
     /// The node is in contact with a leader of its metadata group.
     pub has_quorum: bool,
-    /// The nodes of the topology that have reported to this node in the last seconds.
+    /// The nodes of the topology that have sent this node a health report in the last few seconds.
     pub running_nodes: Vec<NodeId>,
     /// The IP address at which the node sees the receiver.
     pub receiver_host: String,
@@ -157,8 +158,8 @@ impl Introduction {
     /// Checks that a standalone server can become a node and join this node's cluster now.
     ///
     /// # Errors
-    /// Fails for the same reasons as [`Introduction::check_can_merge`]. Also fails in single mode, because
-    /// the standalone server must be restarted in that mode before it can join.
+    /// Fails for the same reasons as [`Introduction::check_can_merge`]. Also fails if this cluster has
+    /// `cluster-mode single`, because the standalone server must first be restarted in that mode.
     pub fn check_can_add_standalone(&self) -> Result<(), MeetError> {
         if self.topology.mode.is_sharded() {
             return self.check_can_merge();
@@ -169,10 +170,11 @@ impl Introduction {
         )))
     }
 
-    /// Checks that the merge would not replace a node of this cluster that is still running. The health
-    /// reports show whether a node is running. A node that was reset stops sending them to this cluster
-    /// within seconds. If only a copy of the node's directory was reset, the original node keeps sending
-    /// them.
+    /// Checks that the merge would not replace a node of this cluster that is still running. If `other` lists
+    /// the same node ID, the node was either reset or copied, and the health reports tell the two cases
+    /// apart. A node that was reset stops sending reports to this cluster within seconds. If a second server
+    /// was started from a copy of the node's directory and then reset, the original node keeps sending
+    /// reports.
     fn check_no_running_twin(&self, other: &Introduction) -> Result<(), MeetError> {
         let is_replaced = |node_id: &&NodeId| {
             let entries = self.topology.nodes.get(*node_id).zip(other.topology.nodes.get(*node_id));
@@ -187,7 +189,8 @@ impl Introduction {
         }
     }
 
-    /// Returns true if this topology lists the other node, and the node has not been reset since.
+    /// Returns true if this topology lists the other node, and that node has not been reset since it was
+    /// listed.
     fn lists(&self, other: &Introduction) -> bool {
         self.topology.has_same_node(&other.topology, &other.node_id)
     }

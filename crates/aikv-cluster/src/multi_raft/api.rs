@@ -18,8 +18,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 pub enum FailoverMode {
     /// No option or `FORCE`: requests a leadership transfer, or starts an election if there is no leader.
     Elect(FailoverWait),
-    /// `TAKEOVER`: also replaces the shard or the metadata group if it has no quorum. The field
-    /// is the proposal ID under which the result is reported.
+    /// `TAKEOVER`: first tries a regular failover. After that, the takeover replaces the shard's group or the
+    /// metadata group if that group has no quorum. The field is the proposal ID under which the result is
+    /// reported.
     Takeover(ProposalId),
 }
 
@@ -76,7 +77,7 @@ pub enum ClusterEvent {
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
     /// A request to all shards, or a response to one.
     FanOut { from: NodeId, message: FanOutMessage },
-    /// [`SharedRaftStatus::followers`] changed while the main thread was watching.
+    /// [`SharedRaftStatus::followers`] changed while the main thread had set `watch_followers`.
     FollowersAdvanced,
     /// A member of the shard has acknowledged an fsync barrier.
     WalFsynced(crate::raft_group::FsyncedOffsets),

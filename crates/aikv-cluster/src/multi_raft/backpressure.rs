@@ -1,5 +1,5 @@
 //! Node-level reaction to a slow or full disk: a replica takes over from the primary, or client writes stall.
-//! Otherwise unpersisted entries would fill the memory.
+//! Without this reaction, unpersisted entries would fill the memory.
 
 use super::{ClusterEvent, MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId};
@@ -11,8 +11,8 @@ use bytes::Bytes;
 const STALL_LOG_INTERVAL_US: u64 = 10_000_000;
 
 impl MultiRaft {
-    /// Reports that a member's WAL batch was written. All groups share one WAL thread, so this resets the
-    /// disk stall timer of every group.
+    /// Reports that a member's WAL batch was written. All groups share one WAL thread, so any completed write
+    /// resets the disk stall timer of every group.
     pub fn on_persisted(&mut self, member: MemberId, ready_number: Option<u64>, ready: &mut MultiRaftReady) {
         self.with_member(member, ready, |group, out| group.on_persisted(ready_number, out));
         self.groups.iter_mut().for_each(|(_, group)| group.reset_disk_stall_timer());

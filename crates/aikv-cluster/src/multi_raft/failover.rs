@@ -11,8 +11,8 @@ use crate::topology::TopologyError;
 
 /// Interval between attempts while the shard's leader stays the same.
 const RETRY_INTERVAL_US: u64 = 500_000;
-/// How long a takeover tries to win a regular election. This attempt must end before the forced takeover
-/// starts.
+/// How long `CLUSTER FAILOVER TAKEOVER` tries to win a regular election. This attempt must end before the
+/// forced takeover starts.
 const TAKEOVER_ATTEMPT_US: u64 = 2_000_000;
 
 /// A failover that has not succeeded yet.
@@ -21,8 +21,8 @@ pub(super) struct PendingFailover {
     /// The requests that wait for the result.
     proposal_ids: Vec<ProposalId>,
     deadline_us: u64,
-    /// The failover is part of a takeover. A takeover can restore the metadata group, so the failover need
-    /// not wait for that group.
+    /// The failover is part of a takeover. A takeover can replace a metadata group that has no quorum, so the
+    /// failover need not wait for a metadata leader.
     is_takeover: bool,
     /// The shard's leader at the last attempt.
     last_leader: Option<MemberId>,
@@ -49,7 +49,8 @@ impl MultiRaft {
         }
     }
 
-    /// Reports the result of the pending failover if there is one, or repeats the attempt when due.
+    /// Reports the result of the pending failover if it has succeeded or timed out. Otherwise, repeats the
+    /// attempt when a retry is due.
     pub(super) fn advance_failover(&mut self, ready: &mut MultiRaftReady) {
         let Some(mut failover) = self.pending_failover.take() else { return };
         let (group, obstacle) = (self.groups.data(), self.failover_obstacle(&failover));
@@ -75,8 +76,8 @@ impl MultiRaft {
         self.pending_failover = Some(failover);
     }
 
-    /// Returns the reason why this node could not serve now, even if it won an election. An attempt would
-    /// then only interrupt the current primary.
+    /// Returns the reason, if any, why this node could not serve now even if it won an election. While there
+    /// is such a reason, an attempt would only interrupt the current primary.
     fn failover_obstacle(&self, failover: &PendingFailover) -> Option<TopologyError> {
         let group = self.groups.data();
         if !failover.is_takeover && !self.groups.meta().group.has_leader() {

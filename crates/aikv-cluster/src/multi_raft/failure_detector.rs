@@ -81,7 +81,8 @@ impl FailureDetector {
             .max()
     }
 
-    /// Returns the time since the last direct message from a node, or since `since_us` if that is later.
+    /// Returns the time that has passed since a node's last direct message or since `since_us`, whichever is
+    /// later.
     fn direct_silence_us(&self, node_id: &NodeId, since_us: u64, now_us: u64) -> u64 {
         let seen_us = self.last_seen_us.get(node_id).copied().unwrap_or(0);
         now_us.saturating_sub(seen_us.max(since_us))
@@ -128,9 +129,9 @@ impl MultiRaft {
     /// Sends a probe to all nodes if no metadata leader is reachable. The probe carries the oldest pending
     /// proposal.
     ///
-    /// A shard leader also probes a reachable metadata leader. If the shard leader's disk stalls, its node
-    /// stops responding in the metadata group but still serves clients. Only the probes then keep the node
-    /// from being marked as failed.
+    /// A node that leads its shard sends probes even while the metadata leader is reachable, but then only to
+    /// that leader. If the shard leader's disk stalls, its node stops responding in the metadata group but
+    /// still serves clients. Only the probes then keep the node from being marked as failed.
     pub(super) fn send_leader_probe(&mut self, ready: &mut MultiRaftReady) {
         let is_early = self.now_us < self.detector.last_probe_us + PROBE_INTERVAL_US;
         let has_leader = self.groups.meta().group.has_leader();
@@ -147,8 +148,8 @@ impl MultiRaft {
         ready.messages.extend(others.map(|node_id| (node_id.clone(), probe.clone())));
     }
 
-    /// Handles a probe that originated at `node_id`. The metadata leader records it, and other nodes relay it
-    /// at most once.
+    /// Handles a probe that originated at `node_id`. The metadata leader records the probe. Any other node
+    /// relays the probe to the leader, but only if the probe came directly from `node_id`.
     pub(super) fn on_leader_probe(
         &mut self,
         from: &NodeId,
@@ -203,8 +204,8 @@ impl MultiRaft {
         }
     }
 
-    /// Transfers metadata leadership to a reachable voter. The choice is random, because several links may be
-    /// broken.
+    /// Transfers metadata leadership to a reachable voter. The choice is random, because a fixed choice could
+    /// keep picking a voter that has a broken link too.
     fn transfer_meta_leadership(&mut self, topology: &Topology) {
         let voters = &self.groups.meta().group.conf_state().voters;
         let is_reachable = |(node_id, _): &(&NodeId, MemberId)| {

@@ -23,16 +23,16 @@ impl ShardGroup {
 /// All members that run on this node.
 pub(super) struct Groups {
     meta: MetaGroup,
-    /// A metadata group that will replace `meta` once its topology lists this node, after a join or a
-    /// takeover.
+    /// The metadata group that this node is switching to after a join or a takeover. This group replaces
+    /// `meta` once the group's own topology lists this node.
     next_meta: Option<MetaGroup>,
     /// The member that holds the node's data.
     data: ShardGroup,
     /// Members without data: witnesses, and former data members that await removal.
     others: Vec<ShardGroup>,
     /// Member IDs that the topology has assigned to this node since startup. Only these members may be
-    /// dropped. Any other local member may have been created by a topology change that this node has not
-    /// replayed yet.
+    /// dropped. A local member that is not in this set must be kept, because it may come from a topology
+    /// change that this node has not replayed yet.
     assigned: BTreeSet<MemberId>,
 }
 
@@ -121,8 +121,8 @@ impl Groups {
         &mut self.data.group
     }
 
-    /// Makes `data` the data member. The previous data member becomes a witness if its shard still exists.
-    /// Otherwise the previous member is returned, so that its files can be deleted.
+    /// Makes `data` the data member. If the shard of the previous data member still exists, that member
+    /// becomes a witness. Otherwise the previous member is returned, so that its files can be deleted.
     pub(super) fn replace_data(&mut self, data: ShardGroup) -> Option<GroupMember> {
         let mut old = std::mem::replace(&mut self.data, data);
         if !self.meta.topology().shards.contains_key(&old.shard_id) {
@@ -153,7 +153,8 @@ impl Groups {
         Some(self.others.swap_remove(pos).group)
     }
 
-    /// Stops a member that its group has removed. The data member keeps running until it is replaced.
+    /// Stops a member that its group has removed. Does nothing for the data member, which keeps running until
+    /// it is replaced.
     pub(super) fn remove_other(&mut self, id: MemberId) {
         self.others.retain(|other| other.group.id() != id);
     }

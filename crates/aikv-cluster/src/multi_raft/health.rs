@@ -7,10 +7,11 @@ use crate::message::ClusterMessage;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
-/// Maximum size of a small cluster. Computing the health of a larger cluster is expensive, so it is done only
-/// once per report.
+/// Maximum size of a small cluster. Computing the health of a larger cluster is expensive, so that is done
+/// only once per `REPORT_INTERVAL_US`.
 const SMALL_CLUSTER_NODES: usize = 32;
-/// Interval at which the health of a small cluster is computed, unless its topology changes.
+/// Interval at which the health of a small cluster is computed. A topology change triggers the computation at
+/// once.
 const ASSESS_INTERVAL_US: u64 = 100_000;
 /// Interval between reports while the roles of this node do not change.
 const REPORT_INTERVAL_US: u64 = 500_000;
@@ -35,7 +36,7 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
 impl MultiRaft {
     pub(super) fn on_node_report(&mut self, from: &NodeId, report: NodeReport, ready: &mut MultiRaftReady) {
         if self.health.monitor.record(from, report, self.now_us) && !self.is_forgotten {
-            // The sender has just joined or returned, and has no report of this node yet.
+            // The sender has just joined or returned, and has no report from this node yet.
             ready.messages.push((from.clone(), ClusterMessage::NodeReport(self.health.sent.clone())));
             self.health.assessed_version = None;
         }

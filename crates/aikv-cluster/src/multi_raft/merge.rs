@@ -1,6 +1,6 @@
-//! Sends merge requests from the cluster that wants to merge to the cluster that accepts or rejects the
-//! merge. The steps are described in [`crate::topology::merge`]. Both sides work from their topologies alone,
-//! so a merge continues after any restart.
+//! Sends and handles merge requests. One cluster freezes its topology and requests a merge, and the other
+//! cluster accepts or rejects the request. The steps are described in [`crate::topology::merge`]. Both sides
+//! work from their topologies alone, so a merge continues after any restart.
 
 use super::{MultiRaft, MultiRaftReady};
 use crate::ids::{MergeId, NodeId};
@@ -12,9 +12,9 @@ const MERGE_RETRY_US: u64 = 250_000;
 
 impl MultiRaft {
     /// Requests a pending merge by sending the frozen topology to the *contact node*, the node of the other
-    /// cluster with which the merge was arranged. Every node sends the request, because some may be unable to
-    /// reach the contact node. A node without a metadata leader sends nothing, because its cluster may have
-    /// aborted the merge long ago.
+    /// cluster with which the merge was arranged. Every node sends the request, because some nodes may be
+    /// unable to reach the contact node. A node without a metadata leader sends nothing, because its cluster
+    /// may have aborted the merge long ago.
     pub(super) fn send_merge_request(&mut self, ready: &mut MultiRaftReady) {
         let meta = self.groups.meta();
         if let Some(merge) = &meta.topology().merging_into
@@ -27,8 +27,9 @@ impl MultiRaft {
         }
     }
 
-    /// Proposes a merge that another cluster requests, or reports that it was rejected. An accepted merge
-    /// needs no reply, because the metadata leader contacts the new nodes.
+    /// Handles another cluster's merge request. Proposes the merge, or replies with a rejection if this
+    /// cluster has already rejected it. An accepted merge needs no reply, because the metadata leader
+    /// contacts the new nodes.
     pub(super) fn on_merge_request(
         &mut self,
         from: &NodeId,

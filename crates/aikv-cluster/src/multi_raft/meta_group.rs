@@ -1,4 +1,4 @@
-//! This node's member of the metadata group, and its state machine, the topology.
+//! This node's member of the metadata group. The group's state machine is the topology.
 
 use super::{GroupMember, RecoveredMember};
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ProtocolVersion};
@@ -86,9 +86,9 @@ impl MetaGroup {
                 ApplyTask::Apply { payloads, last_index } => {
                     for entry in &payloads {
                         let outcome = apply_entry(Arc::make_mut(&mut self.topology), entry);
-                        // A rejected change must not publish a topology. On every new topology, the main
-                        // thread proposes the changes that it still needs, so a rejected change would be
-                        // proposed again forever.
+                        // A rejected change must not count as a new topology. On every new topology, the main
+                        // thread proposes the changes that it still needs, so it would propose the rejected
+                        // change again forever.
                         changed |= outcome.as_ref().is_some_and(|outcome| {
                             outcome.result.as_ref().err().is_none_or(TopologyError::is_partial)
                         });
@@ -134,7 +134,7 @@ struct MetaEntry<Change> {
     change: Change,
 }
 
-/// Encodes the proposal number `seq` of the local node as a metadata log entry.
+/// Encodes a proposal of the local node as a metadata log entry. `seq` is the proposal's sequence number.
 pub(super) fn encode_entry(node_id: &NodeId, seq: u64, change: &TopologyChange) -> String {
     let requires = change.required_version();
     let entry = MetaEntry { node_id: node_id.clone(), seq, supports: PROTOCOL_VERSION, requires, change };

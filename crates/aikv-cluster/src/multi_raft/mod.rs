@@ -61,7 +61,8 @@ use takeover::PendingTakeover;
 /// Time without a leader after which a group's local state is considered stale.
 const LEADERLESS_TIMEOUT_US: u64 = 3_000_000;
 
-/// A longer gap between ticks means that this thread was paused. The gap does not count against other nodes.
+/// A longer gap between ticks means that this thread was paused. Such a gap does not count toward the
+/// timeouts of other nodes.
 const PAUSE_THRESHOLD_US: u64 = 100_000;
 
 /// Interval of the periodic cluster checks.
@@ -110,7 +111,8 @@ pub struct MultiRaft {
     is_forgotten: bool,
     /// The data member, if its shard has removed it. That member keeps running until it is replaced.
     removed_data_member: Option<MemberId>,
-    /// The node from which each member last sent a message. Used for members that are not in the topology.
+    /// The node from which each member last sent a message. Used to reach members that are not in the
+    /// topology.
     routes: BTreeMap<MemberId, NodeId>,
     /// RDB files that no log has adopted yet.
     unclaimed_files: Vec<Bytes>,
@@ -120,8 +122,8 @@ pub struct MultiRaft {
     next_merge_request_us: u64,
     pending_failover: Option<PendingFailover>,
     pending_takeover: Option<PendingTakeover>,
-    /// The node started from a copy of its directory. The copy may be missing members that the node created
-    /// later.
+    /// The node started from a copy of its directory, such as a backup. The copy lacks any members that the
+    /// node created after the copy was taken.
     is_restored: bool,
     /// When this node proposed to replace its metadata member, if that is in progress.
     meta_replacement_us: Option<u64>,
@@ -266,8 +268,8 @@ impl MultiRaft {
 
     /// Handles a message from the node `from`.
     pub fn handle_message(&mut self, from: &NodeId, message: ClusterMessage, ready: &mut MultiRaftReady) {
-        // The failure detector ignores reports. A node with a stalled disk still sends them, but must be
-        // marked as failed.
+        // The failure detector ignores health reports. A node with a stalled disk still sends them, but must
+        // be marked as failed.
         if !matches!(message, ClusterMessage::NodeReport(_)) {
             self.detector.record_message(from, self.now_us);
         }
@@ -437,7 +439,8 @@ impl MultiRaft {
         }
     }
 
-    /// Moves the output of one member into `ready`, after applying the tasks of a metadata group.
+    /// Moves the output of one member into `ready`. For a metadata member, first runs its apply tasks on the
+    /// topology.
     fn collect_output(
         &mut self,
         group_id: GroupId,
@@ -524,7 +527,8 @@ impl MultiRaft {
 
     // ---- proposals ----
 
-    /// Queues a topology proposal. `proposal_id` identifies the result for the main thread, if it wants one.
+    /// Queues a topology proposal. `proposal_id` identifies the result for the main thread. With `None`, no
+    /// result is reported.
     fn propose(&mut self, proposal_id: Option<ProposalId>, change: &TopologyChange) {
         self.proposals.push(&self.node_id, proposal_id, change, self.now_us);
     }

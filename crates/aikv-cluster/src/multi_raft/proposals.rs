@@ -77,8 +77,9 @@ impl Proposals {
         self.in_flight.iter().any(|proposal| predicate(&proposal.change))
     }
 
-    /// Returns true if a background proposal is pending, that is, one whose result is not reported. The
-    /// periodic checks propose nothing in the meantime, because they would repeat the pending change.
+    /// Returns true if a background proposal is pending. A background proposal is one whose result is not
+    /// reported to the main thread. While one is pending, the periodic checks propose nothing, because they
+    /// would repeat its change.
     pub(super) fn has_background_proposal(&self) -> bool {
         self.in_flight.iter().any(|proposal| proposal.proposal_id.is_none())
     }
@@ -109,7 +110,8 @@ impl Proposals {
         proposal.sent_to = leader_id;
     }
 
-    /// Removes an applied proposal, and reports its result or defers it.
+    /// Removes an applied proposal and reports its result. The proposal is deferred instead if a merge in
+    /// progress caused its rejection and the main thread awaits the result.
     pub(super) fn complete(
         &mut self,
         seq: u64,

@@ -65,9 +65,9 @@ impl MultiRaft {
     /// Starts and drops local members to match the topology, and sets the desired membership of each group.
     pub(super) fn reconcile_with_topology(&mut self, ready: &mut MultiRaftReady) {
         let topology = Arc::clone(self.topology());
-        // Act on the topology entry with this node's ID only if it has the local metadata member ID.
-        // Otherwise the entry may describe a copy of this node that was reset and then joined the cluster.
-        // Acting on such an entry would delete this node's data.
+        // Act on the topology entry with this node's ID only if the entry has the ID of the local metadata
+        // member. Otherwise the entry may describe a copy of this node that was reset and then joined the
+        // cluster. Acting on such an entry would delete this node's data.
         let meta_member_id = self.groups.meta().group.id();
         let is_listed =
             topology.nodes.get(&self.node_id).is_some_and(|node| node.meta_member_id == meta_member_id);
@@ -142,7 +142,7 @@ impl MultiRaft {
         self.announced_term = Term::default();
     }
 
-    /// Records this node's new protocol version in the topology after an upgrade. Any proposal does that,
+    /// Records this node's new protocol version in the topology after an upgrade. A no-op proposal is enough,
     /// because every metadata entry carries the version of its proposer.
     pub(super) fn announce_protocol_version(&mut self) {
         let myself = self.topology().nodes.get(&self.node_id);
@@ -154,7 +154,7 @@ impl MultiRaft {
     }
 
     /// Creates a member that the topology assigns to this node. On a node that was restored from a copy, the
-    /// member starts as recovering. The member may already have run and acknowledged entries after the copy
+    /// member starts as recovering, because it may already have run and acknowledged entries after the copy
     /// was taken.
     fn create_empty_member(
         &mut self,
@@ -199,9 +199,9 @@ impl MultiRaft {
         self.meta_replacement_us.is_some_and(|since_us| self.now_us < since_us + PROPOSAL_TIMEOUT_US)
     }
 
-    /// Discards the log of each recovering witness whose committed entries conflict with its leader's. The
-    /// witness is not replaced with a new member, because a membership change needs a quorum. A shard with
-    /// three conflicting witnesses has no quorum.
+    /// Discards the log of each recovering witness whose committed entries conflict with its leader's.
+    /// Replacing the witness with a new member could fail, because a membership change needs a quorum. For
+    /// example, a shard with three conflicting witnesses has no quorum.
     pub(super) fn reset_conflicting_witnesses(&mut self, ready: &mut MultiRaftReady) {
         let topology = Arc::clone(self.topology());
         for ShardGroup { shard_id, group } in self.groups.shards_mut() {

@@ -1,7 +1,8 @@
 //! Garbage collection of RDB snapshot files that the main thread wrote or a leader sent.
 //!
-//! A file is tracked here until a member's log adopts it, and is deleted if no log does. After adoption, the
-//! WAL deletes the file together with the snapshot that refers to it.
+//! A member's log *adopts* a file by making it the log's snapshot. A file is tracked here until that happens,
+//! and is deleted if no log adopts it. After adoption, the WAL deletes the file together with the snapshot
+//! that refers to it.
 
 use super::{ClusterRequest, MultiRaft, MultiRaftReady};
 use crate::message::ClusterMessage;
@@ -9,8 +10,8 @@ use crate::raft_group::{ApplyResult, RaftGroup};
 use bytes::Bytes;
 
 impl MultiRaft {
-    /// Reports that the file of the snapshot with this `data` is missing or corrupt, so that a new snapshot
-    /// replaces it.
+    /// Reports that a snapshot's file is missing or corrupt, so that a new snapshot replaces it. `data` is
+    /// the snapshot's data, which is the path of the file.
     pub fn reject_snapshot(&mut self, data: &[u8]) {
         self.groups.data_mut().reject_snapshot(data);
     }

@@ -4,10 +4,10 @@
 //! Writes that were acknowledged but never reached this node are lost. A takeover therefore requires an
 //! operator's command, and proceeds only if the group still has no leader after a grace period.
 //!
-//! This node's log seeds a new shard, with a new group ID and this node as the only voter. The other members
-//! get new member IDs and start with an empty log when they return, so messages of the old group cannot
-//! affect the new one. The metadata group is replaced in the same way, and every node follows the metadata
-//! group with the highest group ID.
+//! A takeover creates a new shard from a copy of this node's log. The new shard has a new group ID, and this
+//! node is its only voter. The other members get new member IDs and start with an empty log when they return,
+//! so messages of the old group cannot affect the new one. The metadata group is replaced in the same way,
+//! and every node follows the metadata group with the highest group ID.
 //!
 //! During the grace period, this node collects the newest topology from the nodes that it can reach. An
 //! older topology would assign slots to shards that no longer have their keys.
@@ -71,9 +71,10 @@ impl MultiRaft {
         ready.events.push(ClusterEvent::ProposalResult { proposal_id, result });
     }
 
-    /// Responds to a node that plans a takeover from the topology at `position`.
+    /// Responds to a node that plans a takeover. `position` identifies the newest topology that the sender
+    /// has.
     ///
-    /// This node postpones its own takeover if the other node has a lower ID. If both nodes created a
+    /// This node postpones its own takeover if the other node has a lower ID. If each node created its own
     /// metadata group, the changes made in one of the two groups would be lost.
     pub(super) fn on_takeover_intent(
         &mut self,
@@ -233,7 +234,8 @@ impl MultiRaft {
             .is_some_and(|shard| shard.seeded_from == Some(self.data_member_id()))
     }
 
-    /// Creates the first member of a forced shard from a copy of the current data member's log.
+    /// Creates the first member of the new shard after a forced takeover. The member's log is a copy of the
+    /// current data member's log.
     pub(super) fn seed_shard(
         &mut self,
         shard: ShardId,

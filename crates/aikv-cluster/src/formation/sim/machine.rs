@@ -100,7 +100,7 @@ impl Machine {
         }
     }
 
-    /// Responds to a probe in the way of the server. Returns `None` if the process does not run.
+    /// Responds to a probe as the real server does. Returns `None` if the process does not run.
     pub(super) fn respond(
         &mut self,
         request: &ProbeRequest,

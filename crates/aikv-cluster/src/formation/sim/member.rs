@@ -1,5 +1,5 @@
 //! A simulated node that has Raft members: a real [`MultiRaft`], with stand-ins for the disk and the main
-//! thread that only acknowledge their work.
+//! thread. The stand-ins only acknowledge the work that they receive.
 
 use super::TICK_US;
 use crate::ids::{ClusterId, LogIndex, MemberId, NodeId, ShardId, Term};

@@ -4,7 +4,8 @@
 //! - **Safety:** no two disks hold members of different clusters. Also, once a cluster has accepted a write,
 //!   no other cluster accepts one as long as any disk has state of the first cluster.
 //! - **Liveness:** when the faults end, all machines form one cluster in which every shard accepts writes. If
-//!   more disks were wiped than the layout tolerates, the operator first wipes the rest.
+//!   more disks were wiped than the layout tolerates, the simulator first wipes the remaining disks, as an
+//!   operator would.
 
 mod faults;
 mod machine;
@@ -148,7 +149,7 @@ impl<'a> Sim<'a> {
 
     // ---- probes ----
 
-    /// Starts a round, sends one of its probes, or ends it.
+    /// Starts a round, sends one of its probes, or ends the round.
     fn advance_round(&mut self, index: usize) {
         let now_us = self.now_us;
         let Some(process) = self.machines[index].running(now_us) else { return };
@@ -286,8 +287,9 @@ impl<'a> Sim<'a> {
         Ok(())
     }
 
-    /// Returns true if every shard serves, and every machine lists exactly the current nodes, holds the data
-    /// of its shard and has its planned votes.
+    /// Returns true if the cluster has formed: every shard accepts writes, and every machine has settled. A
+    /// settled machine lists exactly the current nodes, holds the data of its shard, and sees the planned
+    /// voters in each of its groups.
     fn has_formed(&self) -> bool {
         let is_settled = |machine: &Machine| {
             let Some(member) = machine.member() else { return false };
