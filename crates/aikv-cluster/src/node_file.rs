@@ -12,26 +12,29 @@ use std::path::{Path, PathBuf};
 const DEFAULT_DIR: &str = "cluster";
 /// Lock file that keeps other processes out of the node directory.
 pub(crate) const LOCK_FILE: &str = "lock";
-/// Stored instead of the boot ID when unsynced WAL data may have been lost. The marker stays until every
-/// member has persisted its lost-tail flag.
+/// Stored instead of the boot ID when unsynced WAL data may have been lost. The marker stays until every Raft
+/// member on this node has persisted its lost-tail flag, which records that the end of its log may be
+/// missing.
 const LOST_MARKER: &str = "lost";
 /// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
 const COPIED_MARKER: &str = "copied";
-/// File in the default directory that holds the client port of the server that owns it.
+/// File in the default directory. Holds the client port of the server that owns the directory.
 pub(crate) const PORT_FILE: &str = "port";
 /// File that holds the cluster port on which the node last listened.
 const CLUSTER_PORT_FILE: &str = "link-port";
 /// See [`crate::formation::plan_file`].
 pub(crate) const PLAN_FILE: &str = "plans";
-/// Lists the RDB files that this server has saved. It describes files outside the node directory, so it
-/// survives a reset.
+/// Lists the RDB files that this server has saved. The RDB files are outside the node directory, so a reset
+/// of the node keeps this list.
 pub const RDB_LIST_FILE: &str = "rdb-files";
-/// The replicated ACL users that a single-mode node last knew, one per line.
+/// File in which a node with `cluster-mode single` stores its latest copy of the replicated ACL users, one
+/// per line.
 pub const USERS_FILE: &str = "users";
 /// The disk space that a new node needs, with a wide margin.
 const NEW_NODE_BYTES: usize = 1 << 20;
 
-/// Returns the port-specific node directory, used when the server cannot or may not use the default one.
+/// Returns the port-specific node directory. A server uses this directory unless `lock_node_dir` gives it the
+/// default one.
 fn dir_for_port(port: u16) -> PathBuf {
     PathBuf::from(format!("{DEFAULT_DIR}-{port}"))
 }
@@ -52,8 +55,8 @@ pub struct FoundNodeDir {
 }
 
 /// Returns the directories in the data directory that have a node file and Raft members. Directories without
-/// members are omitted, because they hold no data. Such a directory remains after a start that failed or
-/// never reached its cluster.
+/// members are omitted, because they hold no data. A server leaves such a directory behind if it fails to
+/// start or never reaches its cluster.
 pub fn find_node_dirs() -> Vec<FoundNodeDir> {
     let inspect = |entry: fs::DirEntry| {
         let path = PathBuf::from(entry.file_name());
@@ -157,7 +160,7 @@ pub fn save_cluster_port(dir: &Path, port: u16) -> io::Result<()> {
 pub struct NodeIdentity {
     /// 40 hexadecimal digits.
     pub node_id: NodeId,
-    /// Authenticates connections to this node. The other nodes find it in the topology.
+    /// Authenticates connections to this node. The other nodes read the secret from the topology.
     pub cluster_secret: String,
     /// 1 on the first start. Strictly increases with every later start.
     pub incarnation: u64,
@@ -244,8 +247,8 @@ impl NodeIdentity {
         Ok((identity, integrity))
     }
 
-    /// Writes the node file. At startup, call this only after the WALs of all members are open, because it
-    /// clears the marker that [`NodeIdentity::open`] may have left.
+    /// Writes the node file. The write clears the marker of possible data loss that [`NodeIdentity::open`]
+    /// may have left. At startup, call this function only after the WALs of all members are open.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let NodeIdentity { node_id, cluster_secret, incarnation, boot_id, .. } = self;
         write_node_file(dir, [node_id, cluster_secret, &incarnation.to_string(), boot_id])

@@ -1,4 +1,4 @@
-//! Tests of a single-node [`MultiRaft`]. The tests play the main thread and the disk.
+//! Tests of a single-node [`MultiRaft`]. The test code stands in for the main thread and the disk.
 
 use super::*;
 use crate::ids::{GroupId, MemberId, MigrationId, ProposalId, ShardId, SlotRange};
@@ -146,7 +146,7 @@ fn unadopted_snapshot_file_is_deleted() {
     assert_eq!(node.run(), ["second"]);
 }
 
-/// The last topology change is in the WAL, but its commit index is not.
+/// The WAL has the last topology change, but the persisted commit index does not cover that change.
 #[test]
 fn restart_with_outdated_topology_keeps_newer_data_member() {
     let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
@@ -170,7 +170,8 @@ fn restart_with_outdated_topology_keeps_newer_data_member() {
     assert_eq!(node.dropped, [GroupMember { group_id: GroupId(11), member_id: MemberId(13) }]);
 }
 
-/// The cluster's topology has reached the disk, but the data member that it assigns has not.
+/// The node restarts after it has persisted the cluster's topology, but before it has created the data member
+/// that this topology assigns to it.
 #[test]
 fn restart_while_joining_replaces_the_provisional_member() {
     let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
@@ -210,8 +211,8 @@ fn sole_voter_is_reelected_only_after_log_is_persisted() {
     assert!(node.raft.groups.data().is_serving());
 }
 
-/// Each new topology makes the main thread repeat its proposals, so publishing one after a rejection would
-/// cause an endless loop.
+/// The main thread repeats its proposals whenever it receives a topology. Publishing a topology after a
+/// rejected proposal would therefore cause an endless loop.
 #[test]
 fn rejected_proposal_publishes_no_topology() {
     let mut node = TestNode::new();

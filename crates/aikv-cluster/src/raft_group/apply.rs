@@ -2,9 +2,9 @@
 //!
 //! A shard's state machine is the keyspace on the main thread. It processes [`ApplyTask`]s in order and
 //! reports [`ApplyResult`]s. Unlike in standard Raft, a primary executes commands *before* they are
-//! committed, so after stepping down it may have an uncommitted tail. This module compares that tail with the
-//! entries that are later committed. If the two differ, the module reloads the state machine from the last
-//! snapshot.
+//! committed. After the primary steps down, its data may therefore contain the effects of uncommitted
+//! entries, called its tail. This module compares that tail with the entries that are later committed. If the
+//! two differ, the module reloads the state machine from the last snapshot.
 //!
 //! ```text
 //! Loading --SnapshotLoaded--> Following --elected, earlier terms applied--> Leading
@@ -32,8 +32,8 @@ const DEFERRED_APPLY_BYTES: u64 = 64 << 10;
 
 /// Delay before retrying a failed snapshot. Each attempt starts a thread or forks a child process.
 const SNAPSHOT_RETRY_TICKS: u64 = 100;
-/// Number of recent entries whose replication offset the primary remembers. A replica that lags further is
-/// reported at offset 0.
+/// Number of recent entries whose replication offset the primary remembers. A replica that lags by more
+/// entries is reported at offset 0.
 const MAX_TRACKED_OFFSETS: usize = 4096;
 
 /// An instruction from the Raft thread to the state machine. Tasks must be processed in order.
@@ -94,8 +94,8 @@ pub enum ApplyResult {
 pub enum SnapshotSource {
     /// All writes that the primary of this term has reported so far, committed or not.
     Primary(Term),
-    /// The log up to the last applied entry. A former primary that has applied nothing since it
-    /// stepped down does not know its position and cannot take a snapshot.
+    /// The log up to the last applied entry. A former primary does not know this index until it has processed
+    /// an `Apply` task, and cannot take a snapshot before then.
     Applied(LogIndex),
 }
 
@@ -125,7 +125,8 @@ struct EntryOffset {
 pub struct ApplyState {
     kind: MemberKind,
     phase: ApplyPhase,
-    /// Last index sent to the state machine. On a primary, the last index that it executed itself.
+    /// Last index sent to the state machine. On a primary, the index of the last entry, because a primary
+    /// executes writes before it appends them.
     applied_index: LogIndex,
     /// The tick at which committed entries were last sent to the state machine.
     last_apply_tick: u64,
@@ -141,8 +142,8 @@ pub struct ApplyState {
     uncommitted: VecDeque<EntryOffset>,
     /// This primary's most recent entries, committed or not.
     recent_offsets: VecDeque<EntryOffset>,
-    /// A snapshot that is still being written, or whose last entry is not committed yet. Holds the snapshot's
-    /// log ID, and its data once the snapshot is complete.
+    /// A snapshot that is still being written, or whose last entry is not committed yet. Holds the ID of that
+    /// last entry and the snapshot's data. The data is `None` until the snapshot is complete.
     pending_snapshot: Option<(LogId, Option<Bytes>)>,
     /// Sequence number of the latest [`ApplyTask::SaveSnapshot`].
     snapshot_seq: u64,
@@ -255,7 +256,8 @@ impl ApplyState {
         }
     }
 
-    /// Schedules loading the leader's snapshot at `index` once the batch `wait_for_ready` is written.
+    /// Makes the state machine load the leader's snapshot, which ends at `index`. The load starts after the
+    /// WAL batch `wait_for_ready` is written.
     pub fn install_snapshot(&mut self, index: LogIndex, wait_for_ready: u64) {
         self.pending_snapshot = None;
         self.snapshot_requested = false;
@@ -315,8 +317,8 @@ impl ApplyState {
     }
 
     /// Sends the committed entries after `applied_index` to the state machine, and stops once its queue holds
-    /// `max_queue_bytes`. The remaining entries stay in the log, which can move their payloads from the heap
-    /// to memory-mapped WAL files.
+    /// `max_queue_bytes`. The remaining entries wait in the log, where their payloads can be moved from the
+    /// heap to memory-mapped WAL files.
     fn send_committed(
         &mut self,
         log: &MemberLog,
@@ -412,7 +414,7 @@ impl RaftGroup {
     }
 
     /// Returns true if a snapshot with this `data` is about to become the log's current snapshot. Such a
-    /// snapshot is either waiting for its index to be committed, or has just arrived from the leader.
+    /// snapshot either waits for its last entry to be committed, or has just arrived from the leader.
     pub fn is_snapshot_pending(&self, data: &Bytes) -> bool {
         let saved = self.apply_state.pending_snapshot.as_ref().and_then(|(_, saved)| saved.as_ref());
         let received = self.raft.raft.raft_log.unstable.snapshot.as_ref().map(|snapshot| &snapshot.data);
@@ -490,8 +492,9 @@ impl RaftGroup {
                 } else if had_tail && self.apply_state.tail_term.is_none() {
                     // The former primary's tail is now verified. Send an empty task, which gives the state
                     // machine its position in the log. Without a position, it cannot take a snapshot. Waiting
-                    // for the next committed entry to supply the position could deadlock. The commit may need
-                    // another member that lost its log and is waiting for a snapshot from this one.
+                    // for the next committed entry to supply the position could deadlock: committing that
+                    // entry may require a member that has lost its log and is waiting for a snapshot from
+                    // this member.
                     let last_index = self.apply_state.applied_index;
                     out.apply_tasks.push(ApplyTask::Apply { payloads: Vec::new(), last_index });
                 }
@@ -511,9 +514,9 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if the committed entries can wait for a larger batch. That requires that uncommitted
-    /// entries follow them, and that no client is waiting for this replica to apply them. The last write of a
-    /// burst has no successor in the log, so it is applied as soon as it commits.
+    /// Returns true if the committed entries can wait for a larger batch. The entries can wait only if the
+    /// log has uncommitted entries after them, and no client is waiting for this replica to apply them. The
+    /// last write of a burst has no successor in the log, so it is applied as soon as it commits.
     fn can_defer_apply(&self) -> bool {
         let (log, sent, committed) = (self.log(), self.apply_state.applied_index, self.commit_index());
         self.kind == MemberKind::Data
@@ -612,8 +615,8 @@ impl RaftGroup {
         };
         let snapshot = Arc::new(GroupSnapshot { last_included, conf_state: conf_state.clone(), data });
         self.apply_state.bytes_since_snapshot = 0;
-        // Clear the request for a snapshot, because this snapshot may satisfy requests that were made while
-        // it was being written. If it does not, `raft` will request a snapshot again.
+        // Clear the flag that a follower needs a snapshot. The flag may have been set while this snapshot was
+        // being written. If the follower cannot use this snapshot, `raft` will request another one.
         self.raft.store().snapshot_needed.set(false);
         let compact_index = self.first_retained_index(last_included.index) - 1;
         self.compact(compact_index.min(self.apply_state.verified_index), snapshot, out);

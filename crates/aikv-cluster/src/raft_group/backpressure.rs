@@ -3,10 +3,11 @@
 //! - A follower whose disk is stalled behaves as if it were down: it neither responds nor campaigns. The
 //!   follower also queues no new WAL writes, because the messages that wait for those writes would be
 //!   obsolete by the time they could be sent. A primary with a stalled disk invites replicas to take over.
-//! - The primary stalls writes for a replica that is slow but making progress. A witness retains only a
-//!   bounded log, so a replica that lags further could not take over.
-//! - A replica whose state machine is far behind its log drops appends, so that the primary treats it as a
-//!   slow replica too.
+//! - The primary stalls writes so that a slow replica can keep up, as long as that replica makes progress. A
+//!   witness retains only a bounded log, so a replica that fell behind the start of that log could not take
+//!   over.
+//! - A replica drops append messages while its state machine is far behind its log. The primary then treats
+//!   that replica as slow too.
 //! - A replica whose data lags by several seconds stops serving reads.
 
 use super::compaction::LogSize;
@@ -16,7 +17,7 @@ use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use std::mem::take;
 
-/// Minimum throughput expected of a disk, even a slow one. Extends the stall timeout for large writes.
+/// Minimum throughput expected of a disk, even a slow one. Used to extend the stall timeout for large writes.
 const DISK_BYTES_PER_TICK: u64 = 100 << 10;
 
 /// A replica that is allowed to become primary and has caught up at least once. The primary stalls writes if
@@ -30,8 +31,8 @@ pub struct FailoverCandidate {
     progress_tick: u64,
 }
 
-/// Measures how stale a replica is. The replica samples the leader's last index from a heartbeat. It then
-/// measures how long it takes to apply the log up to that index.
+/// Measures how stale a replica is. The replica samples the leader's last index from a heartbeat. The replica
+/// then measures the time until it has applied the log up to that index.
 #[derive(Default)]
 pub struct StalenessProbe {
     /// The term of the sampled leader.
@@ -40,21 +41,21 @@ pub struct StalenessProbe {
     last_index: LogIndex,
     /// The tick at which the sample was taken.
     sample_tick: u64,
-    /// The replica applied the log up to the previously sampled index within the stall timeout.
+    /// The replica needed at most the stall timeout to apply the log up to the index of the previous sample.
     was_on_time: bool,
 }
 
 impl RaftGroup {
-    /// Returns how long a disk may make no progress before it counts as stalled. A replica that lags by more
-    /// than this time counts as stale.
+    /// Returns the stall timeout. A disk counts as stalled if it makes no progress for this long. A replica
+    /// counts as stale if its data lags by more than this time.
     fn stall_timeout_ticks(&self) -> u64 {
         10 * self.config.election_ticks as u64
     }
 
     // ---- disk stalls ----
 
-    /// Restarts the disk stall timer, because a write was submitted or completed, possibly for another group.
-    /// The timeout grows with the amount of unpersisted data.
+    /// Restarts the disk stall timer after a write was submitted or completed. The write may belong to
+    /// another group on the same disk. The timeout grows with the amount of unpersisted data.
     pub fn reset_disk_stall_timer(&mut self) {
         let unpersisted = self.log().bytes_after(self.persisted_index());
         self.disk_stall_tick = self.ticks + self.stall_timeout_ticks() + unpersisted / DISK_BYTES_PER_TICK;
@@ -79,14 +80,15 @@ impl RaftGroup {
         }
     }
 
-    /// Returns the members that should be invited to take over from this primary because its disk is slow.
-    /// The disk is slow if it is stalled or far behind the commit index. The result is empty if the disk
+    /// Returns the members to invite to take over if this primary's disk is slow. The disk is slow if it is
+    /// stalled, or if the persisted index is far behind the commit index. The result is empty if the disk
     /// keeps up, or if an election would need this member's vote.
     pub fn faster_successors(&self) -> Vec<MemberId> {
         let bytes_after = |index| self.log().bytes_after(index);
         let disk_lag = bytes_after(self.persisted_index()).saturating_sub(bytes_after(self.commit_index()));
-        // Act on a stall only after two more election timeouts. Another voter may share the stalled disk. By
-        // then that voter will have stopped responding, so `has_quorum_without_self` will not count it.
+        // Act on a stall only after two more election timeouts. Another voter may share the stalled disk. The
+        // delay ensures that such a voter has stopped responding, so that `has_quorum_without_self` does not
+        // count it.
         let stall_confirmed = self.ticks >= self.disk_stall_tick + 2 * self.config.election_ticks as u64;
         let lags =
             disk_lag > self.config.max_pending_bytes / 4 || (self.is_disk_stalled() && stall_confirmed);
@@ -129,8 +131,9 @@ impl RaftGroup {
             .map_or(0, |match_index| self.log().bytes_after(match_index))
     }
 
-    /// Updates the failover candidates. A replica becomes one by catching up, and remains one while it is
-    /// reachable and makes progress. After dropping out, it must catch up again.
+    /// Updates the failover candidates. A replica becomes a candidate by catching up, and remains a candidate
+    /// while it is reachable and makes progress. A replica that has lost this status must catch up again to
+    /// regain it.
     pub(super) fn update_failover_candidates(&mut self) {
         let Some(leader_state) = &self.leader_state else { return };
         let (now, stall_timeout_ticks, followers) =

@@ -1,4 +1,5 @@
-//! Prompt delivery of a shard's commit index to its replicas, and their reports for `WAIT`.
+//! Sends a shard's commit index to its replicas promptly. For `WAIT`, the replicas also report how far they
+//! have applied the log.
 //!
 //! Under load, replicas learn from each append that the earlier entries are committed. No append follows the
 //! last write of a burst, so the leader sends a commit notice for that write. The notice names the committed
@@ -9,7 +10,8 @@
 use super::{GroupReady, LogId, MemberKind, MessageBody, RaftGroup};
 use crate::ids::LogIndex;
 
-/// A shard that commits more often than this in one tick counts as loaded, and sends no notices.
+/// A shard that commits more often than this in one tick counts as busy. A busy shard sends notices only when
+/// a client waits for the replicas.
 const MAX_IDLE_COMMITS_PER_TICK: u32 = 8;
 
 /// The leader's record of the notices in its term.
@@ -42,7 +44,7 @@ impl SentNotices {
 pub struct ReceivedNotices {
     /// The newest entry known to be committed. A notice can overtake the append that carries its entry.
     committed: LogId,
-    /// The leader wants reports until the log is applied up to this index.
+    /// This replica must keep sending reports until it has applied the log up to this index.
     requested_index: LogIndex,
     /// The applied index in the last report.
     reported_index: LogIndex,
@@ -56,7 +58,7 @@ impl ReceivedNotices {
 }
 
 impl RaftGroup {
-    /// Makes the replicas report as soon as they have applied the entries that the log now has.
+    /// Makes each replica send a report as soon as it has applied all entries that are now in the log.
     pub fn request_apply_reports(&mut self) {
         let last_index = self.last_index();
         if let Some(leader_state) = &mut self.leader_state {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// The log grows to this multiple of the last snapshot's size before the next snapshot. This bounds the extra
 /// disk writes. If the dataset keeps its size, snapshots write 0.5 bytes for each byte of log. If every write
-/// enlarges the dataset, they write 1.5 bytes.
+/// enlarges the dataset, snapshots write 1.5 bytes for each byte of log.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
 /// The size of a run of log entries.
@@ -20,11 +20,12 @@ pub(super) struct LogSize {
 }
 
 impl RaftGroup {
-    /// Returns the amount of log that triggers a snapshot. Reaching either the bytes or the entries is
-    /// enough.
+    /// Returns the amount of log that triggers a snapshot. The snapshot is due when either the number of
+    /// bytes or the number of entries is reached.
     ///
-    /// Payloads are offloaded to the WAL, but every entry keeps a descriptor in memory. The limit on entries
-    /// bounds that memory to half of the snapshot's size, or to `max_pending_bytes` if that is more.
+    /// Payloads move from the heap to memory-mapped WAL files, but every entry keeps a descriptor in memory.
+    /// The limit on entries bounds that memory to half of the snapshot's size, or to `max_pending_bytes` if
+    /// that is more.
     pub(super) fn snapshot_interval(&self) -> LogSize {
         let memory_bytes = (self.snapshot_bytes / 2).max(self.config.max_pending_bytes);
         LogSize {
@@ -58,8 +59,8 @@ impl RaftGroup {
     /// Some entries are always kept for members that lag slightly. A leader also keeps the entries that
     /// reachable members still need. In particular, while a snapshot is being transferred, the leader keeps
     /// the entries that follow that snapshot. Otherwise the receiver would need another snapshot right away.
-    /// These extra entries are limited to the size of a snapshot or `max_witness_log_bytes`, whichever is
-    /// larger.
+    /// The entries kept for reachable members are limited to the size of a snapshot or
+    /// `max_witness_log_bytes`, whichever is larger.
     pub(super) fn first_retained_index(&self, index: LogIndex) -> LogIndex {
         let baseline = index.saturating_sub(self.config.retained_entries) + 1;
         let baseline =
@@ -82,8 +83,8 @@ impl RaftGroup {
     }
 
     /// Compacts a witness's log. Normally, an entry is removed only if every data member has it in a
-    /// snapshot. If the log exceeds `max_witness_log_bytes`, later entries are removed too. A witness's
-    /// snapshot holds only a log ID and the membership.
+    /// snapshot. If the log exceeds `max_witness_log_bytes`, the oldest entries are removed even if a data
+    /// member still needs them. A witness's snapshot holds only a log ID and the membership.
     pub(super) fn compact_witness_log(&mut self, out: &mut GroupReady) {
         const MIN_COMPACTION_ENTRIES: u64 = 16;
         if self.kind != MemberKind::Witness {

@@ -4,7 +4,8 @@
 //! entries.
 //!
 //! If a majority is recovering, no such proof is possible. A candidate then wins only after **all** voters
-//! have responded and none has a more up-to-date log that the shard can use.
+//! have responded, and only if it has the most up-to-date usable log. A witness's log is unusable if it
+//! starts after the logs of all data members end.
 
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, LogId, MemberKind, RaftGroup, SenderStatus};
@@ -26,7 +27,7 @@ pub struct VoteTally {
     granted: BTreeSet<MemberId>,
     /// Granted votes that have not been passed to `raft` yet.
     withheld: Vec<Message>,
-    /// The term whose election relied on recovering voters.
+    /// The term whose election relied on recovering voters, and so may have lost committed entries.
     lossy_term: Option<Term>,
 }
 
@@ -49,7 +50,7 @@ enum VoteResult {
     Lossy,
 }
 
-/// Returns true if there is no gap between a log that ends at `last_id` and another log that starts after
+/// Returns true if a log that ends at `last_id` can be continued, without a gap, by a log that starts after
 /// `base`.
 fn reaches(last_id: LogId, base: LogId) -> bool {
     last_id.index >= base.index && last_id.term >= base.term
@@ -58,15 +59,17 @@ fn reaches(last_id: LogId, base: LogId) -> bool {
 impl RaftGroup {
     /// Lets a recovering witness vote for a data member whose log ends before the witness's log starts. The
     /// function changes the vote request so that the candidate's log looks up to date. Without this
-    /// exception, several such witnesses could block every election. The exception is safe, because the vote
-    /// of a recovering member proves nothing, and the candidate still compares its log with the voters' logs.
+    /// exception, several recovering witnesses could block every election by rejecting all data members. The
+    /// exception is safe, because the vote of a recovering member proves nothing, and the candidate still
+    /// compares its log with the voters' logs.
     pub(super) fn waive_log_check(&self, request: &mut Message, candidate: SenderStatus) {
         let is_recovering_witness = self.kind == MemberKind::Witness && self.log().lost_tail;
         let is_cut_off = candidate.witness_base.is_none() && !reaches(candidate.last_id, self.log().base);
         let LogId { term, index } = self.last_log_id();
-        // Require a term later than that of this witness's last entry. A candidate that was restored from a
-        // backup may have forgotten that it already led that term. If the candidate won the term again, two
-        // different entries could have the same term and index.
+        // Require the election's term to be later than the term of this witness's last entry. A candidate
+        // that was restored from a backup may have forgotten that it was already the leader in the term of
+        // that entry. If the candidate won the term again, two different entries could have the same term and
+        // index.
         let is_new_term = Term(request.term) > term;
         if is_recovering_witness && is_cut_off && is_new_term {
             (request.log_term, request.index) = (term.0, index.0);
@@ -135,8 +138,8 @@ impl RaftGroup {
         for voters in [&members.voters, &members.voters_outgoing] {
             let ids = || voters.iter().copied().map(MemberId);
             let quorum = voters.len() / 2 + 1;
-            // Any set of this many voters overlaps every quorum. If none of them is recovering, each
-            // committed entry is on at least one of them.
+            // Any set of this many voters overlaps every quorum. If no voter in such a set is recovering,
+            // each committed entry is on at least one voter in the set.
             let min_intact = (voters.len() + 1).saturating_sub(quorum);
             if ids().filter(|id| has_granted(*id) && !is_recovering(*id)).count() >= min_intact {
                 continue;

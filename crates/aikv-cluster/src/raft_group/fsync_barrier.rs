@@ -12,14 +12,15 @@ use std::collections::VecDeque;
 /// bytes only causes an extra fsync.
 pub const FSYNC_BARRIER: &[u8] = b"*2\r\n$4\r\nPING\r\n$5\r\nfsync\r\n";
 
-/// Number of barriers that a leader remembers. A member that lags further is reported at offset 0.
+/// Number of barriers that a leader remembers. A member that has not reached the oldest of these barriers is
+/// reported at offset 0.
 const MAX_BARRIERS: usize = 1024;
 
 pub(super) fn is_barrier(entry: &Entry) -> bool {
     entry.data.ends_with(FSYNC_BARRIER)
 }
 
-/// How much of one primary's writes each member of the shard has fsynced, as replication offsets.
+/// The replication offset up to which each data member has fsynced the writes of the primary of `term`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FsyncedOffsets {
     pub term: Term,

@@ -9,7 +9,7 @@ use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
-/// Interval at which the leader reconciles the membership.
+/// Interval at which the leader compares the current membership with the desired one.
 const MEMBERSHIP_CHECK_TICKS: u64 = 5;
 
 /// State that exists only while this member is the leader of one term.
@@ -180,8 +180,8 @@ impl RaftGroup {
         self.step_down(out);
     }
 
-    /// Makes a leader step down and adopt `term` if that is later than its own. A shard that was restored
-    /// from old copies uses this to catch up with the term in the topology.
+    /// If this member is the leader and `term` is later than its term, steps down and adopts `term`. A shard
+    /// that was restored from old copies uses this to catch up with the term in the topology.
     pub fn observe_term(&mut self, term: Term, out: &mut GroupReady) {
         if self.is_leader() && term > self.term() {
             self.raft.raft.become_follower(term.0, raft::INVALID_ID);
@@ -287,9 +287,9 @@ impl RaftGroup {
         if self.raft.raft.lead_transferee.is_some()
             || (self.kind != MemberKind::Witness && self.leader_state.as_ref().is_some_and(is_new))
         {
-            // Wait for the current transfer. A new leader that is still loading its data also keeps its
-            // leadership for one election timeout. The other members may be loading too, and would then
-            // transfer leadership right back.
+            // Wait for the current transfer. Also wait for one election timeout if this is a new leader that
+            // is still loading its data. The other members may be loading too, and would then transfer
+            // leadership right back.
             return;
         }
         let mut candidates = self.successors();
@@ -313,7 +313,8 @@ impl RaftGroup {
         self.apply_state.demote_to_witness();
     }
 
-    /// Starts an election now, if this member is a voter and is able to.
+    /// Starts an election now. Does nothing if this member is not a voter, or is a sole voter with an
+    /// incomplete log.
     pub fn campaign(&mut self) {
         // `raft` would let a member with an empty configuration win without any votes.
         if self.is_voter() && !self.is_incomplete_sole_voter() {

@@ -16,9 +16,9 @@ impl RaftGroup {
         self.raft.read_index(context);
     }
 
-    /// Extends the lease after a quorum has acknowledged a heartbeat round. Those members will not vote for
-    /// another candidate until their election timeout has passed. `context` holds the round's send time and
-    /// term.
+    /// Extends the lease after a quorum has acknowledged a heartbeat round. The members of that quorum will
+    /// not vote for another candidate until their election timeout has passed. `context` holds the round's
+    /// send time and term.
     pub(super) fn on_heartbeat_quorum(&mut self, context: &[u8], now_us: u64) {
         let read_u64 = |offset: usize| {
             let bytes = context.get(offset..offset + 8)?;
@@ -39,8 +39,8 @@ impl RaftGroup {
     ///
     /// The lease starts at the send time of the last heartbeat that a quorum acknowledged. Its duration is
     /// the election timeout minus one tick, reduced by 6% for clock drift (Raft dissertation, section 6.4.1).
-    /// Returns `None` if this member is not serving as primary, has no such heartbeat, or tried a leadership
-    /// transfer in this term.
+    /// Returns `None` if this member is not serving as primary, if no quorum has acknowledged a heartbeat
+    /// yet, or if a leadership transfer was attempted in this term.
     pub fn lease_expiry_us(&self) -> Option<u64> {
         let lease_us = (self.config.election_ticks as u64 - 1) * self.config.tick_us * 94 / 100;
         let leader_state = self.leader_state.as_ref()?;

@@ -1,9 +1,9 @@
 //! Membership changes (Raft dissertation, chapter 4).
 //!
-//! The topology determines the [`DesiredMembership`], and the leader converges on it. New members first catch
-//! up as learners (section 4.2.1). Promotions and removals then happen in one change, with joint consensus if
-//! several voters are affected (section 4.3). A removed member keeps running until all remaining voters have
-//! durably committed its removal.
+//! The topology determines the [`DesiredMembership`], and the leader changes the group's configuration step
+//! by step until the two match. New members first catch up as learners (section 4.2.1). Promotions and
+//! removals then happen in one change, with joint consensus if several voters are affected (section 4.3). A
+//! removed member keeps running until all remaining voters have durably committed its removal.
 
 use super::safety_rules::SafetyRule;
 use super::{GroupReady, MessageBody, RaftGroup, SenderStatus};
@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const MAX_PROMOTION_LAG: u64 = 5;
 
 /// How long the leader ignores a decrease in the applied index that a member reports. Reports can arrive out
-/// of order, because an append response waits for the WAL while other messages do not. A decrease after this
-/// time means that the member has restarted.
+/// of order, because an append response waits for the WAL while other messages do not. A decrease that is
+/// reported after this many ticks means that the member has restarted.
 const REORDER_TICKS: u64 = 5;
 
 /// Returns true if `matched` is within [`MAX_PROMOTION_LAG`] of `last`. A member with an empty log never
@@ -83,9 +83,9 @@ pub struct Membership {
     pending_durable: VecDeque<PendingConfChange>,
     /// The latest status that this member, as leader, received from each other member.
     statuses: BTreeMap<MemberId, SenderStatus>,
-    /// The tick at which that status arrived.
+    /// For each member, the tick at which its latest status arrived.
     last_seen: BTreeMap<MemberId, u64>,
-    /// The tick at which the applied index in that status was reported.
+    /// For each member, the tick at which it reported the applied index that is stored in `statuses`.
     applied_ticks: BTreeMap<MemberId, u64>,
     desired: DesiredMembership,
 }
@@ -254,8 +254,8 @@ impl RaftGroup {
         self.membership.is_voter(self.id)
     }
 
-    /// Returns true if this member is a voter and the group has other members. A vote in the outgoing half of
-    /// a joint configuration counts too.
+    /// Returns true if this member is a voter and the group has other members. During joint consensus, a
+    /// voter in the outgoing configuration also counts as a voter.
     pub fn votes_for_others(&self) -> bool {
         let current = self.membership.current();
         let voters = || current.voters.iter().chain(&current.voters_outgoing);
@@ -359,10 +359,10 @@ impl RaftGroup {
 
     /// Returns true if a learner has caught up enough to become a voter.
     ///
-    /// A new witness cannot supply entries from before it joined. A witness is therefore promoted only if
-    /// every desired data voter is up to date and already votes. A group with a sole voter is the exception:
-    /// it promotes a data member and a witness together. That data member must first have all entries that
-    /// precede the start of the witness's log.
+    /// A new witness does not have the entries from before it joined, so it cannot send them to a lagging
+    /// data member. A witness is therefore promoted only if every desired data voter is up to date and
+    /// already votes. A group with a sole voter is the exception: it promotes a data member and a witness
+    /// together. That data member must first have all entries that precede the start of the witness's log.
     fn can_promote(&self, id: MemberId) -> bool {
         let committed = self.commit_index();
         let matched = |id: MemberId| self.match_index(id).unwrap_or_default();
@@ -380,7 +380,8 @@ impl RaftGroup {
     }
 
     /// Notifies a removed member that it may shut down, once all remaining voters have durably committed the
-    /// removal. Before that, a power loss could revive a configuration that needs the removed member's vote.
+    /// removal. If the member shut down earlier, a power loss could bring back the old configuration, which
+    /// needs the removed member's vote.
     pub(super) fn maybe_notify_removed(&mut self, to: MemberId, out: &mut GroupReady) {
         if self.membership.is_durable_on_all_voters(self.id)
             || !self.rules.is_enabled(SafetyRule::DelayRemoval)

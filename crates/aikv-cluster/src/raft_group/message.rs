@@ -1,5 +1,5 @@
-//! Messages between members of a Raft group. [`RaftMessage`] wraps a `raft` message, or one of our recovery
-//! messages, and adds the sender's log and snapshot indexes.
+//! Messages between members of a Raft group. A [`RaftMessage`] holds a message of the `raft` crate or one of
+//! this crate's own messages, together with the sender's log and snapshot indexes.
 
 use super::storage::LogId;
 use crate::ids::{LogIndex, MemberId, Term};
@@ -17,12 +17,12 @@ pub struct SenderStatus {
     pub conf_index: LogIndex,
     /// Index of the sender's newest durable snapshot.
     pub snapshot_index: LogIndex,
-    /// From a leader, the lowest snapshot index among the data members. Otherwise 0.
+    /// The lowest snapshot index among the data members if the sender is the leader, and 0 otherwise.
     pub min_snapshot_index: LogIndex,
     /// Index up to which the sender's state machine has applied the log. Clients can read the writes up to
     /// this index.
     pub applied_index: LogIndex,
-    /// From a witness, its last compacted entry. `None` from any other member.
+    /// The sender's last compacted entry if the sender is a witness, and `None` otherwise.
     pub witness_base: Option<LogId>,
 }
 
@@ -52,7 +52,8 @@ pub enum MessageBody {
         /// The receiver must send [`MessageBody::ApplyReport`] once it has applied the entry.
         wants_report: bool,
     },
-    /// Carries only the sender's status, whose applied index has advanced.
+    /// Reports to the leader that the sender's applied index has advanced. The index is in the sender's
+    /// status.
     ApplyReport,
 }
 

@@ -9,7 +9,7 @@
 //! - `message`: messages between members.
 //! - `apply`: keeps the state machine, which runs on another thread, consistent with the log.
 //! - `compaction`: the snapshot interval and log retention.
-//! - `commit_notice`: prompt delivery of the commit index to replicas, and their reports for `WAIT`.
+//! - `commit_notice`: sends the commit index to replicas promptly, and collects their reports for `WAIT`.
 //! - `leader`, `lease`: leader duties, leadership transfer and the read lease.
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
@@ -62,24 +62,26 @@ pub struct RaftConfig {
     pub heartbeat_ticks: usize,
     /// Minimum election timeout.
     pub election_ticks: usize,
-    /// Upper bound of the election timeout for a member that is able to serve. Other members wait longer.
+    /// Upper bound of the election timeout for a member that is able to serve. A member that cannot serve,
+    /// such as a witness, waits longer.
     pub max_election_ticks: usize,
     /// Maximum size of the entries in one append message.
     pub max_message_bytes: u64,
     /// Maximum number of unacknowledged append messages per follower.
     pub max_inflight_messages: usize,
     /// Number of entries that compaction keeps even though a snapshot covers them. With these entries, a
-    /// member that lags slightly can catch up without a snapshot. Their total size is limited to half of
-    /// `snapshot_threshold_bytes`.
+    /// member that lags slightly can catch up without a snapshot. The total size of these entries is limited
+    /// to half of `snapshot_threshold_bytes`.
     pub retained_entries: u64,
-    /// Minimum entry bytes between two snapshots. The interval grows with the size of the snapshot.
+    /// Minimum number of bytes by which the log grows between two snapshots. A large snapshot lengthens this
+    /// interval.
     pub snapshot_threshold_bytes: u64,
     /// Maximum log size that a witness retains for a lagging or absent data member. A member that lags
     /// further can catch up only from another data member.
     pub max_witness_log_bytes: u64,
     /// Maximum bytes that may be unpersisted or uncommitted before the primary stalls writes.
     pub max_pending_bytes: u64,
-    /// Maximum bytes that a replica's state machine has been sent but has not applied yet.
+    /// Maximum size of the entries that have been sent to a replica's state machine but are not applied yet.
     pub max_apply_queue_bytes: u64,
 }
 
@@ -149,8 +151,8 @@ pub enum GroupEvent {
         /// The term in which it was the leader.
         term: Term,
     },
-    /// This member was removed, and all remaining voters have persisted the removal. Its files can be
-    /// deleted.
+    /// This member was removed, and all remaining voters have persisted the removal. The member's files can
+    /// be deleted.
     Removed,
 }
 
@@ -180,8 +182,8 @@ pub struct RaftGroup {
     /// ID of the latest recovery request.
     recovery_request_id: u64,
     recovery_backoff: RequestBackoff,
-    /// The members that have replied `NotVoter` since this member started from a copy of its directory.
-    /// `None` if it did not start from a copy.
+    /// `Some` if this member started from a copy of its directory, such as a backup. Holds the members that
+    /// have since answered a recovery request with `NotVoter`.
     known_non_voters: Option<BTreeSet<MemberId>>,
     notices: ReceivedNotices,
     tally: VoteTally,
@@ -209,8 +211,8 @@ struct ElectionTimeout {
     ticks: usize,
 }
 
-/// Once the batch `ready_number` is persisted, the snapshot at `snapshot_index` is durable too, because the
-/// WAL writes batches in order.
+/// A WAL batch that is being waited for. Once the batch `ready_number` is persisted, the snapshot at
+/// `snapshot_index` is durable too, because the WAL writes batches in order.
 struct PendingWrite {
     ready_number: u64,
     snapshot_index: LogIndex,
@@ -322,8 +324,8 @@ impl RaftGroup {
         self.leader_state.is_some()
     }
 
-    /// Returns true if this member is the leader and its state machine has applied all earlier terms. In a
-    /// shard, this means that the node is the primary.
+    /// Returns true if this member is the leader and its state machine has applied the entries of all earlier
+    /// terms. In a shard, this means that the node is the primary.
     pub fn is_serving(&self) -> bool {
         match (&self.leader_state, self.kind) {
             (Some(leader_state), MemberKind::Meta) => self.apply_state.has_applied(leader_state.first_index),
@@ -362,7 +364,7 @@ impl RaftGroup {
         self.membership.current()
     }
 
-    /// Returns the index at which [`RaftGroup::conf_state`] is valid.
+    /// Returns the log index as of which [`RaftGroup::conf_state`] describes the membership.
     #[cfg(test)]
     pub fn applied_index(&self) -> LogIndex {
         self.applied_index
@@ -429,9 +431,9 @@ impl RaftGroup {
 
     /// Draws a new election timeout when the term or role has changed (Raft paper, section 5.2).
     ///
-    /// To avoid split votes, the timeout range is divided into thirds. A voter's position in member ID order,
-    /// modulo 3, selects the third from which it draws. Members that cannot serve, such as witnesses, time
-    /// out after all others.
+    /// To avoid split votes, the timeout range is divided into thirds. The voters are ranked by member ID,
+    /// and each voter draws its timeout from the third with the number `rank % 3`. Members that cannot serve,
+    /// such as witnesses, time out after all others.
     fn randomize_election_timeout(&mut self) {
         let (term, role) = (self.term(), self.raft.raft.state);
         if (self.election_timeout.term, self.election_timeout.role) != (term, role) {
@@ -450,10 +452,10 @@ impl RaftGroup {
         self.election_timeout.ticks + if self.cannot_serve() { spread } else { 0 }
     }
 
-    /// Keeps a follower's election timer from firing if the member must not campaign. That applies to a
-    /// member with `no_failover`, to a sole voter with an incomplete log, and to a member whose stalled disk
-    /// cannot persist a vote. The leader ID is still cleared at the timeout, so that the member can vote for
-    /// others.
+    /// Keeps a follower's election timer from firing if the member must not campaign. Three kinds of member
+    /// must not campaign: a member with `no_failover`, a sole voter with an incomplete log, and a member
+    /// whose stalled disk cannot persist a vote. The leader ID is still cleared at the timeout, so that the
+    /// member can vote for others.
     fn suppress_campaign(&mut self) {
         let suppress = self.membership.is_no_failover(self.id)
             || self.is_incomplete_sole_voter()
@@ -466,9 +468,9 @@ impl RaftGroup {
     }
 
     /// Returns true if this member is the sole voter but must not campaign. A sole voter wins any election at
-    /// once, which is a problem in two cases. If its log is not fully persisted, an assertion in `raft`
-    /// fails. If it has lost part of its log, its configuration may be outdated, and the group may have other
-    /// voters.
+    /// once, which is a problem in two cases. If the member's log is not fully persisted, an assertion in
+    /// `raft` fails. If the member has lost part of its log, its configuration may be outdated, and the group
+    /// may have other voters.
     fn is_incomplete_sole_voter(&self) -> bool {
         let (members, log) = (self.membership.current(), &self.raft.raft.raft_log);
         let is_sole_voter = members.voters == [self.id.0] && members.voters_outgoing.is_empty();
@@ -533,7 +535,8 @@ impl RaftGroup {
             self.membership.record_status(from, status, self.ticks);
         }
         if msg_type == MessageType::MsgHeartbeat && term >= self.term() {
-            // Sample only heartbeats. Appends use the bulk connection and may be arbitrarily old.
+            // To measure this replica's staleness, take the leader's last index only from heartbeats. Appends
+            // use the bulk connection and may be arbitrarily old.
             self.sample_leader_index(term, status.last_id.index);
         }
         if msg_type == MessageType::MsgAppend && (self.is_wal_backlog_full() || self.is_apply_backlog_full())
@@ -564,8 +567,8 @@ impl RaftGroup {
             }
             _ => return false,
         };
-        // Use the log of `raft`, not the `MemberLog`. The `MemberLog` is missing the entries that have
-        // arrived since the last `Ready`, and may still have the entries that they overwrote. The commit
+        // Use the log of `raft`, not the `MemberLog`. The `MemberLog` does not yet have the entries that
+        // arrived since the last `Ready`, and may still have the old entries at those indexes. The commit
         // index already refers to the new entries.
         let log = &self.raft.raft.raft_log;
         let term_of = |index: LogIndex| Term(log.term(index.0).unwrap_or_default());
@@ -573,7 +576,8 @@ impl RaftGroup {
         let differs = |log_id: LogId| {
             if log_id.index < base_index {
                 // The local entry is compacted, so its term is unknown. Terms never decrease along a log, so
-                // a term later than that of the last compacted entry proves a conflict.
+                // the local entry's term is at most the term at `base_index`. A later term in the message
+                // therefore proves a conflict.
                 log_id.term > term_of(base_index)
             } else {
                 log_id.index <= self.commit_index() && log_id.term != term_of(log_id.index)
@@ -611,8 +615,8 @@ impl RaftGroup {
         self.raft.mut_store().log.offload(payloads);
     }
 
-    /// Records the size of the newest snapshot, which determines the snapshot interval and bounds the log
-    /// retained for a member that is catching up.
+    /// Records the size of the newest snapshot. That size determines the snapshot interval, and limits how
+    /// much log is retained for a member that is catching up.
     pub fn set_snapshot_bytes(&mut self, bytes: u64) {
         self.snapshot_bytes = bytes;
     }
@@ -680,7 +684,8 @@ impl RaftGroup {
         let is_conf_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
         batch.must_sync |=
             self.rules.is_enabled(SafetyRule::SyncConfChanges) && batch.entries.iter().any(is_conf_change);
-        // Always fsync topology changes: they are rare, and their effects on other disks cannot be undone.
+        // Always fsync topology changes. Such changes are rare, and their effects on the disks of other nodes
+        // cannot be undone.
         batch.must_sync |= self.kind == MemberKind::Meta && !batch.entries.is_empty();
         batch.must_sync |= batch.entries.iter().any(fsync_barrier::is_barrier);
         let messages = ready.take_persisted_messages();
@@ -740,7 +745,7 @@ impl RaftGroup {
         }
     }
 
-    /// Replaces the log with a snapshot from the leader. The state machine loads it after the batch
+    /// Replaces the log with a snapshot from the leader. The state machine loads the snapshot after the batch
     /// `ready_number` is written.
     fn install_snapshot(
         &mut self,

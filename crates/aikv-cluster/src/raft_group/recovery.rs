@@ -1,10 +1,10 @@
 //! Catch-up of a member that may have lost acknowledged entries.
 //!
 //! Standard Raft fsyncs entries before acknowledging them. Unless `appendfsync` is `always`, a shard member
-//! acknowledges after `write`, so a power loss can remove the tail of its log. Such a member keeps its ID and
-//! data but is *recovering* until it has caught up. The leader discards the earlier acknowledgments of a
-//! recovering member. The vote of a recovering member does not prove that a candidate has all committed
-//! entries.
+//! acknowledges entries after the `write` system call, without an fsync. A power loss can therefore remove
+//! acknowledged entries from the end of its log. After a power loss, the member keeps its ID and data but is
+//! *recovering* until it has caught up. The leader discards the earlier acknowledgments of a recovering
+//! member. The vote of a recovering member does not prove that a candidate has all committed entries.
 
 use super::safety_rules::SafetyRule;
 use super::{GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, RaftGroup, WalBatch};
@@ -33,7 +33,8 @@ struct RecoveryTarget {
     last_index: LogIndex,
 }
 
-/// Spaces out recovery requests. The interval doubles up to the election timeout while no leader responds.
+/// Spaces out recovery requests. While no leader responds, the interval doubles with each request, up to the
+/// election timeout.
 #[derive(Default)]
 pub struct RequestBackoff {
     next_tick: u64,
@@ -82,8 +83,9 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if the group may have gained voters that this member does not know. A restored member can
-    /// rule that out once every other member in the topology has replied with `NotVoter`.
+    /// Returns true if the group may have voters that are missing from this member's configuration. That can
+    /// happen if the log was discarded or restored from a copy. A restored member can rule out such voters
+    /// once every other member in the topology has replied with `NotVoter`.
     pub(super) fn may_have_old_configuration(&self) -> bool {
         let Some(non_voters) = self.known_non_voters.as_ref().filter(|_| self.recovery.is_some()) else {
             return self.log().was_discarded;
@@ -97,9 +99,9 @@ impl RaftGroup {
         !self.membership.contains(self.id) && !self.membership.all_ids().is_empty()
     }
 
-    /// Returns true if neither the topology nor a leader wants this witness. The group may have removed the
-    /// witness without notifying it, or may never have added it. Witnesses that are voters are excluded,
-    /// because they detect their removal when they campaign.
+    /// Returns true if this member is a witness that is not listed in the topology and has no contact with a
+    /// leader. The group may have removed the witness without notifying it, or may never have added it.
+    /// Returns false for a witness that is a voter, because a voter detects its removal when it campaigns.
     fn is_abandoned_witness(&self) -> bool {
         if self.kind != MemberKind::Witness || self.is_voter() || self.has_leader() {
             return false;
@@ -155,8 +157,8 @@ impl RaftGroup {
         let (from, term) = (MemberId(message.from), Term(message.term));
         let local_term = self.term();
         if msg_type == MsgHeartbeat {
-            // The leader may remember a match index for entries that this member no longer has, and `raft`
-            // panics on a commit index beyond its log.
+            // Cap the heartbeat's commit index at the end of the local log. The leader may assume that this
+            // member still has entries that it has lost, and `raft` panics on a commit index beyond its log.
             message.commit = message.commit.min(self.last_index().0);
         }
         let Some(recovery) = &mut self.recovery else { return true };
@@ -207,9 +209,9 @@ impl RaftGroup {
         self.recovery = Some(RecoveryState::new(self.recovery_request_id));
     }
 
-    /// Restarts a recovering witness with an empty log, under the same ID, and returns the batch that
-    /// persists this. The witness keeps its term and vote. Discarding the log is safe, because the vote of a
-    /// recovering member proves nothing about the log.
+    /// Restarts a recovering witness with an empty log, under the same ID, and returns the WAL batch that
+    /// persists the empty log. The witness keeps its term and vote. Discarding the log is safe, because the
+    /// vote of a recovering member proves nothing about the log.
     pub fn discard_log(&mut self, incarnation: u64) -> WalBatch {
         let mut log = MemberLog::default();
         (log.hard_state.term, log.hard_state.vote) = (self.raft.raft.term, self.raft.raft.vote);
@@ -227,7 +229,8 @@ impl RaftGroup {
         batch
     }
 
-    /// Ends recovery when `messages` acknowledge the last index from the recovery response.
+    /// Ends recovery if one of the outgoing `messages` acknowledges the last index from the leader's recovery
+    /// response.
     pub(super) fn maybe_finish_recovery(&mut self, messages: &[Message], batch: &mut WalBatch) {
         let Some(RecoveryState { target: Some(target), .. }) = self.recovery else {
             return;

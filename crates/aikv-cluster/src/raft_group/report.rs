@@ -40,7 +40,7 @@ impl RaftGroup {
             last_index: self.last_index(),
             commit_index: self.commit_index(),
             snapshot_index: self.log().snapshot.last_included.index,
-            // A leader with a stalled disk can commit only if the others form a quorum.
+            // A leader with a stalled disk can commit entries only if the other voters form a quorum.
             is_serving: self.is_serving() && (!self.is_disk_stalled() || self.has_quorum_without_self()),
             is_recovering: self.recovery.is_some(),
             is_disk_stalled: self.is_disk_stalled(),

@@ -4,11 +4,11 @@
 /// A safety mechanism that the simulator can disable. `docs/design/cluster.md` explains why each is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SafetyRule {
-    /// A primary that steps down never sends the replies that it was holding.
+    /// A primary that steps down never sends the replies that were still waiting for a commit.
     Fence,
     /// A new leader serves only after it has applied all entries committed in earlier terms.
     ApplyBeforeServing,
-    /// A read requires a valid lease or waits until a later entry is committed.
+    /// Without a valid lease, the reply to a read waits until an entry appended after the read is committed.
     Lease,
     /// The lease starts when the heartbeat was sent, not when the responses arrived.
     LeaseFromSendTime,
@@ -21,9 +21,9 @@ pub enum SafetyRule {
     UndoUncommitted,
     /// The commit index is never persisted before the entries that it covers.
     CommitIndexWithLog,
-    /// A snapshot is adopted only after its last index is committed.
+    /// A snapshot replaces the log's previous snapshot only after its last entry is committed.
     SnapshotAfterCommit,
-    /// A snapshot records the membership at its index, not the current one.
+    /// A snapshot records the membership as of its last entry, not the current membership.
     SnapshotMembership,
     /// A witness retains the entries that a data member may still need.
     WitnessKeepsLog,

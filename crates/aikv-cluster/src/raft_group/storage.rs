@@ -69,7 +69,7 @@ pub struct WalBatch {
     pub ready_number: Option<u64>,
     /// Term and vote must be durable before `messages` are sent. The commit index may be persisted later.
     pub hard_state: Option<HardState>,
-    /// Entries to append. They overwrite any existing entries from the first one's index on.
+    /// Entries to append. Existing entries at or after the index of the first new entry are overwritten.
     pub entries: Vec<Entry>,
     /// A snapshot from the leader that replaces the whole log.
     pub install_snapshot: Option<Arc<GroupSnapshot>>,
@@ -157,7 +157,8 @@ impl MemberLog {
         self.cumulative_bytes_at(self.entries.len()) - self.cumulative_bytes_at(count as usize)
     }
 
-    /// Returns the running total of entry sizes after the first `entries` entries.
+    /// Returns the running total of entry sizes. The argument is the number of entries after `base` to
+    /// include.
     fn cumulative_bytes_at(&self, entries: usize) -> u64 {
         entries.checked_sub(1).map_or(self.base_bytes, |last| self.cumulative_bytes[last])
     }
@@ -196,8 +197,8 @@ impl MemberLog {
         usize::try_from(index.entries_since(self.base.index).checked_sub(1)?).ok()
     }
 
-    /// Appends entries, first truncating the log at the first one's index. Ignores a batch that starts in the
-    /// compacted part.
+    /// Appends `entries`, and overwrites any existing entries at or after the index of the first new entry.
+    /// Does nothing if that index is in the compacted part of the log.
     ///
     /// # Panics
     /// Panics if the entries would leave a gap.
@@ -240,7 +241,8 @@ impl MemberLog {
         self.base = LogId { term, index };
     }
 
-    /// Applies a batch to this log, with the same result as writing it to the WAL and replaying that.
+    /// Applies a batch to this log. The result is the same as writing the batch to the WAL and replaying the
+    /// WAL.
     pub fn apply_batch(&mut self, batch: &WalBatch) {
         if let Some(snapshot) = &batch.install_snapshot {
             self.install_snapshot(Arc::clone(snapshot));
@@ -260,8 +262,8 @@ impl MemberLog {
     }
 
     /// Restores the log's invariants after a restart. Discards all entries if the log ends before the
-    /// snapshot's index. Except on a witness, also discards them if they conflict with the snapshot. Clamps
-    /// the commit index to the log.
+    /// snapshot's index. Also discards all entries if they conflict with the snapshot, unless the member is a
+    /// witness. Clamps the commit index to the log.
     pub fn recover(&mut self, kind: MemberKind) {
         let snapshot = Arc::clone(&self.snapshot);
         let matches_snapshot =
@@ -288,8 +290,8 @@ pub enum MemberKind {
     Data,
     /// A member of the metadata group. Applies only committed entries, even as leader, as in standard Raft.
     Meta,
-    /// A shard member that votes and stores the log but has no data. Lets a shard with two data members
-    /// survive the loss of one (compare Raft dissertation, section 11.7.2).
+    /// A shard member that votes and stores the log but has no data. With a witness, a shard with two data
+    /// members survives the loss of either one (compare Raft dissertation, section 11.7.2).
     Witness,
 }
 
@@ -327,7 +329,8 @@ impl Storage for RaftStorage {
         }
         assert!(high <= self.log.last_id().index.0 + 1, "requested entries must exist");
         let range = (low - base - 1) as usize..(high - base - 1) as usize;
-        // Stop at the limit, because the range may have millions of entries. The first entry always fits.
+        // Stop at the limit, because the range may have millions of entries. The first entry is returned even
+        // if it exceeds the limit.
         let (max_bytes, mut bytes) = (max_size.into().unwrap_or(u64::MAX), 0);
         let fits = |entry: &&Entry| {
             let is_first = bytes == 0;

@@ -33,7 +33,8 @@ impl Sim {
         }
     }
 
-    /// Returns true if a write may legitimately be lost, because a majority lost power before it was fsynced.
+    /// Returns true if a write may legitimately be lost, because a majority lost power before the write was
+    /// fsynced.
     fn may_be_lost(&self, op: &Op) -> bool {
         let ended = if op.reply == Some(Reply::Done) { op.ended } else { u64::MAX };
         let overlaps = |time: u64| op.began <= time && ended.saturating_add(MAX_UNSYNCED_US) >= time;

@@ -8,7 +8,7 @@ use crate::raft_group::{
     RaftGroup, RaftMessage,
 };
 
-/// A group whose members exchange messages, write and apply without delay. Member 1 is the primary.
+/// A group in which messages, disk writes and apply tasks take no time. Member 1 is the primary.
 struct InstantGroup {
     members: Vec<RaftGroup>,
     end_offset: u64,
@@ -18,7 +18,7 @@ struct InstantGroup {
     applied: Vec<LogIndex>,
     /// The number of apply tasks so far, each of which wakes a main thread.
     apply_tasks: usize,
-    /// Member 2 is running a long command, and its reports wait here.
+    /// `Some` while member 2 runs a long command. Holds back the results from that member's state machine.
     delayed: Option<Vec<ApplyResult>>,
 }
 

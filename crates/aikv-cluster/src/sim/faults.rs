@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 pub enum FaultProfile {
     /// All kinds, in random order.
     All,
-    /// Faults that could produce two primaries at once, aimed at the lease rules.
+    /// Faults that could produce two primaries at once. These faults test the lease rules.
     SplitBrain,
     /// All kinds, plus power losses of most or all members.
     PowerLoss,
@@ -61,7 +61,8 @@ impl Sim {
                     1 if !self.machines.iter().any(|machine| machine.disk.written.lost_tail) => {
                         self.power_loss(&[victim])
                     }
-                    // Delay messages, so that some that were sent before a power loss arrive after it.
+                    // Delay messages, so that a message sent before a power loss can arrive after the power
+                    // loss.
                     2 => self.network.delay_rate = [0, 100, 500][self.rng.below(3) as usize],
                     _ => self.maybe_replace_member(victim),
                 }

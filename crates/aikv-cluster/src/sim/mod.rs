@@ -1,9 +1,9 @@
-//! Deterministic simulator for one Raft group. Members run on simulated machines with their own clocks, disks
-//! and network, in one process and driven by a seed.
+//! Deterministic simulator for one Raft group. Members run on simulated machines with their own clocks and
+//! disks, connected by a simulated network. The whole simulation runs in one process and is driven by a seed.
 //!
-//! Clients append numbers to lists and read them while random faults are injected. At the end, the history
-//! must be linearizable and all data members must be equal. `tests/cluster_sim` does the same with whole
-//! servers.
+//! While random faults are injected, clients append numbers to lists and read the lists. At the end, the
+//! history must be linearizable and all data members must be equal. `tests/cluster_sim` does the same with
+//! whole servers.
 //!
 //! - `state_machine`: the replicated data.
 //! - `faults`: fault injection.
@@ -34,8 +34,8 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
 const KEYS: u64 = 4;
 const CLIENTS: usize = 4;
-/// Number of read-only clients with `FaultProfile::SplitBrain`. Each keeps using the same machine as long as
-/// that machine responds.
+/// Number of read-only clients with `FaultProfile::SplitBrain`. Each reader keeps using the same machine as
+/// long as that machine responds.
 const READERS: usize = 2;
 /// Time after which a client abandons a request.
 const CLIENT_TIMEOUT_US: u64 = 700_000;
@@ -56,8 +56,8 @@ pub struct SimConfig {
     pub fault_duration_us: u64,
 }
 
-/// A scheduled event. `idx` is a machine index. An event with an `incarnation` is ignored if that process has
-/// ended.
+/// A scheduled event. `idx` is a machine index. An `incarnation` identifies one run of that machine's
+/// process, and the event is ignored if that run has ended.
 enum SimEvent {
     /// Runs one iteration of the Raft thread.
     RaftThread {
@@ -207,16 +207,19 @@ pub struct Sim {
     next_id: u64,
     /// The leader of each term.
     leaders: BTreeMap<Term, Option<MemberId>>,
-    /// The time of each power loss, and whether it left a majority without its log tail.
+    /// The time of each power loss, and whether a majority of the voters had lost their log tails at that
+    /// point.
     power_losses: Vec<(u64, bool)>,
     healed: bool,
     final_check_step: u64,
     split_brain_step: u64,
-    /// A partitioned leader, if any. Writes are directed away from it, but reads are not.
+    /// A partitioned leader, if any. The simulator rejects writes before they reach this leader, but lets
+    /// reads through.
     isolated_leader: Option<usize>,
     /// A machine that never restarts.
     dead: Option<usize>,
-    /// The membership at each log index, as reported by the first member that applied it.
+    /// The membership at each log index, as reported by the first member that applied the log up to that
+    /// index.
     membership: BTreeMap<LogIndex, Vec<BTreeSet<u64>>>,
     pub stats: SimStats,
     pub trace: bool,
@@ -769,8 +772,8 @@ impl Sim {
 }
 
 impl Disk {
-    /// Writes a batch. As in `Wal::write`, term, vote, configuration changes and snapshots are fsynced
-    /// immediately.
+    /// Writes a batch. Like `Wal::write`, immediately fsyncs the term, the vote, configuration changes and
+    /// snapshots.
     fn persist(&mut self, batch: &WalBatch, everysec: bool) {
         self.written.apply_batch(batch);
         if !everysec {

@@ -50,7 +50,7 @@ fn witness_that_was_never_added_asks_to_stop_when_it_leaves_the_topology() {
     assert_eq!(asked_members(&mut group), BTreeSet::from([1, 2]));
 }
 
-/// The repaired member receives a snapshot from the time when it was the only voter.
+/// The member whose log was discarded receives an old snapshot, which lists that member as the only voter.
 #[test]
 fn member_with_discarded_log_does_not_lead_an_old_configuration() {
     let mut sim = single_member(1);

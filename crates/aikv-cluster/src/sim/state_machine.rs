@@ -1,8 +1,8 @@
-//! The simulator's state machine: lists of numbers. Like the server, it executes before commit and holds
-//! replies until their offset is committed.
+//! The simulator's state machine: lists of numbers. Like the server, the state machine executes commands
+//! before they are committed. Each reply is held until the writes that it depends on are committed.
 //!
-//! Even keys log only the appended number, which exposes duplicated entries. Odd keys log the whole list,
-//! which exposes entries that were computed from the wrong state.
+//! For an even key, a log entry holds only the appended number, which exposes duplicated entries. For an odd
+//! key, the entry holds the whole list, which exposes entries that were computed from the wrong state.
 
 use crate::ids::{LogIndex, Term};
 use crate::linearizability::Reply;
@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, HashMap};
 
 pub type Lists = BTreeMap<u8, Vec<u32>>;
 
-/// A command without effect. A read without a lease appends one and waits until it is committed.
+/// A command without effect. A read without a lease appends this command to the log and waits until the
+/// command is committed.
 const NOOP: u8 = 255;
 
 /// A client request: an append, or a read if `append` is `None`.
@@ -41,7 +42,7 @@ pub struct StepOutput {
 #[derive(Default)]
 pub struct TestStateMachine {
     pub lists: Lists,
-    /// Index of the last applied entry, or `None` if this member has been primary since.
+    /// Index of the last applied entry, or `None` if this member became primary after applying that entry.
     pub applied: Option<LogIndex>,
     term: Option<Term>,
     paused: bool,
@@ -50,7 +51,7 @@ pub struct TestStateMachine {
     committed_offset: u64,
     /// The offset after the last write of each key.
     last_write: HashMap<u8, u64>,
-    /// Reads of the current iteration. The lease is checked after they have run.
+    /// Reads of the current iteration. The lease is checked after these reads have run.
     reads: Vec<HeldReply>,
     held: Vec<HeldReply>,
     snapshot_request: Option<u64>,
@@ -159,7 +160,8 @@ impl TestStateMachine {
         }
     }
 
-    /// Ends an iteration: checks the lease for its reads, reports its writes and releases committed replies.
+    /// Ends an iteration: checks the lease for the iteration's reads, reports the iteration's writes, and
+    /// releases the replies whose offset is committed.
     pub fn end_iteration(&mut self, now_us: u64, lease_expiry_us: Option<u64>, output: &mut StepOutput) {
         let leased = lease_expiry_us.is_some_and(|expiry_us| now_us < expiry_us)
             || !self.rules.is_enabled(SafetyRule::Lease);

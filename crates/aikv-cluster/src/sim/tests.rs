@@ -223,7 +223,7 @@ pub(super) fn witness(raft_config: RaftConfig) -> RaftGroup {
     })
 }
 
-/// Builds an append from member 1 with one entry. The entry follows one of `prev_term`.
+/// Builds an append from member 1 with one entry. `prev_term` is the term of the preceding entry.
 pub(super) fn append(term: u64, index: u64, prev_term: u64, commit: u64) -> Message {
     let mut message =
         Message { from: 1, to: 3, term, log_term: prev_term, index: index - 1, commit, ..Message::default() };
@@ -323,8 +323,8 @@ fn lagging_replica_is_not_caught_up() {
         seed: 1,
     });
     let (mut leader_last, mut unwritten) = (1, Vec::new());
-    // Runs for `seconds`. The leader appends ten entries per second, of which `in_flight` have not arrived
-    // yet. `writes` is false while the disk is stalled.
+    // Runs for `seconds`. The leader appends ten entries per second. Its last `in_flight` entries have not
+    // reached the replica yet. `writes` is false while the replica's disk is stalled.
     let mut run_for = |seconds: usize, writes: bool, in_flight: u64| {
         let mut deliver_with_last = |group: &mut RaftGroup, message: Message, leader_last: u64| {
             let status = SenderStatus {
@@ -482,7 +482,7 @@ fn writes_stall_only_for_failover_candidate_that_makes_progress() {
     assert_eq!(stalls_writes(has_no_failover), (false, false));
 }
 
-/// The best successor may still be loading its data, so all must be invited.
+/// The most up-to-date successor may still be loading its data, so the primary must invite all successors.
 #[test]
 fn primary_with_stalled_disk_invites_all_electable_successors() {
     let mut sim = Sim::new(

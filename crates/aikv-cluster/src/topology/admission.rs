@@ -1,5 +1,5 @@
-//! The identity of a cluster, and the change that admits a node that has discovered the cluster through its
-//! seeds. The protocol around that change is in [`crate::formation`].
+//! The identity of a cluster, and the topology change that admits a new node. The new node has discovered the
+//! cluster through the addresses in `cluster-seeds`. The discovery protocol is in [`crate::formation`].
 
 use super::merge::NodeSecret;
 use super::{ClusterNode, JoiningNode, Shard, Topology, TopologyError};
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// An operator built the cluster with commands, and no node has joined through its seeds.
+    /// An operator built the cluster with commands, and no node has joined through `cluster-seeds`.
     #[default]
     Manual,
     Founded(ClusterId),
@@ -31,14 +31,15 @@ pub struct NodeDetails {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
     /// The new node, with a shard of its own. The node keeps that shard only if the cluster has unassigned
-    /// slots and the node has no predecessor. Otherwise the node becomes a replica in an existing shard.
+    /// slots and `predecessor` is `None`. Otherwise the node becomes a replica in an existing shard.
     pub node: JoiningNode,
     pub details: NodeDetails,
     /// The node's member ID if it becomes a replica in an existing shard.
     pub replica_member_id: MemberId,
     /// The ID that this node had before it lost its disk.
     pub predecessor: Option<NodeId>,
-    /// [`Topology::last_joined_version`] when the predecessor was determined.
+    /// The value of [`Topology::last_joined_version`] when `predecessor` was determined. The admission is
+    /// rejected if that value has changed since.
     pub last_joined_version: u64,
 }
 

@@ -27,19 +27,22 @@ pub enum SlotState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopologyChange {
-    /// A change without effect, used as a read barrier: once its result arrives, the local topology includes
-    /// every change that was committed before it was proposed.
+    /// A change without effect, used as a read barrier. Once the result of a `Noop` arrives, the local
+    /// topology includes every change that was committed before the `Noop` was proposed.
     Noop,
     /// The changes of one transaction, which take effect together.
     Batch(Vec<TopologyChange>),
-    /// Adds a node with a shard of its own. Creates the topology of a new single-node cluster.
+    /// Adds a node with a shard of its own. This change is used to create the topology of a new single-node
+    /// cluster.
     AddNode(JoiningNode),
-    /// Adds an empty node that has discovered this cluster through its seeds, and removes the node that it
-    /// replaces.
+    /// Adds an empty node that has discovered this cluster through `cluster-seeds`. If the new node replaces
+    /// an old one, also removes the old node.
     AdmitNode(Box<Admission>),
-    /// First step of a merge: freezes this topology, provided that its rank is still below `target_rank`.
+    /// First step of a merge, in the cluster that will be absorbed. Freezes this topology, provided that its
+    /// rank is still below `target_rank`, the rank of the other cluster.
     JoinCluster { merge: PendingMerge, target_rank: MergeRank },
-    /// Second step of a merge: adds all nodes and shards of the frozen topology, or records a rejection.
+    /// Second step of a merge, in the absorbing cluster. Adds all nodes and shards of the frozen topology, or
+    /// records that the merge is rejected.
     MergeIn(Box<Topology>),
     /// Unfreezes this topology after the other cluster has rejected the merge.
     AbortMerge(MergeId),
@@ -81,8 +84,8 @@ pub enum TopologyChange {
     SetZone { node_id: NodeId, zone: String },
     /// Starts atomic slot migrations, either all of them or none.
     StartMigrations(Vec<SlotMigration>),
-    /// Records that the target starts importing. From now on, the target's keys in these slots are copies,
-    /// which may be deleted if the migration fails.
+    /// Records that the target shard starts importing. From now on, the target's keys in the migrating slots
+    /// are only copies, and may be deleted if the migration fails.
     BeginImport(MigrationId),
     /// Switches ownership of the migration's slots to the target.
     Cutover {
@@ -91,7 +94,7 @@ pub enum TopologyChange {
         #[serde(with = "codec::unix_ms")]
         time: UnixMs,
     },
-    /// Invalidates all earlier cutover attempts.
+    /// Invalidates all earlier attempts to commit this migration's `Cutover`.
     NewCutoverAttempt { migration_id: MigrationId, attempt: u64 },
     /// Cancels migrations. Their slots stay with the source. If a migration has already failed, only its end
     /// time is recorded.
@@ -106,8 +109,8 @@ pub enum TopologyChange {
 
 impl TopologyChange {
     /// Returns the protocol version that every node must run before this change may take effect. A new kind
-    /// of change requires the version of the release that added it. So does a change in which a new field has
-    /// a value other than its default.
+    /// of change requires the version of the release that added it. Likewise, a change that sets a new field
+    /// to a non-default value requires the version of the release that added the field.
     pub fn required_version(&self) -> ProtocolVersion {
         let first = ProtocolVersion(1);
         match self {
@@ -142,7 +145,7 @@ pub enum TopologyError {
          CLUSTER NODES flags it as fail"
     )]
     NodeHasSlots(NodeId),
-    /// The result of each change of a [`TopologyChange::Batch`] in which at least one was rejected.
+    /// At least one change of a [`TopologyChange::Batch`] was rejected. Holds the result of each change.
     #[error("ERR A command of the transaction failed")]
     InBatch(Vec<Result<(), TopologyError>>),
     #[error("ERR To set a master the node must be empty and without assigned slots.")]
@@ -225,7 +228,7 @@ pub enum TopologyError {
 }
 
 impl TopologyError {
-    /// Returns true if a part of the change took effect nevertheless.
+    /// Returns true if a part of the change took effect despite this error.
     pub fn is_partial(&self) -> bool {
         matches!(self, TopologyError::InBatch(results) if results.iter().any(Result::is_ok))
     }

@@ -3,7 +3,8 @@
 //!
 //! The names of the fields and variants are persisted, so renaming one needs `#[serde(rename)]`. Unknown
 //! fields are ignored, and a new field needs `#[serde(default)]`. See [`crate::version`] for the rules that
-//! keep a rolling upgrade deterministic. Slot numbers are validated, because they index tables.
+//! keep a rolling upgrade deterministic. Decoding validates slot numbers, because they are used as array
+//! indexes.
 
 use super::{Topology, TopologyChange, slots_in, to_ranges};
 use crate::ids::{ShardId, SlotRange};
@@ -21,7 +22,8 @@ macro_rules! json_codec {
                 serde_json::to_string(self).expect("all map keys are strings or integers")
             }
 
-            /// Decodes the output of [`Self::encode`]. Returns `None` if it is malformed or unknown.
+            /// Decodes the output of [`Self::encode`]. Returns `None` if the text is malformed or names an
+            /// unknown variant.
             pub fn decode(text: &str) -> Option<$name> {
                 serde_json::from_str(text).ok()
             }
