@@ -13,14 +13,16 @@ use std::{fs, io};
 
 /// The newest protocol version that this release supports.
 pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(2);
-/// The protocol version that added the definitions in the topology and the requests to all shards.
+/// The protocol version that added two features for search: the topology stores index definitions, and a node
+/// can send a request to all shards.
 pub const SEARCH_VERSION: ProtocolVersion = ProtocolVersion(2);
 /// The oldest protocol version that this release supports.
 const MIN_PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(1);
 
-/// The format of the node directory. It equals the protocol version, so that an older release refuses a
-/// directory on which this release has run. The metadata log may then hold changes of the newer protocol, and
-/// the topology may record that this node understands that protocol.
+/// The format version of the node directory. This equals the protocol version, so that an older release
+/// refuses a directory on which this release has run. The older release could not use such a directory: the
+/// metadata log may hold changes of the newer protocol, and the topology may record that this node
+/// understands that protocol.
 const FORMAT_VERSION: u32 = PROTOCOL_VERSION.0;
 /// The file in the node directory that holds its format version.
 pub(crate) const FORMAT_FILE: &str = "format";

@@ -46,8 +46,8 @@ impl WorstLatency {
     }
 }
 
-/// Inserts `count` keys. Returns the mean insertion time in ns, the worst-case latency and the mean table
-/// bytes per key.
+/// Inserts `count` keys. Returns the mean insertion time in ns, the worst-case latency and the mean size of
+/// the table in bytes per key.
 fn fill(dict: &mut Dict<Entry<()>>, count: u64) -> (f64, WorstLatency, f64) {
     let (mut worst, mut per_key, mut samples) = (WorstLatency::default(), 0.0, 0.0);
     let start = Moment::now();

@@ -1,6 +1,6 @@
 //! An append-only block of bytes with one writer and any number of readers, which may be on other threads.
-//! Reading needs no copy and no lock: each byte is written before a view covers it and never changes while a
-//! view exists.
+//! Readers access a range of the block through a *view*, which needs no copy and no lock. Each byte is
+//! written before any view covers it, and the byte never changes while a view exists.
 
 use std::cell::UnsafeCell;
 use std::fmt;

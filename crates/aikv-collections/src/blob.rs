@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 const HEADER_BYTES: usize = size_of::<Header>();
 const ALIGN: usize = 8;
-/// Below this size, a blob grows by doubling. Above it, a blob grows by this many bytes. Corresponds to
+/// A blob below this size grows by doubling. A larger blob grows in steps of this many bytes. Corresponds to
 /// `SDS_MAX_PREALLOC` in Redis.
 const MAX_PREALLOC: usize = 1 << 20;
 /// The header stores lengths in 48 bits.
 const MAX_LEN: usize = (1 << 48) - 1;
-/// A higher reference count indicates a leak.
+/// A reference count above this limit indicates a leak.
 const MAX_REFS: u32 = u32::MAX / 2;
 
 /// Zero-fills uninitialized memory, for readers that require a `&mut [u8]`.
@@ -169,8 +169,7 @@ impl Blob {
     }
 
     /// Reserves capacity for `additional` more bytes. If the blob must grow, the new capacity is twice the
-    /// required size. If the required size is 1 MiB or more, the new capacity is only 1 MiB larger than that
-    /// size.
+    /// required size, but at most 1 MiB more than the required size.
     pub fn reserve(&mut self, additional: usize) {
         let required = self.len().checked_add(additional).expect("blob size overflow");
         if required > self.capacity() || self.is_shared() {
@@ -255,8 +254,8 @@ impl Blob {
         if self.is_static() { 0 } else { size_class(layout_of(self.capacity()).size()) }
     }
 
-    /// Returns the spare capacity, copying the bytes first if they are shared. Call [`Blob::set_len`] after
-    /// writing to it.
+    /// Returns the spare capacity. If the blob is shared, its contents are copied first. Call
+    /// [`Blob::set_len`] after writing to the spare capacity.
     pub fn spare_mut(&mut self) -> &mut [MaybeUninit<u8>] {
         self.make_unique(self.capacity());
         let (len, capacity) = (self.len(), self.capacity());

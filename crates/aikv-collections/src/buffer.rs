@@ -35,7 +35,8 @@ impl Buffer for Vec<u8> {
     }
 }
 
-/// Keeps the exact size. Every change of length calls `realloc`, which usually stays in the same size class.
+/// A boxed slice has no spare capacity. Every change of length therefore calls `realloc`, but the new size
+/// usually falls in the same allocator size class.
 impl Buffer for Box<[u8]> {
     fn bytes(&self) -> &[u8] {
         self

@@ -1,7 +1,7 @@
 //! Active defragmentation of standard library containers. Boxes, vectors and deques have a single allocation,
-//! which is moved. B-tree nodes are not accessible, so small trees are rebuilt instead. The other collections
-//! move their own allocations in a `defrag` method. If that can take long, they have a `defrag_step` method
-//! with a cursor instead.
+//! which is moved. B-tree nodes are not accessible, so small trees are rebuilt instead. This crate's own
+//! collections move their allocations in a `defrag` method. A collection for which that can take a long time
+//! has a `defrag_step` method with a cursor instead.
 //!
 //! These functions are safe because the caller borrows the container mutably, so no other pointer into it
 //! exists.
@@ -14,9 +14,9 @@ use std::ptr::NonNull;
 
 /// Larger trees are skipped, because rebuilding them would take too long.
 const MAX_REBUILD_LEN: usize = 16_384;
-/// Number of elements whose addresses are checked, each in a different node. The samples come from the start
-/// of the tree. Spreading the samples over the entire tree would need a traversal, which takes longer than
-/// the rebuild.
+/// Number of elements whose addresses are sampled to decide whether to rebuild a tree. Each sample is in a
+/// different node. The samples come from the start of the tree. Spreading the samples over the entire tree
+/// would need a traversal, which takes longer than the rebuild.
 const REBUILD_SAMPLES: usize = 8;
 /// Maximum number of elements in a standard library B-tree node.
 const NODE_ELEMENTS: usize = 11;
@@ -68,8 +68,8 @@ pub fn defrag_vec<T>(owner: &mut Vec<T>, defragger: &mut Defragger) {
     }
 }
 
-/// Moves the allocation of a deque if the defragger selects it. This makes the elements contiguous, so use it
-/// only for deques of a few hundred elements.
+/// Moves the allocation of a deque if the defragger selects it. Moving a deque first makes its elements
+/// contiguous, so use this function only for deques of at most a few hundred elements.
 pub fn defrag_deque<T>(owner: &mut VecDeque<T>, defragger: &mut Defragger) {
     // Use the address of an element to check whether the allocation should move. This avoids rearranging a
     // deque that then stays in place.
@@ -81,7 +81,8 @@ pub fn defrag_deque<T>(owner: &mut VecDeque<T>, defragger: &mut Defragger) {
 }
 
 /// Rebuilds a small set if at least half of the sampled nodes should move. The new nodes do not end up in the
-/// same sparse slabs, because jemalloc's thread cache is off during a defrag time slice.
+/// sparsely used jemalloc slabs that held the old nodes, because jemalloc's thread cache is off during a
+/// defrag time slice.
 pub fn rebuild_set<K: Ord>(owner: &mut BTreeSet<K>, defragger: &mut Defragger) {
     if should_rebuild(owner.len(), owner.iter().map(std::ptr::from_ref), defragger) {
         *owner = take(owner).into_iter().collect();

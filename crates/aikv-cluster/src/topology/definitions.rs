@@ -8,7 +8,8 @@ use crate::ids::Revision;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Limit for the names and contents of all definitions. Every change of the topology copies them.
+/// Limit for the total size of the names and contents of all definitions. The limit exists because every
+/// topology change copies the definitions.
 pub const MAX_DEFINITION_BYTES: usize = 4 << 20;
 
 /// The contents of definitions, by name.
@@ -70,8 +71,9 @@ impl Definitions {
         Ok(())
     }
 
-    /// Adds the definitions of a cluster that merges into this one. The new revision is above those of both
-    /// clusters, so that no node mistakes the result for a state that it already has.
+    /// Adds the definitions of a cluster that merges into this one. The new revision is higher than the
+    /// revision of either cluster, so that no node mistakes the merged definitions for ones that it already
+    /// has.
     pub(super) fn merge(&mut self, other: Definitions) -> Result<(), TopologyError> {
         if self.is_initial() && other.is_initial() {
             return Ok(());

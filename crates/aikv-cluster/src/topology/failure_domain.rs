@@ -36,15 +36,17 @@ impl fmt::Display for FailureDomain {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailureRisk {
     pub domain: FailureDomain,
-    /// The shards with slots that would lose their quorum or all voters that hold the data.
+    /// The shards that would lose their quorum, or would lose every voter that holds their data. Only shards
+    /// that own slots are listed.
     pub shards: Vec<ShardId>,
     /// The metadata group would lose its quorum, so that no shard could fail over.
     pub stops_meta_group: bool,
 }
 
 impl Topology {
-    /// Returns each zone and host whose loss would stop a shard or the metadata group, given the placement
-    /// of the voters. Nodes that have already failed do not count as lost.
+    /// Returns each zone and host whose loss would stop a shard or the metadata group, given the placement of
+    /// the voters. Only the voters in that zone or host count as lost, even if other voters have already
+    /// failed.
     pub fn failure_risks(&self) -> Vec<FailureRisk> {
         let meta_ids = self.meta_voters();
         let meta_voters: Vec<&ClusterNode> =
@@ -86,7 +88,8 @@ impl Topology {
     }
 }
 
-/// Returns the domains without which a group with these voters has no quorum or no data.
+/// Returns each domain whose loss would leave a group with these voters without a quorum or without a copy of
+/// its data.
 fn fatal_domains(
     data_voters: &[&ClusterNode],
     witnesses: &[&ClusterNode],

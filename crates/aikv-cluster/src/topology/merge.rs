@@ -1,13 +1,13 @@
 //! Merging two clusters, which is also how a single node joins one. Shard groups are not affected.
 //!
 //! 1. The cluster with the lower [`MergeRank`] commits `JoinCluster`. This freezes its topology, so the
-//!    cluster takes part in only one merge at a time. Ranks only grow, so clusters never wait for each other
-//!    in a cycle.
+//!    cluster takes part in only one merge at a time. A cluster waits only for a cluster with a higher rank,
+//!    and ranks only grow, so clusters never wait for each other in a cycle.
 //! 2. The nodes of the frozen cluster send their topology to one node of the other cluster, the *contact
 //!    node*. The other cluster commits `MergeIn`. That entry decides the merge once and for all.
-//! 3. If the merge is accepted, each node of the frozen cluster follows the other metadata group once that
-//!    group's leader reaches it. There is no time limit. If the merge is rejected, the frozen cluster commits
-//!    `AbortMerge`.
+//! 3. If the merge is accepted, each node of the frozen cluster switches to the other cluster's metadata
+//!    group once that group's leader reaches the node. The nodes wait for that leader without a time limit.
+//!    If the merge is rejected, the frozen cluster commits `AbortMerge`.
 
 use super::{Origin, Topology, TopologyError};
 use crate::ids::{MemberId, MergeId, NodeId};
@@ -21,8 +21,9 @@ const MAX_DECIDED_MERGES: usize = 100;
 pub struct NodeSecret {
     /// Empty if the node has the same secret as all other nodes of its cluster.
     pub value: String,
-    /// The node's incarnation when it created its single-node cluster. Of two entries for one node ID, the
-    /// one with the lower incarnation dates from before a `CLUSTER RESET SOFT`.
+    /// The node's incarnation when it created its single-node cluster. The incarnation is a number that
+    /// increases with every start of the node. If two topologies list the same node ID with different
+    /// incarnations, the entry with the lower one dates from before a `CLUSTER RESET SOFT`.
     pub incarnation: u64,
 }
 
@@ -73,7 +74,8 @@ impl Topology {
         Some(NodeContact { node_id: node_id.into(), host, cluster_port, secret: node.secret.clone() })
     }
 
-    /// Returns true if both topologies list the node, and it was not reset in between.
+    /// Returns true if both topologies list the node with the same secret. Different secrets mean that the
+    /// node was reset after the older entry was made.
     pub fn has_same_node(&self, other: &Topology, node_id: &NodeId) -> bool {
         let entries = self.nodes.get(node_id).zip(other.nodes.get(node_id));
         entries.is_some_and(|(mine, theirs)| mine.secret == theirs.secret)
@@ -131,8 +133,8 @@ impl Topology {
         if self.shares_node_with(incoming) {
             return Err(TopologyError::ChangedDuringMerge);
         }
-        // Each cluster's nodes must support the other cluster's version, because that cluster may already use
-        // the features of its version.
+        // The nodes of each cluster must support the protocol version of the other cluster, because the other
+        // cluster may already use the features of that version.
         self.cluster_version().map_or(Ok(()), |version| incoming.check_version(version))?;
         incoming.cluster_version().map_or(Ok(()), |version| self.check_version(version))?;
         let mut merged = self.without_reset_nodes(incoming)?;
@@ -159,8 +161,9 @@ impl Topology {
         }
         merged.migrating.extend(incoming.migrating);
         merged.migrations.extend(incoming.migrations);
-        // Keep the decisions of the incoming cluster. A third cluster may still be waiting for one of those
-        // decisions, and will request it from one of the incoming nodes.
+        // Keep the incoming cluster's record of decided merges. A third cluster that tried to merge into the
+        // incoming cluster may still be waiting for the decision, and will request it from one of the
+        // incoming nodes.
         merged.decided_merges.extend(incoming.decided_merges);
         merged.forgotten.retain(|node_id| !merged.nodes.contains_key(node_id));
         Ok(merged)

@@ -1,7 +1,8 @@
 //! The cluster topology: nodes, shards and slot ownership.
 //!
 //! [`Topology`] is the state machine of the metadata Raft group. Every node applies the same
-//! [`TopologyChange`]s in the same order, so applying a change must be deterministic, including its error.
+//! [`TopologyChange`]s in the same order, so applying a change must be deterministic. A rejected change must
+//! produce the same error on every node.
 
 mod admission;
 mod change;
@@ -68,7 +69,8 @@ pub struct ClusterNode {
     /// The node's member ID in the metadata group.
     pub meta_member_id: MemberId,
     pub shard_id: ShardId,
-    /// The metadata leader has had no sign of the node for `cluster-node-timeout` (the `fail` flag).
+    /// The metadata leader has seen no sign of life from the node for `cluster-node-timeout` (the `fail`
+    /// flag).
     pub failed: bool,
     /// The node becomes primary only on `CLUSTER FAILOVER` (`cluster-replica-no-failover`).
     pub no_failover: bool,
@@ -104,8 +106,9 @@ pub struct Shard {
     pub epoch: u64,
     /// After a forced takeover, the member of the old shard whose log seeded this shard.
     pub seeded_from: Option<MemberId>,
-    /// Slots whose keys all exist on another shard, so that this shard may delete its leftover copies. Keys
-    /// of any other slot that the shard does not own are kept until an operator moves them.
+    /// Slots whose keys all exist on another shard, so that this shard may delete its leftover copies. If
+    /// this shard has keys in a slot that it does not own and that is not listed here, the shard keeps those
+    /// keys until an operator moves them.
     #[serde(with = "codec::slot_set")]
     pub migrated_slots: BTreeSet<u16>,
     /// Slots in `CLUSTER SETSLOT IMPORTING` state, with the source node. Several shards may import a slot.
@@ -196,7 +199,7 @@ impl Topology {
         topology
     }
 
-    /// Records the secret of a node in the topology with which it starts.
+    /// Records a node's secret. A new node calls this on its initial single-node topology.
     pub fn set_secret(&mut self, node_id: &NodeId, secret: NodeSecret) {
         if let Some(node) = self.nodes.get_mut(node_id) {
             node.secret = secret;
@@ -260,7 +263,7 @@ impl Topology {
         self.slot_owners.contains(&Some(shard))
     }
 
-    /// Returns true if a shard may hold keys: it owns slots or is importing some key by key.
+    /// Returns true if a shard may hold keys: it owns slots or is importing a slot key by key.
     pub fn may_have_keys(&self, shard: ShardId) -> bool {
         self.has_slots(shard) || self.shards.get(&shard).is_some_and(|shard| !shard.importing.is_empty())
     }
@@ -306,7 +309,7 @@ impl Topology {
     ///
     /// # Errors
     /// Returns the error for the client if the change is rejected. The version advances even then, but the
-    /// change has no effect.
+    /// rejected change has no effect. In a batch, the other changes still take effect.
     pub fn apply(&mut self, version: u64, change: &TopologyChange) -> Result<(), TopologyError> {
         let version = match change {
             // The config epochs of the incoming shards must not decrease.
@@ -327,9 +330,9 @@ impl Topology {
     }
 
     /// Rejects a change during a merge, because the frozen topology that the other cluster receives would not
-    /// include it. The exception is `CLUSTER FORGET` of the other cluster's node that receives the merge
-    /// requests. That command aborts the merge. An operator runs it if the other cluster's decision will
-    /// never arrive.
+    /// include the change. The exception is `CLUSTER FORGET` of the contact node, which is the node of the
+    /// other cluster that receives the merge requests. That command aborts the merge. An operator runs the
+    /// command if the other cluster's decision will never arrive.
     fn apply_while_merging(
         &mut self,
         merge: PendingMerge,

@@ -1,7 +1,7 @@
 //! The mode of a cluster, and the changes that `cluster-mode single` rules out.
 //!
-//! In single mode, one shard owns all slots. The slots only mark that shard as the one that holds the data:
-//! its nodes do not store keys by slot, so no slot can ever move.
+//! In single mode, one shard owns all slots. Slot ownership then only identifies the shard that holds the
+//! data. The nodes of that shard do not store keys by slot, so no slot can ever move.
 
 use super::{Topology, TopologyChange, TopologyError, slots_in};
 use crate::ids::SlotRange;
@@ -15,7 +15,7 @@ use std::fmt;
 pub enum TopologyMode {
     #[default]
     Sharded,
-    /// All nodes must have the same `databases`, because each applies every write.
+    /// All nodes must have the same `databases`, because every node applies every write.
     Single { databases: u32 },
 }
 
@@ -48,7 +48,7 @@ impl fmt::Display for TopologyMode {
 }
 
 impl Topology {
-    /// Rejects a change that would take slots from the only shard.
+    /// In single mode, rejects a change that would take slots from the shard that owns them.
     pub(super) fn check_mode_allows(&self, change: &TopologyChange) -> Result<(), TopologyError> {
         let moves_slots = matches!(
             change,

@@ -57,13 +57,14 @@ pub struct SlotMigration {
     pub state: MigrationState,
     #[serde(with = "codec::unix_ms")]
     pub start_time: UnixMs,
-    /// When the migration ended. Equal to `start_time` until that is known.
+    /// When the migration ended. Equal to `start_time` until an end time is recorded.
     #[serde(with = "codec::unix_ms")]
     pub end_time: UnixMs,
 }
 
-/// The source primary's permission to switch ownership, sent with the last chunk. The topology accepts it
-/// only if the attempt is current and the sender is still recorded as the source shard's primary.
+/// The permission to assign the slots to the target. The source primary sends this permission with the last
+/// chunk of keys. The topology accepts the permission only if the attempt is current and the sender is still
+/// recorded as the source shard's primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cutover {
     /// Must match [`SlotMigration::attempt`].
@@ -111,7 +112,7 @@ impl SlotMigration {
     }
 
     /// Returns true if the migration has failed and no end time is recorded yet. The change that makes a
-    /// migration fail carries no time, so a node must supply one afterward.
+    /// migration fail carries no time, so a node must supply the end time in a later change.
     pub fn needs_end_time(&self) -> bool {
         self.state == MigrationState::Failed && self.end_time == self.start_time
     }
@@ -162,7 +163,8 @@ impl Topology {
     }
 
     /// Marks the target's keys in the migrating slots as copies, which may be deleted if the migration fails.
-    /// The target has verified that it had no keys there, and the source keeps all keys until the cutover.
+    /// Deleting them is safe: the target has verified that it had no keys of its own in those slots, and the
+    /// source keeps all keys until the cutover.
     pub(crate) fn begin_import(&mut self, id: MigrationId) -> Result<(), TopologyError> {
         let migration = self.active_migration_mut(id)?.clone();
         migration.iter_slots().for_each(|slot| self.set_migrated(slot, migration.target.shard_id, true));
@@ -221,8 +223,8 @@ impl Topology {
         }
     }
 
-    /// Fails migrations whose source lost a slot or whose target shard is gone, and removes the oldest
-    /// finished migrations beyond [`MAX_FINISHED_MIGRATIONS`].
+    /// Marks a migration as failed if its source has lost one of its slots or its target shard is gone. Then
+    /// removes the oldest finished migrations until at most [`MAX_FINISHED_MIGRATIONS`] remain.
     pub(crate) fn reconcile_migrations(&mut self) {
         let (owners, shards) = (&self.slot_owners, &self.shards);
         for migration in

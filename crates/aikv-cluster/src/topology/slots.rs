@@ -32,8 +32,8 @@ impl Topology {
         if results.iter().all(Result::is_ok) { Ok(()) } else { Err(TopologyError::InBatch(results)) }
     }
 
-    /// Unassigns the slots that belong to `shard` or to a failed primary. A slot of a working primary stays
-    /// with it, because in Redis that primary would announce the slot again.
+    /// Unassigns the slots that belong to `shard` or to a failed primary. A slot of any other shard keeps its
+    /// owner, because in Redis that shard's working primary would announce the slot again.
     pub(super) fn del_slots(&mut self, shard: ShardId, ranges: &[SlotRange]) -> Result<(), TopologyError> {
         if let Some(slot) = slots_in(ranges).find(|slot| self.owner_of(*slot).is_none()) {
             return Err(TopologyError::SlotUnassigned(slot));
@@ -47,8 +47,9 @@ impl Topology {
         Ok(())
     }
 
-    /// Assigns slots to `shard`. Each must be unassigned, or belong to another shard and be in `deleted`.
-    /// A previous owner keeps its keys.
+    /// Assigns slots to `shard`. Each slot must either be unassigned, or belong to another shard and be
+    /// listed in `deleted` (the slots that the current transaction has deleted). A previous owner keeps its
+    /// keys.
     pub(super) fn add_slots(
         &mut self,
         shard: ShardId,
@@ -66,8 +67,9 @@ impl Topology {
         }
         for slot in slots_in(ranges) {
             if let Some(owner) = self.owner_of(slot).filter(|_| self.migrating.contains_key(&slot)) {
-                // The previous owner still has keys. Mark it as importing the slot. If this run of `redis-cli
-                // --cluster fix` is interrupted, the next run then finds those keys.
+                // The previous owner still has keys in the slot. Mark that shard as importing the slot, so
+                // that the next run of `redis-cli --cluster fix` finds those keys if the current run is
+                // interrupted.
                 self.set_importing(slot, owner, Some(&primary));
             }
             self.assign_slot(slot, shard);
@@ -103,8 +105,8 @@ impl Topology {
         self.migrating.contains_key(&slot) || self.shards.keys().any(|shard| self.is_importing(slot, *shard))
     }
 
-    /// Returns true if clients can reach a shard's keys in `slot`: the shard owns the slot, or the owner
-    /// redirects to it with ASK.
+    /// Returns true if clients can reach a shard's keys in `slot`: the shard owns the slot, or the slot's
+    /// owner redirects clients to the shard with ASK.
     pub fn is_slot_routed_to(&self, slot: u16, shard: ShardId) -> bool {
         let target = || self.nodes.get(self.migrating.get(&slot)?).map(|node| node.shard_id);
         self.owner_of(slot) == Some(shard) || (target() == Some(shard) && self.is_importing(slot, shard))
@@ -176,9 +178,10 @@ impl Topology {
         self.assign_slot(slot, new);
     }
 
-    /// Clears every shard's `migrated_slots`, so that no shard deletes keys. A takeover needs this, because
-    /// its topology may be older than the data of some shard. Also fails the atomic migrations in progress.
-    /// Such a migration may in fact have completed, and restarting it would empty its target.
+    /// Clears every shard's `migrated_slots`, so that no shard deletes keys. A forced takeover needs this,
+    /// because it may continue from a topology that is older than the data of some shard. Also marks the
+    /// atomic migrations in progress as failed. Such a migration may in fact have completed, and restarting
+    /// it would delete the migrated keys on its target.
     pub(crate) fn protect_all_keys(&mut self) {
         self.shards.values_mut().for_each(|shard| shard.migrated_slots.clear());
         for migration in &mut self.migrations {

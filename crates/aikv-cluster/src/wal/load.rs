@@ -1,7 +1,8 @@
-//! Loads the members of a node at startup, and decides what happens to one whose files are corrupt.
+//! Loads the members of a node at startup, and decides what happens to a member whose files are corrupt.
 //!
-//! If another node holds the shard's data, a corrupt shard member starts with an empty log and recovers from
-//! the shard. Its files are moved aside, not deleted. In every other case the node stops and changes nothing.
+//! If another node holds the shard's data, a corrupt shard member starts with an empty log and fetches the
+//! data from the other members. The corrupt member's files are moved aside, not deleted. In every other case
+//! the node stops and changes nothing.
 
 use super::member_files::MemberState;
 use super::replay::{ReplayedLog, TornTail, replay_member};
@@ -33,7 +34,7 @@ struct CorruptMember {
 /// Loads all Raft members that are stored in the node directory, and removes torn tails from their WALs.
 ///
 /// # Errors
-/// Fails if a file cannot be read, or is corrupt and no other node can replace it.
+/// Fails if a file cannot be read. Also fails if a file is corrupt and no other node can replace it.
 pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<RecoveredMember>> {
     let (mut members, mut torn_tails, mut corrupt_members) = (Vec::new(), Vec::new(), Vec::new());
     for member in list_members(dir)? {
@@ -83,8 +84,8 @@ fn with_advice(error: &io::Error, advice: &str) -> io::Error {
 }
 
 /// Truncates the torn tail of a segment, so that any later damage in the segment is recognized as corruption.
-/// The lost-tail flag is persisted first. Otherwise a crash right after the truncation would leave no
-/// evidence that entries were lost.
+/// The state file, whose `lost_tail` flag records that entries may be missing, is written first. Otherwise a
+/// crash right after the truncation would leave no evidence that entries were lost.
 fn remove_torn_tail(tail: &TornTail, state: MemberState) -> io::Result<()> {
     let TornTail { path, offset } = tail;
     log::warn!("Removing an incomplete write at offset {offset} of the Raft WAL segment {}", path.display());

@@ -1,5 +1,5 @@
-//! The formats of a member's state file and snapshot file, and the check of the RDB file that a shard's
-//! snapshot refers to. A function that finds corruption returns an error of the kind `InvalidData`.
+//! The formats of a member's state file and snapshot file. This module also verifies the RDB file that a
+//! shard's snapshot refers to. A function that finds corruption returns an error of the kind `InvalidData`.
 
 use crate::ids::{MemberId, Term};
 use crate::raft_group::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
@@ -140,7 +140,7 @@ pub(super) fn encode_snapshot(snapshot: &GroupSnapshot) -> Vec<u8> {
     [header.as_bytes(), data].concat()
 }
 
-/// Reads a snapshot file. A member that has none has the empty snapshot at index 0.
+/// Reads a snapshot file. If the file does not exist, returns the empty snapshot at index 0.
 pub(super) fn read_snapshot(path: &Path) -> io::Result<GroupSnapshot> {
     match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(GroupSnapshot::default()),

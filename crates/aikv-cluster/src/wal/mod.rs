@@ -1,5 +1,5 @@
 //! The write-ahead log (WAL) of each Raft member, with its state and snapshot files. A [`Wal`] write can
-//! block, so the server makes such writes only where they cannot delay heartbeats or the main thread.
+//! block, so the server writes to a WAL only where blocking cannot delay heartbeats or the main thread.
 //!
 //! ```text
 //! cluster/<group>-<member>/state                   member kind, term, vote and recovery flags
@@ -14,8 +14,10 @@
 //!
 //! - `record`: the format of WAL records.
 //! - `member_files`: the formats of the state and snapshot files.
-//! - `replay`: reads one member and tells a torn tail from corruption.
-//! - `load`: reads all members at startup, and sets corrupt files aside if the shard can replace them.
+//! - `replay`: reads one member's files, and distinguishes a torn tail (an incomplete write at the end of the
+//!   log) from corruption.
+//! - `load`: reads all members at startup, and sets corrupt files aside if the other nodes of the shard can
+//!   replace their contents.
 
 mod fsync_times;
 mod load;
@@ -50,8 +52,9 @@ use std::sync::Arc;
 /// Size at which a new segment starts. Compaction frees disk space only in whole segments.
 const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// Minimum number of WAL bytes to map at once when offloading entries. Each batch uses one memory mapping,
-/// and the kernel limits their number per process.
+/// Minimum number of WAL bytes to map at once when offloading entries. Offloading replaces the heap copy of a
+/// payload with a slice of the memory-mapped segment. Each batch uses one mapping, and the kernel limits the
+/// number of mappings per process.
 const OFFLOAD_BATCH_BYTES: u64 = 8 << 20;
 
 /// One WAL file. `prev` is the last log ID at the time the segment was created.
@@ -159,7 +162,8 @@ pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a member's directory, and its RDB file unless another member refers to it.
+/// Removes a member's directory. Also removes the member's RDB file, unless another member refers to that
+/// file.
 pub fn remove_member_files(dir: &Path, group: GroupId, member: MemberId) -> io::Result<()> {
     let member_dir = member_dir_path(dir, group, member);
     let data = rdb_path_of(&member_dir);
@@ -259,8 +263,9 @@ impl Wal {
         let last = log.last_id();
         let state = MemberState::of(kind, log);
         if has_state_file {
-            // Persist the lost-tail flag now. The node file records a power loss only until all WALs are
-            // open. After that, this flag is the only record of the loss.
+            // Persist the lost-tail flag now. The flag means that acknowledged entries may be missing. The
+            // node file records a power loss only until all WALs are open. After that, the flag is the only
+            // record of the loss.
             state.store(&member_dir)?;
         }
         let (file, segment) = create_segment(&member_dir, &segments, last)?;
@@ -329,8 +334,8 @@ impl Wal {
     /// Makes the written batches as durable as `policy` demands. Call this before acknowledging them.
     ///
     /// The state file records the policy, so that the next start knows whether a power loss can have removed
-    /// acknowledged entries. The recorded policy changes to [`FsyncPolicy::Always`] only after an fsync. It
-    /// changes back before the first entry is acknowledged without an fsync.
+    /// acknowledged entries. The recorded policy changes to [`FsyncPolicy::Always`] only after an fsync. The
+    /// recorded policy changes away from `Always` before any entry is acknowledged without an fsync.
     pub fn prepare_acks(&mut self, policy: FsyncPolicy) -> io::Result<()> {
         if policy == FsyncPolicy::Always {
             self.sync();

@@ -61,7 +61,7 @@ pub(super) struct Record<'a> {
 }
 
 impl RecordHeader {
-    /// Creates the header for an entry, or for a commit record if there is none.
+    /// Creates the header for `entry`, or for a commit record if `entry` is `None`.
     pub fn new(entry: Option<&Entry>, commit: LogIndex, synced_size: u64) -> RecordHeader {
         let record_type = match entry.map(Entry::get_entry_type) {
             Some(EntryType::EntryNormal) => RecordType::Normal,
@@ -126,7 +126,7 @@ pub(super) fn read_record(bytes: &[u8]) -> Result<Record<'_>, RecordError> {
     Ok(Record { header, payload, size: line.len() + payload.len() })
 }
 
-/// Returns the valid records that start anywhere in `bytes`, which may be damaged in between.
+/// Returns the valid records that start anywhere in `bytes`. Damaged bytes between the records are skipped.
 pub(super) fn scan_records(bytes: &[u8]) -> impl Iterator<Item = Record<'_>> {
     let starts = (0..bytes.len()).filter(|start| bytes[*start..].starts_with(PREFIX.as_bytes()));
     starts.filter_map(|start| read_record(&bytes[start..]).ok())

@@ -1,4 +1,4 @@
-//! Reads the files of one member, without changing them, and tells a torn tail from corruption.
+//! Reads the files of one member, without changing them, and distinguishes a torn tail from corruption.
 //!
 //! A crash can cut off the last record of the last segment. A power loss can also damage any part of that
 //! segment that had not been fsynced. Both cases count as a torn tail. Damage anywhere else is corruption,
@@ -71,8 +71,8 @@ pub(super) fn replay_member(
             // The snapshot covers all entries of the damaged segment.
             Some(next) if next.prev.index <= log.snapshot.last_included.index => {}
             None if data.is_torn_at(offset, integrity) => {
-                // Set the lost-tail flag unless the damage is an interrupted write. Such a write was never
-                // acknowledged, but other damage may have destroyed an acknowledged entry.
+                // An interrupted write was never acknowledged, so nothing is lost. Any other damage may have
+                // destroyed an acknowledged entry, and therefore sets `lost_tail`.
                 let is_interrupted_write = data.is_cut_off_at(offset)
                     && (state.kind == MemberKind::Meta || integrity == DiskIntegrity::PowerLoss);
                 log.lost_tail |= !is_interrupted_write;
@@ -162,8 +162,8 @@ impl SegmentData {
         }
     }
 
-    /// Returns true if the segment ends within the record at `offset`. Zeros at the end do not count, because
-    /// a file system may persist the size of a file before its data.
+    /// Returns true if the segment ends within the record at `offset`. Trailing zeros are treated as
+    /// unwritten, because a file system may persist the size of a file before its data.
     fn is_cut_off_at(&self, offset: usize) -> bool {
         let rest = &self.bytes[offset..];
         let length = rest.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);

@@ -13,10 +13,10 @@ use aikv_sys::defrag::Defragger;
 const PREFETCH_DISTANCE: u32 = 2;
 
 impl<E: DictElement> Dict<E> {
-    /// Defragments one bucket by calling `each` on its elements (up to 8). At the first bucket of a segment,
-    /// the call also moves the segment. At cursor 0, it also moves the directory. Returns the next cursor; 0
-    /// is both the start and the end, as in [`Dict::scan`]. The table may change between calls, in which case
-    /// a bucket may be visited twice or skipped.
+    /// Defragments one bucket by calling the `each` callback on the bucket's elements (up to 8). At the first
+    /// bucket of a segment, the call also moves the segment. At cursor 0, the call also moves the directory.
+    /// Returns the next cursor; 0 is both the start and the end, as in [`Dict::scan`]. The table may change
+    /// between calls, in which case a bucket may be visited twice or skipped.
     ///
     /// Moving segments and elements is safe because only the table holds their addresses. Directory words
     /// point to segments, and slot words point to elements. Both kinds of word are updated here. No element
@@ -60,7 +60,8 @@ impl<E: DictElement> Dict<E> {
         next_segment_cursor(segment, cursor) & ((1 << CURSOR_BITS) - 1)
     }
 
-    /// Prefetches the elements that an iteration reaches next, which can be anywhere in memory.
+    /// Prefetches the elements that an iteration reaches next. Elements are separate allocations and can be
+    /// anywhere in memory.
     #[inline]
     pub(super) fn prefetch_ahead(&self, index: usize, bucket: u32) {
         if let Some(segment) = self.segment_at(index) {

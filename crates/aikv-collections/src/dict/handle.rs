@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-/// A pointer-sized owning handle, such as a boxed element, that a `Dict` can store in 48 bits.
+/// An owning handle that is the size of a pointer, such as a `Box`. A `Dict` stores the handle in 48 bits.
 ///
 /// # Safety
 /// - The type must have the layout of `NonNull<u8>` (`repr(transparent)` around it or around a `Box`), and

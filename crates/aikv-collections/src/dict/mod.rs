@@ -1,9 +1,10 @@
 //! [`Dict`], the server's hash table, which uses extendible hashing (Fagin et al., 1979).
 //!
-//! The top bits of a hash are an index into a directory, which points to segments. A segment has at most 63
-//! buckets, and a bucket is one cache line. There is no table-wide rehash as in Redis. A full segment grows
-//! by one size class or splits in two, and no other element moves, so no operation stalls the server. The
-//! table stores 8-byte handles and needs only the key and hash of an element.
+//! The top bits of a hash are an index into a directory, whose entries (*directory words*) point to segments.
+//! A segment normally has at most 63 buckets, and a bucket is one cache line. There is no table-wide rehash
+//! as in Redis. A full segment grows by one size class or splits in two, and the elements of other segments
+//! do not move, so no operation stalls the server. The table stores 8-byte handles and needs only the key and
+//! hash of an element.
 //!
 //! - A lookup touches one directory word, one bucket and the element.
 //! - Elements are laid out in hash order. A scan cursor is therefore a position in hash space and stays valid
@@ -42,18 +43,19 @@ use std::ptr::NonNull;
 /// which a segment splits, so merges and splits cannot alternate.
 const MAX_MERGED_LEN: u32 = 224;
 /// `reserve` plans for at most this many elements per segment. The value is below the capacity of a segment,
-/// because hashes are not spread evenly. Most segments should then fit their share without splitting.
+/// because hashes are not spread evenly. With this margin, most segments can hold their elements without
+/// splitting.
 const MAX_RESERVED_PER_SEGMENT: u32 = 410;
-/// The directory is halved when it has at least this many words per segment, unless some segment is as deep
-/// as the directory.
+/// The directory is halved when it has at least this many words per segment and every segment has a lower
+/// depth than the directory.
 const SPARSE_DIRECTORY: usize = 8;
 /// Prefetch distance, in buckets, when all elements of a segment are rehashed.
 const REHASH_PREFETCH_DISTANCE: u32 = 6;
 
-/// A hash table of pointer-sized owning handles `E`. The caller computes each hash and passes it in; it must
-/// equal [`DictElement::hash`] of the element.
+/// A hash table of pointer-sized owning handles `E`. The caller computes each hash and passes it in. That
+/// hash must equal [`DictElement::hash`] of the element.
 pub struct Dict<E: DictElement> {
-    /// 2^depth packed segments. Empty until the first insertion.
+    /// 2^depth directory words, each made by `Segment::pack`. Empty until the first insertion.
     directory: Vec<u64>,
     /// `63 - depth`; see `index`.
     shift: u32,
@@ -170,8 +172,9 @@ impl<E: DictElement> Dict<E> {
         unsafe { DictMut::new(word_ptr) }
     }
 
-    /// Looks up an element for modification. If `is_dead` returns true for the element, removes and returns
-    /// it instead. The removal reuses the lookup, so lazy expiry needs no second probe.
+    /// Looks up an element for modification. If `is_dead` returns true for the element, the element is
+    /// removed from the table and returned instead. The removal reuses the lookup, so lazy expiry needs no
+    /// second probe.
     #[inline(always)]
     pub fn get_live(&mut self, hash: u64, key: &[u8], is_dead: impl FnOnce(&E) -> bool) -> DictLookup<'_, E> {
         let Some(found) = self.find(hash, |element| keys_equal(element.key(), key)) else {
@@ -207,8 +210,8 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
-    /// Drops up to `max` elements. Returns true once the table is empty and can be reused. A partially
-    /// drained table may only be drained further or dropped.
+    /// Drops up to `max` elements. Returns true once the table is empty and can be reused. Until then, do not
+    /// use the table except to drain it further or drop it.
     pub fn drain_some(&mut self, max: usize) -> bool {
         let mut remaining = max;
         while let Some(&word) = self.directory.last() {
@@ -291,7 +294,8 @@ impl<E: DictElement> Dict<E> {
         Some(unsafe { Segment::locate(word, seeded) })
     }
 
-    /// Probes linearly from the home bucket until an element matches or a bucket is not full.
+    /// Probes linearly from the home bucket. Stops at a matching element, or after the first bucket that has
+    /// an empty lane.
     #[inline(always)]
     fn find(&self, hash: u64, mut is_match: impl FnMut(&E) -> bool) -> Option<LanePosition> {
         let (segment, window, home) = self.locate(hash)?;
@@ -353,9 +357,9 @@ impl<E: DictElement> Dict<E> {
         self.full_depth_segments = segments;
     }
 
-    /// Returns the maximum segment depth. The limit lets the directory grow eight times larger than
-    /// well-distributed hashes require. Even with crafted hashes, the directory cannot grow beyond half a
-    /// byte per element.
+    /// Returns the maximum segment depth. The limit lets the directory grow to eight times the size that it
+    /// would have with well-distributed hashes. Even with crafted hashes, the directory cannot grow beyond
+    /// half a byte per element.
     fn depth_limit(&self) -> u32 {
         self.len.max(1).ilog2().saturating_sub(4).min(MAX_DEPTH)
     }
@@ -451,8 +455,8 @@ impl<E: DictElement> Dict<E> {
         new.insert(new.home(window), slot_word(slot_address(word), window)).1
     }
 
-    /// Publishes a newly filled segment in the directory. If the segment is clustered, rehashes it with a
-    /// salt. If it is clustered despite a salt, raises its clustering threshold instead.
+    /// Publishes a newly filled segment in the directory. A clustered segment is then rehashed with a salt.
+    /// If the clustered segment already has a salt, its clustering threshold is raised instead.
     fn install_segment(&mut self, seeded: u64, mut segment: Segment) {
         self.update_directory(seeded, segment);
         if segment.is_clustered() {
@@ -464,9 +468,10 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
-    /// Splits a segment in two by the next hash bit after its depth. The windows in the slot words usually
-    /// determine the new positions. The elements must be read and hashed in two cases: if the window moves,
-    /// which happens at every fourth depth, and if the segment or one of its halves is salted.
+    /// Splits a segment in two by the hash bit that follows its top `depth` bits. The windows in the slot
+    /// words usually determine the new positions. The elements must be read and hashed in two cases. First,
+    /// if the new depth is a multiple of four, the window starts at a later hash bit. Second, if the segment
+    /// or one of its halves is salted, the old windows do not apply to the halves.
     fn split(&mut self, seeded: u64, segment: Segment) {
         let depth = segment.depth;
         if depth == self.depth() {
@@ -573,9 +578,10 @@ impl<E: DictElement> Dict<E> {
         let mut merged = self.new_segment(length_for(count), depth - 1);
         let mut distance = 0;
         for (half, half_seeded) in [(segment, seeded), (other, other_seeded)] {
-            // At every fourth depth, the window of the merged segment starts four hash bits earlier. The slot
-            // words do not contain those bits. Within each of the two siblings, all elements have the same
-            // value in those bits, so take them from `half_seeded`.
+            // If `depth` is a multiple of four, the window of the merged segment starts four hash bits
+            // earlier than the window of the two siblings. The slot words do not contain those bits. Within
+            // each of the two siblings, all elements have the same value in those bits, so take them from
+            // `half_seeded`.
             let regained =
                 if depth.is_multiple_of(4) { Some(window(half_seeded, depth - 1) & 0xf000) } else { None };
             half.for_each(|word| {
@@ -653,8 +659,8 @@ impl<E: DictElement> Dict<E> {
     fn drop_segment(&mut self, segment: Segment) {
         self.segments -= 1;
         self.segment_bytes -= segment.bytes();
-        // SAFETY: callers pass the last copy, because the segment's directory words have been overwritten or
-        // removed.
+        // SAFETY: callers pass the last copy of this `Segment` value, because the segment's directory words
+        // have been overwritten or removed.
         unsafe { segment.free() }
     }
 }

@@ -16,7 +16,8 @@ type CacheLines = [*const u8; 2];
 
 impl<E: DictElement> Dict<E> {
     /// Prefetches buckets and elements for up to [`PREFETCH_BATCH_SIZE`] lookups and returns the likely
-    /// elements. See [`Dict::prefetch_entry`] for `span`.
+    /// element for each lookup. That is the first element whose stored hash bits match; its key may differ.
+    /// See [`Dict::prefetch_entry`] for `span`.
     #[inline(always)]
     pub fn prefetch_all<'a>(
         lookups: impl Iterator<Item = (&'a Self, u64)> + Clone,
@@ -41,8 +42,8 @@ impl<E: DictElement> Dict<E> {
         prefetch(self.directory.as_ptr().wrapping_add(self.index(self.seeded(hash))));
     }
 
-    /// Stage 2, once the directory word is cached: prefetches the home bucket and the next one, which holds
-    /// most of the overflow.
+    /// Stage 2, once the directory word is cached: prefetches the home bucket and the next bucket, which
+    /// holds most of the elements that overflow from the home bucket.
     #[inline(always)]
     pub fn prefetch_bucket(&self, hash: u64) {
         if let Some((segment, _, home)) = self.locate(hash) {
@@ -59,8 +60,8 @@ impl<E: DictElement> Dict<E> {
     }
 
     /// Stage 3, once the buckets are cached: prefetches the likely element. If the element's first `span`
-    /// bytes (at most 64) cross a cache line boundary, prefetches both lines. If there is no candidate,
-    /// prefetches the segment header that an insertion would update.
+    /// bytes (at most 64) cross a cache line boundary, prefetches both lines. If no element has matching hash
+    /// bits, prefetches the segment header that an insertion would update.
     #[inline]
     pub fn prefetch_entry(&self, hash: u64, span: usize) {
         prefetch_lines(self.element_lines(hash, span).0);

@@ -7,11 +7,12 @@ use super::segment::{
     LANES, MAX_REGULAR_LENGTH, Segment, fraction, fraction_bits, home, slot_window, window, window_start,
 };
 
-/// Width of a scan cursor, which is a position among the top 48 bits of the hash space.
+/// Width of a scan cursor. A cursor is a position in hash space, given as the top 48 bits of a seeded hash.
 pub(super) const CURSOR_BITS: u32 = 48;
 /// A scan call stops after this many buckets per requested element, because a table can be sparse.
 const MAX_SCAN_BUCKETS_PER_ELEMENT: usize = 10;
-/// After this many rejected draws, `random` takes the next element after a random position.
+/// After this many rejected draws, `random` gives up on a uniform choice and takes the first element that
+/// follows a random position.
 const MAX_RANDOM_TRIES: u32 = 200;
 
 /// Structural statistics of a table, for DEBUG HTSTATS and tests.
@@ -100,8 +101,8 @@ impl<E: DictElement> Dict<E> {
     /// Visits entire buckets until it has seen `count` elements or `10 * count` buckets. A salted segment is
     /// visited in one call.
     ///
-    /// An element that is present for the entire scan is visited exactly once, however the table changes
-    /// between calls.
+    /// An element that is present for the entire scan is visited exactly once, no matter how the table
+    /// changes between calls.
     pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(DictRef<'_, E>)) -> u64 {
         let count = count.max(1);
         let mut at = cursor & ((1 << CURSOR_BITS) - 1);
@@ -142,8 +143,8 @@ impl<E: DictElement> Dict<E> {
         visited
     }
 
-    /// Visits the elements whose home is the bucket of cursor `at` and whose hash is at or above the cursor.
-    /// Returns their number.
+    /// Visits the elements of one home bucket: the bucket that cursor `at` points to. Skips elements whose
+    /// hash is below the cursor. Returns the number of visited elements.
     fn scan_bucket(&self, segment: Segment, at: u64, visit: &mut dyn FnMut(DictRef<'_, E>)) -> usize {
         let depth = segment.depth;
         let at_window = window(at << (64 - CURSOR_BITS), depth);
@@ -323,7 +324,8 @@ pub(super) fn next_segment_cursor(segment: Segment, at: u64) -> u64 {
     (at & !(span - 1)) + span
 }
 
-/// Returns the first cursor whose home bucket comes after that of `at`, or 2^48 at the end of the table.
+/// Returns the first cursor whose home bucket comes after the home bucket of `at`. Returns 2^48 at the end of
+/// the table.
 pub(super) fn next_bucket_cursor(segment: Segment, at: u64) -> u64 {
     let depth = segment.depth;
     let bits = fraction_bits(depth);

@@ -1,23 +1,25 @@
 //! A segment of the hash table: one header line followed by buckets of one cache line each. This module
 //! defines the bit layouts (directory word, slot word, bucket) and the operations within a segment.
 //!
-//! A bucket has eight *lanes*. Each holds a *slot word*: a 48-bit element address and a 16-bit *window* of
-//! the element's hash.
+//! A bucket has eight *lanes*. Each lane holds a *slot word*, which consists of a 48-bit element address and
+//! a *window*: 16 consecutive bits of the element's hash.
 //!
 //! The top `depth` bits of a hash select the segment. The following bits, read as a fraction between 0 and 1,
 //! are multiplied by the segment's length to select the *home* bucket. The buckets are therefore in hash
-//! order. The window starts at hash bit `n`, where `n` is `depth` rounded down to a multiple of four.
-//! Comparing windows rejects nearly all other elements in a bucket. After a resize, and in three out of four
-//! splits, the window also determines an element's new position. The element itself then need not be read.
+//! order. The window starts at hash bit `n`, where `n` is `depth` rounded down to a multiple of four. A
+//! lookup compares windows first, which rules out nearly all non-matching elements in a bucket. After a
+//! resize, and in three out of four splits, the window also determines an element's new position. The element
+//! itself then need not be read.
 //!
 //! All buckets between an element's home and its actual bucket are full, so a lookup stops at the first
 //! bucket with an empty lane. Removal preserves this invariant by shifting elements back (Knuth's algorithm
 //! 6.4R), so there are no tombstones.
 //!
 //! A segment is *clustered* if its elements are, on average, too far from their home buckets. In practice,
-//! only crafted keys cause clustering. A clustered segment is rehashed with its own salt, and its slot words
-//! then hold 16 bits of the salted hash. A *salted* segment is no longer in hash order, so a scan visits it
-//! in one call. Segments above the regular maximum length are always salted.
+//! only crafted keys cause clustering. A clustered segment is rehashed with a random multiplier of its own,
+//! the *salt*. The segment's slot words then hold 16 bits of the salted hash. A *salted* segment is no longer
+//! in hash order, so a scan visits it in one call. Segments above the regular maximum length are always
+//! salted.
 
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
@@ -29,10 +31,11 @@ pub(super) const LANES: u32 = 8;
 /// Buckets in the longest regular segment, which takes exactly 4096 bytes including its header. A segment
 /// grows longer only if `depth_limit` forbids it to split.
 pub(super) const MAX_REGULAR_LENGTH: u32 = 63;
-/// Maximum directory depth. Beyond it, the 48-bit scan cursor could not distinguish two buckets.
+/// Maximum directory depth. At a greater depth, the 48-bit scan cursor could not distinguish two buckets.
 pub(super) const MAX_DEPTH: u32 = 32;
 
-/// Regular segment lengths in buckets. With the header line, each exactly fills a jemalloc size class.
+/// Regular segment lengths in buckets. Including its header line, a segment of any of these lengths exactly
+/// fills a jemalloc size class.
 const LENGTHS: [u32; 13] = [1, 2, 3, 5, 7, 11, 15, 23, 31, 39, 47, 55, MAX_REGULAR_LENGTH];
 pub(super) const CACHE_LINE: usize = 64;
 const ADDRESS_MASK: u64 = (1 << 48) - 1;
@@ -203,13 +206,15 @@ pub(super) struct Header {
 }
 
 /// Returns the element capacity of a segment: 29/32 of its lanes. In measurements, higher load factors made
-/// probes long and lower ones wasted memory. A single bucket cannot overflow, so it may fill completely.
+/// probes long and lower ones wasted memory. A segment with only one bucket has no overflow to probe, so it
+/// may fill completely.
 const fn limit_of(length: u32) -> u32 {
     if length == 1 { LANES } else { ((length as u64 * LANES as u64 * 29) / 32) as u32 }
 }
 
 /// Returns the number of buckets for `count` elements, with a sixteenth more as headroom. The result is the
-/// shortest of the regular `LENGTHS` that is large enough, or a longer, irregular length if none is.
+/// shortest of the regular `LENGTHS` that is large enough. If all of them are too short, the result is a
+/// longer, irregular length.
 pub(super) fn length_for(count: u32) -> u32 {
     let required = count + count / 16 + 1;
     let irregular = || (u64::from(required) * 32).div_ceil(29 * u64::from(LANES)) as u32 + 1;
@@ -276,8 +281,8 @@ impl Segment {
         crate::size_class(Segment::layout(self.length).size())
     }
 
-    /// Encodes the directory word: the length in the top 16 bits, then the address, and the depth in the low
-    /// 6 bits, which the 64-byte alignment leaves free.
+    /// Encodes the directory word. The top 16 bits hold the length, and the low 48 bits hold the address. The
+    /// depth is stored in the low 6 bits of the address, which the 64-byte alignment leaves free.
     pub(super) fn pack(self) -> u64 {
         let address = self.base.as_ptr().expose_provenance() as u64;
         assert!(address & !ADDRESS_MASK == 0, "segment address exceeds 48 bits");
@@ -441,7 +446,8 @@ impl Segment {
         index + if index < home { self.length } else { 0 } - home
     }
 
-    /// Removes an element, shifts overflowed elements back and updates the counts. Returns the slot word.
+    /// Removes an element and returns its slot word. Elements that had overflowed into later buckets shift
+    /// back toward their home buckets, and the counts are updated.
     #[inline]
     pub(super) fn take(&mut self, mut index: u32, mut lane: u32) -> u64 {
         let word = self.bucket(index).words[lane as usize];

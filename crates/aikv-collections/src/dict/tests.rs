@@ -280,7 +280,8 @@ fn crafted_hashes_keep_directory_small() {
     assert!(dict.stats().bytes < 30 * dict.len() + 4096, "{:?}", dict.stats());
 }
 
-/// Scans while other elements are added and removed in waves. Stable elements must be visited exactly once.
+/// Scans while elements are added and removed in waves. The first `stable` keys stay in the table throughout,
+/// and each of them must be visited exactly once.
 fn scan_under_change<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], stable: usize) {
     let (stable, others) = keys.split_at(stable);
     let mut dict = table::<CRAFTED>();
@@ -326,7 +327,7 @@ fn scan_visits_stable_elements_exactly_once() {
         [(10, u64::MAX), (33, u64::MAX), (46, u64::MAX), (60, u64::MAX), (6, 0xff)]
     {
         let keys = crafted_keys(&mut random, scaled(4000).max(10), prefix_bits, random_mask);
-        // Four random bits allow only 16 hashes, but the keys are still distinct.
+        // A 60-bit prefix leaves only 16 different hashes, but the keys are still distinct.
         scan_under_change::<true>(&mut random, &keys, keys.len() / 3);
     }
 }

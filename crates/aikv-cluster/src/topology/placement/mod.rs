@@ -11,7 +11,7 @@ mod tests;
 
 /// Maximum number of voters in the metadata group. All other nodes are learners.
 const MAX_META_VOTERS: usize = 5;
-/// Largest cluster that has at most two nodes per zone if it is spread evenly over three zones.
+/// Size of the largest cluster that can be spread over three zones with at most two nodes per zone.
 const MAX_NODES_IN_PAIRS: usize = 6;
 
 /// A node with its failure domains, which are numbered so that comparing them is cheap.
@@ -42,7 +42,7 @@ fn subnet_of(host: &str) -> &str {
     host.rsplit_once(['.', ':']).map_or(host, |(network, _)| network)
 }
 
-/// Returns the number of `name`, assigning the next one if the name is new.
+/// Returns the number assigned to `name`. A new name gets the next unused number.
 fn number_of<K: Ord>(numbers: &mut BTreeMap<K, usize>, name: K) -> usize {
     let next = numbers.len();
     *numbers.entry(name).or_insert(next)
@@ -56,9 +56,10 @@ fn count_up(counts: &mut BTreeMap<usize, usize>, domain: usize) -> usize {
 impl Topology {
     /// Returns the member IDs that should vote in the metadata group.
     ///
-    /// The count is odd and at most [`MAX_META_VOTERS`]. Healthy nodes are preferred. Among those, every zone
-    /// gets one voter before any zone gets a second, and likewise for hosts and subnets. Remaining ties go to
-    /// the oldest node. A smaller count is chosen if that keeps any single zone from holding a majority.
+    /// The count is odd and at most [`MAX_META_VOTERS`]. Healthy nodes are preferred. Among the healthy
+    /// nodes, every zone gets one voter before any zone gets a second, and likewise for hosts and subnets.
+    /// Remaining ties go to the oldest node. The result has fewer voters than the maximum if that prevents a
+    /// single zone from holding a majority.
     pub fn meta_voters(&self) -> Vec<MemberId> {
         let sites = self.sites();
         let mut ranked: Vec<(usize, &Site<'_>)> = sites.iter().map(|site| (0, site)).collect();
@@ -96,8 +97,8 @@ impl Topology {
         })
     }
 
-    /// Returns the node that should become the shard's next witness, if the shard needs another one or a
-    /// better placed one.
+    /// Returns the node that should become the shard's next witness. Returns `None` if the shard needs
+    /// neither an additional witness nor a better placed one, or if no node qualifies.
     pub fn next_witness(&self, shard: &Shard) -> Option<&NodeId> {
         first_missing(&WitnessPlanner::new(self).plan(shard), shard)
     }
@@ -107,8 +108,9 @@ impl Topology {
         self.nodes.get(node_id).is_none_or(|node| node.failed)
     }
 
-    /// Returns the data members of a shard that should vote: all healthy ones, but at least two. Failed
-    /// members become learners, so that the remaining voters can tolerate another failure.
+    /// Returns the data members of a shard that should vote. All healthy members vote. If fewer than two are
+    /// healthy, failed members bring the count up to two. The other failed members become learners, so that
+    /// the remaining voters can tolerate another failure.
     pub fn data_voters(&self, shard: &Shard) -> Vec<MemberId> {
         let mut members: Vec<_> =
             shard.members.iter().map(|(id, node_id)| (self.is_failed(node_id), *id)).collect();
@@ -154,10 +156,10 @@ impl<'a> WitnessPlanner<'a> {
     /// Returns the nodes that should be the shard's witnesses.
     ///
     /// A shard with an even number of data voters gets one witness, so that it keeps a quorum when half of
-    /// them fail. If one zone would then hold a majority of the voters, the shard gets two more witnesses,
-    /// provided that they remove that majority. If the zones are unknown, any single witness may share a zone
-    /// with a data member. In a small cluster, a shard with two data members therefore gets three witnesses,
-    /// because five voters survive the loss of any two nodes.
+    /// the data voters fail. If one zone would then hold a majority of the voters, the shard gets two more
+    /// witnesses, provided that no zone holds a majority afterward. If the zones are unknown, any single
+    /// witness may share a zone with a data member. In a small cluster, a shard with two data members
+    /// therefore gets three witnesses, because five voters survive the loss of any two nodes.
     fn plan(&self, shard: &Shard) -> Vec<&'a NodeId> {
         let mut voters = self.positions(self.topology.data_voter_nodes(shard));
         let data_count = voters.len();
@@ -186,7 +188,7 @@ impl<'a> WitnessPlanner<'a> {
         let (members, current) =
             (self.positions(shard.members.values()), self.positions(shard.witnesses.values()));
         // A new witness can start voting only when all data members are up to date, so do not replace a
-        // working one while a member is down.
+        // working witness while a data member is down.
         let can_replace = !members.iter().any(|pos| self.sites[*pos].node.failed);
         while voters.len() < count {
             let rank = |pos: usize| {

@@ -18,8 +18,8 @@ fn apply(topology: &mut Topology, change: TopologyChange) {
     }
 }
 
-/// Creates a cluster in which node `n` is on its own host, in the zone named by letter `n` of `zones`, and in
-/// shard `n % shards`. A space stands for no zone.
+/// Creates a cluster with one node per character of `zones`. Node `n` has its own host and belongs to shard
+/// `n % shards`. Character `n` names the node's zone, and a space stands for no zone.
 fn cluster(shards: usize, zones: &str) -> Topology {
     let mut topology = Topology::default();
     for (n, zone) in zones.chars().enumerate() {
