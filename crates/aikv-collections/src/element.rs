@@ -1,5 +1,5 @@
 //! Elements of hash-table-encoded sets and hashes: a set member, or a hash field with its value and optional
-//! expire time. Each is one allocation of exact size behind an 8-byte handle.
+//! expire time. Each element is one allocation of exact size behind an 8-byte handle.
 //!
 //! The overhead is one length byte per string (9 bytes for a string of 255 bytes or more), plus a flag byte
 //! per field and 8 bytes for an expire time. Short members whose length is a multiple of 8 need no length
@@ -69,9 +69,9 @@ pub(super) unsafe fn read_prefixed<'a>(at: NonNull<u8>) -> &'a [u8] {
     }
 }
 
-/// Maximum length of a member whose length is stored in the handle. The alignment leaves the low bits of the
-/// handle free for that purpose. Only lengths that are a multiple of 8 are stored there. Such members exactly
-/// fill their allocation, so a length byte would cost them 8 more bytes.
+/// Maximum length of a member whose length is stored in the low bits of the handle, which the alignment
+/// leaves free. Only lengths that are a multiple of 8 are stored there. A member of such a length exactly
+/// fills its allocation, so adding a length byte would make the allocation 8 bytes larger.
 const MAX_TAGGED_LEN: usize = 7 * ALIGN;
 
 /// Returns the low bits of the handle for a member of `len` bytes: `len / 8`, or 0 if the length is stored in
@@ -295,8 +295,8 @@ impl HashField {
     }
 
     /// Moves the allocation for active defragmentation. The owning table records the new address when its
-    /// `DictMut` guard is dropped. The expiry index needs no update, because it stores hash values and not
-    /// addresses.
+    /// `DictMut` guard is dropped. The index of the fields' expire times needs no update, because it stores
+    /// hash values and not addresses.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         // SAFETY: the block has this layout, and this handle is the only pointer to it.
         if let Some(block) = unsafe { defragger.maybe_move(self.block, layout_of(self.size())) } {

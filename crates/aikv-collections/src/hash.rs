@@ -1,11 +1,11 @@
 //! Seeded 64-bit hashes that are stable for the life of the process and unpredictable to clients.
-//! [`hash_key`] is the only hash function for database keys, both for lookups and for references by hash. A
-//! key's hash can therefore be computed once per request and passed down. [`hash_bytes`] is for everything
-//! else, such as set members.
+//! [`hash_key`] is the only hash function for database keys, both in table lookups and in structures that
+//! identify a key by its hash alone. A key's hash can therefore be computed once per request and passed down.
+//! [`hash_bytes`] is for everything else, such as set members.
 //!
 //! In cluster mode, bits 8 to 21 of a key's hash hold the key's hash slot. Code that has only the hash, such
-//! as the timing wheel, can therefore find the table of that slot. This does not skew the tables, because
-//! each table remixes hashes with its own seed.
+//! as the timing wheel, can therefore find the table of that slot. Keys of one slot share those bits but
+//! still spread evenly over their table, because each table remixes hashes with its own seed.
 
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use foldhash::SharedSeed;
@@ -87,8 +87,9 @@ pub fn swap_table_seed_counter(counter: &mut u64) {
     *counter = TABLE_SEED_COUNTER.replace(*counter);
 }
 
-/// Returns a new unpredictable odd number for seeding a table or salting a segment. The sequence depends only
-/// on the process seed and the number of calls on this thread, so simulations are reproducible.
+/// Returns a new unpredictable odd number, for use as the seed of a `Dict` or as the salt of one of its
+/// segments. The sequence depends only on the process seed and the number of calls on this thread, so
+/// simulations are reproducible.
 pub fn next_table_seed() -> u64 {
     TABLE_SEED_COUNTER.set(TABLE_SEED_COUNTER.get() + 1);
     hash_bytes(&TABLE_SEED_COUNTER.get().to_le_bytes()) | 1

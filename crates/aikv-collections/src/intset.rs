@@ -10,8 +10,8 @@ pub const EMPTY: [u8; 8] = [2, 0, 0, 0, 0, 0, 0, 0];
 
 const HEADER_BYTES: usize = 8;
 
-/// Distinguishes an intset from a listpack. A listpack starts with its total size, which is 7 or at least 9
-/// and therefore never a valid width.
+/// Returns true for an intset and false for a listpack. An intset starts with its width: 2, 4 or 8. A
+/// listpack starts with its total size, which is 7 or at least 9 and therefore never a valid width.
 #[inline]
 pub fn is_intset(bytes: &[u8]) -> bool {
     matches!(bytes[..4], [2 | 4 | 8, 0, 0, 0])

@@ -1,5 +1,6 @@
 //! The 8-byte node of a JSON document. Small values are stored in the node itself; any other value is one
-//! allocation that the node owns. Objects carry a caller-defined `K` that holds the names of their members.
+//! allocation that the node owns. Each object also stores a value of the caller-defined type `K`, which holds
+//! the names of the object's members.
 //!
 //! The top byte is a tag. The other 56 bits hold a small integer, a short string, a decimal number (a 48-bit
 //! integer and a power of ten) or the address of the allocation.
@@ -26,7 +27,7 @@ pub struct JsonNode<K> {
 
 /// The elements of a JSON array.
 pub type ArrayElements<K> = ThinVec<(), JsonNode<K>>;
-/// The values of a JSON object, with their names in `K`.
+/// The members of a JSON object. The vector holds the values, and `K` holds the member names.
 pub type ObjectMembers<K> = ThinVec<K, JsonNode<K>>;
 
 /// A borrowed, decoded view of a [`JsonNode`].
@@ -47,7 +48,7 @@ pub enum JsonNodeView<'a, K> {
 
 /// A borrowed view of a JSON object.
 pub struct JsonObjectView<'a, K> {
-    /// The names of the values.
+    /// The member names that belong to `values`.
     pub extra: &'a K,
     pub values: &'a [JsonNode<K>],
 }
@@ -91,8 +92,8 @@ const INLINE_TEXT: usize = 16;
 const MAX_INLINE_TEXT: usize = 7;
 
 /// The powers of ten by which a decimal's 48-bit integer is divided. The integer and the power are both exact
-/// as doubles, so the quotient is the double closest to the decimal. Parsing the decimal's digits gives the
-/// same double.
+/// as doubles, so the quotient is the double closest to the decimal. Parsing the decimal as text would give
+/// the same double.
 const POWERS: [f64; 10] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 
 /// Encodes `value` as an integer and a power of ten. Returns `None` if no such pair is exact.
@@ -260,8 +261,8 @@ impl<K> JsonNode<K> {
     }
 
     fn borrow_vec<H>(&mut self) -> NodeMut<'_, K, H> {
-        // SAFETY: the caller has checked that the tag matches `H`. The guard is the only way to access the
-        // block until it writes the address back.
+        // SAFETY: the caller has checked that the tag matches `H`. The block is accessible only through the
+        // guard, until the guard is dropped and writes the block's address back to the node.
         let thin = ManuallyDrop::new(unsafe { ThinVec::from_ptr(self.block()) });
         NodeMut { node: self, thin }
     }
@@ -390,8 +391,8 @@ impl<K, H> Drop for NodeMut<'_, K, H> {
     }
 }
 
-/// The shared keys of an object. Nodes cannot be compared or printed without their keys, so this trait
-/// provides both operations.
+/// The member names (keys) of an object. Several objects may share one key set. Comparing or printing a node
+/// requires its keys, so the type that stores the keys implements both operations.
 pub trait KeySet: Sized {
     /// Returns true if both nodes represent the same JSON value.
     fn nodes_equal(a: &JsonNode<Arc<Self>>, b: &JsonNode<Arc<Self>>) -> bool;

@@ -22,8 +22,9 @@ pub mod timing_wheel;
 
 pub use aikv_sys::prefetch::{prefetch, prefetch_bytes};
 
-/// Returns the number of bytes that jemalloc reserves for an allocation of `bytes`. Size classes have a
-/// quantum of 8 bytes, with four classes per doubling. Zero bytes need no allocation.
+/// Returns the number of bytes that jemalloc reserves for an allocation of `bytes`. Up to 64 bytes, size
+/// classes are 8 bytes apart. Above that, there are four classes per doubling of the size. Zero bytes need no
+/// allocation.
 pub const fn size_class(bytes: usize) -> usize {
     if bytes <= 64 {
         return bytes.next_multiple_of(8);

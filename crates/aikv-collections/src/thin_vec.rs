@@ -1,5 +1,5 @@
-//! A vector the size of one pointer, used for the arrays and objects of JSON documents. It starts at its
-//! exact size and grows by a quarter.
+//! A vector the size of one pointer, used for the arrays and objects of JSON documents. The capacity starts
+//! at exactly the requested size, and grows by about a quarter whenever the vector is full.
 //!
 //! A single allocation holds caller-defined data, the length and capacity (4 bytes each), and the elements.
 
@@ -48,7 +48,7 @@ impl<H, T> ThinVec<H, T> {
         ThinVec { block, owned: PhantomData }
     }
 
-    /// Moves the elements from index `at` onward out of `from` into a new vector of exact size.
+    /// Moves the elements `from[at..]` into a new vector of exact size.
     pub fn split_off(extra: H, from: &mut Vec<T>, at: usize) -> Self {
         let count = from.len() - at;
         let mut new: Self = ThinVec::with_capacity(extra, count);
@@ -91,7 +91,8 @@ impl<H, T> ThinVec<H, T> {
     pub fn push(&mut self, element: T) {
         let (len, capacity) = (self.len(), self.capacity());
         if len == capacity {
-            // Use the entire size class.
+            // Grow by a quarter, and round up to the allocator's size class so that no allocated space is
+            // wasted.
             let bytes = size_class(Self::layout(len + len / 4 + 1).size());
             self.resize((bytes - Self::DATA_OFFSET) / size_of::<T>());
         }

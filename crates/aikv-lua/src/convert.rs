@@ -29,7 +29,7 @@ pub trait ReplyWriter {
     fn set(&mut self, len: usize);
 }
 
-/// Stack indexes of the field names in [`base_slot::NAMES`].
+/// The Lua stack indexes at which the field names of [`base_slot::NAMES`] are permanently stored.
 mod name {
     use super::{base_slot, c_int};
     pub const ERR: c_int = base_slot::FIRST_NAME;
@@ -51,7 +51,7 @@ pub(super) unsafe fn push_reply(l: LuaState, reply: &[u8]) {
     debug_assert_eq!(end, reply.len(), "a call has one reply");
 }
 
-/// Stack slots needed for an aggregate, including one scalar element.
+/// Lua stack slots needed to build one aggregate (an array, map or set) and one of its scalar elements.
 const AGGREGATE_SLOTS: c_int = 10;
 
 /// Pushes the value that starts at offset `pos` and returns the offset after it.
@@ -203,7 +203,7 @@ pub(super) unsafe fn error_text(l: LuaState) -> Vec<u8> {
     text[..text.len().min(ERROR_TEXT_BYTES_MAX)].to_vec()
 }
 
-/// Returns a field of the table on top of the stack if it is a string or a number.
+/// Returns the field `name` of the table on top of the stack, if the field's value is a string or a number.
 unsafe fn string_field(l: LuaState, name: &[u8]) -> Option<Vec<u8>> {
     push(l, name);
     ffi::lua_rawget_(l, -2);
@@ -234,9 +234,10 @@ unsafe fn to_error_without_location(l: LuaState) -> ScriptError {
 enum Frame {
     /// An array, with the next index and the number of remaining elements.
     Array { next: c_int, remaining: c_int },
-    /// A map, between pairs. The previous key, or nil, is above the table.
+    /// A map, between pairs. On the Lua stack, the previous key is above the table. Before the first pair,
+    /// nil takes the place of that key.
     MapKey,
-    /// A map whose key was just written. The pending value is above the key.
+    /// A map whose key was just written. The value, which is written next, is above the key on the Lua stack.
     MapValue,
     /// A set, of which only the keys are written.
     Set,
@@ -255,7 +256,7 @@ pub enum WriteProgress {
 
 /// Approximate number of bytes written per chunk.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Size charged for each value in addition to its string data.
+/// Bytes added to the estimated reply size for each value, in addition to the value's string data.
 const VALUE_BYTES: usize = 16;
 
 /// The position within a return value that is being written. The writer uses an explicit stack instead of
@@ -264,7 +265,8 @@ const VALUE_BYTES: usize = 16;
 pub(super) struct ReplyCursor {
     started: bool,
     frames: Vec<Frame>,
-    /// Estimated bytes written so far. An aggregate's header also counts one byte per element.
+    /// Estimated bytes written so far. Writing an aggregate's header adds one byte per element to this
+    /// estimate.
     bytes: usize,
 }
 
@@ -393,7 +395,8 @@ unsafe fn write_table(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut Reply
     ffi::lua_pop(l, popped);
 }
 
-/// Replaces the field on top of the stack with another field of the same table and returns its type.
+/// Pops the field value on top of the stack, and pushes the field `name` of the table below it. Returns the
+/// type of the new value.
 unsafe fn replace_field(l: LuaState, name: c_int) -> c_int {
     ffi::lua_pop(l, 1);
     push_field(l, name)
@@ -417,7 +420,8 @@ unsafe fn write_verbatim(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut Re
     is_string
 }
 
-/// Removes the wrapper table and pushes nil above the inner table to start a `lua_next` traversal.
+/// Starts a `lua_next` traversal of `t` in a reply such as `{map = t}` or `{set = t}`. Removes the outer
+/// table from the stack and pushes nil above `t`.
 unsafe fn start_pairs(l: LuaState, frame: Frame, count: usize, cursor: &mut ReplyCursor) {
     ffi::lua_remove(l, -2);
     ffi::lua_pushnil(l);

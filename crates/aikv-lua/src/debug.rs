@@ -2,10 +2,11 @@
 //! stopped script's location, call stack and variables. Breakpoints and user commands are implemented in
 //! `scripting::debugger`.
 //!
-//! Inspection runs on the caller's native stack while the script's fiber is suspended. A Lua error at that
-//! point would `longjmp` from the caller's stack to the fiber's stack. Inspection therefore disables the
-//! memory limit and uses only calls that cannot raise an error. Code that the user evaluates runs on the
-//! fiber, in protected mode, in a separate Lua coroutine.
+//! A script runs on a *fiber*, which has its own native stack. The functions that inspect a stopped script
+//! run on the caller's native stack while the fiber is suspended. A Lua error at that point would `longjmp`
+//! from the caller's stack to the fiber's stack. Inspection therefore disables the memory limit and uses only
+//! calls that cannot raise an error. Code that the user evaluates runs on the fiber, in protected mode, in a
+//! separate Lua coroutine.
 
 use crate::state::{LuaState, bytes_at, c, context, push};
 use crate::vm::{ResumeInput, ScriptStep, Vm, suspend};
@@ -16,7 +17,7 @@ use std::ffi::{CStr, c_char, c_int};
 
 /// Maximum size of a [`DebugLog`].
 pub const DEBUG_LOG_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Overhead charged for each line of a [`DebugLog`].
+/// Each line of a [`DebugLog`] counts toward the size limit with its length plus this many bytes.
 const LINE_OVERHEAD_BYTES: usize = 64;
 /// Maximum nesting depth shown for tables.
 const DEPTH_MAX: usize = 10;
@@ -25,7 +26,8 @@ const FORMAT_SLOTS: c_int = 4 * DEPTH_MAX as c_int + 16;
 /// Number of instructions between timeout checks in a debugged script or in evaluated code.
 const HOOK_INSTRUCTIONS: c_int = 100_000;
 
-/// Output lines buffered for the debugger's client. Lines beyond [`DEBUG_LOG_BYTES_MAX`] are dropped.
+/// Output lines buffered for the debugger's client. Once a line would take the log past
+/// [`DEBUG_LOG_BYTES_MAX`], that line and all later ones are dropped.
 #[derive(Debug, Default)]
 pub struct DebugLog {
     lines: Vec<Vec<u8>>,
@@ -185,7 +187,7 @@ unsafe extern "C-unwind" fn hook(l: LuaState, event: *mut ffi::lua_Debug) {
 unsafe fn evaluate(l: LuaState, evaluation: *const Evaluation) {
     let ctx = context(l);
     // Disable the script's memory limit, so that creating the coroutine cannot fail. The coroutine stays on
-    // the stack of `l`, so it is not garbage collected.
+    // the stack of `l`, which protects the coroutine from garbage collection.
     (*ctx).enforce_limit = false;
     let thread = ffi::lua_newthread(l);
     (*ctx).enforce_limit = true;
@@ -257,8 +259,9 @@ pub(super) unsafe fn log_error(l: LuaState, text: &[u8]) {
 
 // ---- Formatting values ----
 
-/// Appends the value on top of the stack to `out` as text, and may stop once `out` exceeds `max` bytes. Never
-/// raises an error, provided that the memory limit is disabled and [`FORMAT_SLOTS`] stack slots are free.
+/// Appends the value on top of the stack to `out` as text. Once `out` exceeds `max` bytes, the rest of the
+/// text may be omitted. Never raises an error, provided that the memory limit is disabled and
+/// [`FORMAT_SLOTS`] stack slots are free.
 unsafe fn format_value(l: LuaState, out: &mut Vec<u8>, max: usize, depth: usize) {
     if depth == DEPTH_MAX {
         return out.extend_from_slice(b"<max recursion level reached! Nested table?>");
@@ -291,8 +294,8 @@ unsafe fn format_number(number: f64, out: &mut Vec<u8>) {
     out.extend_from_slice(&text[..usize::try_from(len).unwrap_or(0).min(text.len() - 1)]);
 }
 
-/// Formats the table on top of the stack: only the values if its keys are 1, 2, ... in order, and otherwise
-/// keys and values.
+/// Formats the table on top of the stack. If the keys are 1, 2, ... in order, writes only the values.
+/// Otherwise writes both keys and values.
 unsafe fn format_table(l: LuaState, out: &mut Vec<u8>, max: usize, depth: usize) {
     let is_array = is_array(l);
     out.push(b'{');
@@ -341,7 +344,8 @@ unsafe fn copy_name(name: *const c_char) -> Option<Vec<u8>> {
 // ---- On the caller's stack ----
 
 impl Vm {
-    /// Makes the prepared script yield [`ScriptStep::Line`] at every line.
+    /// Makes the script yield [`ScriptStep::Line`] at every line. Call this after preparing the script and
+    /// before starting it.
     ///
     /// # Panics
     ///
@@ -377,9 +381,10 @@ impl Vm {
         unsafe { (*self.context()).debug.stop }
     }
 
-    /// Evaluates `code` while the script is stopped at a line. The evaluation may yield other steps and ends
-    /// with another [`ScriptStep::Line`], after which [`Vm::eval_result`] returns its result. Calling
-    /// [`Vm::kill`] at an interrupt aborts only the evaluation.
+    /// Evaluates `code` while the script is stopped at a line. Like a script, the evaluation may yield steps
+    /// that the caller must handle. When the evaluation ends, the VM yields [`ScriptStep::Line`] again, and
+    /// [`Vm::eval_result`] then returns the result. If the evaluation yields an interrupt, calling
+    /// [`Vm::kill`] aborts the evaluation but not the script.
     pub fn evaluate(&mut self, code: &[u8]) -> ScriptStep {
         let evaluation = Evaluation { expression: [b"return ", code].concat(), statement: code.to_vec() };
         // The pointer stays valid long enough, because the fiber compiles the code before it yields again.
@@ -410,8 +415,8 @@ impl Vm {
         }
     }
 
-    /// Returns the name and formatted value of the local variable with the 1-based index `number` in the
-    /// stopped function. Output longer than `max` bytes may be truncated.
+    /// Returns the name and formatted value of a local variable of the stopped function. `number` is the
+    /// variable's 1-based index. Output longer than `max` bytes may be truncated.
     pub fn local(&mut self, number: c_int, max: usize) -> Option<(Vec<u8>, Vec<u8>)> {
         // SAFETY: The coroutine is alive because it is stopped in the hook. The memory limit is disabled and
         // the stack space is checked, so `format_value` cannot raise.
@@ -429,8 +434,9 @@ impl Vm {
         }
     }
 
-    /// Returns the formatted value of the innermost local variable called `name`, falling back to the globals
-    /// `KEYS` and `ARGV`. Output longer than `max` bytes may be truncated.
+    /// Returns the formatted value of the local variable called `name`, searching the call stack from the
+    /// innermost function outward. If there is no such local and `name` is `KEYS` or `ARGV`, returns that
+    /// global. Output longer than `max` bytes may be truncated.
     pub fn variable(&mut self, name: &[u8], max: usize) -> Option<Vec<u8>> {
         // SAFETY: The coroutine is alive because it is stopped in the hook. The memory limit is disabled and
         // the stack space is checked, so neither the lookups nor `format_value` can raise.
@@ -448,8 +454,8 @@ impl Vm {
         }
     }
 
-    /// Returns the script's call stack, innermost frame first. The flag is true for the frame that is
-    /// stopped.
+    /// Returns the script's call stack, innermost frame first. Each frame is paired with a flag that is true
+    /// if execution stopped in that frame.
     pub fn frames(&self) -> Vec<(StackFrame, bool)> {
         let mut frames = Vec::new();
         // SAFETY: The coroutine is alive because it is stopped in the hook. These calls push nothing and
@@ -474,7 +480,8 @@ impl Vm {
     }
 }
 
-/// Pushes the innermost local variable called `name`. Returns false if there is none.
+/// Pushes the local variable called `name`, searching the call stack from the innermost function outward.
+/// Returns false if there is none.
 unsafe fn push_local(l: LuaState, name: &[u8]) -> bool {
     let mut frame: ffi::lua_Debug = std::mem::zeroed();
     for level in 0.. {

@@ -1,5 +1,5 @@
 //! Mirrors of the Lua 5.1 internal structures that are accessed directly instead of through the C API. They
-//! match Lua 5.1.5, which has not changed since 2012, and [`check`] verifies them at startup.
+//! match Lua 5.1.5, which has not changed since 2012, and [`check`] verifies the layouts at startup.
 
 use crate::state::{LuaState, VmContext, allocate};
 use mlua::ffi;
@@ -88,7 +88,8 @@ struct Table {
     nodes_log: u8,
     metatable: *mut c_void,
     array: *mut TValue,
-    /// The hash part. Each node starts with its value.
+    /// The hash part. The first field of each node is the node's value, so a pointer to a node is also a
+    /// pointer to that value.
     nodes: *mut TValue,
     free: *mut c_void,
     list: *mut c_void,

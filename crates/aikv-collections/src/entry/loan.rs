@@ -2,7 +2,8 @@
 //!
 //! A loan shares an object with another thread, which only reads it. The object moves into a [`Loan`], and
 //! the entry's payload word still points at the object, so reading a lent object costs nothing extra. The
-//! owner takes the object back before modifying it.
+//! other thread gets a second entry that points to the same loan. The original entry, called the *owner*,
+//! takes the object back before modifying it.
 
 use super::{CLASS, EPOCH, Entry, IS_LENT, OBJECT, RawPayload, Word};
 use crate::dict::Dict;
@@ -29,11 +30,11 @@ impl Epoch {
 
 /// Decides what happens when the owner modifies an object that is still borrowed.
 pub trait Borrower<V>: Send + Sync {
-    /// May block until `is_returned` is true. If the object is still borrowed afterward, the owner gets a
-    /// copy from `copy`.
+    /// Waits for the borrower to return the object. An implementation may block until `is_returned` is true,
+    /// or return earlier. If the object is still borrowed afterward, the owner gets a copy from `copy`.
     fn wait(&self, is_returned: &dyn Fn() -> bool);
 
-    /// Returns a deep copy, with which the owner continues.
+    /// Returns a deep copy of `object`. The owner modifies the copy, and the borrower keeps the original.
     fn copy(&self, object: &V) -> V;
 }
 
@@ -111,7 +112,7 @@ impl<V> Entry<V> {
     }
 }
 
-/// Exclusive access to an entry, limited to the changes that keep its address.
+/// Exclusive access to an entry. Only changes that do not reallocate the entry are allowed.
 pub struct PinnedEntry<'a, V>(&'a mut Entry<V>);
 
 impl<'a, V> PinnedEntry<'a, V> {
@@ -123,8 +124,8 @@ impl<'a, V> PinnedEntry<'a, V> {
         self.0.set_epoch(epoch);
     }
 
-    /// Returns an entry with the same key, kind and expire time that shares the object. `V` must be `Sync`,
-    /// because the two entries may be on different threads.
+    /// Returns a second entry that shares this entry's object and has the same key, kind and expire time. `V`
+    /// must be `Sync`, because the two entries may be on different threads.
     ///
     /// # Panics
     /// Panics if the value is not an object.

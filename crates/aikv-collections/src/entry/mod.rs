@@ -1,9 +1,10 @@
 //! The keyspace entry: key, value (or a pointer to it), expire time, access clock and flags in one allocation
-//! of exact size. The caller interprets the metadata: `kind` is its type tag and `clock` its LRU or LFU
-//! field.
+//! of exact size. The caller defines the meaning of the metadata: `kind` is the value's type tag, and `clock`
+//! is the LRU or LFU field.
 //!
-//! An entry needs 8 bytes for the header, 8 for an expire time, 8 for a value that is not inline, and the
-//! bytes of the key and the inline value. Everything before the key is aligned to 8:
+//! The value is called the *payload*. An *inline* value is a string of bytes stored after the key. Any other
+//! value is stored in the 8-byte *payload word*, as an integer or as a pointer to a blob or boxed object. In
+//! the layout below, `?` marks an optional part, and each part before the key is one aligned 8-byte word:
 //!
 //! `header | expire time? | payload word? | key length? | key bytes | inline value bytes`
 //!
@@ -98,13 +99,14 @@ pub enum OwnedPayload<V> {
     Int(i64),
     Blob(Blob),
     Object(Box<V>),
-    /// An object that another entry may still share. [`Entry::take_payload`] never returns this.
+    /// An object that was lent to another thread and may still be shared with another entry.
+    /// [`Entry::take_payload`] never returns this variant.
     Lent(Arc<Loan<V>>),
 }
 
 impl<V> OwnedPayload<V> {
-    /// Converts the value so that it can be stored again. Inline bytes are moved to `inline` and borrowed
-    /// from there.
+    /// Converts the value so that it can be stored again. Inline bytes are moved into the `inline` buffer,
+    /// and the result borrows that buffer.
     pub fn into_new_payload(self, inline: &mut Vec<u8>) -> NewPayload<'_, V> {
         match self {
             OwnedPayload::Inline(bytes) => {
@@ -394,11 +396,12 @@ impl<V> Entry<V> {
         new
     }
 
-    /// Moves the entry and its blob or box for active defragmentation. Allocations inside an object are left
-    /// to the caller.
+    /// Moves the entry and its blob or box for active defragmentation. The caller must defragment any
+    /// allocations that the boxed object owns.
     ///
-    /// No other pointers to these allocations exist. The table records the new address when its [`DictMut`]
-    /// guard is dropped, and timing wheels and blocked clients store only hashes and keys.
+    /// The move is safe, because no other pointers to the moved allocations exist. The table records the new
+    /// address when its [`DictMut`] guard is dropped, and timing wheels and blocked clients store only hashes
+    /// and keys.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         // SAFETY: this handle is the only owner of the block.
         if let Some(block) = unsafe { defragger.maybe_move(self.block, self.layout()) } {
@@ -471,8 +474,8 @@ impl<V> Entry<V> {
             RawPayload::Inline(bytes) if same_word => self.put_inline(header, bytes),
             _ => {
                 let built: Self = Entry::build(header, self.key(), &new, self.expiry());
-                // SAFETY: the old payload has been taken or is inline, so only the block needs freeing. It
-                // was allocated with this layout and is replaced on the next line.
+                // SAFETY: the old payload has been taken or is inline, so only the block needs freeing. The
+                // block was allocated with this layout and is replaced on the next line.
                 unsafe { dealloc(self.block.as_ptr(), self.layout()) }
                 self.block = ManuallyDrop::new(built).block;
             }

@@ -25,7 +25,8 @@ const INT_64: u8 = 0xf4;
 const MAX_INT_DIGITS: usize = 20;
 
 /// A collection element: an integer or a byte string. A string that is the canonical form of an integer is
-/// always stored as an integer, so `PartialEq` agrees with how Redis compares the strings.
+/// always stored as an integer, so two values are equal exactly when Redis considers their string forms
+/// equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ListpackValue<'a> {
     Int(i64),
@@ -191,7 +192,8 @@ pub(super) fn backlen_size(length: usize) -> usize {
     }
 }
 
-/// Returns byte `i`, counted from the end, of a backlen that is `bytes` bytes long.
+/// Returns byte `i`, counted from the end, of the backlen that encodes `length`. `bytes` is the size of that
+/// backlen.
 #[inline]
 pub(super) fn backlen_byte(length: usize, bytes: usize, i: usize) -> u8 {
     let more = if i + 1 < bytes { 0x80 } else { 0 };

@@ -6,8 +6,9 @@
 //! the terminator 0xff. Each element ends with its own length (*backlen*), which allows backward traversal.
 //!
 //! `entry` encodes single elements, `validate` checks untrusted bytes, and `headerless` stores elements
-//! without a header or backlen. Readers trust the bytes: on corrupt input they may panic but never read out
-//! of bounds. Check external data with [`is_valid`] first.
+//! without a header or backlen. The functions that read a listpack assume that it is valid, so check external
+//! data with [`is_valid`] first. On corrupt input, those functions may panic, but they never read out of
+//! bounds.
 
 mod entry;
 pub mod headerless;
@@ -46,13 +47,15 @@ pub fn len(lp: &[u8]) -> usize {
     }
 }
 
-/// Returns the element count in the header of unvalidated bytes, or 0 if they are too short.
+/// Returns the element count that the header declares, or 0 if `bytes` is shorter than a header. `bytes` need
+/// not be a valid listpack.
 #[inline]
 pub fn declared_len(bytes: &[u8]) -> u16 {
     bytes.get(4..HEADER_BYTES).map_or(0, |count| u16::from_le_bytes([count[0], count[1]]))
 }
 
-/// Returns the total size, according to its header, of the listpack at the start of `bytes`.
+/// Returns the total size that the listpack's header declares. `bytes` must start with the listpack and may
+/// extend past its end.
 #[inline]
 pub fn total_bytes(bytes: &[u8]) -> usize {
     u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize
@@ -88,7 +91,8 @@ pub fn next(lp: &[u8], at: usize) -> Option<usize> {
     (lp[at] != END).then_some(at)
 }
 
-/// Returns the offset of the element before `at`, which may be the offset of the terminator.
+/// Returns the offset of the element before the one at `at`. If `at` is the offset of the terminator, returns
+/// the offset of the last element.
 #[inline]
 pub fn prev(lp: &[u8], at: usize) -> Option<usize> {
     if at <= HEADER_BYTES {
@@ -154,8 +158,9 @@ pub fn find(lp: &[u8], from: usize, needle: ListpackValue<'_>, stride: usize) ->
 /// Strings up to this length encode their length in the first byte.
 const MAX_SHORT_STRING: usize = 63;
 
-/// Implements `find` for a short string by comparing encoded bytes. Names usually differ near the end, so
-/// comparing the last eight bytes as one word rejects most elements without a full comparison.
+/// Implements `find` for a short string by comparing encoded bytes. The strings in a listpack, such as field
+/// names, usually differ near the end, so comparing the last eight bytes as one word rejects most elements
+/// without a full comparison.
 #[inline(always)]
 fn find_short(lp: &[u8], mut at: usize, needle: &[u8], stride: usize) -> Option<usize> {
     let (first, len) = (STRING_6 | needle.len() as u8, needle.len());
@@ -328,8 +333,8 @@ impl<'a> Appender<'a> {
     /// Removes the terminator and starts appending.
     #[inline]
     pub fn new(lp: &'a mut Vec<u8>) -> Self {
-        // An unknown count stays unknown. Its marker is the largest `u16`, so a higher count does not fit in
-        // the header either.
+        // An unknown count stays unknown: its marker is the largest `u16`, and `write_header` writes the
+        // marker for any count that is at least that large.
         let count = usize::from(u16::from_le_bytes([lp[4], lp[5]]));
         lp.pop();
         Appender { lp, count }
@@ -386,7 +391,8 @@ pub fn from_values<'a>(values: impl IntoIterator<Item = ListpackValue<'a>>) -> V
     lp
 }
 
-/// Builds a listpack by interleaving two headerless sequences of `pairs` elements each.
+/// Builds a listpack that alternates between the elements of `firsts` and `seconds`. Each of the two slices
+/// holds `pairs` headerless elements.
 pub fn from_pairs(firsts: &[u8], seconds: &[u8], pairs: usize) -> Vec<u8> {
     const BACK_LENGTH: usize = 2;
     let mut lp = Vec::with_capacity(EMPTY.len() + firsts.len() + seconds.len() + 2 * pairs * BACK_LENGTH);
@@ -407,8 +413,8 @@ pub fn from_pairs(firsts: &[u8], seconds: &[u8], pairs: usize) -> Vec<u8> {
     lp
 }
 
-/// Resizes the byte range `at..tail` to `inserted` bytes and updates the header for `removed` and `added`
-/// elements.
+/// Resizes the byte range `at..tail` to `inserted` bytes and updates the header. The element count decreases
+/// by `removed` and increases by `added`.
 fn resize_range<B: Buffer>(
     lp: &mut B,
     at: usize,

@@ -1,5 +1,5 @@
 //! Validation of untrusted listpacks from RDB files and RESTORE. The other listpack functions may be used
-//! only on bytes that pass it.
+//! only on bytes that pass this validation.
 
 use super::entry::{
     ListpackValue, STRING_6, backlen_byte, backlen_size, decode, encoded_length, read_body_len,
@@ -19,8 +19,8 @@ pub fn validate_and_normalize(lp: &[u8]) -> Option<Cow<'_, [u8]>> {
     validate_and_normalize_with(lp, |_| {})
 }
 
-/// Like [`validate_and_normalize`], but also calls `each` with every normalized element. `each` may already
-/// have been called when corruption is detected.
+/// Like [`validate_and_normalize`], but also calls `each` with every normalized element. If the listpack is
+/// corrupt, `each` may already have been called for the elements before the corruption.
 #[inline]
 pub fn validate_and_normalize_with<'a>(
     lp: &'a [u8],

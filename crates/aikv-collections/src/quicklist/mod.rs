@@ -1,6 +1,6 @@
-//! The quicklist: a long list stored as a sequence of size-limited listpacks. Nodes are grouped into chunks
-//! that track their element counts, so a lookup by index can skip whole chunks. Both ends are accessible in
-//! constant time. Interior nodes can be compressed with LZF.
+//! The quicklist: a long list stored as a sequence of size-limited listpacks. Each listpack is a *node*.
+//! Nodes are grouped into *chunks* that track their element counts, so a lookup by index can skip whole
+//! chunks. Both ends are accessible in constant time. Interior nodes can be compressed with LZF.
 //!
 //! Elements are identified by index. Every operation that modifies the list takes the current
 //! [`QuicklistLimits`].
@@ -397,8 +397,8 @@ impl Quicklist {
         self.nodes += nodes;
     }
 
-    /// Inserts a node before the one at `pos`, or after the last node of the chunk. Splits a full chunk
-    /// first.
+    /// Inserts a node before the one at `pos`. If `pos.node` equals the number of nodes in the chunk, appends
+    /// the node to that chunk. Splits a full chunk first.
     fn add_node(&mut self, mut pos: NodePosition, node: QuicklistNode) {
         if self.chunks[pos.chunk].nodes.len() == MAX_CHUNK_NODES {
             let half = self.chunks[pos.chunk].split();
@@ -531,8 +531,9 @@ impl Quicklist {
         Some(pos)
     }
 
-    /// Decompresses the nodes within the compress depth of either end. Compresses the nodes that have just
-    /// left those two ranges, and the `touched` node if it lies outside them.
+    /// Decompresses the nodes within the compress depth of either end. Compresses the first node past that
+    /// depth at each end, because a change can push an uncompressed node there. `touched` is a node that the
+    /// caller has modified. That node is compressed too, unless it is within the compress depth of an end.
     fn recompress(&mut self, touched: Option<NodePosition>, limits: &QuicklistLimits) {
         let depth = limits.compress_depth as usize;
         if depth == 0 || self.nodes == 0 {

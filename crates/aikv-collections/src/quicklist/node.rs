@@ -2,7 +2,8 @@
 //! *plain* node), and may be compressed.
 //!
 //! The allocation of a listpack can have spare space on either side, so that a push or pop at either end
-//! moves only a few bytes. Growth rounds the allocation up only to the allocator's size class.
+//! moves only a few bytes. When a listpack grows, its allocation is rounded up to the allocator's size class,
+//! and no further space is reserved.
 
 use crate::buffer::Buffer;
 use crate::defrag::defrag_slice;
@@ -17,7 +18,8 @@ const SIZE_CLASSES: [usize; 5] = [4096, 8192, 16384, 32768, 65536];
 const SIZE_SAFETY_LIMIT: usize = 8192;
 /// Estimated encoding overhead of an element in bytes, used to check whether it fits.
 const ELEMENT_OVERHEAD: usize = 8;
-/// Smaller nodes are not compressed. Compression must also save `MIN_COMPRESS_GAIN` bytes.
+/// Nodes with fewer bytes than this are not compressed. A larger node is compressed only if that saves at
+/// least `MIN_COMPRESS_GAIN` bytes.
 const MIN_COMPRESS_BYTES: usize = 48;
 const MIN_COMPRESS_GAIN: usize = 8;
 /// Size of the uncompressed length that precedes compressed data.
@@ -26,10 +28,11 @@ const RAW_LEN_BYTES: usize = size_of::<u32>();
 /// Settings that control the size and compression of quicklist nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuicklistLimits {
-    /// `list-max-listpack-size`. Positive: maximum elements per node. -1 to -5: maximum size, 4 KiB to 64
-    /// KiB.
+    /// `list-max-listpack-size`. A positive value is the maximum number of elements per node. The values -1
+    /// to -5 select a maximum node size of 4, 8, 16, 32 or 64 KiB.
     pub fill: i32,
-    /// `list-compress-depth`: uncompressed nodes at each end. 0 disables compression.
+    /// `list-compress-depth`: the number of nodes at each end of the list that stay uncompressed. 0 disables
+    /// compression.
     pub compress_depth: u32,
     /// Elements of at least this length get a plain node. If the threshold is 0, only elements above the node
     /// size limit get a plain node.
@@ -86,7 +89,8 @@ pub struct QuicklistNode {
     /// The plain element, the compressed data, or the allocation that contains the listpack.
     data: Box<[u8]>,
     pub(super) count: u32,
-    /// Offset of the listpack in `data`. The listpack header determines where it ends.
+    /// Offset of the listpack in `data`. The total size in the listpack's header determines where the
+    /// listpack ends.
     start: u16,
     container: Container,
     compressed: bool,
@@ -274,9 +278,10 @@ impl Buffer for QuicklistNode {
 const MIN_SHRINK_BYTES: usize = 512;
 
 impl QuicklistNode {
-    /// Copies the listpack to a new allocation, leaving a gap of `inserted` bytes, and returns its start
-    /// offset. The allocation is rounded up to a size class, and the spare space goes to the end of the
-    /// listpack that is nearer to the change.
+    /// Copies the listpack of `old` bytes to a new allocation, and replaces the `removed` bytes at `at` with
+    /// a gap of `inserted` bytes. Returns the offset of the listpack in the new allocation. The allocation is
+    /// rounded up to a size class, and the spare space is placed before or after the listpack, on the side
+    /// that is nearer to the change.
     fn reallocate(&mut self, at: usize, removed: usize, inserted: usize, old: usize) -> usize {
         let new = old + inserted - removed;
         let mut block = vec![0; size_class(new)].into_boxed_slice();

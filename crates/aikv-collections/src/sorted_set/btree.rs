@@ -1,6 +1,6 @@
 //! The B+ tree that orders a large sorted set by (score, bytes). Inner nodes store the size of each subtree,
-//! so computing a rank, finding a rank and removing by rank each take one descent. The tree points to members
-//! that the hash table owns.
+//! so one descent is enough to compute a member's rank, to find the member at a rank, or to remove that
+//! member. The tree points to members that the hash table owns.
 //!
 //! Invariants, verified by `check`:
 //!
@@ -18,10 +18,11 @@ use aikv_sys::throttle;
 use std::cmp::Ordering;
 use std::ptr::NonNull;
 
-/// A full leaf moves members to a sibling only if the sibling has at most this many. A fuller sibling would
-/// soon be full too. This is also the maximum size of a merged leaf.
+/// A full leaf moves members to a sibling only if the sibling has at most this many members. A fuller sibling
+/// would soon be full too. This limit is also the maximum size of a merged leaf.
 const LEAF_FILL_LIMIT: usize = LEAF_CAPACITY * 7 / 8;
-/// A node with fewer entries is merged with a sibling or takes some of the sibling's entries.
+/// A node with fewer entries than this minimum is merged with a sibling or takes some of the sibling's
+/// entries.
 const LEAF_MIN: usize = LEAF_CAPACITY / 3;
 const INNER_MIN: usize = INNER_CAPACITY / 3;
 /// Upper bound on the height of a tree with fewer than 2^32 members.
@@ -62,7 +63,8 @@ pub(super) unsafe fn is_before(one: MemberPtr, other: MemberPtr) -> bool {
 }
 
 /// # Safety
-/// `node` must be a live leaf of a tree that the caller has borrowed, mutably if it writes to the leaf.
+/// `node` must be a live leaf of a tree that the caller has borrowed. To write to the leaf, the caller must
+/// have borrowed the tree mutably.
 unsafe fn leaf<'a>(node: NodePtr) -> &'a mut Leaf {
     // SAFETY: the caller guarantees a live leaf and a suitable borrow of the tree.
     unsafe { node.cast().as_mut() }
@@ -111,7 +113,8 @@ impl SortedBound<'_> {
         }
     }
 
-    /// Returns the score rounded as in leaves, or `None` for a lexicographic bound.
+    /// Returns the bound's score rounded to `f32` like the scores in leaves, or `None` for a lexicographic
+    /// bound.
     #[inline(always)]
     fn rounded_score(&self) -> Option<f32> {
         match self {
@@ -180,8 +183,8 @@ impl BTree {
         before + bound.slot_in(unsafe { leaf(node) })
     }
 
-    /// Finds the leaf that contains `bound`. Returns the position of the first member in that leaf that is
-    /// not before `bound`.
+    /// Finds the leaf that contains `bound`. Returns the position of the first member in that leaf that is at
+    /// or after `bound`, or the end of the leaf if there is no such member.
     fn locate(&self, bound: &SortedBound<'_>) -> Option<TreePosition> {
         let mut pos = self.descend(|inner| bound.child_in(inner))?;
         // SAFETY: the leaf belongs to this tree, which is borrowed.
@@ -344,7 +347,8 @@ impl BTree {
         // SAFETY: a child at height 0 is a leaf, and the tree is mutably borrowed.
         let child = unsafe { leaf(parent.node(at)) };
         let slot = bound.slot_in(child);
-        // Start a new leaf instead of splitting, so that ordered insertion produces full leaves.
+        // If the new member goes before or after all members under `parent`, start a new leaf instead of
+        // splitting. Insertion in sorted order then produces full leaves.
         if (last && slot == LEAF_CAPACITY) || (at == 0 && slot == 0) {
             self.add_leaf(parent, at + usize::from(slot > 0), new);
             return;
@@ -366,7 +370,8 @@ impl BTree {
         parent.entries.counts[at] = (LEAF_CAPACITY - LEAF_CAPACITY / 2) as u32;
     }
 
-    /// Adds an empty leaf at either end of `parent` for the member that is about to be inserted.
+    /// Adds an empty leaf as the first or the last child of `parent`, at index `at`. `first` is the member
+    /// that is about to be inserted into that leaf.
     fn add_leaf(&mut self, parent: &mut Inner, at: usize, first: MemberPtr) {
         let new = self.new_leaf();
         if at > 0 {
@@ -492,7 +497,8 @@ impl BTree {
         true
     }
 
-    /// Splits the entries of two siblings evenly. Together they must have enough that neither ends up empty.
+    /// Splits the entries of two siblings evenly. The siblings must have enough entries in total that neither
+    /// ends up empty.
     fn redistribute(&mut self, parent: &mut Inner, left: usize, right: usize, height: usize) {
         let (left_node, right_node) = (parent.node(left), parent.node(right));
         if height == 0 {
@@ -540,8 +546,9 @@ impl BTree {
         }
     }
 
-    /// Updates a member's score in its leaf if the member stays between its neighbors. Otherwise returns
-    /// false and changes nothing. The caller must also store the score in the member.
+    /// Updates a member's score in its leaf, without moving the member. Returns false and changes nothing if
+    /// the new score would change the order, or if the member is the first or last of its leaf. On success,
+    /// the caller must also store the score in the member.
     pub(super) fn rescore_in_place(&mut self, link: MemberPtr, bytes: &[u8], old: f64, new: f64) -> bool {
         let pos = self.locate(&SortedBound::Member(old, bytes)).expect("member must be in the tree");
         // SAFETY: the position was just located in this tree, which is mutably borrowed.

@@ -1,8 +1,9 @@
 //! Incremental active defragmentation of a large sorted set: first the tree nodes and members, leaf by leaf,
 //! and then the hash table.
 //!
-//! A member's address is stored in the table, in a leaf, and in the inner node entry of every subtree that
-//! starts with that member. A leaf's address is stored in its parent and its neighbors.
+//! A member's address is stored in the table and in a leaf. If the member is the first of a subtree, the
+//! parent's entry for that subtree also stores the address. A leaf's address is stored in its parent and its
+//! neighbors.
 
 use super::SortedSet;
 use super::btree::BTree;
@@ -11,7 +12,7 @@ use super::member::MemberPtr;
 use aikv_sys::defrag::Defragger;
 use std::alloc::Layout;
 
-/// Cursors below this value are ranks in the tree. The others are this value plus a hash table cursor.
+/// Cursors below this value are ranks in the tree. Any other cursor is this value plus a hash table cursor.
 const TABLE_CURSOR_BASE: u64 = 1 << 63;
 
 impl SortedSet {
@@ -102,8 +103,8 @@ impl BTree {
         (next_rank < self.len).then_some(next_rank)
     }
 
-    /// Stores the new address of the node at `level` of the path in its parent. The leaf is at level
-    /// `height`.
+    /// Updates the parent of a moved node to point to `new`. `level` is the moved node's index in the path.
+    /// The leaf is at level `height`.
     fn replace_child(&mut self, pos: &super::btree::TreePosition, level: usize, new: super::node::NodePtr) {
         match level.checked_sub(1).and_then(|above| pos.path[above]) {
             None => self.root = Some(new),
@@ -112,7 +113,8 @@ impl BTree {
         }
     }
 
-    /// Stores the new address of a leaf's first member in every ancestor entry that starts with it.
+    /// Stores the new address of a leaf's first member in each ancestor's entry for a subtree that starts
+    /// with that member.
     fn replace_first(&mut self, pos: &super::btree::TreePosition, new: MemberPtr) {
         for (mut node, at) in pos.path[..self.height].iter().rev().flatten().copied() {
             // SAFETY: the path consists of live inner nodes of this tree, which is mutably borrowed.

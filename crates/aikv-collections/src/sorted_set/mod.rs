@@ -1,8 +1,9 @@
 //! The encoding of large sorted sets, which replaces the skiplist of Redis. Lookup by member takes O(1);
 //! lookup by score, lexicographic bound or rank takes O(log n).
 //!
-//! A hash table owns the members, one allocation each, and a B+ tree of non-owning links orders them by score
-//! and then by bytes. [`SortedSet`] always updates both together, which keeps the links valid.
+//! A hash table owns the members, and each member is one allocation. A B+ tree holds non-owning pointers to
+//! the members (*links*), ordered by score and then by the member's bytes. [`SortedSet`] always updates the
+//! table and the tree together, which keeps the links valid.
 //!
 //! Every range query becomes a range of ranks: a [`SortedBound`] is converted to the number of members before
 //! it.
@@ -91,7 +92,7 @@ impl SortedSet {
         Some(self.members.get(hash, bytes)?.score())
     }
 
-    /// Pre-sizes the hash table for `count` members if it has never been used.
+    /// Pre-sizes the hash table for `count` members. Does nothing if the table is already in use.
     pub fn reserve(&mut self, count: usize) {
         self.members.reserve(count);
     }
@@ -117,9 +118,9 @@ impl SortedSet {
         Some(old)
     }
 
-    /// Adds members from an RDB file. Files list them in descending order, which allows prepending without a
-    /// tree search; any other order also works. Returns false at the first duplicate, without adding the
-    /// rest.
+    /// Adds members from an RDB file. An RDB file normally lists the members in descending order, so each
+    /// member can be prepended without a tree search. Any other order also works. Returns false at the first
+    /// duplicate, without adding the rest.
     pub fn load<'a>(&mut self, members: impl Iterator<Item = (&'a [u8], f64)>) -> bool {
         let (mut run, mut first) =
             (Vec::with_capacity(members.size_hint().1.unwrap_or(0)), self.tree.first());
@@ -181,8 +182,8 @@ impl SortedSet {
         SortedSetIter { leaf, slot, remaining, direction, set: PhantomData }
     }
 
-    /// Removes the members with these ranks, calling `each` before each is freed. Returns how many were
-    /// removed.
+    /// Removes the members with these ranks, and passes every member to `each` before freeing it. Returns how
+    /// many were removed.
     pub fn remove_range(&mut self, ranks: Range<usize>, each: &mut dyn FnMut(&[u8], f64)) -> usize {
         let to_remove = ranks.end.min(self.len()).saturating_sub(ranks.start);
         let mut removed = 0;

@@ -1,8 +1,9 @@
 //! The nodes of the sorted set's B+ tree, as fixed-size arrays. The ordering logic is in `btree`.
 //!
-//! A leaf takes 768 bytes and holds member links with their scores rounded to `f32`. The rounded scores
-//! decide most comparisons, so the member need not be read. An inner node takes 1 KiB and holds, for each
-//! child, its first member, that member's score and the number of members in the subtree.
+//! A leaf takes 768 bytes and holds pointers to members (*links*) and the members' scores rounded to `f32`.
+//! The rounded scores decide most comparisons, so the member need not be read. An inner node takes 1 KiB and
+//! holds, for each child, the child's first member, that member's score and the number of members in the
+//! subtree.
 
 use super::member::MemberPtr;
 use std::ptr::NonNull;
@@ -108,7 +109,7 @@ impl Leaf {
         self.len -= n as u32;
     }
 
-    /// Moves the first `n` of `right` to the end of `self`.
+    /// Moves the first `n` members of `right` to the end of `self`.
     pub(super) fn take_front_of(&mut self, right: &mut Leaf, n: usize) {
         let len = self.len();
         self.rounded_scores[len..len + n].copy_from_slice(&right.rounded_scores[..n]);
@@ -117,7 +118,7 @@ impl Leaf {
         right.remove(0, n);
     }
 
-    /// Moves the last `n` of `left` to the front of `self`.
+    /// Moves the last `n` members of `left` to the front of `self`.
     pub(super) fn take_back_of(&mut self, left: &mut Leaf, n: usize) {
         let (len, from) = (self.len(), left.len() - n);
         open_gap(&mut self.rounded_scores, len, 0, n);
@@ -211,7 +212,7 @@ impl Inner {
         self.len -= 1;
     }
 
-    /// Moves the first `n` of `right` to the end of `self`.
+    /// Moves the first `n` children of `right` to the end of `self`.
     pub(super) fn take_front_of(&mut self, right: &mut Inner, n: usize) {
         self.entries.copy(self.len(), &right.entries, 0, n);
         self.len += n as u32;
@@ -219,7 +220,7 @@ impl Inner {
         right.len -= n as u32;
     }
 
-    /// Moves the last `n` of `left` to the front of `self`.
+    /// Moves the last `n` children of `left` to the front of `self`.
     pub(super) fn take_back_of(&mut self, left: &mut Inner, n: usize) {
         self.entries.open_gap(self.len(), 0, n);
         self.entries.copy(0, &left.entries, left.len() - n, n);

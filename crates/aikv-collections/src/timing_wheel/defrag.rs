@@ -1,5 +1,6 @@
 //! Incremental active defragmentation of a timing wheel. Chains in the reschedule queue are skipped because
-//! they are freed soon. A wheel stores hashes and not addresses, and nothing else points into it.
+//! they are freed soon. Moving the allocations is safe, because a wheel stores hashes and not addresses, and
+//! nothing outside the wheel points into it.
 
 use super::{LEVELS, SLOTS, TimingWheel};
 use crate::defrag::defrag_box;
@@ -14,7 +15,8 @@ const MAX_CHAIN_DEPTH: usize = 1 << 13;
 /// The position of a defrag pass over a [`TimingWheel`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WheelDefragCursor {
-    /// Index into the slots of all levels in sequence, followed by the overflow list.
+    /// The current slot, numbered consecutively across all levels. The number after the last slot stands for
+    /// the overflow list.
     slot: usize,
     /// Number of chunks of the slot that are done.
     chunk: usize,

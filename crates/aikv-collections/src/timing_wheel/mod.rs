@@ -2,21 +2,24 @@
 //!
 //! When the wheel reaches an item, it calls back to its owner to *resolve* the item. The owner reports
 //! whether the key still exists and when the key expires. A TTL can therefore be extended or removed without
-//! touching the wheel.
+//! touching the wheel. An item whose key no longer exists or no longer has a deadline is *stale*, and stays
+//! in the wheel until it is resolved or discarded.
 //!
 //! - Level 0 has slots of 1 ms, and a slot of each higher level spans 128 slots of the level below. Six
-//!   levels of 256 slots cover 278 years; anything later is kept in one overflow list.
+//!   levels of 256 slots cover 278 years; anything later is kept in one overflow list. The items of a slot or
+//!   of the overflow list are stored in a *chain*, which is a linked list of fixed-size chunks.
 //! - An item is scheduled in the lowest level in which its deadline is fewer than 256 slots ahead.
 //! - The items of a higher-level slot *cascade*, which means that they move to a lower level. The cascade
 //!   runs during the time span of the preceding slot. Those two slots together span exactly the 256 slots of
-//!   the level below, so the items fit in the lower level as soon as the cascade starts. Even for a million
-//!   items in one slot, the work is spread over the preceding slot's duration and finishes long before the
-//!   items are due.
+//!   the level below, so the items fit in the lower level as soon as the cascade starts. The work can be
+//!   spread over the whole time span of the preceding slot, so even a cascade of a million items finishes
+//!   long before the items are due.
 //! - All work is counted in items and limited by the caller's budget.
 //!
 //! The owner must schedule an item when a key without an item gets a deadline. If a key's deadline changes to
 //! a time before the scheduled time of its existing item, the owner must schedule another item. A hash may be
-//! scheduled more than once; [`TimingWheel::compact`] removes the duplicates.
+//! scheduled more than once; [`TimingWheel::compact`] removes the duplicates in a pass over all items, called
+//! a *sweep*.
 
 mod chain;
 mod defrag;
@@ -35,8 +38,8 @@ const LEVEL_SHIFT: u32 = 7;
 /// If the clock moves back by at most this much, the wheel's time stays unchanged. After a larger jump, the
 /// wheel resolves all items again.
 const BACKWARD_TOLERANCE_MS: i64 = 1000;
-/// Overflow items are rechecked after this many slots of the top level, which is well within the 256 slots of
-/// that level.
+/// Overflow items are rechecked after the time span of this many top-level slots. An overflow item is at
+/// least 256 such slots ahead when it is scheduled, so the recheck comes well before the item is due.
 const OVERFLOW_RECHECK_SLOTS: i64 = 128;
 
 /// 2^64 divided by the golden ratio. Multiplying by it spreads small numbers over all bits.
@@ -98,8 +101,8 @@ struct RescheduleQueue {
     seen: Option<Box<SeenHashes>>,
 }
 
-/// The hashes that a compaction sweep has already resolved. Each of these hashes has either been rescheduled,
-/// or been discarded because its key no longer existed.
+/// The hashes that a compaction sweep has already resolved. The item for each of these hashes was either
+/// rescheduled or discarded as stale, so any further item with the same hash is a duplicate.
 ///
 /// The set is direct-mapped and lossy: a collision evicts the earlier hash. A duplicate of an evicted hash
 /// survives until the next sweep, which maps hashes to buckets differently.
@@ -228,7 +231,7 @@ impl TimingWheel {
 
     /// Discards stale items in the same order as `find` visits them, and stops at the first live item. A
     /// caller that deletes each key that `find` returns leaves stale items behind. Without this function,
-    /// each `find` would have to skip more of them.
+    /// each `find` would have to skip more stale items than the previous one.
     pub fn discard_leading_stale(&mut self, is_stale: &mut dyn FnMut(u64) -> bool) {
         let mut drain_stale = |chain: &mut Chain| {
             while chain.chunk_items(0).last().is_some_and(|hash| is_stale(*hash)) {
@@ -272,8 +275,8 @@ impl TimingWheel {
     }
 
     /// Returns the earliest time at which `advance` has work, or `None` if the wheel is empty. The result is
-    /// often before the earliest deadline. The result is never later than that deadline, unless the deadline
-    /// had already passed at the last call to `advance`.
+    /// often before the earliest deadline. If that deadline had already passed at the last call to `advance`,
+    /// the result can be later than the deadline. Otherwise the result is never later.
     pub fn next_due_ms(&self) -> Option<i64> {
         let rescheduling = self.rescheduling.chains.front().map_or(i64::MAX, |&(event, _)| event);
         if self.is_empty() { None } else { Some(self.next_event.min(rescheduling)) }
@@ -281,7 +284,8 @@ impl TimingWheel {
 
     /// Advances the wheel to `now_ms`, which must be below 2^62, and resolves up to `budget` items that are
     /// due or must cascade. `resolve(hash)` returns the key's current deadline to reschedule the item, or
-    /// `None` to discard the item. `None` means that the key no longer exists or has just been expired.
+    /// `None` to discard the item. `None` means that the key no longer exists, no longer has a deadline, or
+    /// has just been expired.
     pub fn advance(
         &mut self,
         now_ms: i64,
@@ -325,8 +329,8 @@ impl TimingWheel {
         WheelProgress::Idle
     }
 
-    /// Resolves and reschedules all items and removes duplicates, up to `budget` items per call. Use it when
-    /// there are more than twice as many items as keys with a deadline.
+    /// Resolves and reschedules all items and removes duplicates, up to `budget` items per call. Call this
+    /// function when the number of items is more than twice the number of keys that have a deadline.
     ///
     /// The first call starts a sweep, which is finished when a call returns `Idle`. `advance` may be called
     /// in between. A sweep temporarily needs up to 8 more bytes per item.
@@ -347,8 +351,8 @@ impl TimingWheel {
         }
     }
 
-    /// Reschedules the items of all pending chains whose time is at or before `until`. No item is scheduled
-    /// earlier than `earliest`. Returns false if the budget ran out first.
+    /// Reschedules the items of all chains in the reschedule queue that must be processed at or before
+    /// `until`. No item is scheduled earlier than `earliest`. Returns false if the budget ran out first.
     fn reschedule_until(
         &mut self,
         until: i64,
@@ -403,8 +407,8 @@ impl TimingWheel {
                 *remaining -= 1;
                 self.track_chunks(change);
                 self.len -= 1;
-                // Reschedule the item for `now + 1` at the earliest, so that no result of `resolve` can make
-                // `advance` loop forever.
+                // Reschedule the item for `now + 1` at the earliest. Otherwise, if `resolve` kept returning a
+                // past deadline, `advance` could loop forever.
                 self.resolve_item(hash, now + 1, resolve);
             }
         }
@@ -414,8 +418,8 @@ impl TimingWheel {
     /// Resolves an item that was removed from its slot and reschedules it if its key still has a deadline.
     fn resolve_item(&mut self, hash: u64, earliest: i64, resolve: &mut dyn FnMut(u64) -> Option<i64>) {
         // Mark the hash as seen for the compaction sweep. Doing this in `schedule` would be wrong: the owner
-        // may schedule a second item with a later deadline while the first item is still needed. If that call
-        // marked the hash, the sweep would drop the first item as a duplicate.
+        // may schedule a second item with a later deadline while the first item is still needed. If
+        // scheduling the second item marked the hash, the sweep would drop the first item as a duplicate.
         self.rescheduling.mark_seen(hash);
         if let Some(deadline) = resolve(hash) {
             self.schedule(hash, deadline.max(earliest));
@@ -431,7 +435,7 @@ impl TimingWheel {
     }
 
     /// Moves all chains from their slots to the reschedule queue, ordered by the time at which they must be
-    /// processed. If `at` is given, it replaces that time for every chain.
+    /// processed. If `at` is given, every chain gets `at` as its processing time.
     fn take_all(&mut self, at: Option<i64>) {
         let mut chains = Vec::new();
         for level in 0..LEVELS {
@@ -494,8 +498,8 @@ fn start_of(level: usize, unit: i64) -> i64 {
     unit << (LEVEL_SHIFT * level as u32)
 }
 
-/// Returns when a slot must be processed: at its start on level 0, and at the start of the preceding slot on
-/// higher levels.
+/// Returns the time at which a slot must be processed. A slot of level 0 is processed at its own start time.
+/// A slot of a higher level is processed at the start time of the preceding slot.
 fn event_of(level: usize, unit: i64) -> i64 {
     if level == 0 { unit } else { start_of(level, unit - 1) }
 }

@@ -5,7 +5,8 @@ use crate::testing::Random;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::BTreeMap;
 
-/// A wheel with the actual deadline of each key and the deadline that its item was scheduled for.
+/// A wheel and two times for each key: the key's actual deadline, and the deadline that the key's item was
+/// scheduled for.
 struct Model {
     wheel: TimingWheel,
     deadlines: BTreeMap<u64, i64>,
@@ -254,7 +255,8 @@ fn repeated_sweeps_remove_colliding_duplicates() {
 
 #[test]
 fn scheduling_during_sweep_preserves_earlier_deadline() {
-    // This happens when a key with a TTL gets a field with a later expire time.
+    // The owner schedules a second item with a later deadline when a hash key with a TTL gets a field that
+    // expires after the key.
     let hashes: Vec<u64> = (1..=100).map(spread).collect();
     let mut wheel = TimingWheel::new(0);
     hashes.iter().for_each(|&hash| wheel.schedule(hash, 1000));
