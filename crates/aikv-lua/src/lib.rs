@@ -8,8 +8,8 @@
 //! # Safety
 //!
 //! Lua raises errors with `longjmp`, which skips Rust frames without running destructors. Therefore **a
-//! function called by Lua must not hold a value with a destructor while it calls into Lua**. Such a function
-//! uses the buffers in [`state::VmContext`] instead of its own.
+//! function called by Lua must not hold a value with a destructor while it calls into Lua**. Instead of
+//! allocating a buffer, such a function uses the buffers in [`state::VmContext`].
 //!
 //! Unless documented otherwise, every `unsafe fn` here must be called with a live Lua state, on the fiber of
 //! that state's script, and with enough free slots on the Lua stack. Lua guarantees 20 slots to each C

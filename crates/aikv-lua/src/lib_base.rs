@@ -12,7 +12,7 @@ use std::ffi::{c_char, c_int, c_void};
 
 /// Number of copied bytes that cost as much as one Lua instruction.
 const BYTES_PER_STEP: usize = 64;
-/// The divisor that scales `math.random` to the range from 0 to 1.
+/// The divisor that scales the generator's output to `[0, 1)` for `math.random`.
 const RANDOM_MAX: f64 = i32::MAX as f64;
 
 /// A standard function to save: its library (`None` for a global), its name and its slot in the context.
@@ -149,8 +149,8 @@ unsafe extern "C-unwind" fn setmetatable(l: LuaState) -> c_int {
     1
 }
 
-/// Brings the next interrupt closer, to account for processing the table in argument 1 from index `from`
-/// onward. Four elements cost about one Lua instruction.
+/// Counts the elements of the table in argument 1, from index `from` onward, as work toward the script's next
+/// interrupt. Four elements cost about one Lua instruction.
 unsafe fn charge_for_elements(l: LuaState, from: f64) {
     if ffi::lua_type(l, 1) == ffi::LUA_TTABLE {
         charge(l, (ffi::lua_objlen(l, 1) as f64 - from) as usize / 4);

@@ -8,7 +8,7 @@ use crate::state::{
 use mlua::ffi;
 use std::ffi::c_int;
 
-/// Tables nested deeper than this are encoded as nil, which terminates cycles.
+/// Tables nested deeper than this are encoded as nil, so that encoding a cyclic table terminates.
 const NESTING_MAX: u32 = 16;
 
 const FUNCTIONS: &[(&[u8], CFunction)] =
@@ -70,7 +70,8 @@ unsafe fn write_string(l: LuaState, text: &[u8]) {
     out.extend_from_slice(text);
 }
 
-/// Writes the type byte `short` with a 16-bit length, or `long` with a 32-bit length.
+/// Writes a type byte and then `len`. The type byte is `short` if `len` fits in 16 bits. Otherwise it is
+/// `long`, and `len` takes 32 bits.
 fn write_len(out: &mut Vec<u8>, short: u8, long: u8, len: usize) {
     match u16::try_from(len) {
         Ok(len) => {
@@ -257,9 +258,9 @@ unsafe fn read_map(l: LuaState, input: &mut Input<'_>, len: u64) -> Result<(), D
     Ok(())
 }
 
-/// Decodes up to `limit` values from argument 1, starting at `offset`. The results are preceded by the next
-/// offset, or -1 at the end of the input. If `limit` and `offset` are both 0, decodes all values and returns
-/// no offset.
+/// Decodes up to `limit` values from argument 1, starting at `offset`. The first Lua result is the offset of
+/// the remaining input, or -1 if no input remains. The decoded values follow. If `limit` and `offset` are
+/// both 0, decodes all values and returns no offset.
 unsafe fn read_many(l: LuaState, limit: i64, offset: i64) -> c_int {
     let all = limit == 0 && offset == 0;
     let data = check_bytes(l, 1);

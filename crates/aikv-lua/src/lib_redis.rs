@@ -150,8 +150,8 @@ unsafe fn validate_call_args(l: LuaState) -> Option<&'static [u8]> {
 /// Returns true if the reply is an error.
 unsafe fn run_command(l: LuaState) -> bool {
     if (*context(l)).killed.is_some() {
-        // A killed script must not run commands. It can get here if it was killed in another Lua coroutine,
-        // because this coroutine may not have reached its hook yet.
+        // A killed script must not run commands. This point is reachable if the kill happened in another Lua
+        // coroutine, because the current coroutine keeps running until its own hook fires.
         raise_killed(l);
     }
     if let Some(text) = validate_call_args(l) {
@@ -290,7 +290,7 @@ unsafe extern "C-unwind" fn log_line(l: LuaState) -> c_int {
     0
 }
 
-/// Always returns true: effects replication has been the only mode since Redis 7.
+/// Always returns true. Since Redis 7, a script is always replicated as the writes that it makes.
 unsafe extern "C-unwind" fn replicate_commands(l: LuaState) -> c_int {
     ffi::lua_pushboolean(l, 1);
     1
@@ -367,8 +367,8 @@ pub(super) unsafe fn request_interrupt(l: LuaState) {
     }
 }
 
-/// Yields [`ScriptStep::Interrupt`] if the script is interruptible, and raises an error if it has been
-/// killed.
+/// Yields [`ScriptStep::Interrupt`], or raises an error if the script has been killed. Does nothing if the
+/// script is not interruptible.
 pub(super) unsafe fn interrupt(l: LuaState) {
     let ctx = context(l);
     if !(*ctx).interruptible {
@@ -395,7 +395,8 @@ pub(super) unsafe fn raise_killed(l: LuaState) -> ! {
     raise(l, reason.as_bytes())
 }
 
-/// Implements `pcall`. An error object is returned as its message string, as before Redis 7.
+/// Implements `pcall`. If the call raises an error object, `pcall` returns only the object's message string,
+/// as Redis did before version 7.
 pub(super) unsafe extern "C-unwind" fn protected_call(l: LuaState) -> c_int {
     ffi::luaL_checkany(l, 1);
     let arguments = ffi::lua_gettop(l) - 1;

@@ -9,7 +9,8 @@ use std::ffi::c_int;
 
 /// Maximum size of an integer field.
 const INTEGER_BYTES_MAX: usize = 32;
-/// The alignment selected by `!` without a number, which is that of a double.
+/// The alignment that the format option `!` selects when no number follows it. This is the alignment of a
+/// double.
 const NATIVE_ALIGN: usize = 8;
 
 const FUNCTIONS: &[(&[u8], CFunction)] = &[(b"pack", pack), (b"unpack", unpack), (b"size", size)];
@@ -144,7 +145,8 @@ impl Format {
     }
 }
 
-/// Converts a number to a little-endian 64-bit integer, padded with zeros.
+/// Converts a number to a little-endian 64-bit integer, and pads the result with zeros to `INTEGER_BYTES_MAX`
+/// bytes.
 fn integer_bytes(number: f64) -> [u8; INTEGER_BYTES_MAX] {
     let value = if number < 0.0 { number as i64 as u64 } else { number as u64 };
     let mut bytes = [0; INTEGER_BYTES_MAX];

@@ -1,6 +1,6 @@
 //! Lua pattern matching: `string.find`, `match`, `gmatch` and `gsub`, as specified in the Lua 5.1 manual.
-//! Lua's own matcher cannot be interrupted, although some patterns take years on a short string. It also has
-//! no recursion limit. This implementation is interruptible and limits its recursion depth.
+//! Lua's own matcher has no recursion limit and cannot be interrupted, although some patterns take years on a
+//! short string. This implementation is interruptible and limits its recursion depth.
 
 use crate::state::{
     LuaState, argument_error, bytes_at, c, charge, check_bytes, error, push, raise_top, reserve_stack,
@@ -77,8 +77,8 @@ impl<'a> Matcher<'a> {
         self.pattern.get(pos).copied().unwrap_or(0)
     }
 
-    /// Starts a new match of the pattern from `p` against the text at `s`. Returns the end offset of the
-    /// match.
+    /// Starts a new match at text offset `s` and pattern offset `p`. Returns the text offset at which the
+    /// match ends.
     unsafe fn match_at(&mut self, s: usize, p: usize) -> Option<usize> {
         self.level = 0;
         self.depth = 0;
@@ -190,8 +190,8 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Returns the offset of the `]` that closes the set opened at `p`. The first character of a set never
-    /// closes it.
+    /// Returns the offset of the `]` that closes the set opened at `p`. A `]` that is the first character of
+    /// the set, as in `[]]`, does not close the set.
     unsafe fn set_end(&self, p: usize) -> usize {
         let mut pos = p + 1 + usize::from(self.item(p + 1) == b'^');
         loop {
@@ -334,8 +334,8 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Returns true if `byte` is in the class `%<class>`. An uppercase class is the complement, and a character
-/// that is not a class matches itself.
+/// Returns true if `byte` is in the class `%<class>`. An uppercase letter negates the class: `%D` matches
+/// every byte that `%d` does not. If `class` does not name a class, as in `%.`, only that character matches.
 fn is_in_class(byte: u8, class: u8) -> bool {
     let is = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
@@ -523,8 +523,8 @@ unsafe fn add_replacement(m: &Matcher<'_>, out: *mut ffi::luaL_Buffer, kind: c_i
     ffi::luaL_addvalue(out);
 }
 
-/// Appends the replacement string in argument 3, expanding `%1` to `%9` to captures and `%0` to the whole
-/// match.
+/// Appends the replacement string in argument 3. In that string, `%0` stands for the whole match, and `%1`
+/// through `%9` stand for the captures.
 unsafe fn add_template(m: &Matcher<'_>, out: *mut ffi::luaL_Buffer, from: usize, end: usize) {
     let mut rest = bytes_at(m.l, 3);
     while let Some(escape) = rest.iter().position(|b| *b == ESCAPE) {

@@ -23,8 +23,8 @@ type ErrorMessage = &'static str;
 pub(super) const BAD_NAME: ErrorMessage = "Library names can only contain letters, numbers, or \
     underscores(_) and must be at least one character long";
 
-/// Implements `redis.register_function`. The arguments are collected in the VM's context. In local variables
-/// they would leak, because a Lua error skips destructors.
+/// Implements `redis.register_function`. The arguments are collected in the VM's context, not in local
+/// variables. A Lua error skips destructors, so local variables would leak memory.
 pub(super) unsafe extern "C-unwind" fn register_function(l: LuaState) -> c_int {
     if registrations(l).is_none() {
         raise(l, b"redis.register_function can only be called on FUNCTION LOAD command");

@@ -163,8 +163,8 @@ unsafe fn push_scripts_globals(l: LuaState) {
     ffi::lua_rawset(l, base_slot::GLOBALS);
 }
 
-/// Pushes the globals for FUNCTION LOAD, which allow little more than registering functions. Pushes nil in
-/// the EVAL VM.
+/// Pushes the globals table for FUNCTION LOAD. With those globals, a library can do little more than register
+/// functions. In the EVAL VM, pushes nil instead.
 unsafe fn push_load_globals(l: LuaState, role: VmRole) {
     if role == VmRole::Scripts {
         return ffi::lua_pushnil(l);
@@ -187,7 +187,8 @@ unsafe fn add_server_alias(l: LuaState) {
     set_field(l, b"server");
 }
 
-/// Makes reading an undefined field of the table on top of the stack raise an error.
+/// Gives the table on top of the stack a metatable that raises an error when a script reads an undefined
+/// field.
 unsafe fn reject_undefined_fields(l: LuaState) {
     ffi::lua_createtable(l, 0, 1);
     set_function(l, b"__index", lib_redis::no_such_global);
@@ -214,7 +215,7 @@ pub(super) unsafe fn protect(l: LuaState) {
     make_proxy(l, -2);
 }
 
-/// Pops the table on top of the stack and turns the empty table at `index` into a proxy for it.
+/// Turns the empty table at `index` into a proxy for the table on top of the stack, and pops the top table.
 unsafe fn make_proxy(l: LuaState, index: c_int) {
     ffi::lua_createtable(l, 0, 4);
     // Stack: ..., proxy, underlying table, metatable

@@ -16,8 +16,8 @@ pub(super) type CFunction = ffi::lua_CFunction;
 
 /// Default number of instructions between interrupts.
 pub(super) const HOOK_INSTRUCTIONS: c_int = 10_000;
-/// Bytes of a single allocation, typically a table, per unit of [`VmContext::weight`]. The higher the weight,
-/// the more often the script is interrupted.
+/// A single large allocation, typically a table, raises [`VmContext::weight`] to the allocation's size
+/// divided by this number. The higher the weight, the more often the script is interrupted.
 const TABLE_WEIGHT_BYTES: usize = 16 * 1024 * 1024;
 /// The shared buffer is freed at the end of a script if its capacity exceeds this.
 const BUFFER_KEPT_BYTES: usize = 64 * 1024;
@@ -25,7 +25,8 @@ const BUFFER_KEPT_BYTES: usize = 64 * 1024;
 /// `check_buffer`.
 const BUFFER_SLACK_BYTES: usize = 4096;
 
-/// A standard library function that its sandboxed replacement calls after additional checks.
+/// A saved standard library function. The sandbox replaces the function with a wrapper, which adds checks and
+/// calls the original.
 #[derive(Clone, Copy)]
 pub(super) enum OriginalFn {
     Insert,
@@ -71,8 +72,8 @@ pub(super) struct VmContext {
     pub interruptible: bool,
     /// The caller has requested an interrupt right after the current reply is delivered.
     pub interrupt_requested: bool,
-    /// Work done by library functions and on long strings, measured in Lua instructions. When the total
-    /// reaches `HOOK_INSTRUCTIONS`, the script is interrupted and the total restarts at 0.
+    /// The work of running library functions and of creating long strings, measured in Lua instructions. When
+    /// the total reaches `HOOK_INSTRUCTIONS`, the script is interrupted and the total restarts at 0.
     pub charged_steps: usize,
     /// Estimates how much longer than usual one instruction can take. See [`VmContext::raise_weight`].
     pub weight: usize,
@@ -118,8 +119,8 @@ impl VmContext {
 
 impl VmContext {
     /// Records that a large object exists, so that interrupts come after fewer instructions. This is needed
-    /// because a single instruction may scan the whole object. Examples are comparing strings, converting a
-    /// string to a number and finding the next table key.
+    /// because a single instruction may scan the whole object. For example, one instruction can compare two
+    /// strings, convert a string to a number, or search a table for its next key.
     #[inline]
     pub(super) unsafe fn raise_weight(ctx: *mut VmContext, weight: usize) {
         (*ctx).weight = (*ctx).weight.max(weight);
@@ -275,7 +276,7 @@ pub(super) unsafe fn push_field_table(l: LuaState, field: &[u8], value: &[u8]) {
     ffi::lua_rawset(l, -3);
 }
 
-/// Pops a value and stores it as the field `name` of the table below it.
+/// Pops the value on top of the stack, and stores it as the field `name` of the table that is then on top.
 pub(super) unsafe fn set_field(l: LuaState, name: &[u8]) {
     push(l, name);
     ffi::lua_insert(l, -2);

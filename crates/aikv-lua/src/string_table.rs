@@ -1,7 +1,7 @@
 //! A replacement for Lua's string interning (`lstring.c`). The functions here have the same symbol names, so
-//! the linker uses them and omits `lstring.c`. The reason is that Lua 5.1 hashes at most 32 bytes of a long
-//! string. Strings that differ only in the other bytes all collide. With the original code, a reply with many
-//! such strings took seconds to convert.
+//! the linker uses them and omits `lstring.c`. The replacement is needed because Lua 5.1 hashes at most 32
+//! bytes of a long string. Strings that differ only in the other bytes all collide. With the original code, a
+//! reply with many such strings took seconds to convert.
 //!
 //! Two hashes are used. A secretly seeded hash selects the bucket in the string table, and is recomputed when
 //! that table is resized. A second hash is stored in the string and used by Lua tables. For short strings,
@@ -20,12 +20,13 @@ const LONG_BYTES: usize = 32;
 /// Creating a string of at least this length counts as extra work toward the next interrupt, because the
 /// instruction count does not reflect the cost.
 const BIG_BYTES: usize = 4096;
-/// Bytes of a string per unit of `VmContext::weight`. The higher the weight, the more often the script is
-/// interrupted.
+/// A long string raises `VmContext::weight` to the string's length divided by this number. The higher the
+/// weight, the more often the script is interrupted.
 pub(super) const STRING_WEIGHT_BYTES: usize = 128 * 1024;
 /// Number of bytes that can be copied, hashed and compared in the time of one instruction.
 const BYTES_PER_STEP: usize = 64;
-/// The table never shrinks below this size, because short scripts would regrow it after every collection.
+/// The string table never shrinks below this number of buckets. Otherwise even short scripts would have to
+/// grow the table again after every garbage collection.
 const BUCKETS_MIN: c_int = 2048;
 
 unsafe extern "C-unwind" {

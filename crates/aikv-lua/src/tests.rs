@@ -670,7 +670,8 @@ fn libraries_register_functions() {
 
 #[test]
 fn load_reader_can_use_buffered_libraries() {
-    // Regression test: `load` used to collect its chunks in the buffer that these functions share.
+    // Regression test: `load` used to collect its chunks in the shared buffer, which the functions below can
+    // overwrite.
     for other in [
         "cjson.encode({})",
         "cjson.decode('\"x\"')",

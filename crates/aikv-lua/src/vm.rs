@@ -1,9 +1,9 @@
 //! The Lua VM: compiles code, runs it on a fiber and exposes the result.
 //!
-//! A run passes through four phases. `prepare_call` or `prepare_load` takes the VM from idle to ready.
-//! `start` moves it to the running phase, where it stays while the caller handles each [`ScriptStep`] and
-//! resumes the script. After [`ScriptStep::Done`], the caller reads the result and calls `reset` or
-//! `finish_load` to return to idle.
+//! A run passes through four phases: idle, ready, running and done. `prepare_call` or `prepare_load` takes
+//! the VM from idle to ready. `start` moves the VM to the running phase, where it stays while the caller
+//! handles each [`ScriptStep`] and resumes the script. After [`ScriptStep::Done`], the caller reads the
+//! result and calls `reset` or `finish_load` to return to idle.
 
 use crate::convert::{self, ReplyCursor, ReplyWriter, WriteProgress};
 use crate::register::Registration;
@@ -18,7 +18,8 @@ use std::ffi::{CStr, c_int};
 /// Size of the fiber's native stack. Lua allows 200 nested C calls of up to 10 KiB each, and the pattern
 /// matcher recurses up to its own depth limit. Untouched pages use no memory.
 const STACK_BYTES: usize = 16 * 1024 * 1024;
-/// A new collection cycle starts when the heap reaches this percentage of its live size.
+/// A new garbage collection cycle starts when the heap has grown to this percentage of the size that survived
+/// the previous cycle.
 const GC_PAUSE: c_int = 200;
 
 /// A garbage collection step runs after this many compilations. Compiling creates garbage, but does not
@@ -389,8 +390,8 @@ impl Vm {
         unsafe { (*self.context).resp }
     }
 
-    /// Returns true if `redis.set_repl` currently enables propagation to replicas (if `to_replicas` is set)
-    /// or to the AOF (otherwise).
+    /// Returns true if the current `redis.set_repl` flags propagate writes to one destination. The
+    /// destination is the replicas if `to_replicas` is set, and the AOF otherwise.
     pub fn propagates(&self, to_replicas: bool) -> bool {
         let wanted = if to_replicas { lib_redis::REPL_REPLICA } else { lib_redis::REPL_AOF };
         // SAFETY: The context lives as long as `self`.
@@ -524,9 +525,9 @@ pub(super) unsafe fn suspend(ctx: *mut VmContext, step: ScriptStep) -> ResumeInp
     (*(*ctx).yielder).suspend(step)
 }
 
-/// Sets the global whose name is at stack index `name` to an array of `items`. The previous run's table is
-/// reused if it still has the right shape. That is safe because nothing outlives a script, so no other
-/// reference to the table exists.
+/// Stores an array of `items` in a global variable. `name` is the stack index of the variable's name. The
+/// previous run's table is reused if it still has the right shape. That is safe because a script cannot keep
+/// a reference to the table after the script ends.
 unsafe fn set_global_array<'a>(l: LuaState, name: c_int, items: impl ExactSizeIterator<Item = &'a [u8]>) {
     ffi::lua_pushvalue(l, name);
     ffi::lua_rawget_(l, base_slot::GLOBALS);

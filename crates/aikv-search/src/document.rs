@@ -16,7 +16,8 @@ pub enum Value<'a> {
     Object,
 }
 
-/// The purpose for which the engine reads a path. An adapter can use it to find a precompiled JSON path.
+/// The purpose for which the engine reads a path. An implementation of `Document` can use the attribute to
+/// find a precompiled JSON path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attribute {
     Field(FieldId),
@@ -31,14 +32,15 @@ pub trait Document {
     /// empty if there is no such value.
     fn values(&self, attribute: Attribute, path: &[u8]) -> Vec<Value<'_>>;
 
-    /// Returns the Unix time from which queries must ignore the document: the earliest expire time of the key
-    /// and of the hash fields in the schema.
+    /// Returns the Unix time from which queries must ignore the document. This is when the key expires, or
+    /// when a hash field that is in the schema expires, whichever comes first.
     fn expire_ms(&self) -> Option<i64>;
 }
 
-/// The keys of the database that an index belongs to. A query opens keys to compute exact vector distances
-/// and to sort by a field that has no column.
+/// The keys of the database that an index belongs to. A query reads a key to compute an exact vector
+/// distance, or to sort by a field whose values the index does not store in a column.
 pub trait DocumentSource {
-    /// Returns `None` if the key does not exist or has another type.
+    /// Returns `None` if the key does not exist, or if it does not have the type (hash or JSON) that the
+    /// index covers.
     fn document(&self, key: &[u8]) -> Option<Box<dyn Document + '_>>;
 }

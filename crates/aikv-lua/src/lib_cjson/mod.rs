@@ -15,8 +15,8 @@ use std::ffi::{c_char, c_int};
 pub(super) struct CjsonSettings {
     /// Encode excessively sparse arrays as objects instead of raising an error.
     pub sparse_convert: bool,
-    /// An array is excessively sparse if its highest index exceeds its element count times this ratio. 0
-    /// disables the check.
+    /// An array is excessively sparse if its highest index is greater than `sparse_ratio` times its number of
+    /// elements. A ratio of 0 disables the check.
     pub sparse_ratio: c_int,
     /// Arrays up to this length are never considered sparse.
     pub sparse_safe: c_int,
@@ -79,7 +79,8 @@ pub(super) unsafe fn push_main(l: LuaState) {
     (*context(l)).json = push_table(l);
 }
 
-/// Pushes a `cjson` table with its own settings, which its functions hold as an upvalue.
+/// Pushes a new `cjson` table that has its own settings. Each function in the table holds those settings as
+/// an upvalue.
 unsafe fn push_table(l: LuaState) -> *mut CjsonSettings {
     let settings: *mut CjsonSettings = ffi::lua_newuserdata(l, size_of::<CjsonSettings>()).cast();
     settings.write(CjsonSettings::default());
@@ -109,8 +110,8 @@ pub(super) unsafe fn settings(l: LuaState) -> *mut CjsonSettings {
 
 // ---- Settings ----
 
-/// Pads the arguments with nil to `count` and returns the settings. Raises an error if there are more
-/// arguments.
+/// Pads the argument list with nil until it has `count` values, and returns the settings. Raises an error if
+/// there are more than `count` arguments.
 unsafe fn settings_with_args(l: LuaState, count: c_int) -> *mut CjsonSettings {
     if ffi::lua_gettop(l) > count {
         argument_error(l, count + 1, c"found too many arguments");

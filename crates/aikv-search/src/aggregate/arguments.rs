@@ -4,7 +4,8 @@ use super::{AggregateError, ArgumentProblem};
 use crate::query::lossy;
 use aikv_sys::util::num::parse_f64;
 
-/// The unread arguments. Each method takes the name of the option for its error message.
+/// The unread arguments. The `option` parameter of a method is the name of the option being parsed, for use
+/// in error messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Arguments<'a> {
     rest: &'a [&'a [u8]],
@@ -42,7 +43,7 @@ impl<'a> Arguments<'a> {
         self.bytes(option).map(lossy)
     }
 
-    /// Consumes the name of a property, whose `@` is optional.
+    /// Consumes the name of a property, with or without a leading `@`.
     pub(super) fn property(&mut self, option: &'static str) -> Result<String, AggregateError> {
         self.bytes(option).map(property_name)
     }
@@ -57,7 +58,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// Consumes a whole number. Some clients format one as `1000.0`.
+    /// Consumes a whole number. The form `1000.0` is accepted, because some clients send it.
     pub(super) fn count(&mut self, option: &'static str) -> Result<usize, AggregateError> {
         let number = self.number(option)?;
         if number.fract() == 0.0 { Ok(number as usize) } else { Err(bad(option, ArgumentProblem::WrongType)) }

@@ -1,6 +1,7 @@
 //! The format in which a shard sends input rows to the node that runs the pipeline.
 //!
-//! A value is a tag and its content. A list or a string starts with its length, as a little-endian `u64`.
+//! A value is encoded as a type byte followed by the content. A row, and the content of an array, a map or a
+//! string, starts with its length as a little-endian `u64`.
 
 use super::{MapEntry, Row, Value};
 
@@ -10,7 +11,7 @@ const NUMBER: u8 = 2;
 const STRING: u8 = 3;
 const ARRAY: u8 = 4;
 const MAP: u8 = 5;
-/// Input rows have at most one level of arrays and maps.
+/// The deepest nesting that the decoder accepts. Real input rows have at most one level of arrays and maps.
 const MAX_DEPTH: usize = 8;
 
 pub fn encode_rows(rows: &[Row]) -> Vec<u8> {
@@ -63,7 +64,8 @@ fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-/// Removes one row from the front of `bytes`. Returns `None` if they are not a result of [`encode_rows`].
+/// Decodes one row and removes it from the front of `bytes`. Returns `None` if `bytes` does not start with a
+/// row in the format of [`encode_rows`].
 pub fn decode_row(bytes: &mut &[u8]) -> Option<Row> {
     let mut decoder = Decoder { rest: bytes };
     let row = decoder.list(Decoder::cell)?;

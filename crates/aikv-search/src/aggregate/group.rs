@@ -11,11 +11,12 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use std::collections::{VecDeque, btree_set};
 use std::hash::BuildHasher;
 
-/// A row belongs to one group for each combination of the elements of its array keys. The query cannot pause
-/// in the middle of a row, so the number of groups per row is limited.
+/// If the GROUPBY properties of a row are arrays, the row belongs to one group for each combination of their
+/// elements. For example, `[a, b]` and `[x, y]` give four groups. The query cannot pause in the middle of a
+/// row, so the number of groups per row is limited.
 const MAX_GROUPS_PER_ROW: usize = 1 << 16;
-/// Limits the bytes that are processed for a row that belongs to several groups. A row is never split over
-/// time slices.
+/// Limits the bytes that are processed for a row that belongs to several groups. Such a row is processed
+/// again for each group, and the query cannot pause until the row is finished.
 const MAX_BYTES_PER_ROW: usize = 64 << 20;
 /// The work of finding a row's group.
 const LOOKUP_WORK: usize = 4;
@@ -40,8 +41,8 @@ struct GroupRef {
     position: u32,
 }
 
-/// Expands a 32-bit hash to 64 bits. The table needs both ends: it takes the bucket from the low bits of a
-/// hash, and a tag from the high bits.
+/// Expands a 32-bit hash to 64 bits. Both halves must be filled, because the table takes the bucket from the
+/// low bits and a tag from the high bits.
 fn widen(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -164,7 +165,7 @@ impl Grouper {
         Ok(position)
     }
 
-    /// Frees what the last [`Grouper::pop`] has left behind.
+    /// Frees the values that the last [`Grouper::pop`] moved to `garbage`.
     pub(super) fn free_garbage(&mut self, work: &mut Work) -> Progress {
         while let Some(values) = self.garbage.last_mut() {
             work.charge(ALLOCATION_WORK);

@@ -1,7 +1,8 @@
 //! The clauses of FT.HYBRID, and the fusion of its text ranking with its vector ranking.
 //!
-//! Each ranking is a separate query. Its hits become *candidates*: input rows that also carry the ranking,
-//! the key and the score. Candidates from several shards can be concatenated before they are fused.
+//! Each ranking is a separate query. Each hit becomes a *candidate*: an input row with three extra cells for
+//! the key, the score and the ranking that found the hit. Candidates from several shards can be concatenated
+//! before they are fused.
 
 use super::AggregateError::{self, Malformed};
 use super::value::set_cell;
@@ -18,7 +19,8 @@ const DEFAULT_K: usize = 10;
 const DEFAULT_WINDOW: usize = 20;
 const DEFAULT_RRF_CONSTANT: f64 = 60.0;
 const DEFAULT_LINEAR_WEIGHTS: [f64; 2] = [0.3, 0.7];
-/// The alias that a range query gives to its distance. Without an alias, the query would yield no distance.
+/// The name under which a range query reports each hit's vector distance. A range query reports distances
+/// only if it has such an alias.
 const RANGE_DISTANCE: &str = "__vsim_distance";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +69,7 @@ pub struct Hybrid {
     fusion: Fusion,
     /// The number of hits that each ranking contributes to the fusion.
     window: usize,
-    /// The names of the scores, by ranking.
+    /// The YIELD_SCORE_AS name of each ranking's score, indexed by `Ranking`.
     aliases: [Option<String>; 2],
     combined_alias: Option<String>,
 }
@@ -130,7 +132,8 @@ impl Hybrid {
         parse_alias(args, &mut self.aliases[Ranking::Vector as usize]).map(|_| ())
     }
 
-    /// Reads pairs of names and values, and returns a cursor at the value of `required`.
+    /// Reads the name-value pairs in `list`. Returns a cursor positioned at the value of the option named
+    /// `required`, or an empty cursor if that option is absent.
     fn parse_vector_options<'a>(
         &mut self,
         mut list: Arguments<'a>,
@@ -149,8 +152,8 @@ impl Hybrid {
         Ok(value)
     }
 
-    /// Reads `query [POLICY policy] [BATCH_SIZE size]`, which may be preceded by a count. The options are
-    /// hints without effect.
+    /// Reads `query [POLICY policy] [BATCH_SIZE size]`, which may be preceded by a count. POLICY and
+    /// BATCH_SIZE are only hints, so they are validated and then ignored.
     fn parse_filter(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
         let mut after_list = *args;
         let mut list = after_list.list("FILTER").ok().filter(|list| !list.is_empty());
@@ -209,7 +212,8 @@ impl Hybrid {
         }
     }
 
-    /// Returns the query of a ranking. The vector query yields its distance under its first distance name.
+    /// Returns the query of a ranking. For the vector ranking, the distance of a hit is reported under the
+    /// first name in `Query::distance_names`.
     ///
     /// # Errors
     /// Fails if the query is malformed or has a vector clause of its own.
@@ -244,7 +248,8 @@ impl Hybrid {
         Ok(Query { root, knn: None })
     }
 
-    /// Returns the properties of a fused row. The key and the score are returned unless there is a LOAD.
+    /// Returns the properties of a fused row. If `steps` has no LOAD, the reply includes the key and the
+    /// combined score by default.
     pub fn properties(&self, steps: &Steps) -> Vec<Property> {
         let property =
             |name: &str, source, is_returned| Property { name: name.to_owned(), source, is_returned };
@@ -275,7 +280,9 @@ impl Hybrid {
         row
     }
 
-    /// Returns the input rows of `plan`, best first. Rows with equal scores keep the order of the rankings.
+    /// Merges the two rankings into one list of input rows for `plan`, with the highest combined score first.
+    /// Rows with equal scores stay in ranked order, with the text hits before the hits that only the vector
+    /// query found.
     pub fn fuse(&self, candidates: Vec<Row>, plan: &Plan) -> Vec<Row> {
         let mut positions = HashMap::new();
         let mut fused: Vec<Fused> = Vec::new();

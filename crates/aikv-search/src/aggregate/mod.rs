@@ -1,8 +1,9 @@
 //! The pipeline of FT.AGGREGATE and FT.HYBRID.
 //!
-//! [`Steps`] are the parsed arguments. A [`Plan`] binds their property names to columns, and lists the
-//! [`Input`]s that the caller must read from each document. A [`Pipeline`] needs only the rows of those
-//! inputs and not the documents, so it can run on any node of a cluster.
+//! [`Steps`] are the parsed arguments. A [`Plan`] binds the property names in those steps to columns, and
+//! lists the [`Input`]s that the caller must read from each document. The values read from one document form
+//! an input row. A [`Pipeline`] needs only the input rows and not the documents, so it can run on any node of
+//! a cluster.
 
 mod arguments;
 mod codec;

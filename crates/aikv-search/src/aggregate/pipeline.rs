@@ -1,7 +1,8 @@
 //! Runs a [`Plan`] one row at a time, so that the caller can pause between any two rows.
 //!
-//! A row passes through the stages until it is dropped, or retained by a sort or a grouping. When the source
-//! is exhausted, those stages are emptied from first to last, and their rows pass through the later stages.
+//! A row passes through the stages until a stage drops it, or until a sort or grouping stage retains it. When
+//! the source is exhausted, the sort and grouping stages are emptied from first to last. The rows from each
+//! emptied stage pass through the stages after it.
 
 use super::group::Grouper;
 use super::plan::{BoundExpr, Operation};
@@ -14,7 +15,7 @@ use crate::work::{Progress, Work};
 const STAGE_WORK: usize = 4;
 /// The work of one heap operation.
 const SORT_WORK: usize = 16;
-/// The bytes of a row that can be processed in one unit of work.
+/// The number of row bytes that can be processed in one unit of work.
 const BYTES_PER_WORK_UNIT: usize = 16;
 
 /// The settings of one run.
@@ -30,10 +31,11 @@ pub struct Limits {
 
 /// Supplies the input rows of a plan.
 pub trait RowSource {
-    /// Returns the number of remaining calls of [`RowSource::next_row`].
+    /// Returns how many more times [`RowSource::next_row`] can be called.
     fn remaining(&self) -> usize;
 
-    /// Replaces `row`, whose allocation may be reused. Returns false for a document that no longer exists.
+    /// Replaces `row` with the next input row, and may reuse its allocation. Returns false if the document
+    /// for the next row no longer exists.
     fn next_row(&mut self, row: &mut Row, work: &mut Work) -> bool;
 }
 
@@ -50,7 +52,7 @@ impl RowSource for std::vec::IntoIter<Row> {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output {
     Row(Row),
-    /// The allowance ran out.
+    /// The `Work` allowance ran out. Call `poll` again.
     Pending,
     Done,
 }
@@ -124,7 +126,7 @@ impl Pipeline {
         total.unwrap_or(self.output_rows)
     }
 
-    /// Works until there is a result or the allowance runs out.
+    /// Runs the pipeline until it produces a row, finishes, or uses up the allowance in `work`.
     ///
     /// # Errors
     /// Fails if an expression fails or a limit is exceeded. The pipeline must not be used after that.

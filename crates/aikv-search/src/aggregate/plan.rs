@@ -22,9 +22,10 @@ pub enum Source {
     Yielded(usize),
     /// The words of the query that the document contains, as an array.
     MatchedTerms,
-    /// A field of the schema as the key stores it.
+    /// A field of the schema, with the original value that is stored in the key.
     Field(FieldId),
-    /// A field that a step uses without LOAD. A SORTABLE field has its normalized value.
+    /// A field that a step uses without LOAD. If the field is SORTABLE, the column holds the normalized value
+    /// that the index uses for sorting.
     SortValue(FieldId),
     /// A hash field or a JSON path that is not in the schema.
     Path(String),
@@ -37,7 +38,8 @@ pub enum Source {
 pub struct Property {
     pub name: String,
     pub source: Source,
-    /// False if the property is returned only after LOAD.
+    /// True if the reply includes the property by default. Otherwise the reply includes it only if a LOAD
+    /// names it.
     pub is_returned: bool,
 }
 
@@ -81,11 +83,11 @@ struct Column {
 enum Role {
     Returned,
     Hidden,
-    /// The column of `LOAD *`, whose entries are returned.
+    /// The column of `LOAD *`, which holds a map. Each entry of the map is returned as a separate property.
     AllFields,
 }
 
-/// The columns of the rows between two GROUPBY steps.
+/// The columns of a row. Each GROUPBY step replaces them with a new set.
 #[derive(Clone, Debug, Default)]
 struct Columns {
     list: Vec<Column>,
@@ -174,7 +176,7 @@ struct Planner<'a> {
     plan: Plan,
     schema: &'a Schema,
     properties: &'a [Property],
-    /// True after the first GROUPBY, where rows no longer belong to documents.
+    /// True after the first GROUPBY. From then on, a row represents a group and not a document.
     is_grouped: bool,
 }
 

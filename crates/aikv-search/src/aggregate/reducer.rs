@@ -29,7 +29,8 @@ keyword_enum! {
     }
 }
 
-/// A reducer with its arguments. `P` is the name of a property, or its column once the plan is made.
+/// A reducer with its arguments. `P` identifies a property: by name after parsing, and by column number after
+/// planning.
 #[derive(Clone, Debug)]
 pub(super) struct Reducer<P> {
     function: Function,
@@ -75,7 +76,8 @@ impl Reducer<String> {
             Function::Quantile => {
                 let quantile = args.number(name).ok().filter(|quantile| *quantile <= 1.0);
                 self.quantile = quantile.ok_or(Malformed("Percentage must be between 0.0 and 1.0"))?;
-                // Redis estimates quantiles and accepts a resolution. Ours are exact.
+                // Redis estimates quantiles and accepts a resolution argument. AiKv computes exact quantiles,
+                // so it ignores that argument.
                 if !args.is_empty() {
                     args.positive_count(name)?;
                 }
@@ -98,7 +100,8 @@ impl Reducer<String> {
         Ok(())
     }
 
-    /// `FIELDS *` leaves the inputs empty.
+    /// Parses the arguments of COLLECT. `FIELDS *` leaves `inputs` empty, and `bind` selects the properties
+    /// later.
     fn parse_collect(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
         if !args.eat("FIELDS") {
             return Err(Malformed("Bad arguments for COLLECT: FIELDS must come first"));
@@ -147,7 +150,7 @@ pub(super) enum Accumulator {
     Moments(Moments),
     Numbers(Vec<f64>),
     Distinct(BTreeSet<Value>),
-    /// Each row has the inputs and then the sort keys.
+    /// Each row holds the values of the reducer's `inputs`, followed by the values of its sort keys.
     Rows(Box<Sorter>),
     Sample {
         values: Vec<Value>,
@@ -208,7 +211,8 @@ impl Reducer<usize> {
             Function::FirstValue | Function::Collect => {
                 let keys = self.order.iter().zip(self.inputs.len()..);
                 let keys = keys.map(|(key, property)| SortKey { property, direction: key.direction });
-                // Duplicates are removed after sorting, and the window is applied after that.
+                // With DISTINCT, the sorter must keep all rows. `collect` removes the duplicates from the
+                // sorted rows, and only then applies the LIMIT.
                 let window = if self.is_distinct { Window::ALL } else { self.window };
                 Accumulator::Rows(Box::new(Sorter::new(keys.collect(), window)))
             }
@@ -263,12 +267,14 @@ impl Reducer<usize> {
         Ok(())
     }
 
-    /// These reducers count an array as one value.
+    /// Returns true for the reducers that count distinct values. These reducers treat an array as one value
+    /// instead of reading its elements.
     fn is_counting(&self) -> bool {
         matches!(self.function, Function::CountDistinct | Function::CountDistinctish)
     }
 
-    /// Values that are not a part of the result are moved to `garbage`, for the caller to free in steps.
+    /// Returns the reducer's result for one group. A set of distinct values that was only counted is moved to
+    /// `garbage`, so that the caller can free it incrementally.
     pub(super) fn finish(
         &self,
         accumulator: Accumulator,

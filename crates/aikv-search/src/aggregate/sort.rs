@@ -1,4 +1,5 @@
-//! Sorts rows and keeps the best of them. A heap makes both filling and emptying incremental.
+//! Sorts rows and keeps only the best ones, meaning those that sort first. The rows are in a heap, so the
+//! caller can pause after adding or removing any row.
 
 use super::arguments::Arguments;
 use super::pipeline::Memory;
@@ -11,7 +12,7 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-/// A sort criterion. `P` is the name of a property, or its column once the plan is made.
+/// A sort criterion. `P` identifies a property: by name after parsing, and by column number after planning.
 #[derive(Clone, Debug)]
 pub(super) struct SortKey<P> {
     pub property: P,
@@ -64,8 +65,9 @@ impl Window {
     }
 }
 
-/// Rows without a value come last in both directions. GROUPBY gives such rows the key null, which does count
-/// as a value and is less than all others.
+/// A row that lacks the sort property comes last, for both ASC and DESC. Null is different: it counts as a
+/// value, and is less than all other values. GROUPBY uses null as the key for rows that lack the grouped
+/// property.
 fn compare_rows(keys: &[SortKey<usize>], left: &[Option<Value>], right: &[Option<Value>]) -> Ordering {
     let mut orderings = keys.iter().map(|key| {
         let (left, right) = (cell(left, key.property), cell(right, key.property));
@@ -105,7 +107,7 @@ impl PartialEq for Entry {
 
 impl Eq for Entry {}
 
-/// A stable sort that keeps only the rows up to the end of a window.
+/// A stable sort that keeps only the first `window.end()` rows of the sorted order.
 pub(super) struct Sorter {
     keys: Arc<[SortKey<usize>]>,
     window: Window,

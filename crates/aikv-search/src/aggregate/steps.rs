@@ -8,7 +8,7 @@ use crate::expr::Expr;
 use crate::query::lossy;
 
 const MAX_STEPS: usize = 256;
-/// The limit for the properties of one step and for the columns of a row.
+/// The maximum number of arguments in a step's property list, and the maximum number of columns in a row.
 pub(super) const MAX_PROPERTIES: usize = 4096;
 /// The number of rows that SORTBY and FT.HYBRID return without an explicit limit, as in Redis.
 pub(super) const DEFAULT_WINDOW: Window = Window { offset: 0, count: 10 };
@@ -77,7 +77,7 @@ impl Steps {
         if self.list.len() > MAX_STEPS { Err(AggregateError::TooComplex) } else { Ok(true) }
     }
 
-    /// Limits the result to the default of FT.HYBRID, unless it has a limit.
+    /// Applies the default LIMIT of FT.HYBRID, if the steps do not already limit the final result.
     pub fn limit_by_default(&mut self) {
         self.arrange(|arrangement| _ = arrangement.window.get_or_insert(DEFAULT_WINDOW));
     }
@@ -120,7 +120,8 @@ impl Steps {
     }
 }
 
-/// Consumes a counted list that has one or more arguments per property.
+/// Consumes a count and that many arguments, which describe properties. Fails if there are more than
+/// `MAX_PROPERTIES` arguments.
 pub(super) fn parse_list<'a>(
     args: &mut Arguments<'a>,
     option: &'static str,

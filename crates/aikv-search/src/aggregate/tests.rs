@@ -1,4 +1,5 @@
-//! Tests of planning, the pipeline, fusion and the row format. Pipelines run in the smallest steps.
+//! Tests of planning, the pipeline, fusion and the row format. Each call of `Pipeline::poll` gets one unit of
+//! work, so that the pipeline pauses as often as possible.
 
 use super::*;
 use crate::query::{Dialect, NodeKind, Params, ParseOptions, lossy};
@@ -181,7 +182,8 @@ fn exceeding_a_limit_is_an_error() {
 
 #[test]
 fn large_row_in_many_groups_is_rejected() {
-    // All combinations of the two arrays are the same group, so only the work per row is excessive.
+    // All elements of the two arrays are equal, so there is only one group. The row is rejected because of
+    // the work that its combinations take, not because of the number of groups.
     let input = [document(&"a,".repeat(200), None)];
     let grouping = "APPLY split(@g) AS x APPLY split(@g) AS y GROUPBY 2 @x @y REDUCE COUNT 0 AS c";
     assert_eq!(run(grouping, &input), Err(AggregateError::TooComplex));

@@ -9,10 +9,11 @@ use std::sync::Arc;
 /// The precision of numbers in replies, which Redis formats with `%.12g`.
 const SIGNIFICANT_DIGITS: i32 = 12;
 
-/// The values of one document or group, by column. `None` is a property that the row does not have.
+/// The values of one document or group, by column. `None` means that the row does not have that property.
 pub type Row = Vec<Option<Value>>;
 
-/// A value that is cheap to clone. Its order is total: null, numbers, strings, arrays and then maps.
+/// A value that is cheap to clone. Values have a total order. Null sorts first, followed by numbers, strings,
+/// arrays and maps.
 #[derive(Clone, Debug)]
 pub enum Value {
     Null,
@@ -54,7 +55,7 @@ impl Value {
         }
     }
 
-    /// Returns a number, or the number that a string spells.
+    /// Returns the value as a number. A string is parsed.
     pub fn to_number(&self) -> Option<f64> {
         match self {
             Value::Number(number) => Some(*number),
@@ -63,7 +64,7 @@ impl Value {
         }
     }
 
-    /// Returns a string, or a number in the format of replies.
+    /// Returns the value as text. A number is formatted as it would be in a reply.
     pub fn to_text(&self) -> Option<Cow<'_, [u8]>> {
         match self {
             Value::Number(number) => Some(format_number(*number).into_bytes().into()),
@@ -116,7 +117,7 @@ pub(super) fn set_cell(row: &mut Row, column: usize, value: Option<Value>) {
     row[column] = value;
 }
 
-/// Maps both zeros to one bit pattern, and all NaNs to another.
+/// Replaces -0 with +0, and every NaN with the same NaN, so that equal values have equal bits.
 fn canonical(number: f64) -> f64 {
     if number.is_nan() { f64::NAN } else { number + 0.0 }
 }
@@ -168,7 +169,8 @@ fn hash_nested(items: &impl Hash, state: &mut impl Hasher) {
     items.hash(state);
 }
 
-/// Formats a number as Redis does in query results: a 64-bit integer in full, and others like `%.12g`.
+/// Formats a number as Redis does in query results. A whole number that fits in an `i64` keeps all its
+/// digits. Any other number is formatted as with `%.12g`.
 pub fn format_number(number: f64) -> String {
     if number.fract() == 0.0 && number.abs() < i64::MAX as f64 {
         return (number as i64).to_string();

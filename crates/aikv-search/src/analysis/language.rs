@@ -26,7 +26,8 @@ thread_local! {
 }
 
 keyword_enum! {
-    /// The languages that Redis accepts. A language selects only the stemmer.
+    /// The languages that Redis accepts. A language selects the stemmer. The language of an index also
+    /// affects how CJK text is split (see `Schema::cjk_runs`).
     pub enum Language {
         Arabic = "arabic",
         Armenian = "armenian",
@@ -97,7 +98,7 @@ impl Language {
     }
 }
 
-/// Returns the stem of a lowercase word, or `None` if the word is its own stem.
+/// Returns the stem of a lowercase word. Returns `None` if the word is its own stem or cannot be stemmed.
 pub fn stem(word: &[u8], language: Language) -> Option<Vec<u8>> {
     if word.len() > MAX_WORD_BYTES {
         return None;

@@ -70,7 +70,8 @@ impl Synonyms {
         }
     }
 
-    /// Returns a number that changes whenever a group does. Groups only grow.
+    /// Returns a number that changes whenever a group changes. The number of memberships serves this purpose,
+    /// because words are never removed from a group.
     pub(crate) fn version(&self) -> u64 {
         self.memberships
     }

@@ -40,8 +40,9 @@ impl Matcher {
     }
 }
 
-/// Returns true if `text` matches a pattern in which `?` is one character, `*` is any number of characters
-/// and `\` escapes. The time is at most the product of both lengths.
+/// Returns true if `text` matches `pattern`. In the pattern, `?` matches one character, `*` matches any
+/// number of characters, and `\` makes the next character literal. In the worst case, the time is
+/// proportional to the pattern's length times the text's length.
 pub fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
     let (mut pattern_at, mut text_at) = (0, 0);
     // The positions in the pattern and the text just after the last `*`. After a mismatch, that `*` consumes
@@ -72,7 +73,7 @@ pub fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
     pattern[pattern_at..].iter().all(|byte| *byte == b'*')
 }
 
-/// Returns true if the Levenshtein distance in characters is at most `max`, which is capped at 4.
+/// Returns true if the Levenshtein distance in characters is at most `max`. A `max` above 4 is treated as 4.
 pub fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
     FuzzyMatcher::new(a, max).check(b) == FuzzyMatch::Yes
 }
@@ -81,9 +82,9 @@ pub fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
 pub(crate) enum FuzzyMatch {
     Yes,
     No,
-    /// The candidate does not match, and a sorted scan can skip ahead. The next possible match starts with
-    /// the first `prefix_len` bytes of the candidate, followed by `next`. If `next` is `None`, the scan can
-    /// skip all terms that start with those bytes.
+    /// The term does not match, and a scan of the sorted terms can skip ahead. Take the first `prefix_len`
+    /// bytes of the term as a prefix. The scan can resume at that prefix followed by `next`. If `next` is
+    /// `None`, the scan can skip all remaining terms that start with the prefix.
     NoneBefore {
         prefix_len: usize,
         next: Option<char>,
@@ -120,7 +121,9 @@ impl FuzzyMatcher {
                     None => FAR,
                     Some(0) => row,
                     Some(j) => {
-                        // When all edits are used up, only a character of the word can continue a match.
+                        // If `c` rules out a match, a later term with the same prefix can match only if it
+                        // has a character of the word in place of `c`. Record the smallest such character
+                        // that is greater than `c`.
                         let wanted = self.word[j - 1];
                         if band[k] <= self.max && wanted > c {
                             next = Some(next.map_or(wanted, |next| next.min(wanted)));

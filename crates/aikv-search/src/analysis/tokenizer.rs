@@ -19,7 +19,8 @@ pub struct Token<'a> {
 /// How an index treats consecutive CJK characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CjkRuns {
-    /// The characters and their pairs are terms, so a query finds any part of a run.
+    /// Each character is a term, and so is each pair of adjacent characters. A query can therefore find any
+    /// part of the sequence.
     Split,
     /// The characters belong to one word, like other letters.
     Whole,
@@ -55,7 +56,8 @@ fn classify(c: char) -> Class {
     }
 }
 
-/// Returns the first character of `text` and its length in bytes. An invalid byte is U+FFFD.
+/// Returns the first character of `text` and its length in bytes. A byte that is not valid UTF-8 is returned
+/// as U+FFFD, with length 1.
 #[inline]
 pub(super) fn first_char(text: &[u8]) -> Option<(char, usize)> {
     let byte = *text.first()?;
@@ -148,9 +150,9 @@ pub(crate) fn cjk_pair<'a>(text: &'a [u8], token: &Token<'_>) -> Option<&'a [u8]
     Some(&text[token.range.start..token.range.end + len])
 }
 
-/// Splits a word of a query into the terms at consecutive positions. There are several terms only if the word
-/// has CJK characters or Unicode punctuation. Any ASCII punctuation in the word was escaped in the query, so
-/// it does not split the word.
+/// Splits a word of a query into terms, which a document must contain at consecutive positions. There are
+/// several terms only if the word has CJK characters or Unicode punctuation. Any ASCII punctuation in the
+/// word was escaped in the query, so it does not split the word.
 pub(crate) fn split_query_word(word: &str, runs: CjkRuns) -> Vec<Vec<u8>> {
     if word.is_ascii() {
         return vec![word.as_bytes().to_ascii_lowercase()];

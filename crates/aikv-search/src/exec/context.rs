@@ -33,7 +33,7 @@ impl Budget {
         }
     }
 
-    /// Checks the size of work that cannot be interrupted.
+    /// Fails if `work` exceeds the limit for work that cannot be interrupted.
     pub(super) fn check_pause(&self, work: usize) -> Result<(), ExecError> {
         if work <= self.max_pause_work { Ok(()) } else { Err(ExecError::TooMuchWork) }
     }
@@ -89,7 +89,8 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Adds the passing IDs to `out`. `test` charges its own work.
+    /// Adds the IDs for which `test` returns true to `out`. This function does not charge `work`, so `test`
+    /// must do that.
     pub(super) fn run(
         &mut self,
         ids: &RoaringBitmap,
