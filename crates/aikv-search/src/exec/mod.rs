@@ -57,10 +57,11 @@ pub fn search(index: &Index, source: &dyn DocumentSource, request: Request) -> R
 }
 
 enum Phase {
-    /// Removes the expired documents from the candidates. The value is the last one removed.
+    /// Removes the expired documents from the candidates. Holds the last expiry that was processed, so that
+    /// the next slice can resume after it.
     Expire(Option<Expiry>),
     Match,
-    /// Applies the key filter. The set has the documents that have passed.
+    /// Applies the key filter. The bitmap holds the documents that have passed the filter so far.
     FilterKeys(Filter, RoaringBitmap),
     Neighbors,
     Rank,
@@ -74,8 +75,8 @@ pub struct Execution {
     budget: Budget,
     epoch: u64,
     state: State,
-    /// Set if this execution is the catch-up pass, which searches only the documents written during the
-    /// query. Holds the finished first pass.
+    /// The finished first pass, whose hits `finish` merges into the result. Set only in the catch-up pass of
+    /// a query without KNN. The catch-up pass searches the documents written during the query.
     earlier: Option<Box<Execution>>,
 }
 
@@ -161,8 +162,9 @@ impl Execution {
                 return Ok(Progress::Pending);
             }
         }
-        // A vector search does not set `has_lost_hits`: it never finds a document whose graph nodes have been
-        // removed. Such a query therefore catches up if any document of the snapshot has changed.
+        // A vector search never finds a document whose graph nodes have been removed, so the search can miss
+        // a changed document without setting `has_lost_hits`. A query with a vector search therefore catches
+        // up if any document of the snapshot has changed.
         let live = index.documents().live();
         if self.state.has_lost_hits
             || (self.state.plan.has_vector_search() && !self.snapshot.live.is_subset(live))
@@ -172,9 +174,10 @@ impl Execution {
         Ok(Progress::Done)
     }
 
-    /// Brings a finished query up to date. A current hit is either a hit of the finished pass, or a document
-    /// that was written since the snapshot. Each such document has a new ID, so a second pass searches the
-    /// new IDs. That pass is not interrupted, because further writes could otherwise delay the end forever.
+    /// Brings a finished query up to date. An up-to-date hit is either a hit of the finished pass, or a
+    /// document that was written since the snapshot. Every document written since the snapshot has a new ID,
+    /// so a second pass searches the new IDs. The second pass runs in one time slice. Otherwise, writes
+    /// between its slices could keep the query from ever finishing.
     fn catch_up(&mut self, index: &Index, source: &dyn DocumentSource) -> Result<(), ExecError> {
         let (state, live) = (&mut self.state, index.documents().live());
         state.matches &= live;
@@ -220,7 +223,7 @@ impl Execution {
         results
     }
 
-    /// Returns the results of this pass alone, with its spare hits.
+    /// Returns the results of this pass alone. They can include spare hits beyond the request's limit.
     fn into_results(self, index: &Index) -> Results {
         let Execution { snapshot, needs, mut state, .. } = self;
         if matches!(state.phase, Phase::Rank) {
@@ -284,7 +287,8 @@ impl State {
                 if self.take_ranked(index) {
                     return Phase::Done;
                 }
-                // Each retry has fewer matches and more spare hits, so writes cannot delay the end forever.
+                // Each retry has fewer matches and ranks twice as many hits, so the retries end even if
+                // writes continue.
                 self.ranking = Ranking::new(self.criterion, self.ranking.capacity().saturating_mul(2));
                 Phase::Neighbors
             }
@@ -377,7 +381,8 @@ impl Results {
         &self.plan.distance_names
     }
 
-    /// Returns `None` if the document matched through another clause than the named vector search.
+    /// Returns the document's distance for the name at `name_index` in `distance_names`. Returns `None` if
+    /// the vector search with that name did not find the document, which then matched another clause.
     pub fn distance(&self, name_index: usize, id: DocId) -> Option<f64> {
         self.pass_of(id).plan.vector_leaf(name_index)?.distance(id)
     }

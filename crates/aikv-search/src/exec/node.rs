@@ -18,9 +18,10 @@ use crate::work::Progress;
 pub(super) struct Node {
     pub(super) kind: Kind,
     pub(super) weight: f64,
-    /// The result. A parent takes it, unless scoring must know which of its children matched.
+    /// The documents that match this node. The parent moves the set out of this field, unless the parent must
+    /// later know which of its children matched a document.
     pub(super) matches: RoaringBitmap,
-    /// The expected number of matches, by which an intersection orders its children.
+    /// The expected number of matches. An intersection sorts its children by this number.
     pub(super) estimate: u64,
 }
 
@@ -133,7 +134,7 @@ impl Node {
 }
 
 pub(super) struct Intersection {
-    /// At least one.
+    /// Never empty.
     children: Vec<Node>,
     finished: usize,
     /// The documents that match all finished children.

@@ -16,15 +16,17 @@ use crate::index::vector::decode_blob;
 use crate::query::{self, Attributes, Dialect, FieldName, NodeKind, Pattern, PatternKind, TagValue};
 use crate::schema::{Field, FieldFlags, FieldId, FieldKind, IndexFlags, VectorAlgorithm};
 
-/// Matching a pattern with one term takes time proportional to both lengths, and cannot be interrupted.
+/// Matching a pattern against one term can take time proportional to the product of their lengths, and cannot
+/// be interrupted.
 const MAX_PATTERN_BYTES: usize = 1_024;
-/// The limit for shape and vector range clauses. Each of them can refer to the same large parameter, and
-/// planning cannot be interrupted.
+/// The maximum number of shape and vector range clauses in a query. All of these clauses can refer to the
+/// same large parameter, so a short query could otherwise take long to plan. Planning cannot be interrupted.
 const MAX_COSTLY_CLAUSES: usize = 256;
 const MAX_SHAPE_POINTS: usize = 8_192;
 const CLAUSE_WORK: usize = 300;
 const TAG_WORK: usize = 40;
-/// The search width without EF_RUNTIME. Redis' default of 10 misses about one neighbor in eight.
+/// The search width if neither the query nor the field sets EF_RUNTIME. Redis' default of 10 misses about one
+/// neighbor in eight.
 const DEFAULT_EF: usize = 32;
 /// Placeholder estimates for clauses whose number of matches is unknown. The values ascend in the order in
 /// which such clauses should run.
@@ -105,7 +107,7 @@ impl Plan {
 
 /// Estimates the work of parsing, planning and freeing one clause, without its children.
 fn planning_work(kind: &NodeKind, field_count: usize) -> usize {
-    // Each CJK character, which has three bytes, becomes a clause.
+    // A CJK character takes three bytes, and each such character becomes a clause.
     let pieces = |word: &String| if word.is_ascii() { 1 } else { word.len() / 3 + 1 };
     let (clauses, tags) = match kind {
         NodeKind::Term(text) | NodeKind::Pattern(Pattern { text, .. }) => (pieces(text), 0),
@@ -181,7 +183,8 @@ impl<'a> Planner<'a> {
             fields.extend(self.resolve(name, Some("TEXT"))?);
         }
         scope.fields &= self.text_mask(&fields);
-        // The slop in `@field:(a b)=>{$slop: 1}` is meant for the words.
+        // In `@field:(a b)=>{$slop: 1}`, the slop is attached to the field clause but applies to the words
+        // `a` and `b`.
         let NodeKind::And(children) = &child.kind else { return self.node(child, scope) };
         let slop = attributes.slop.or(child.attributes.slop);
         let in_order = attributes.in_order.or(child.attributes.in_order);
@@ -277,7 +280,7 @@ impl<'a> Planner<'a> {
         Node::new(Kind::And(Box::new(Intersection::new(children, proximity))), estimate)
     }
 
-    /// Plans the union of some terms, without those that no document has.
+    /// Plans the union of `terms`. Leaves out the terms that are not in the index.
     fn terms(&self, terms: impl IntoIterator<Item = Term>) -> Node {
         let mut estimate = 0;
         let existing = terms.into_iter().filter(|term| {
@@ -309,7 +312,8 @@ impl<'a> Planner<'a> {
         if stem_fields != FieldMask::MAX {
             stem_fields &= !self.mask_where(|it| matches!(it.kind, FieldKind::Text(text) if text.no_stem));
         }
-        // A word that is its own stem is indexed only as a word, so the stem is looked up in both forms.
+        // A word that is its own stem, such as `run`, is indexed without a stem term. A query for `running`
+        // must therefore look up both the stem term `+run` and the plain word `run`.
         let stem = analysis::stem(word, self.request.language.unwrap_or(self.index.schema().language));
         terms.push(Term::new(Derived::Stem.term(stem.as_ref().unwrap_or(word)), stem_fields));
         terms.extend(stem.map(|stem| Term::new(SmallBytes::new(&stem), stem_fields)));

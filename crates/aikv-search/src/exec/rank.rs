@@ -18,7 +18,7 @@ use crate::work::{Progress, Work};
 /// The work of opening a key and reading one field.
 const LOAD_WORK: usize = 50;
 const HEAP_WORK: usize = 10;
-/// The data of a batch with this many matches fits in the first-level cache.
+/// The maximum number of matches in a batch, chosen so that the batch's data fits in the L1 cache.
 const MAX_BATCH_LEN: usize = 512;
 
 /// The value by which a hit was sorted.
@@ -105,7 +105,7 @@ impl Criterion {
     }
 }
 
-/// The directions of the sort key and of the ID, which breaks ties.
+/// The sort directions for keys and for document IDs. The ID breaks ties between equal keys.
 #[derive(Clone, Copy)]
 struct Comparison {
     keys: Direction,
@@ -178,7 +178,7 @@ impl Ranked {
         let keys = self.keys.drain(..).chain(std::iter::repeat(None));
         let mut all: Vec<_> =
             self.hits.drain(..).zip(keys).map(|(hit, key)| Candidate { key, hit, comparison }).collect();
-        // The sort finds the two runs, so it takes linear time.
+        // Both rankings are already sorted. `sort` detects this and merges them in linear time.
         all.sort();
         (self.hits, self.keys) = all.into_iter().map(|candidate| (candidate.hit, candidate.key)).unzip();
     }
@@ -194,7 +194,8 @@ pub(super) struct Ranking {
     scoring_work: Option<ScoringWork>,
     /// The worst candidate is on top.
     heap: BinaryHeap<Candidate>,
-    /// Hits from the heap arrive worst first.
+    /// The hits selected so far. The heap yields the worst hit first, so `take` reverses hits that came from
+    /// the heap.
     ranked: Ranked,
 }
 
@@ -228,8 +229,9 @@ impl Ranking {
             let allowance = cx.work.remaining().min(Work::QUANTUM) as usize;
             let len = (allowance / (1 + per_match)).clamp(1, MAX_BATCH_LEN);
             batch.clear();
-            // Start at the end whose IDs win ties. Sort values often grow with the ID, as timestamps do. The
-            // best matches are then seen first, and most others never enter the heap.
+            // Start with the IDs that win ties: the highest IDs for a descending sort by field or distance,
+            // and otherwise the lowest. Sort values often grow with the ID, as timestamps do. In that case,
+            // the best matches are seen first, and most others never enter the heap.
             if self.is_backward() {
                 batch.extend(matches.range(unseen).rev().take(len).map(DocId));
                 batch.reverse();
@@ -255,8 +257,8 @@ impl Ranking {
         self.criterion.comparison().ids == Direction::Descending
     }
 
-    /// Ranks matches until the allowance runs out, but at least one. `batch` is in ascending order. Returns
-    /// the match that was ranked last.
+    /// Ranks at least one match, and continues until the batch ends or the work allowance runs out. `batch`
+    /// is in ascending order. Returns the match that was ranked last.
     fn rank_batch(
         &mut self,
         cx: &mut Context<'_>,

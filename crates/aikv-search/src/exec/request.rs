@@ -47,7 +47,7 @@ pub enum Order {
 /// The resource limits of a query. A query that exceeds one fails instead of returning a truncated result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The number of terms and tags that all patterns of a query may expand to.
+    /// The maximum number of terms and tags that the patterns of a query may expand to in total.
     pub max_expansions: usize,
     /// As in Redis, a prefix, suffix or infix with fewer bytes matches nothing.
     pub min_prefix_len: usize,
@@ -75,11 +75,12 @@ pub struct Request {
     /// In dialect 1, a clause with an unknown field matches nothing. In later dialects, it is an error.
     pub dialect: Dialect,
     pub order: Order,
-    /// The number of hits to return, including those that the caller skips. Zero only counts the matches.
+    /// The number of hits to return, including those that the caller skips. With a limit of zero, the query
+    /// only counts the matches.
     pub limit: usize,
     pub scorer: Scorer,
     pub tanh_factor: f64,
-    /// Without this, scores are computed only if they determine the order.
+    /// If false, scores are computed only if they determine the order or must be explained.
     pub with_scores: bool,
     pub explain_scores: bool,
     /// Disables stems, synonyms and phonetic matching.

@@ -1,7 +1,8 @@
 //! The scorers, and the explanations of EXPLAINSCORE. The formulas and texts are those of Redis 8.
 //!
 //! The clauses are scored for a batch of documents at a time, so a union spends no time on the children that
-//! a document does not match. An explanation is the trace of a batch with one document.
+//! a document does not match. To explain a score, the same code scores a batch of one document and records
+//! each step.
 
 use roaring::RoaringBitmap;
 
@@ -14,7 +15,7 @@ use crate::index::text::display_term;
 use crate::index::{DocId, Index};
 use crate::work::Work;
 
-/// Redis has this constant in single precision, which shows in the last digits of a score.
+/// Redis stores this constant in single precision, and the rounding affects the last digits of a score.
 const K1: f32 = 1.2;
 const BM25_B: f64 = 0.5;
 const BM25_STD_B: f64 = 0.75;
@@ -116,11 +117,11 @@ fn scored_pairs(node: &Node, count: u64) -> u64 {
 #[derive(Clone, Copy)]
 struct Document {
     id: DocId,
-    /// The part of the divisor of BM25STD that depends on the length of the document.
+    /// The term in the BM25STD divisor that depends on the document's length.
     length_term: f64,
 }
 
-/// Returns the positions of the documents that are in `ids`.
+/// Returns the indexes into `documents` of the documents whose ID is in `ids`.
 fn positions_in(ids: &RoaringBitmap, documents: &[Document]) -> Vec<usize> {
     let (Some(first), Some(last)) = (documents.first(), documents.last()) else { return Vec::new() };
     let range = first.id.0..=last.id.0;
@@ -252,8 +253,9 @@ impl Evaluation<'_> {
         score
     }
 
-    /// Returns the number by which `score` is divided. The division only lowers a score, so the positions of
-    /// a match that is already below `threshold` are not read.
+    /// Returns the word distance penalty by which the caller divides `score`. The division can only lower a
+    /// score. If `score` is already at most `threshold`, this function therefore returns 1 without reading
+    /// the word positions.
     fn slop_above(&self, id: DocId, score: f64, threshold: Option<f64>, work: &mut Work) -> u64 {
         if threshold.is_some_and(|threshold| (0.0..=threshold).contains(&score)) {
             return 1;

@@ -39,7 +39,7 @@ impl Term {
     }
 }
 
-/// A term in a document.
+/// The record that a document contains a term. One record covers all positions of the term in that document.
 pub(super) struct Occurrence {
     id: u32,
     term: u32,
@@ -61,8 +61,8 @@ struct ListCursor {
     /// The size of the largest posting body that has been copied. This bounds the number of word positions in
     /// one document, because a position takes at least one byte.
     max_body_bytes: usize,
-    /// The number of live documents found in the list so far. `None` unless scoring needs that number and the
-    /// list may also contain other documents.
+    /// The number of live documents found in the list so far. Set only if the query needs scores and the list
+    /// may contain documents outside the snapshot. The length of the list is then not an exact count.
     counted: Option<u64>,
 }
 
@@ -78,8 +78,8 @@ pub(super) struct TermsLeaf {
     sorted_windows: usize,
     /// Copies of the posting bodies, if the query needs positions.
     bodies: Vec<u8>,
-    /// The position in its window that the last lookup found. The next lookup starts there if it can, because
-    /// lookups are mostly in ascending order.
+    /// The index within a window at which the last call of `occurrences` ended its search. The next lookup
+    /// starts there if it can, because lookups are mostly in ascending order.
     hint: Cell<usize>,
 }
 
@@ -115,7 +115,8 @@ impl TermsLeaf {
         &window[start..start + len]
     }
 
-    /// Returns the occurrences that contribute to the score. As in Redis, a pattern counts only once.
+    /// Returns the occurrences that contribute to the score. As in Redis, a pattern contributes only one
+    /// occurrence, even if it matches several terms of the document.
     #[inline]
     pub(super) fn scored_occurrences(&self, id: DocId) -> &[Occurrence] {
         let occurrences = self.occurrences(id);
@@ -196,8 +197,9 @@ impl TermsLeaf {
         Ok(Progress::Done)
     }
 
-    /// Reads the posting list of the current term. Blocks without a document in `within` are skipped, unless
-    /// the live documents must be counted for the score.
+    /// Reads the posting list of the current term. If scoring needs a count of the term's live documents,
+    /// reads every block that can contain one. Otherwise, reads only the blocks that can contain a document
+    /// in `within`.
     fn read_list(
         &mut self,
         cx: &mut Context<'_>,
@@ -246,7 +248,8 @@ impl TermsLeaf {
         Ok(Progress::Done)
     }
 
-    /// Records the entries that are in the fields of the current term. Returns the bytes that this takes.
+    /// Records the entries that are in the fields of the current term. Returns the memory used for them, in
+    /// bytes.
     fn add_entries(&mut self, entries: &[Entry<'_>], needs: Needs, out: &mut RoaringBitmap) -> usize {
         let (term, fields) = (self.finished_terms as u32, self.terms[self.finished_terms].fields);
         if !needs.any() {
@@ -290,8 +293,8 @@ enum Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Replaces `out` with the selected entries of a block, starting at the member `from`. Returns the last
-    /// ID of the block, or `None` if that is below `from`.
+    /// Replaces `out` with the selected entries of a block whose IDs are at least `from`. The set must
+    /// contain `from`. Returns the last ID of the block, or `None` if that ID is below `from`.
     fn read_block<'a>(self, block: Entries<'a>, from: u32, out: &mut Vec<Entry<'a>>) -> Option<u32> {
         out.clear();
         let mut last_id = None;

@@ -18,10 +18,12 @@ use crate::query::{Circle, NumericRange, ShapeRelation};
 use crate::schema::FieldId;
 use crate::work::Progress;
 
-/// The geohash cells around a circle do not reliably cover it near the poles, or if it is very large.
+/// The geohash cells around a circle may fail to cover a circle that is near a pole or very large. Beyond
+/// these limits, a search considers all points.
 const MAX_CELL_LATITUDE: f64 = 75.0;
 const MAX_CELL_RADIUS_METERS: f64 = 500_000.0;
-/// A search of the R-tree cannot be resumed. With more candidates than this, the column is scanned instead.
+/// A search of the R-tree cannot be resumed. If the search finds this many shapes, its result is discarded
+/// and every document that can still match is tested instead.
 const MAX_TREE_CANDIDATES: usize = 10_000;
 
 pub(super) enum TagQuery {
@@ -36,7 +38,7 @@ pub(super) enum TagQuery {
 pub(super) struct TagsLeaf {
     field: FieldId,
     pending: Vec<TagQuery>,
-    /// The tags that exist. Filled only if the query needs scores.
+    /// The tags in the index that match the clause. Filled only if the query needs scores.
     found: BTreeMap<Tag, Idf>,
 }
 
@@ -49,7 +51,8 @@ impl TagsLeaf {
         self.found.len()
     }
 
-    /// Calls `visit` for each tag by which a matching document matches.
+    /// Calls `visit` for each tag of the document that matches this clause. The document must be a match of
+    /// this clause.
     #[inline]
     pub(super) fn for_each_tag(&self, index: &Index, id: DocId, mut visit: impl FnMut(&[u8], Idf)) {
         if let (1, Some((tag, idf))) = (self.found.len(), self.found.first_key_value()) {
@@ -150,7 +153,8 @@ pub(super) struct RangeLeaf {
 
 impl RangeLeaf {
     pub(super) fn numeric(field: FieldId, range: NumericRange) -> RangeLeaf {
-        // The keys of NaNs lie beyond those of the infinities, so this cannot overflow.
+        // Adding or subtracting 1 cannot overflow. Even an infinity is not encoded as 0 or `u64::MAX`,
+        // because the outermost values encode NaNs.
         let min = encode_number(range.min) + u64::from(range.excludes_min);
         let max = encode_number(range.max) - u64::from(range.excludes_max);
         RangeLeaf::new(field, KeyTest::Number { min, max }, std::iter::once(min..=max))

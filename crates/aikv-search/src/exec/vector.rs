@@ -13,8 +13,9 @@ use crate::work::Progress;
 
 /// The work units that correspond to one unit of the vector index's own allowance.
 const WORK_PER_COMPARISON: usize = 3;
-/// With at most this many candidates, a search of a FLAT field first lists their nodes. The number is limited
-/// because building the list cannot be interrupted.
+/// A search of a FLAT field may first list the vector nodes of its candidate documents, and then scan only
+/// that list. This is the maximum number of candidates for such a list, because building the list cannot be
+/// interrupted.
 const MAX_LISTED_NODES: u64 = 50_000;
 
 #[derive(Clone, Copy)]
@@ -28,7 +29,7 @@ pub(super) struct VectorLeaf {
     query: Vec<f32>,
     target: Target,
     ef: usize,
-    /// The position of this search among the distance names of the query.
+    /// The position of this search's distance name among the distance names of the query.
     pub(super) name_index: Option<usize>,
     /// The number of nodes to find in addition to k. Some nodes yield no new hit, because their document is
     /// dead or has several vectors.
@@ -97,8 +98,8 @@ impl VectorLeaf {
 
     fn strategy(&self, cx: &mut Context<'_>, vectors: &VectorField, within: &RoaringBitmap) -> Strategy {
         let max_listed = if vectors.has_graph() { SCAN_LIMIT as u64 } else { MAX_LISTED_NODES };
-        // Scan a list only if the filter excludes at least a tenth of the documents. Otherwise the graph is
-        // faster, even if it is small.
+        // List the nodes of `within` and scan them only if `within` excludes more than a tenth of the
+        // documents. Otherwise a graph search is faster, even in a small graph.
         if within.len() <= max_listed && within.len() < cx.snapshot.live.len() * 9 / 10 {
             cx.work.charge(within.len() as usize);
             return Strategy::Among(within.iter().flat_map(|id| vectors.nodes(DocId(id))).copied().collect());

@@ -76,7 +76,7 @@ fn apply(operator: Operator, left: &Value, right: &Value) -> Result<Value, ExprE
     let ordered = |test: fn(Ordering) -> bool| Ok(Value::from_bool(compare(left, right)?.is_some_and(test)));
     let is_equal = || compare(left, right) == Ok(Some(Ordering::Equal));
     match operator {
-        // The left operand has not decided the result.
+        // `operate` has handled the short-circuit cases, so the right operand decides the result.
         Operator::Or | Operator::And => Ok(Value::from_bool(right.is_true())),
         Operator::Equal => Ok(Value::from_bool(is_equal())),
         Operator::NotEqual => Ok(Value::from_bool(!is_equal())),
@@ -93,7 +93,8 @@ fn apply(operator: Operator, left: &Value, right: &Value) -> Result<Value, ExprE
     }
 }
 
-/// Null is less than every other value. A value that is compared with a number must convert to one.
+/// Null is less than every other value. If one operand is a number, the other must be convertible to a
+/// number.
 fn compare(left: &Value, right: &Value) -> Result<Option<Ordering>, ExprError> {
     let number = |value: &Value| {
         value.to_number().ok_or_else(|| ExprError::Incomparable(lossy(value.as_bytes().unwrap_or_default())))

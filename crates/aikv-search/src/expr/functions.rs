@@ -65,7 +65,8 @@ impl Function {
         }
     }
 
-    /// The parser has checked the number of arguments, and every function receives at least one.
+    /// The parser has checked the number of arguments. `values` is never empty, because the parser gives even
+    /// `matched_terms()` a hidden first argument.
     pub(super) fn call(self, values: &[Value]) -> Result<Value, ExprError> {
         let args = Arguments { function: self, values };
         let first = &values[0];
@@ -161,7 +162,8 @@ fn change_case(value: &Value, of_text: fn(&str) -> String, of_bytes: fn(&[u8]) -
     })
 }
 
-/// Counts overlapping occurrences. The worst case is quadratic, so the compared bytes are limited.
+/// Counts overlapping occurrences. The worst case is quadratic, so the function fails after comparing more
+/// than `MAX_BYTES` bytes.
 fn count_occurrences(text: &[u8], part: &[u8]) -> Result<usize, ExprError> {
     if part.is_empty() {
         return Ok(text.len() + 1);

@@ -61,7 +61,8 @@ enum Node {
     /// A position in [`Expr::properties`].
     Property(usize),
     Not(Box<Node>),
-    /// Operations that are applied from left to right. A list keeps the tree of a long sum shallow.
+    /// Operations that are applied from left to right. Storing them as a list keeps the tree shallow, even
+    /// for a sum of many terms.
     Chain {
         first: Box<Node>,
         rest: Vec<Operation>,

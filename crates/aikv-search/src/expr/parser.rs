@@ -117,7 +117,7 @@ impl<'a> Parser<'a> {
         if self.eat(symbol) { Ok(()) } else { Err(self.unexpected()) }
     }
 
-    /// Consumes `len` bytes, and returns `text`, which is the significant part of them.
+    /// Consumes a token of `len` bytes and returns `text`, which is the token without its quotes or its `@`.
     fn take(&mut self, text: &'a [u8], len: usize) -> &'a [u8] {
         self.last_text = text;
         self.skip(len);

@@ -3,7 +3,7 @@
 use aikv_sys::util::text::UtcTime;
 
 pub(super) const SECONDS_PER_DAY: i64 = 86_400;
-/// Keeps a time in milliseconds far from overflow.
+/// With this limit, converting a time to milliseconds cannot overflow.
 const MAX_SECONDS: f64 = 1e15;
 const MAX_PATTERN_BYTES: usize = 1024;
 
@@ -64,7 +64,7 @@ impl DateTime {
         (self.day_of_week() + 6) % 7
     }
 
-    /// An ISO 8601 week belongs to the year of its Thursday.
+    /// Returns the Thursday of this week. An ISO 8601 week belongs to the year that contains its Thursday.
     fn thursday(&self) -> DateTime {
         DateTime::new(self.seconds + (3 - self.days_since_monday()) * SECONDS_PER_DAY)
     }
@@ -120,7 +120,8 @@ impl DateTime {
     }
 }
 
-/// Returns the days since 1970 (Howard Hinnant's `days_from_civil`). January is month 1.
+/// Returns the number of days from January 1, 1970 to the first day of the month (Howard Hinnant's
+/// `days_from_civil`). January is month 1.
 fn first_day_of_month(year: i64, month: i64) -> i64 {
     let year = year - i64::from(month <= 2);
     let year_of_era = year.rem_euclid(400);
@@ -129,7 +130,7 @@ fn first_day_of_month(year: i64, month: i64) -> i64 {
     year.div_euclid(400) * 146_097 + day_of_era - 719_468
 }
 
-/// Replaces the conversions that abbreviate others. Returns `None` if the pattern is too long.
+/// Expands shorthand conversions, such as `%F` to `%Y-%m-%d`. Returns `None` if the pattern is too long.
 fn expand(mut pattern: &[u8]) -> Option<Vec<u8>> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return None;
@@ -154,7 +155,8 @@ fn expand(mut pattern: &[u8]) -> Option<Vec<u8>> {
     Some(result)
 }
 
-/// Returns the Unix time that `text` spells. Like `strptime`, it ignores text after the pattern.
+/// Parses `text` into a Unix time. As with `strptime`, any text that remains after the end of the pattern is
+/// ignored.
 pub(super) fn parse(text: &[u8], pattern: &[u8]) -> Option<i64> {
     let pattern = expand(pattern)?;
     let mut scanner = Scanner { text, year: 1900, month: 1, day: 1, ..Scanner::default() };

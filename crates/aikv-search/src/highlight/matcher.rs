@@ -13,11 +13,11 @@ const WORK_PER_BYTE: usize = 4;
 /// A matching word, or a run of matching CJK characters.
 pub(super) struct Match {
     pub bytes: Range<usize>,
-    /// The number of words before the match, without stop words.
+    /// The number of words before the match, not counting stop words.
     pub position: usize,
 }
 
-/// A form under which a word of the query equals a word of the text.
+/// One form of a word. A word of the query matches a word of the text if the two have a form in common.
 #[derive(PartialEq, Eq, Hash)]
 enum Form {
     Word(Vec<u8>),
@@ -29,7 +29,7 @@ enum Form {
 /// The clauses of a query for one field.
 pub(super) struct FieldMatcher {
     options: TextOptions,
-    /// `None` disables all expansions.
+    /// `None` disables matching by stem, synonym and sound.
     language: Option<Language>,
     forms: HashSet<Form>,
     /// The query words that contain CJK characters, each as a sequence of tokens. Every CJK character is a

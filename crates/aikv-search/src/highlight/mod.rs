@@ -1,7 +1,7 @@
 //! HIGHLIGHT and SUMMARIZE, which mark the matching words of a result and shorten its text around them.
 //!
-//! The index stores no byte offsets. The returned text is tokenized again instead, so that only the queries
-//! that use these options pay for them.
+//! The index stores no byte offsets. The text of each result is tokenized again instead, so only queries with
+//! HIGHLIGHT or SUMMARIZE bear the cost of locating words.
 
 mod matcher;
 mod render;
@@ -18,8 +18,8 @@ use std::iter::Peekable;
 
 /// The work of preparing one word of the query for one field.
 const CLAUSE_WORK: usize = 100;
-/// The number of tag and separator bytes that count as one unit of work. The number is low because these
-/// bytes are copied several times.
+/// The number of bytes of highlight tags and fragment separators that count as one unit of work. The number
+/// is low because these bytes are copied several times.
 const BYTES_PER_WORK_UNIT: usize = 4;
 
 /// The HIGHLIGHT and SUMMARIZE options of a query.
@@ -171,8 +171,8 @@ impl<'a, I: Iterator<Item = &'a [u8]>> Arguments<'_, I> {
     }
 }
 
-/// The work and the output that a [`Highlighter`] may still cause. Both need a limit, because they can grow
-/// with the size of the request multiplied by the size of the documents.
+/// The work that a [`Highlighter`] may still do, and the bytes that it may still add to the output. Both need
+/// a limit, because they can grow with the size of the request multiplied by the size of the documents.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
     pub work: usize,
@@ -193,7 +193,7 @@ pub struct Highlighter {
     query: Query,
     /// The language for stemming. `None` under VERBATIM, which also disables the other expansions.
     language: Option<Language>,
-    /// The matchers of the fields that have occurred so far.
+    /// One matcher per field, built when that field is first highlighted or summarized.
     matchers: BTreeMap<FieldId, FieldMatcher>,
 }
 

@@ -1,5 +1,5 @@
-//! Builds highlighted text and summaries from the matches in a text. Fragments have the same extent as in
-//! Redis, because applications size their result lists by them.
+//! Builds highlighted text and summaries from the matches in a text. A summary fragment starts and ends at
+//! the same places as in Redis, because applications lay out their result lists for fragments of that length.
 
 use super::matcher::Match;
 use super::{Summary, Tags};
@@ -85,12 +85,13 @@ fn is_separator(byte: &u8) -> bool {
 }
 
 /// Returns true for the first byte of a multi-byte character. Text without spaces, such as Chinese, is cut
-/// there.
+/// before such a byte.
 fn starts_wide_character(byte: &u8) -> bool {
     *byte >= 0xc0
 }
 
-/// Returns the start of the first word that follows a separator in `window`, or the end of the window.
+/// Returns the start of the first word that follows a separator in `window`. If the window has no separator,
+/// returns the start of its first multi-byte character. If nothing is found, returns the end of the window.
 fn word_start(text: &[u8], window: Range<usize>) -> usize {
     let part = &text[window.clone()];
     let start = match part.iter().position(is_separator) {
@@ -100,7 +101,8 @@ fn word_start(text: &[u8], window: Range<usize>) -> usize {
     window.start + start.unwrap_or(part.len())
 }
 
-/// Returns the end of the last word that precedes a separator in `window`, or the start of the window.
+/// Returns the end of the last word that precedes a separator in `window`. If the window has no separator,
+/// returns the start of its last multi-byte character. If nothing is found, returns the start of the window.
 fn word_end(text: &[u8], window: Range<usize>) -> usize {
     let part = &text[window.clone()];
     let end = match part.iter().rposition(is_separator) {

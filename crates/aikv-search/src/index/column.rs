@@ -106,7 +106,8 @@ impl<T> Default for Values<T> {
     }
 }
 
-/// Estimates the memory of a B-tree with `len` entries of type `T`. Its nodes are about 60% full.
+/// Estimates the memory of a B-tree with `len` entries of type `T`. The estimate assumes that the nodes are
+/// about 60% full.
 pub(crate) fn btree_bytes<T>(len: usize) -> usize {
     len * size_of::<T>() * 7 / 4
 }

@@ -15,7 +15,7 @@ use super::postings::Postings;
 use super::small_bytes::SmallBytes;
 use super::text::DERIVED_MARK;
 
-/// The slots grow in chunks, so that no write copies all of them.
+/// The array of slots grows in chunks, so that no write has to copy the whole array.
 const CHUNK_LEN: usize = 1024;
 
 /// The position of a term in the dictionary. The slot of a removed term is reused.
@@ -65,7 +65,7 @@ pub(super) struct Dictionary {
     slots: Slots,
     free: RoaringBitmap,
     ids: IdTable,
-    /// All terms except the derived ones and the empty word.
+    /// All terms except the empty word and the derived terms (stems, phonetic codes and synonym groups).
     words: BTreeSet<SmallBytes>,
     term_heap_bytes: usize,
 }
@@ -134,7 +134,7 @@ impl Dictionary {
         }
     }
 
-    /// Returns false beyond the last slot. A slot without a term has an empty posting list.
+    /// Returns false if `id` lies beyond the last slot. A slot without a term has an empty posting list.
     pub(super) fn has_slot(&self, id: TermId) -> bool {
         id.0 < self.slots.len
     }
@@ -153,7 +153,7 @@ impl Dictionary {
         self.words.range::<SmallBytes, _>((from.map(SmallBytes::new), Bound::Unbounded)).map(|word| &**word)
     }
 
-    /// Excludes what the posting lists own.
+    /// Excludes the heap memory of the posting lists.
     pub(super) fn memory_bytes(&self) -> usize {
         self.slots.len as usize * size_of::<Slot>()
             + self.ids.memory_bytes()

@@ -7,7 +7,8 @@
 //! 3. *Purged*: the columns are cleared, and only text postings mention the ID.
 //! 4. *Free*: a sweep has removed the postings, and the ID can be assigned again.
 //!
-//! Recycling keeps the IDs dense without renumbering, which would have to wait for all queries and cursors.
+//! Reusing free IDs keeps the range of IDs dense. Renumbering the documents would do so too, but would have
+//! to wait until all queries and cursors have finished.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -50,8 +51,8 @@ pub(crate) struct Snapshot {
     pub(crate) average_length: f64,
 }
 
-/// Tracks the snapshots that share one version of the live set. Also lists the IDs that were retired after
-/// that version.
+/// One version of the live set: tracks the snapshots that share this version, and lists the IDs that were
+/// retired between this generation and the next.
 struct Generation {
     snapshots: Weak<RoaringBitmap>,
     retired: Vec<DocId>,
@@ -156,7 +157,8 @@ impl Documents {
         id
     }
 
-    /// Removes a live document. Returns its ID if the caller must purge it now, because no snapshot has it.
+    /// Removes a live document. If no snapshot exists, returns the document's ID, and the caller must purge
+    /// the document now. Otherwise, queues the ID for `next_to_purge` and returns `None`.
     pub(super) fn retire(&mut self, id: DocId) -> Option<DocId> {
         self.ids_by_key.remove(key_of(&self.keys, id), id.0);
         self.total_length -= u64::from(self.norms(id).length);
@@ -248,7 +250,7 @@ impl Documents {
         self.expiries.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)).copied()
     }
 
-    /// Returns the number of IDs in any state.
+    /// Returns the total number of live, retired, purged and free IDs.
     pub(super) fn id_count(&self) -> u32 {
         self.next_id
     }

@@ -198,7 +198,8 @@ impl FieldIndex {
             && self.missing.contains(id.0) == record.is_missing
     }
 
-    /// Replaces everything but the text postings. The default record removes the document.
+    /// Replaces everything but the text postings. Passing `FieldRecord::default()` removes the document's
+    /// values from this field.
     pub(super) fn set(&mut self, id: DocId, record: FieldRecord<'_>) {
         match (&mut self.store, record.content) {
             (Store::Ignored | Store::Text(_), _) => {}

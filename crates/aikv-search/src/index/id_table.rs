@@ -1,9 +1,11 @@
-//! A hash table from byte strings to 32-bit IDs. The caller stores the strings, so an entry has five bytes.
+//! A hash table from byte strings to 32-bit IDs. The caller stores the strings, so an entry takes only five
+//! bytes: the ID and one control byte.
 
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The IDs are spread over this many tables, so that growing one of them is a short pause.
+/// The IDs are spread over this many tables, so that each table stays small and growing it causes only a
+/// short pause.
 const TABLES: usize = 256;
 
 pub(super) struct IdTable {

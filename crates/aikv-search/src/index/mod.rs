@@ -1,4 +1,5 @@
-//! An index over hashes or JSON documents, which is updated in place. A write is visible to the next query.
+//! An index over hashes or JSON documents. The index is updated in place. A write is visible to the next
+//! query.
 //!
 //! The index stores keys and IDs but no pointers into the keyspace, and no second copy of the documents.
 
@@ -35,8 +36,8 @@ use crate::analysis::{Language, StopWords, Synonyms};
 use crate::schema::{Field, FieldId, Schema};
 use crate::work::{Progress, Work};
 
-/// Identifies one version of a document. IDs are reused. An ID stays reserved as long as any execution or its
-/// results could contain that ID.
+/// Identifies one version of a document. IDs are reused. An ID is not reused while a running query or its
+/// results could still contain that ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DocId(pub(crate) u32);
 
@@ -69,7 +70,7 @@ impl Default for IndexSettings {
 /// The effect of [`Index::update`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// At most the expire time changed.
+    /// No indexed value changed. The expire time may have changed.
     Unchanged,
     Updated,
     Added,
@@ -129,7 +130,7 @@ impl Index {
         &self.stop_words
     }
 
-    /// Appends a field. An existing document gets its values at its next update.
+    /// Appends a field. For an existing document, the field is indexed at the document's next update.
     pub fn add_field(&mut self, field: Field) {
         let used_bits = self.fields.iter().fold(0, |mask, field| mask | field.text_mask());
         self.fields.push(FieldIndex::new(&field, used_bits.wrapping_add(1), self.settings.seed));
@@ -146,7 +147,8 @@ impl Index {
         &self.synonyms
     }
 
-    /// Adds words to a synonym group. An existing document follows the change at its next update.
+    /// Adds words to a synonym group. An existing document is indexed with the new synonyms at the document's
+    /// next update.
     pub fn add_synonyms(&mut self, group: &[u8], words: &[&[u8]]) {
         words.iter().for_each(|word| self.synonyms.add(group, word));
     }
@@ -191,7 +193,7 @@ impl Index {
         self.documents.metadata(id).language.unwrap_or(self.schema.language)
     }
 
-    /// Redis keeps the score with single precision, which shows in replies.
+    /// The score has single precision as in Redis, because the rounding is visible in replies.
     #[inline]
     pub fn document_score(&self, id: DocId) -> f64 {
         f64::from(self.documents.metadata(id).score.unwrap_or(self.schema.score as f32))
@@ -206,19 +208,22 @@ impl Index {
         }
     }
 
-    /// Returns the first value of a field. A SORTABLE string of a hash is in lowercase, unless the field is
-    /// UNF or CASESENSITIVE. A string of tags is not split.
+    /// Returns the first value of a field. In an index of hashes, the string of a SORTABLE field is in
+    /// lowercase, unless the field is UNF or CASESENSITIVE. A TAG value such as `a,b` is returned whole, not
+    /// split into tags.
     #[inline]
     pub fn value(&self, id: DocId, field: FieldId) -> Option<ColumnValue<'_>> {
         self.field(field).value(id)
     }
 
-    /// Returns the indexed words in byte order. A word can outlive its documents until the next sweep.
+    /// Returns the indexed words in byte order. A word whose documents were all deleted is still returned
+    /// until a sweep removes its postings.
     pub fn terms<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         self.text.words(from)
     }
 
-    /// Counts the live documents that have a word in `field`, or in any field. This reads all its postings.
+    /// Counts the live documents that contain `word` in `field`, or in any field if `field` is `None`. Reads
+    /// the word's entire posting list.
     pub fn term_document_count(&self, word: &[u8], field: Option<FieldId>) -> u64 {
         let mask = field.map_or(FieldMask::MAX, |field| self.field(field).text_mask());
         let entries = self.text.postings(word).into_iter().flat_map(|postings| postings.iter());
@@ -239,13 +244,15 @@ impl Index {
         sets.filter(|(_, ids)| ids.intersection_len(self.documents.live()) > 0).map(|(tag, _)| &**tag)
     }
 
-    /// Returns the graph of each HNSW field. The links are shared with the index until they change.
+    /// Returns the graph of each HNSW field. A returned graph shares its links with the index, which copies
+    /// them on write.
     pub fn save_graphs(&self) -> BTreeMap<FieldId, SavedGraph> {
         let fields = (0..self.fields.len()).map(FieldId);
         fields.filter_map(|field| Some((field, self.field(field).vectors()?.save_graph()?))).collect()
     }
 
-    /// Keeps a saved graph for [`Index::finish_loading`], and links no vectors until then.
+    /// Stores a saved graph, which [`Index::finish_loading`] applies later. Until then, new vectors of the
+    /// field are not linked into its graph.
     ///
     /// # Errors
     /// Fails without a change if the data is damaged, or if the field has no graph or already has vectors.
@@ -277,8 +284,8 @@ impl Index {
         self.epoch
     }
 
-    /// Returns true if postings and tags mention only documents in `snapshot`, so that their lengths are
-    /// exact document counts.
+    /// Returns true if the posting lists and tag sets contain only documents in `snapshot`. The length of
+    /// such a list or set is then an exact document count.
     pub(crate) fn has_exact_counts(&self, snapshot: &Snapshot) -> bool {
         self.documents.is_exactly(snapshot) && self.garbage.is_empty()
     }

@@ -1,7 +1,8 @@
 //! Posting lists: the documents that contain a term, in ascending order of ID.
 //!
-//! A list is a sequence of blocks, and a block is a sequence of entries. An entry is the difference to the
-//! previous ID in the block, followed by a body. All numbers are LEB128 varints. A body has one of two forms:
+//! A list is a sequence of blocks, and a block is a sequence of entries. An entry has two parts: the document
+//! ID, stored as the difference from the previous ID in the block, and a body. All numbers are LEB128
+//! varints. A body has one of two forms:
 //!
 //! - `position << 3 | field << 1 | 1`, for one occurrence with frequency 1 in one of the first four fields.
 //! - `length << 1`, and then that many bytes: the field mask, the frequency and the position differences.
@@ -11,11 +12,14 @@ use roaring::RoaringBitmap;
 
 use super::small_bytes::SmallBytes;
 
-/// A block of this size takes no more appended entries. One that grows to twice this size is split.
+/// Once the last block has this many bytes, the next appended entry starts a new block. An entry with a
+/// recycled ID can still be inserted into a full block. A block that reaches twice this size by such
+/// insertions is split.
 const BLOCK_BYTES: usize = 384;
-/// A list up to this size is one block in an exact allocation, or in none.
+/// A list of up to this many bytes is a single block, stored inline or in an allocation of the exact size.
 const SHORT_BYTES: usize = 96;
-/// The last block grows in steps of this size. Doubling would leave a quarter of most lists unused.
+/// The last block grows in steps of this size. Doubling the capacity would leave about a quarter of the
+/// memory of most lists unused.
 const GROWTH_BYTES: usize = 48;
 const MAX_ID_BYTES: usize = 5;
 
@@ -180,8 +184,8 @@ impl Block {
         self.last_id = entry.id;
     }
 
-    /// Returns a copy of the block `bytes` with an additional entry. Of the existing entries, only the
-    /// successor of the new one is encoded again.
+    /// Returns a copy of the encoded block in `bytes`, with `entry` inserted. Of the existing entries, only
+    /// the successor of the new one is encoded again.
     fn with_entry(bytes: &[u8], entry: Entry<'_>) -> Vec<u8> {
         let mut entries = Entries::new(bytes);
         let (mut prefix_len, mut last_id) = (0, 0);
@@ -338,7 +342,7 @@ impl Postings {
         Entries::new(short).chain(blocks.iter().flat_map(|block| Entries::new(&block.bytes)))
     }
 
-    /// Prefetches the memory that an insertion reads first into the CPU cache.
+    /// Starts to load into the CPU cache the part of the list that an insertion reads first.
     #[inline]
     pub(crate) fn prefetch(&self) {
         match self {
@@ -362,7 +366,8 @@ impl Postings {
         *self = Postings::Long(Box::new(LongList { blocks: vec![block], len, memory_bytes }));
     }
 
-    /// Removes the documents in `dead` from the first block that reaches `from_id`.
+    /// Removes the documents in `dead` from one block: the first block that can contain `from_id` or a higher
+    /// ID.
     pub(crate) fn sweep_block(&mut self, from_id: u32, dead: &RoaringBitmap) -> Swept {
         let mut swept = Swept::default();
         match self {
@@ -388,7 +393,8 @@ impl Postings {
     }
 }
 
-/// Returns the block `bytes` without the documents in `dead`, or `None` if it has none of them.
+/// Returns a copy of the encoded block in `bytes`, without the documents in `dead`. Returns `None` if the
+/// block contains no such document.
 fn without(bytes: &[u8], dead: &RoaringBitmap, swept: &mut Swept) -> Option<Block> {
     for entry in Entries::new(bytes) {
         swept.visited += 1;

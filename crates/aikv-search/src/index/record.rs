@@ -75,7 +75,7 @@ pub(super) fn tags(texts: &[Text<'_>], options: TagOptions, flags: FieldFlags) -
         .collect()
 }
 
-/// Returns the keys of a numeric field.
+/// Returns the values of a numeric field, each encoded as a `u64` that sorts like the number.
 pub(crate) fn numbers(values: Vec<Value<'_>>, key_type: KeyType) -> Result<Vec<u64>, IndexingError> {
     let number = |value| match value {
         Value::Number(number) => Ok(number),
@@ -87,7 +87,7 @@ pub(crate) fn numbers(values: Vec<Value<'_>>, key_type: KeyType) -> Result<Vec<u
     flatten(values).map(|value| number(value).map(encode_number)).collect()
 }
 
-/// Parses a longitude and a latitude that a comma or a space separates.
+/// Parses a longitude and a latitude, separated by a comma or a space.
 pub(super) fn geohash(text: &[u8]) -> Result<u64, IndexingError> {
     let mut parts = text.split(|byte| matches!(byte, b',' | b' ')).filter(|part| !part.is_empty());
     let mut next = || parts.next().map(parse_f64_lax);
@@ -97,8 +97,8 @@ pub(super) fn geohash(text: &[u8]) -> Result<u64, IndexingError> {
     if longitude.abs() > LONGITUDE_MAX || latitude.abs() > LATITUDE_MAX {
         return Err(IndexingError::GeoCoordinates { longitude, latitude });
     }
-    // Move a coordinate at its upper limit slightly inward, because the limit itself lies just outside the
-    // last cell of the grid.
+    // If a coordinate equals its upper limit, reduce the coordinate slightly. The limit itself lies just
+    // outside the last cell of the geohash grid.
     let point =
         Point { longitude: longitude.min(LONGITUDE_MAX - 1e-9), latitude: latitude.min(LATITUDE_MAX - 1e-9) };
     Ok(geohash::score(point) as u64)

@@ -2,7 +2,8 @@
 //!
 //! The encoding is the fingerprint seed, the number of nodes, the fingerprint of each node's vector, the
 //! links and a checksum. The numbers are little-endian and have 64 bits. Links depend only on the vectors, so
-//! a node needs no key: any vector with the same fingerprint can take its place.
+//! a saved node does not record the key of its document. After loading, any vector with the same fingerprint
+//! (a hash of the vector's bytes) can take the node's place.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -24,7 +25,7 @@ const REPAIR_WORK: usize = 2_000;
 pub struct CorruptGraph;
 
 /// The graph of a field on its way to or from a file. Encoding is deferred until the file is written. In a
-/// background save, it therefore runs on the snapshot thread or in the child process.
+/// background save, encoding therefore runs on the snapshot thread or in the child process.
 #[derive(Clone)]
 pub struct SavedGraph(Form);
 
@@ -103,7 +104,9 @@ impl Layout<'_> {
     }
 }
 
-/// A loaded graph that waits for its vectors, and is then copied into the index in steps.
+/// A graph that was loaded from a file. While the keys are indexed, each vector claims a saved node with the
+/// same fingerprint. The links are then copied into the index in steps. A position is the index of a node in
+/// the saved graph.
 pub(super) struct PendingGraph {
     data: Arc<Vec<u8>>,
     seed: u64,
@@ -111,7 +114,7 @@ pub(super) struct PendingGraph {
     unclaimed: HashMap<u64, u32>,
     /// For each position, another position with the same fingerprint, if there is one.
     duplicates: Vec<Option<u32>>,
-    /// The present ID of the node at each position.
+    /// For each position, the node ID of the vector that has claimed the position.
     nodes: Vec<Option<NodeId>>,
     /// The inverse of `nodes`, indexed by node ID.
     positions: Vec<Option<u32>>,
@@ -164,7 +167,7 @@ impl PendingGraph {
         }
     }
 
-    /// Continues to link the vectors that have claimed a place.
+    /// Continues to link the vectors that have claimed a saved node.
     pub(super) fn apply(&mut self, index: &mut VectorIndex, work: &mut Work) -> Progress {
         let links = Layout::parse(&self.data).map_or(&[][..], |layout| layout.rest);
         while !work.is_exhausted() {

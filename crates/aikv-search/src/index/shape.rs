@@ -71,7 +71,8 @@ impl Shape {
         if self.geometry.is_valid() { Ok(()) } else { Err(ShapeError::Invalid) }
     }
 
-    /// Returns true if this shape has `relation` to `other`, and the work that the test took.
+    /// Tests whether this shape has `relation` to `other`. Returns the result and the work that the test
+    /// took.
     pub(crate) fn relates(&self, relation: ShapeRelation, other: &Shape) -> (bool, usize) {
         if !self.bounds.intersects(&other.bounds) {
             return (relation == ShapeRelation::Disjoint, 2);

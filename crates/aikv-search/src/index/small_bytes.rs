@@ -1,4 +1,5 @@
-//! A byte string of 24 bytes that needs no allocation when it is short, as most keys and terms are.
+//! A byte string that stores up to 22 bytes inline, without an allocation. Most keys and terms are that
+//! short. The type itself takes 24 bytes.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;

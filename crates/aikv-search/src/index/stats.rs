@@ -101,7 +101,7 @@ impl Index {
             + stats.key_table_bytes
     }
 
-    /// Returns zero for a field of another type.
+    /// Returns zero if `field` is not a VECTOR field.
     pub fn vector_bytes(&self, field: FieldId) -> usize {
         self.field(field).vectors().map_or(0, |vectors| vectors.memory_bytes())
     }

@@ -1,8 +1,8 @@
 //! The inverted index that all text fields share.
 //!
-//! Besides its words, a document is indexed under their stems, phonetic codes and synonym groups. These
-//! derived terms start with a byte that UTF-8 never uses. They therefore sort after all words and never
-//! collide with a word.
+//! A document is indexed under its words, and also under the stems, phonetic codes and synonym groups of
+//! those words. These derived terms start with a byte that UTF-8 never uses. They therefore sort after all
+//! words and never collide with a word.
 
 use std::ops::Bound;
 
@@ -43,8 +43,8 @@ pub(crate) fn display_term(term: &[u8]) -> &[u8] {
     term.strip_prefix(&[DERIVED_MARK]).unwrap_or(term)
 }
 
-/// Collects the terms of one document. As in Redis, positions continue from one field to the next, and stop
-/// words have none.
+/// Collects the terms of one document. As in Redis, positions continue from one field to the next, and a stop
+/// word takes no position.
 pub(super) struct Analyzer<'a> {
     pub(super) settings: &'a IndexSettings,
     pub(super) stop_words: &'a StopWords,
@@ -71,7 +71,8 @@ impl DocumentTerms {
         self.drafts.reserve(wanted.saturating_sub(self.drafts.len()));
     }
 
-    /// Adds an occurrence at the current position, and returns its frequency. Redis truncates the weight.
+    /// Adds an occurrence at the current position, and returns the amount added to the term's frequency. As
+    /// in Redis, that amount is the weight rounded down, but at least 1.
     fn add(&mut self, term: SmallBytes, fields: FieldMask, weight: f64) -> u32 {
         let frequency = (weight as u32).max(1);
         let draft = self.drafts.entry(term).or_default();
@@ -185,7 +186,7 @@ impl TextIndex {
         self.dictionary.find(term).map(|id| self.dictionary.postings(id))
     }
 
-    /// Returns the words from `from` on, without derived terms and the empty word.
+    /// Returns the words from `from` on. Leaves out the derived terms and the empty word.
     pub(crate) fn words<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         self.dictionary.words(from)
     }

@@ -1,4 +1,5 @@
-//! Applies writes to an index, and does the work that writes leave behind.
+//! Applies writes to an index, and does the deferred work: purging old documents, sweeping their postings and
+//! linking new vectors.
 //!
 //! Tags, numbers, shapes and vectors are updated in place. A document gets a new ID in two cases. One is a
 //! change of its text, because the old postings cannot be found without the old text. The other is a change
@@ -17,11 +18,11 @@ use crate::document::{Attribute, Document};
 use crate::schema::{FieldId, FieldKind};
 use crate::work::{Progress, Work};
 
-/// A sweep starts only when there is at least one purged ID for this many live IDs, because a sweep reads all
-/// postings.
+/// A sweep reads all postings, so a sweep starts only when the number of purged IDs reaches the number of
+/// live IDs divided by this constant.
 const LIVE_PER_PURGED: u64 = 4;
-/// The minimum number of purged IDs for a sweep. Until a sweep runs, those IDs are not reused, so documents
-/// with equal scores in a small index stay in insertion order.
+/// The minimum number of purged IDs for a sweep while the index has live documents. Until a sweep runs, those
+/// IDs are not reused, so documents with equal scores in a small index stay in insertion order.
 const MIN_PURGED: u64 = 256;
 /// The work of linking one vector.
 const LINK_WORK: usize = 20_000;
@@ -49,12 +50,13 @@ struct Sweep {
 struct Record<'a> {
     fields: Vec<FieldRecord<'a>>,
     metadata: Metadata,
-    /// Covers all inputs of text analysis. Zero if there is no text.
+    /// A hash of all inputs of text analysis: the texts, the language and the version of the synonyms. Zero
+    /// if there is no text.
     text_fingerprint: u64,
 }
 
 impl Index {
-    /// Indexes the current value of a key. If no indexed value has changed, this only reads and compares.
+    /// Indexes the current value of a key. If no indexed value has changed, only the expire time is updated.
     ///
     /// # Errors
     /// If a value is invalid, the whole document is left out of the index and the failure is counted.
@@ -124,7 +126,7 @@ impl Index {
             && self.fields.iter().zip(&record.fields).all(|(field, values)| field.has_record(id, values))
     }
 
-    /// Assigns a new ID to a key and indexes its text. Its vectors keep their graph nodes.
+    /// Assigns a new ID to a key and indexes its text. The key's vectors keep their graph nodes.
     fn assign_id(&mut self, key: &[u8], previous: Option<DocId>, record: &Record<'_>) -> DocId {
         let unreferenced = previous.and_then(|previous| self.documents.retire(previous));
         let id = self.documents.add(key);
@@ -170,7 +172,8 @@ impl Index {
         self.fields.iter_mut().filter_map(FieldIndex::vectors_mut)
     }
 
-    /// Returns true if [`Index::maintain`] has work. Dropping an execution or its results can change this.
+    /// Returns true if [`Index::maintain`] has work. Dropping an execution or its results can create such
+    /// work, because retired documents can then be purged.
     pub fn needs_maintenance(&self) -> bool {
         self.documents.can_purge()
             || self.garbage.sweep.is_some()
@@ -183,8 +186,8 @@ impl Index {
         purged >= MIN_PURGED.max(live / LIVE_PER_PURGED) || (purged > 0 && live == 0)
     }
 
-    /// Purges retired documents, sweeps their postings and links vectors. Results are correct without this,
-    /// but memory would not be freed.
+    /// Purges retired documents, sweeps their postings and links vectors. Queries return correct results even
+    /// if this function never runs, but the memory of old documents is then not freed.
     pub fn maintain(&mut self, work: &mut Work) -> Progress {
         while !work.is_exhausted()
             && let Some(id) = self.documents.next_to_purge()

@@ -104,8 +104,8 @@ fn memory_and_recall_are_stable_under_churn() {
         db.maintain();
         fill(&mut db, &mut rng, 500, 8);
     }
-    // The limit leaves room for the IDs that await a sweep. In such a small index, they take a large share of
-    // the memory.
+    // The limit leaves room for deleted documents that have not been swept yet. In such a small index, their
+    // IDs take a large share of the memory.
     assert!(db.index.memory_bytes() < initial_bytes * 5 / 4, "{initial_bytes} {:?}", db.index.stats());
     let mut found = 0;
     for _ in 0..20 {

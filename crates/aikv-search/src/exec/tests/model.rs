@@ -1,6 +1,6 @@
-//! Compares random queries with a scan of all documents. Each time slice has one step, and random writes and
-//! maintenance run between the slices. A result must exactly match the data at either the start or the end of
-//! its query.
+//! Compares random queries with a scan of all documents. Each time slice allows one unit of work, and random
+//! writes and maintenance run between the slices. A result must exactly match the data at either the start or
+//! the end of its query.
 
 use aikv_sys::util::geohash::{self, Point};
 use aikv_sys::util::rng::{Rng, test_seed};
@@ -16,7 +16,8 @@ use crate::query::{
 const WORDS: [&str; 10] = ["red", "reds", "green", "grey", "blue", "run", "running", "runs", "cat", "cart"];
 const TAGS: [&str; 5] = ["ab", "abc", "b", "cb", "d e"];
 const KEYS: u64 = 200;
-/// Enough for 8-bit codes, so that distances are read from the keys.
+/// With this many dimensions, the index stores vectors as 8-bit codes. A query must then read the original
+/// vectors from the keys to compute exact distances.
 const DIMENSIONS: usize = 32;
 const CUTOFF_MS: i64 = 10;
 const NUMBER_FIELD: FieldId = FieldId(3);
@@ -287,7 +288,8 @@ impl World {
         if case.agrees(&results, &before, true) {
             return;
         }
-        // Writes change the statistics, so the order by score is exact only for the original documents.
+        // Writes change the statistics that scores depend on. The order by score is therefore not checked
+        // against the data at the end of the query.
         assert!(writes > 0 && case.agrees(&results, &self.expected(&case), !case.is_by_score()), "{case:?}");
     }
 }

@@ -19,7 +19,7 @@ fn best_hits_do_not_depend_on_batches_or_on_the_limit() {
     let mut rng = Rng::from_seed(test_seed());
     let mut db = Db::new(vec![text("t"), tag("g"), numeric("n")]);
     for key in 0..700 {
-        // The words differ in frequency, so that sparse and dense sets meet.
+        // The words differ in frequency, so that the queries combine sparse sets with dense ones.
         let words: Vec<_> =
             (0..=rng.below(6)).map(|_| format!("w{}", rng.below(1 << 12).trailing_zeros())).collect();
         let (tag, number) = (rng.below(3).to_string(), rng.below(9).to_string());
@@ -79,7 +79,8 @@ fn query_fails_if_planning_or_one_document_needs_too_much_work() {
     assert_eq!(db.error(request(&phrase(20), Scorer::Bm25Std)), ExecError::TooMuchWork);
 }
 
-/// Returns the results of a query for 500 documents, of which `changed` get a new number after it has begun.
+/// Runs a query over 500 documents. After the query has begun, the first `changed` documents get a new
+/// number.
 fn run_with_writes(db: &mut Db, request: Request, changed: usize) -> Result<Results, ExecError> {
     (0..500).for_each(|key| _ = db.set(key, &[("n", &key.to_string())]));
     let execution = Execution::new(&db.index, request).unwrap();
