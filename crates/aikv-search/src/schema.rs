@@ -7,7 +7,7 @@ pub use crate::analysis::Language;
 
 /// Maximum number of fields in an index, as in Redis.
 pub const MAX_FIELDS: usize = 1024;
-/// Maximum number of indexed text fields, as in Redis. Each has one bit in a posting's field mask.
+/// Maximum number of indexed text fields, as in Redis. Each such field has one bit in a posting's field mask.
 pub const MAX_TEXT_FIELDS: usize = 128;
 
 /// The position of a field in [`Schema::fields`]. FT.ALTER only appends, so an ID stays valid.
@@ -29,13 +29,13 @@ bitflags! {
         /// Word positions are not stored, so a phrase matches wherever all its words occur.
         const NO_OFFSETS = 1;
         const NO_HIGHLIGHT = 1 << 1;
-        /// A query for one text field searches all of them.
+        /// A query that names one text field searches all text fields.
         const NO_FIELDS = 1 << 2;
         /// Every term counts as occurring once.
         const NO_FREQS = 1 << 3;
         const MAX_TEXT_FIELDS = 1 << 4;
         const SKIP_INITIAL_SCAN = 1 << 5;
-        /// The definition has the option LANGUAGE, even if its value is the default.
+        /// Set if FT.CREATE was given the LANGUAGE option, even with the default language.
         const NAMES_LANGUAGE = 1 << 6;
     }
 
@@ -57,7 +57,7 @@ bitflags! {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Schema {
     pub key_type: KeyType,
-    /// An empty list covers all keys.
+    /// If the list is empty, the index covers all keys.
     pub prefixes: Vec<Vec<u8>>,
     /// The text of the FILTER expression. The caller of `Index::update` evaluates it.
     pub filter: Option<Vec<u8>>,
@@ -106,16 +106,16 @@ impl Schema {
         &self.fields[id.0]
     }
 
-    /// As in Redis, Chinese is not segmented if the index explicitly declares another language for all of its
-    /// text.
+    /// Returns whether runs of CJK characters are split. As in Redis, they are kept whole only if the index
+    /// has no LANGUAGE_FIELD and its LANGUAGE is explicitly set to a language other than Chinese.
     pub fn cjk_runs(&self) -> CjkRuns {
         let has_one_language =
             self.flags.contains(IndexFlags::NAMES_LANGUAGE) && self.language_field.is_none();
         if has_one_language && self.language != Language::Chinese { CjkRuns::Whole } else { CjkRuns::Split }
     }
 
-    /// Returns true for the hash fields that hold the language, the score and the payload. As in Redis, a
-    /// reply with all fields of a document omits them.
+    /// Returns true for the hash fields that hold the language, the score and the payload. As in Redis, these
+    /// fields are left out when a reply contains the whole document.
     pub fn is_metadata_field(&self, name: &[u8]) -> bool {
         let fields = [&self.language_field, &self.score_field, &self.payload_field];
         fields.iter().any(|field| field.as_deref() == Some(name))
@@ -138,7 +138,7 @@ pub struct Field {
 }
 
 impl Field {
-    /// Returns a field without flags whose name is its path.
+    /// Returns a field that has no flags and uses `path` as its name.
     pub fn new(path: &[u8], kind: FieldKind) -> Field {
         Field { path: path.to_vec(), name: path.to_vec(), kind, flags: FieldFlags::empty() }
     }
@@ -215,7 +215,7 @@ keyword_enum! {
     pub enum VectorAlgorithm {
         Flat = "FLAT",
         Hnsw = "HNSW",
-        /// Served by the HNSW graph.
+        /// Implemented with the same graph as HNSW.
         SvsVamana = "SVS-VAMANA",
     }
 }
@@ -259,13 +259,14 @@ pub struct VectorOptions {
     pub element_type: VectorType,
     pub dimensions: usize,
     pub metric: DistanceMetric,
-    /// Links per graph node and level.
+    /// The HNSW parameter M, which limits the number of links that a graph node has on each level.
     pub m: usize,
     pub ef_construction: usize,
     /// `None` if EF_RUNTIME was not given.
     pub ef_runtime: Option<usize>,
     pub epsilon: f64,
-    /// Attributes without effect, such as those of SVS-VAMANA, which are kept to be reported as given.
+    /// Attributes that have no effect, such as those of SVS-VAMANA. These attributes are stored only so that
+    /// they can be reported back unchanged.
     pub hints: Vec<VectorHint>,
 }
 

@@ -9,7 +9,7 @@ use crate::work::{Progress, Work};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// The work of comparing two words, per byte of the misspelled one.
+/// The work units charged for comparing a misspelled word with a candidate, per byte of the misspelled word.
 const COMPARISON_WORK_PER_BYTE: usize = 2;
 
 /// The named word lists that FT.SPELLCHECK can include or exclude. No dictionary is empty.
@@ -106,8 +106,8 @@ impl Misspelling {
     }
 }
 
-/// A resumable search for corrections. It scans the words of the index and then those of each included
-/// dictionary, once for each misspelling.
+/// A resumable search for corrections. For each misspelling, the search makes one scan over the words of the
+/// index and then one scan over each included dictionary.
 pub struct SpellCheck {
     options: SpellCheckOptions,
     misspellings: Vec<Misspelling>,
@@ -139,7 +139,8 @@ impl SpellCheck {
         SpellCheck { options, misspellings, scans: 0, last_word: None }
     }
 
-    /// Returns the misspellings in query order. Their corrections are complete once `step` is done.
+    /// Returns the misspellings in query order. Their corrections are complete once `step` has returned
+    /// `Progress::Done`.
     pub fn misspellings(&self) -> &[Misspelling] {
         &self.misspellings
     }

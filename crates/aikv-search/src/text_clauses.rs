@@ -8,7 +8,7 @@ pub(crate) struct TextClause<'a> {
     pub kind: ClauseKind<'a>,
     /// The fields to which the clause is restricted. `None` means all.
     pub fields: Option<Vec<FieldId>>,
-    /// True below an odd number of negations.
+    /// True if the clause is nested in an odd number of negations.
     pub is_negated: bool,
 }
 

@@ -1,16 +1,19 @@
-//! The allowance that bounds one time slice. The engine has no clock, so it counts work instead.
+//! The work allowance, which limits how long a task runs in one time slice. The search engine has no clock,
+//! so it counts units of work instead of measuring time.
 
-/// An amount of work. One unit is about 10 ns in a release build: one posting or one column lookup.
+/// An amount of work. One unit is the cost of reading one posting or one column value, which is about 10 ns
+/// in a release build.
 ///
-/// A task checks the allowance before each step and charges the step afterwards, so any allowance above zero
-/// makes progress.
+/// A task checks the allowance before each step and subtracts the cost after the step. A task therefore makes
+/// progress with any allowance above zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Work {
     remaining: u64,
 }
 
 impl Work {
-    /// About 0.1 ms. A caller with a clock grants this repeatedly until its time slice ends.
+    /// About 0.1 ms. A caller that has a clock gives a task this many units repeatedly, until the time slice
+    /// ends.
     pub const QUANTUM: u64 = 10_000;
 
     pub fn new(units: u64) -> Work {

@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 static GLOBAL: Jemalloc = Jemalloc;
 
 /// jemalloc built with 8-byte size classes (`JEMALLOC_SYS_WITH_LG_QUANTUM=3` in `.cargo/config.toml`). The
-/// stock wrapper assumes 16-byte classes and would return misaligned blocks. This wrapper passes every
-/// alignment above 8 explicitly. Without that environment variable, the allocator is still correct but uses
-/// more memory.
+/// usual Rust wrapper for jemalloc assumes 16-byte classes and would return misaligned blocks. This wrapper
+/// passes every alignment above 8 explicitly. Without the 8-byte build setting, the allocator is still
+/// correct but uses more memory.
 pub struct Jemalloc;
 
 /// Options that jemalloc reads on first use:
@@ -134,7 +134,8 @@ fn init_counters() -> Counters {
         published: 0,
     };
     COUNTERS.set(found);
-    // If the thread is already exiting, its remaining frees are not counted.
+    // Accessing `AT_EXIT` registers its destructor. The access can fail if the thread is already exiting. The
+    // thread's remaining frees are then not counted.
     let _ = AT_EXIT.try_with(|_| ());
     found
 }
@@ -172,8 +173,8 @@ pub fn publish() {
 }
 
 /// Excludes a block of `bytes` bytes from [`used_memory`]. The calling thread must have just allocated the
-/// block. The thread that frees the block must undo the exclusion by passing the negated size. Call this
-/// before the next [`publish`], or other threads will count the block.
+/// block, and must not have called [`publish`] since then. Otherwise, other threads will count the block. The
+/// thread that frees the block must undo the exclusion by passing the negated size.
 pub fn exclude_from_used_memory(bytes: i64) {
     let mut local = counters();
     local.published += bytes;
@@ -247,7 +248,7 @@ pub fn stats() -> AllocStats {
     }
 }
 
-/// Advances jemalloc's epoch. Its statistics are cached and change only on this call.
+/// Advances jemalloc's epoch. jemalloc caches its statistics and updates them only when the epoch advances.
 pub(super) fn refresh_stats() {
     let _ = write_ctl(c"epoch", 1u64);
 }
@@ -335,7 +336,7 @@ pub(super) fn bin_stat(index: usize, name: &str) -> Option<Mib<6>> {
 pub(super) struct Mib<const N: usize>([usize; N]);
 
 impl<const N: usize> Mib<N> {
-    /// Translates a name. Returns `None` if jemalloc does not know it or it does not have `N` components.
+    /// Translates a name. Returns `None` if the name is unknown to jemalloc or does not have `N` components.
     pub(super) fn lookup(name: &std::ffi::CStr) -> Option<Mib<N>> {
         if cfg!(miri) {
             return None;
@@ -417,7 +418,7 @@ pub(super) unsafe fn free_uncached(block: *mut u8, layout: Layout) {
     unsafe { tikv_jemalloc_sys::sdallocx(block.cast(), layout.size(), flags) }
 }
 
-/// Returns all of jemalloc's free pages to the OS (`MEMORY PURGE`). The result is false if jemalloc reports
+/// Releases all of jemalloc's free pages to the OS (`MEMORY PURGE`). The result is false if jemalloc reports
 /// an error.
 pub fn purge() -> bool {
     flush_thread_cache();
@@ -582,7 +583,8 @@ mod tests {
             kept
         });
         let kept = thread.join().expect("the thread does not panic");
-        // Expect only half, because memory that other tests pass between threads is counted late.
+        // Expect only half of the 64 MiB. Other tests pass memory between threads, and a free that is
+        // published before its allocation lowers the total.
         assert!(PUBLISHED.load(Ordering::Relaxed) > 32 << 20);
         assert!(used_memory() > 32 << 20);
         drop(kept);

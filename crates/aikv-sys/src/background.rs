@@ -1,7 +1,7 @@
-//! Background threads for work that must not block the event loop: freeing large values, and file I/O such
-//! as fsync. This is the counterpart of `bio.c` in Redis. There are two threads, so that a reply waiting
-//! for an fsync is not delayed by a large lazy free. Results are collected in lists, and an eventfd wakes the
-//! event loop.
+//! Background threads for work that must not block the event loop: freeing large values, and file I/O such as
+//! fsync. This is the counterpart of `bio.c` in Redis. Each kind of work has its own thread, so that freeing
+//! a large value does not delay a reply that is waiting for an fsync. Results are collected in lists, and an
+//! eventfd wakes the event loop.
 //!
 //! Each thread's queue holds [`QUEUE_LIMIT`] jobs. If the lazy-free queue is full, the caller frees the value
 //! itself, which slows the caller down. If the fsync queue is full, the caller blocks until there is space. A
@@ -154,8 +154,8 @@ impl Worker {
 }
 
 /// Waits for the next job. Returns `None` when the queue is closed. Before blocking, flushes the allocator's
-/// thread cache. The flush is needed because this thread never reuses the blocks that it frees. They would
-/// stay in the cache and keep their slabs from being released.
+/// thread cache. The flush is needed because this thread never reuses the blocks that it frees. Without the
+/// flush, those blocks would stay in the cache and keep their slabs from being released.
 fn next_job(queue: &Receiver<Job>) -> Option<Job> {
     match queue.try_recv() {
         Err(TryRecvError::Empty) => {
@@ -223,8 +223,9 @@ impl Background {
         Background { shared: Arc::new(shared), workers: None }
     }
 
-    /// Drops a value in the background. `weight` is the number of keys that it holds, for
-    /// [`Background::pending_objects`] and [`Background::freed_objects`].
+    /// Drops a value in the background. `weight` is the number of keys in the value. That number is added to
+    /// [`Background::pending_objects`], and moves to [`Background::freed_objects`] once the value has been
+    /// dropped.
     pub fn drop_later(&self, value: Box<dyn Any + Send>, weight: usize) {
         self.free(value, weight as u64, 0);
     }
@@ -246,7 +247,8 @@ impl Background {
         self.submit_or_run(|workers| &workers.free, Job::Notify(token));
     }
 
-    /// Returns the tokens of [`Background::notify_when_freed`] that have fired since the last call, in order.
+    /// Returns, in order, the tokens passed to [`Background::notify_when_freed`] that have become ready since
+    /// the last call.
     pub fn take_freed_tokens(&self) -> Vec<u64> {
         std::mem::take(&mut *self.shared.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -33,9 +33,9 @@ const WRITE_TIMEOUT_POLLS: u32 = 20;
 /// Interval between checks for a shutdown signal while blocked.
 const POLL_INTERVAL_MS: i32 = 250;
 
-/// Blocking `Read` and `Write` on a borrowed socket. Reads wait indefinitely, writes time out, and both fail
-/// when a shutdown signal arrives. A failed write may have sent a partial message, so the caller must not
-/// write again.
+/// Blocking `Read` and `Write` on a borrowed socket. A read has no timeout, but a write does. Both fail when
+/// a shutdown signal arrives. A failed write may have sent a partial message, so the caller must not write
+/// again.
 #[derive(Debug)]
 pub struct BlockingSocket {
     fd: RawFd,
@@ -108,7 +108,7 @@ impl Write for BlockingSocket {
     }
 }
 
-/// Returns `Ok` for errors that only require a retry, and the error otherwise.
+/// Returns `Ok` if the operation only needs to be retried. Returns any other error unchanged.
 fn ignore_retryable(error: io::Error) -> io::Result<()> {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::Interrupted => Ok(()),

@@ -3,11 +3,12 @@
 //! pointers.
 //!
 //! jemalloc serves blocks of up to 14 KiB from slabs, which are runs of pages with blocks of one size class
-//! (a *bin*). A slab is released only when all its blocks are free. As in Redis, a block is moved if its slab
-//! is no fuller than the average of the bin's non-full slabs. Blocks are never moved out of the *current*
-//! slab, which serves new allocations. The numbers come from jemalloc's `experimental.utilization.query`, at
-//! about 70 ns per query. The query does not report the number of full slabs, so that number is read from the
-//! bin statistics once per time slice and then tracked incrementally.
+//! (a *bin*). A slab is released only when all its blocks are free. As in Redis, each block's slab is
+//! compared with the average of the bin's non-full slabs. The block is moved if its slab is at most one
+//! eighth fuller than that average. Blocks are never moved out of the *current* slab, which serves new
+//! allocations. The block counts come from jemalloc's `experimental.utilization.query`, at about 70 ns per
+//! query. The query does not report the number of full slabs, so that number is read from the bin statistics
+//! once per time slice and then tracked incrementally.
 
 use crate::alloc;
 use std::alloc::{Layout, handle_alloc_error};
@@ -187,7 +188,8 @@ impl Defragger {
         }
     }
 
-    /// Adds a rebuilt container to `hits`. A container is rebuilt if its blocks cannot be moved directly.
+    /// Adds a rebuilt container to `hits`. A container whose blocks cannot be moved directly, such as a
+    /// `BTreeMap`, is defragmented by rebuilding it.
     pub fn record_rebuild(&mut self) {
         self.hits += 1;
     }

@@ -14,8 +14,8 @@ use crate::process::check;
 
 /// Replaces the file at `path` so that a crash leaves either the complete old or the complete new contents.
 /// The steps are: write a temporary file, fsync it, rename it, and fsync the directory. An error before the
-/// rename leaves the old file untouched. The owner and mode are preserved where possible, access is never
-/// widened, and symbolic links are followed.
+/// rename leaves the old file untouched. The owner and mode are preserved where possible, and the new file
+/// never grants wider access than the old one. If `path` is a symbolic link, its target is replaced.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace_atomically(path, |file| append(file, 0, bytes).1)
 }
@@ -175,7 +175,8 @@ pub fn truncate(file: &File, length: u64) -> io::Result<()> {
     file.set_len(length)
 }
 
-/// Returns false if `path` definitely no longer refers to the open `file`.
+/// Returns true if `path` still refers to the open `file`. Also returns true if an error leaves the answer
+/// unknown.
 pub fn is_at_path(file: &File, path: &Path) -> bool {
     let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
     match (file.metadata(), fs::metadata(path)) {
@@ -261,8 +262,8 @@ pub fn directory_of(path: &Path) -> &Path {
     }
 }
 
-/// Takes an exclusive `flock` on a file, creating it if necessary. Returns `None` if another process holds
-/// the lock. Fork children inherit the lock, and it is released when the last copy of the descriptor is
+/// Takes an exclusive `flock` on a file, creating the file if necessary. Returns `None` if another process
+/// holds the lock. Fork children inherit the lock, and it is released when the last copy of the descriptor is
 /// closed.
 pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().create(true).read(true).append(true).open(path)?;
@@ -294,10 +295,10 @@ pub fn lock_unused(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Takes an exclusive POSIX lock on a file, creating it if necessary. Returns false if another process holds
-/// the lock. Fork children do not inherit the lock, so it is released when this process exits. Closing any
-/// descriptor of the file would also release the lock. The descriptor is therefore leaked, and no other code
-/// in this process may open the file.
+/// Takes an exclusive POSIX lock on a file, creating the file if necessary. Returns false if another process
+/// holds the lock. Fork children do not inherit the lock, so it is released when this process exits. Closing
+/// any descriptor of the file would also release the lock. The descriptor is therefore leaked, and no other
+/// code in this process may open the file.
 pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
     let file = File::options().create(true).append(true).open(path)?;
     let (l_type, l_whence) = (libc::F_WRLCK as libc::c_short, libc::SEEK_SET as libc::c_short);
@@ -317,9 +318,9 @@ pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
 /// creates no file. The lock survives the replacement or deletion of a file with that name, and is released
 /// on drop.
 ///
-/// A directory can be opened only for reading, which permits only shared locks. The owner therefore takes a
-/// shared lock on one byte of the directory, at an offset that is a hash of the name. The owner then checks
-/// that there is no other lock on that byte.
+/// A directory can be opened only for reading, which permits only shared locks. `try_new` therefore takes a
+/// shared lock on one byte of the directory, at an offset that is a hash of the name. To make the lock
+/// exclusive, `try_new` then checks that there is no other lock on that byte.
 #[derive(Debug)]
 pub struct NameLock {
     dir: File,
@@ -349,7 +350,7 @@ impl NameLock {
     }
 }
 
-/// Creates a directory and its missing parents, and fsyncs the entry of each new one.
+/// Creates a directory and its missing parents, and fsyncs the parent of each directory that was created.
 pub fn create_dirs_durably(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|dir| !dir.exists()).collect();
     fs::create_dir_all(path)?;
@@ -376,8 +377,8 @@ pub fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {
     check(unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) })
 }
 
-/// Advises the kernel to drop the file's pages from the page cache, because snapshots are read at most once.
-/// Errors are harmless and are ignored.
+/// Advises the kernel to drop the file's pages from the page cache. A snapshot file is read at most once, so
+/// caching it would waste memory. Errors are harmless and are ignored.
 pub fn drop_cache(file: &File) {
     // SAFETY: the descriptor is open, and the call takes no pointers.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };

@@ -1,7 +1,7 @@
 //! Child processes for RDB saves and AOF rewrites. A fork child sees a copy-on-write snapshot of memory. A
 //! child must follow these rules:
 //!
-//! - Read only data that the main thread owns.
+//! - Read only the data that the main thread owns.
 //! - Take no lock that another thread might have held at the time of the fork. This rules out `println!` and
 //!   channels; the server log is safe.
 //! - Exit by returning a status.
@@ -63,8 +63,8 @@ fn become_child() {
         (libc::SIGALRM, libc::SIG_IGN),
     ];
     for (signal, action) in actions {
-        // SAFETY: `SIG_IGN` and `SIG_DFL` are always valid. They replace the server's handlers, which would
-        // wake the parent through the shared eventfd.
+        // SAFETY: `SIG_IGN` and `SIG_DFL` are always valid. These actions replace the server's handlers,
+        // which would wake the parent through the shared eventfd.
         unsafe { libc::signal(signal, action) };
     }
     // SAFETY: the call takes no pointers.

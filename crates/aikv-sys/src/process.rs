@@ -291,8 +291,9 @@ pub fn set_file_group(path: &Path, name: &str) -> io::Result<()> {
         return Ok(());
     }
     let c_name = CString::new(name)?;
-    // SAFETY: `c_name` is NUL-terminated. The result is null or points to a static record, which is read
-    // before the next `getgrnam` call because only the main thread calls it.
+    // SAFETY: `c_name` is NUL-terminated. The result is null or points to a static record, which the next
+    // `getgrnam` call overwrites. Only the main thread calls `getgrnam`, so the record is read before that
+    // can happen.
     let group = unsafe { libc::getgrnam(c_name.as_ptr()).as_ref() };
     let missing = || io::Error::other(format!("there is no group '{name}'"));
     std::os::unix::fs::chown(path, None, Some(group.ok_or_else(missing)?.gr_gid))

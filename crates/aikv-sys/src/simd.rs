@@ -2,7 +2,7 @@
 //! at run time. Elsewhere, the compiler vectorizes the portable code with the baseline instructions, such as
 //! NEON.
 //!
-//! Every kernel returns the same bits on every CPU, so that a replica builds the same HNSW graph as its
+//! The result of a kernel is bit-identical on every CPU, so that a replica builds the same HNSW graph as its
 //! primary. The kernels are `#[inline]` so that a debug build optimizes them together with their caller. Both
 //! arguments of a kernel must have the same length.
 
@@ -10,8 +10,8 @@
 /// therefore their rounding.
 const LANES: usize = 32;
 
-/// Returns the dot product of two vectors of signed bytes. No component may be -128, and a vector may have at
-/// most 131,072 components. Otherwise the result is unspecified.
+/// Returns the dot product of two vectors of signed bytes. The result is unspecified if a component is -128
+/// or if the vectors have more than 131,072 components.
 #[inline]
 pub fn dot_i8(a: &[u8], b: &[u8]) -> i32 {
     #[cfg(target_arch = "x86_64")]
@@ -48,8 +48,8 @@ pub fn hamming_distance(a: &[u8], b: &[u8]) -> u32 {
     })
 }
 
-/// Runs `kernel` in a function that is compiled for AVX2, if the CPU supports it. Only the code that is
-/// inlined into `kernel` benefits.
+/// If the CPU supports AVX2, runs `kernel` inside a function that is compiled for AVX2. Otherwise, runs
+/// `kernel` directly. A function that `kernel` calls uses AVX2 only if that function is inlined.
 #[inline(always)]
 pub fn vectorized<T>(kernel: impl FnOnce() -> T) -> T {
     #[cfg(target_arch = "x86_64")]

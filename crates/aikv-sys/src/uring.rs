@@ -1,6 +1,7 @@
 //! Sends to or receives from many sockets in one system call through io_uring, which saves about a sixth of
-//! the time per socket. Every operation is non-blocking, so none is still in flight when the call returns. An
-//! error is reported as zero bytes; the caller finds its cause by retrying with an ordinary `send` or `recv`.
+//! the time per socket. Every operation is non-blocking, so none is still in flight when the call returns. A
+//! failed operation is reported as a transfer of zero bytes. To learn the error, the caller retries with an
+//! ordinary `send` or `recv`.
 
 use crate::log;
 use io_uring::{EnterFlags, IoUring, opcode, squeue, types};
@@ -49,7 +50,8 @@ impl UringBatch {
             let (socket, len) = (types::Fd(socket.as_raw_fd()), length_of(buffer));
             opcode::Recv::new(socket, buffer.as_mut_ptr(), len).flags(libc::MSG_DONTWAIT).build()
         });
-        // SAFETY: the sockets and buffers stay borrowed until this function returns, the buffers exclusively.
+        // SAFETY: the sockets and buffers stay borrowed until this function returns, and the borrows of the
+        // buffers are exclusive.
         unsafe { self.run(entries) }
     }
 

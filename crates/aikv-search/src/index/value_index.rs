@@ -1,4 +1,5 @@
-//! The index of a tag, numeric or geo field: an ordered map from values to documents, and its inverse.
+//! The index of a tag, numeric or geo field: an ordered map from values to documents, and a column that maps
+//! each document to its values.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -9,10 +10,10 @@ use roaring::RoaringBitmap;
 use super::DocId;
 use super::column::{Column, Values, btree_bytes};
 
-/// A set with more IDs becomes a bitmap.
+/// An `IdSet` with more IDs than this becomes a bitmap.
 const MAX_ARRAY_LEN: usize = 64;
 
-/// The tree and the column share one copy of each tag.
+/// A tag is reference-counted, so that the ordered map and the column share one copy.
 pub(crate) type Tag = Arc<[u8]>;
 
 pub(crate) trait Key: Ord + Clone {
@@ -34,7 +35,7 @@ impl Key for u64 {
 
 const SIGN_BIT: u64 = 1 << 63;
 
-/// Maps a number to an integer with the same order. Both zeros have the same key.
+/// Maps a number to an integer with the same order. `0.0` and `-0.0` map to the same integer.
 pub(crate) fn encode_number(number: f64) -> u64 {
     let bits = (number + 0.0).to_bits();
     if bits & SIGN_BIT == 0 { bits | SIGN_BIT } else { !bits }
@@ -45,7 +46,7 @@ pub(crate) fn decode_number(key: u64) -> f64 {
     f64::from_bits(if key & SIGN_BIT == 0 { !key } else { key & !SIGN_BIT })
 }
 
-/// The documents that have one value.
+/// The IDs of all documents that contain a particular value.
 pub(crate) enum IdSet {
     One(u32),
     /// In ascending order.
@@ -145,12 +146,13 @@ impl<K: Key> ValueIndex<K> {
         ValueIndex { sets: BTreeMap::new(), column: Column::default(), heap_bytes: 0, records: 0 }
     }
 
-    /// The sets include retired documents, so a query must intersect them with its snapshot.
+    /// The sets include retired documents, which were deleted or replaced but are still visible to older
+    /// snapshots. A query must therefore intersect each set with the query's snapshot.
     pub(crate) fn sets(&self) -> &BTreeMap<K, IdSet> {
         &self.sets
     }
 
-    /// Returns the values in the order of the document.
+    /// Returns the values of a document, in the order in which they appear in that document.
     #[inline]
     pub(crate) fn values(&self, id: DocId) -> &[K] {
         self.column.get(id).map_or(&[], Values::as_slice)
@@ -173,7 +175,7 @@ impl<K: Key> ValueIndex<K> {
         self.column.set(id, values);
     }
 
-    /// Returns the tree's copy of the key.
+    /// Returns the copy of the key that is stored in `sets`.
     fn add_to_set(&mut self, key: K, id: DocId) -> K {
         let entry = self.sets.entry(key);
         let key = entry.key().clone();

@@ -10,7 +10,8 @@ use super::saved_graph::{CorruptGraph, PendingGraph, SavedGraph};
 use crate::schema::{DistanceMetric, VectorAlgorithm, VectorOptions, VectorType};
 use crate::work::{Progress, Work};
 
-/// With more unlinked vectors than this, each write links one, so that queries scan only a short list.
+/// A new vector is *unlinked* until it is added to the HNSW graph, and queries must scan the unlinked
+/// vectors. To keep that scan short, each insertion links one vector if more than this many are unlinked.
 const MAX_UNLINKED: usize = 1_024;
 
 /// Converts a blob to the `f32` components that all distances are computed with.
@@ -50,7 +51,8 @@ pub(crate) struct VectorField {
     index: VectorIndex,
     seed: u64,
     nodes: Column<Values<NodeId>>,
-    /// The document and the fingerprint of each node. The rows of a removed node are stale.
+    /// `documents` holds the document ID of each node, and `fingerprints` holds a hash of each node's vector.
+    /// Both keep a stale row for a removed node.
     documents: Rows<u32>,
     fingerprints: SharedRows<u64>,
     /// A graph from a file that has not been applied yet. While this is set, new vectors are not linked.
@@ -107,7 +109,8 @@ impl VectorField {
         stored.eq(vectors.iter().map(|vector| vector.fingerprint))
     }
 
-    /// Replaces the vectors of a document. A vector that stays at its position keeps its node.
+    /// Replaces the vectors of a document. If the document already has the same vector at the same position
+    /// in its list, the existing node is kept.
     pub(super) fn set(&mut self, id: DocId, vectors: &[Vector]) {
         let previous = self.nodes.take(id);
         let mut previous = previous.as_slice().iter().copied();
@@ -179,8 +182,8 @@ impl VectorField {
         Ok(())
     }
 
-    /// Applies the loaded graph to the vectors that were saved in it. All other vectors are then linked as
-    /// usual.
+    /// Restores the links of the vectors that are part of the loaded graph. All other vectors are then linked
+    /// as usual.
     pub(super) fn finish_loading(&mut self, work: &mut Work) -> Progress {
         let Some(graph) = &mut self.pending_graph else { return Progress::Done };
         let progress = graph.apply(&mut self.index, work);

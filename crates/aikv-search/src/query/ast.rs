@@ -1,12 +1,13 @@
 //! The syntax tree of a query.
 //!
-//! Parameters have been substituted, escapes removed and stop words dropped. Field names are not resolved,
-//! because the parser does not know the schema.
+//! The parser has already substituted parameters, removed escapes and dropped stop words. Field names are not
+//! resolved, because the parser does not know the schema.
 
 /// A parsed query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Query {
-    /// The documents that match. With `knn`, the candidates for the nearest neighbors.
+    /// The condition that documents must match. If `knn` is set, the nearest neighbors are chosen from the
+    /// matching documents.
     pub root: Node,
     pub knn: Option<Knn>,
 }
@@ -23,8 +24,9 @@ impl Query {
         names
     }
 
-    /// Disables the expansion of the words under `-` and `~`, and in the filter of a KNN clause. The query
-    /// engine of Redis 8 expands those words, but RediSearch 2.10 does not.
+    /// Disables expansion (the matching of stems, synonyms and phonetic codes) for the words in the operands
+    /// of `-` and `~`, and in the filter of a KNN clause. The query engine of Redis 8 expands those words,
+    /// but RediSearch 2.10 does not.
     pub fn make_operands_verbatim(&mut self) {
         self.root.make_operands_verbatim(self.knn.is_some());
     }
@@ -82,9 +84,10 @@ pub enum NodeKind {
     Empty,
     /// `*`
     All,
-    /// A word in lowercase. The empty word is `""`, which needs INDEXEMPTY.
+    /// A word in lowercase. The query `""` produces an empty word, which can be searched for only in a field
+    /// with INDEXEMPTY.
     Term(String),
-    /// `"a b"`: one or more lowercase words that are adjacent, in order and not expanded.
+    /// `"a b"`: one or more lowercase words that must be adjacent and in order. The words are not expanded.
     Phrase(Vec<String>),
     /// The text of the pattern is in lowercase.
     Pattern(Pattern),
@@ -98,7 +101,8 @@ pub enum NodeKind {
     Not(Box<Node>),
     /// `~child`
     Optional(Box<Node>),
-    /// `@a|b:child` restricts the text nodes in `child` to some fields. Nested restrictions intersect.
+    /// `@a|b:child` restricts the text nodes in `child` to some fields. If restrictions are nested, only the
+    /// fields that all of them name are searched.
     InFields {
         fields: Vec<FieldName>,
         child: Box<Node>,
@@ -160,14 +164,16 @@ pub enum PatternKind {
     Prefix,
     Suffix,
     Infix,
-    /// `?` matches one character and `*` any number. A backslash in the text escapes the next character.
+    /// `?` matches one character, and `*` matches any number of characters. A backslash in the text escapes
+    /// the next character.
     Wildcard,
 }
 
 /// One alternative of a tag query, in its original case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TagValue {
-    /// Several words have been joined with one space. The empty value needs INDEXEMPTY.
+    /// If the tag consists of several unquoted words, they are joined with single spaces. An empty tag can be
+    /// searched for only in a field with INDEXEMPTY.
     Exact(Vec<u8>),
     Pattern(Pattern),
 }
@@ -261,7 +267,8 @@ impl Knn {
     }
 }
 
-/// `@field:[VECTOR_RANGE radius $vector]`. The distance is yielded only if it has an alias.
+/// `@field:[VECTOR_RANGE radius $vector]`. The results include the distance only if the query gives the
+/// distance an alias.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VectorRange {
     /// Not negative.
@@ -281,7 +288,7 @@ pub struct VectorSearch {
     /// EF_RUNTIME, or its SVS-VAMANA counterpart SEARCH_WINDOW_SIZE.
     pub ef_runtime: Option<usize>,
     pub epsilon: Option<f64>,
-    /// All options as they were given, including those that are only validated.
+    /// All options as they were given, including those that are validated but have no effect.
     pub options: Vec<VectorOption>,
 }
 

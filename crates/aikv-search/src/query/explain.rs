@@ -5,7 +5,8 @@ use super::{
     TagValue, VectorSearch, lossy,
 };
 
-/// Field names are repeated on each line, so the text can be much larger than the query.
+/// The size limit of the output. Field names are repeated on each line, so the output can be much larger than
+/// the query.
 const MAX_TEXT_BYTES: usize = 64 << 20;
 
 /// Supplies the other terms that a word matches, such as its stem and its synonyms.

@@ -7,7 +7,7 @@ use super::{
 };
 use aikv_sys::util::num::parse_f64;
 
-/// The latitudes that a geohash can represent.
+/// The largest latitude, north or south, that a geohash can represent.
 const MAX_LATITUDE: f64 = 85.051_128_78;
 
 /// A number in brackets.
@@ -155,8 +155,8 @@ impl Parser<'_> {
         Ok(self.bound(|name, value| ParseError::NumericParameter { name, value })?.value)
     }
 
-    /// Consumes one bound. If it is a parameter that is not a number, `invalid` builds the error from the
-    /// parameter's name and value.
+    /// Consumes one bound. If the bound is a parameter whose value is not a number, `invalid` builds the
+    /// error from the parameter's name and value.
     fn bound(&mut self, invalid: fn(String, String) -> ParseError) -> Result<Bound, ParseError> {
         let mut is_exclusive = self.eat(b'(');
         let sign = if self.eat(b'-') { -1.0 } else { 1.0 };

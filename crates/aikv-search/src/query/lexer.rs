@@ -1,4 +1,4 @@
-//! Splits a query into tokens. Punctuation without a meaning separates tokens, like white space.
+//! Splits a query into tokens. Punctuation that has no meaning in the query syntax is treated as white space.
 
 use super::{Dialect, ParseError, PatternKind, lossy};
 
@@ -55,7 +55,7 @@ pub(super) fn tokenize(input: &[u8], dialect: Dialect) -> Result<Vec<Token<'_>>,
         }
         lexer.advance()?;
     }
-    // Redis reports an unexpected end at the last token.
+    // If a query ends unexpectedly, Redis reports the offset of the last token, so `End` gets that offset.
     let offset = lexer.tokens.last().map_or(0, |token| token.offset);
     lexer.tokens.push(Token { kind: TokenKind::End, text: &[], offset });
     Ok(lexer.tokens)

@@ -24,7 +24,8 @@ use std::collections::HashMap;
 pub enum Dialect {
     V1,
     V2,
-    /// Has the syntax of dialect 2, but replies have all values of a JSON path. Dialect 4 is a synonym.
+    /// Has the syntax of dialect 2, but a reply contains all values that a JSON path matches. Dialect 4 is a
+    /// synonym.
     V3,
 }
 
@@ -68,14 +69,15 @@ impl Params {
     }
 }
 
-/// The settings that, together with its text, determine the meaning of a query.
+/// The settings that affect how the text of a query is interpreted.
 #[derive(Clone, Copy)]
 pub struct ParseOptions<'a> {
     pub dialect: Dialect,
     pub params: &'a Params,
-    /// Receives a word in lowercase.
+    /// Returns true for a stop word. The parser passes the word in lowercase.
     pub is_stop_word: &'a dyn Fn(&str) -> bool,
-    /// The limit for nested parentheses and operators. The parser lowers it to what the stack can hold.
+    /// The limit for nested parentheses and operators. The parser also applies a fixed limit of its own, to
+    /// protect the stack.
     pub max_depth: usize,
 }
 

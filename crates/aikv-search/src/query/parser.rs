@@ -1,9 +1,11 @@
-//! The recursive-descent parser: operators and text. `fields` has the clauses for the other field types.
+//! The recursive-descent parser. This module parses operators and text clauses. The `fields` module parses
+//! the clauses for the other field types.
 //!
 //! From dialect 2 on, `-`, `~` and `@field:` bind most tightly, then juxtaposition (AND), then `|`.
 //!
-//! In dialect 1, a run of plain words binds most tightly, then `|`, then `@field:`, then juxtaposition.
-//! A `-` extends up to the next `-`, `~` or phrase, and a `~` up to the next `~`.
+//! In dialect 1, a run of plain words binds most tightly, then `|`, then `@field:`, then juxtaposition. The
+//! operand of `-` extends up to the next `-`, `~` or quoted phrase. The operand of `~` extends up to the next
+//! `~`.
 
 use super::lexer::{self, Token, TokenKind};
 use super::{
@@ -11,10 +13,11 @@ use super::{
 };
 use crate::analysis;
 
-/// The upper bound of [`ParseOptions::max_depth`]. Protects the stack, because all code that walks a query is
-/// recursive.
+/// The upper bound of [`ParseOptions::max_depth`]. This bound prevents a stack overflow, because all code
+/// that walks a query is recursive.
 const MAX_DEPTH: usize = 128;
-/// A query can refer to one large parameter many times, and each reference makes a copy.
+/// Limits the total size of the parameter values that are substituted into a query. A query can refer to one
+/// large parameter many times, and each reference makes a copy.
 const MAX_SUBSTITUTED_BYTES: usize = 64 << 20;
 const MAX_FUZZY_DISTANCE: u8 = 3;
 
@@ -107,7 +110,8 @@ impl<'a> Parser<'a> {
         self.peek() == TokenKind::Word && self.ahead(0).text.eq_ignore_ascii_case(keyword.as_bytes())
     }
 
-    /// Returns the error for the next token. Like Redis, it quotes the latest token that has a text.
+    /// Returns the error for the next token. As in Redis, the error quotes that token's text. If the token
+    /// has no text, the error quotes the closest earlier token that has one.
     pub(super) fn unexpected(&self) -> ParseError {
         let near = self.tokens[..=self.position].iter().rfind(|token| !token.text.is_empty());
         let near = near.map_or_else(String::new, |token| lossy(token.text));
@@ -145,7 +149,8 @@ impl<'a> Parser<'a> {
         if self.is_at_value() { self.take_text() } else { Err(self.unexpected()) }
     }
 
-    /// Consumes `*`, which can only be the entire filter. From dialect 2 on, it may be in parentheses.
+    /// Consumes the `*` that matches all documents. This `*` cannot be combined with other clauses, except
+    /// for a KNN clause. From dialect 2 on, it may be in parentheses.
     fn eat_match_all(&mut self) -> bool {
         let depth = self.tokens.iter().take_while(|token| token.kind == TokenKind::Symbol(b'(')).count();
         let is_match = self.ahead(depth).kind == TokenKind::Symbol(b'*')
@@ -193,7 +198,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Every recursion of the parser passes through this function.
+    /// Every recursion of the parser passes through this function, so the depth limit is checked here.
     fn unary(&mut self) -> Clause {
         if self.depth >= self.options.max_depth.min(MAX_DEPTH) {
             return Err(ParseError::TooDeep);
@@ -321,7 +326,8 @@ enum Operator {
 }
 
 impl Operator {
-    /// Joins `operands`. An operand with the same operator and no attributes is merged into the result.
+    /// Joins `operands`. An operand that uses the same operator and has no attributes is flattened. For
+    /// example, `(a | b) | c` becomes `a | b | c`.
     fn combine(self, mut operands: Vec<Node>) -> Option<Node> {
         if operands.len() <= 1 {
             return operands.pop();

@@ -28,7 +28,8 @@ impl Clock {
         Clock::Real(RealClock::new())
     }
 
-    /// Returns a fake clock that starts at `start_wall_ms` (Unix time in ms) and at a monotonic time of 1 s.
+    /// Returns a fake clock. Its wall time starts at `start_wall_ms` (Unix time in ms), and its monotonic
+    /// time starts at 1 s.
     pub fn fake(start_wall_ms: i64) -> Clock {
         let wall_offset_us = start_wall_ms * 1_000 - 1_000_000;
         Clock::Fake(Arc::new(FakeClock {
@@ -72,8 +73,8 @@ impl Clock {
         self.wall_us() / 1_000
     }
 
-    /// Recalibrates the TSC against the kernel clock, so that it tracks frequency corrections. Call this
-    /// about once per second. Calls within 100 ms of the last calibration do nothing.
+    /// Recalibrates the TSC against the kernel clock, so that this clock follows the kernel's frequency
+    /// corrections. Call this about once per second. Calls within 100 ms of the last calibration do nothing.
     pub fn recalibrate(&self) {
         if let Clock::Real(clock) = self {
             clock.recalibrate();
@@ -162,7 +163,7 @@ struct TscMapping {
 impl TscMapping {
     #[inline]
     fn at(self, count: u64) -> u64 {
-        // The counters of different cores may be slightly skewed, which must not cause a wraparound.
+        // The counters of different cores may be slightly skewed, so `count` can be below `base_count`.
         let elapsed = count.saturating_sub(self.base_count);
         self.base_ns + ((u128::from(elapsed) * u128::from(self.ns_per_count)) >> 32) as u64
     }
@@ -178,8 +179,8 @@ struct CalibrationPoint {
 /// The kernel clock used as the reference. It is never stepped and includes time spent suspended.
 const REFERENCE_CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
 
-/// Maximum TSC skew between cores. If the counter goes back by more than this, a system suspend must have
-/// reset it.
+/// Maximum TSC skew between cores. If the counter goes back by more than this many ticks, it is assumed to
+/// have been reset by a system suspend.
 const MAX_TSC_SKEW: u64 = 1_000_000;
 
 /// Minimum interval between calibrations. Over shorter intervals, measurement overhead would dominate.
@@ -313,7 +314,8 @@ fn tsc_frequency() -> Option<u64> {
 }
 
 /// Returns true if the TSC runs at a constant rate in all power states (CPUID 0x80000007, EDX bit 8) and the
-/// kernel uses the TSC as its clock source. The second condition shows that the kernel trusts the TSC.
+/// kernel trusts the TSC. The kernel is assumed to trust the TSC if its clock source is `tsc` or a
+/// hypervisor's TSC-based clock, or if the name of the clock source cannot be read.
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 fn is_tsc_reliable() -> bool {
     use core::arch::x86_64::__cpuid;
@@ -359,7 +361,8 @@ impl Now {
     }
 }
 
-/// A clock with its latest reading cached, so that everything in one execution unit sees the same time.
+/// A clock with its latest reading cached, so that everything in one command, transaction or script sees the
+/// same time.
 pub struct CachedClock {
     pub clock: Clock,
     /// The latest reading.

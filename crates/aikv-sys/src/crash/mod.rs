@@ -1,6 +1,6 @@
 //! Crash reports for fatal signals (SIGSEGV, SIGBUS, SIGFPE, SIGILL, SIGABRT), and the software watchdog
-//! (SIGALRM). The handlers run in signal context, so they only call write(2) and never lock or allocate.
-//! Resolve the addresses in a stack trace with `addr2line -e aikv ADDRESS`.
+//! (SIGALRM). The handlers run in signal context, so they never lock or allocate, and they log directly with
+//! write(2). Resolve the addresses in a stack trace with `addr2line -e aikv ADDRESS`.
 
 pub mod panic;
 
@@ -137,7 +137,7 @@ extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mu
     let from_timer = unsafe { (*info).si_pid() } == 0;
     write_parts(&[if from_timer { b"\n--- WATCHDOG TIMER EXPIRED ---\n" } else { b"\nReceived SIGALRM\n" }]);
     write_stack_trace();
-    // SAFETY: as above.
+    // SAFETY: the pointer to `errno` is valid for the life of this thread.
     unsafe { *libc::__errno_location() = errno };
 }
 

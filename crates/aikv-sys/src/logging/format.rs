@@ -113,7 +113,7 @@ fn role() -> &'static str {
     }
 }
 
-/// Returns Valkey's name for a level. Valkey has no error level.
+/// Returns Valkey's name for a level. Valkey has no error level, so the name `error` is specific to AiKv.
 fn structured_level(level: Level) -> &'static str {
     match level {
         Level::Error => "error",

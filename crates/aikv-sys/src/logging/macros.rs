@@ -1,7 +1,8 @@
 //! The macros for writing to the server log. Callers import this module as `aikv_sys::log`.
 //!
-//! They wrap those of the `log` crate and set the target to `aikv`, so that the format of a line does not
-//! depend on the module that wrote it. [`crate::logging`] formats the lines and owns the log file.
+//! These macros wrap the macros of the `log` crate and set the target to `aikv`, so that the format of a line
+//! does not depend on the module that wrote the line. [`crate::logging`] formats the lines and owns the log
+//! file.
 
 pub use ::log::Level;
 

@@ -259,8 +259,8 @@ impl Sink {
         }
     }
 
-    /// Reopens the file if requested or if it was moved, and rotates it if the next line would exceed the
-    /// size limit.
+    /// Reopens the file if a reopen was requested or the file was moved. Rotates the file if the next line
+    /// would take it past the size limit.
     fn maybe_reopen_or_rotate(&mut self, line_len: u64, now_ms: i64) {
         let Some(path) = self.options.file.clone() else {
             return;

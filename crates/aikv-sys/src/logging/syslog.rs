@@ -1,7 +1,7 @@
 //! Sends log messages to the local syslog daemon as datagrams (RFC 3164; the daemon adds the time).
 //!
-//! syslog(3) is not used, because it takes a lock that a fork child may inherit, and because it blocks the
-//! server for as long as the daemon does not read.
+//! syslog(3) is not used, for two reasons. That function takes a lock, which could deadlock a fork child. The
+//! function also blocks the server if the daemon stops reading.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;

@@ -104,8 +104,8 @@ pub fn combine(op: BitOp, target: &mut [u8], bytes: &[u8]) {
     }
 }
 
-/// Accumulates one input for BITOP ONE. `once` collects the bits set in at least one input, and `more` those
-/// set in at least two. Both must be at least as long as `bytes`.
+/// Accumulates one input for BITOP ONE. `once` collects the bits that are set in at least one input. `more`
+/// collects the bits that are set in at least two inputs. Both slices must be at least as long as `bytes`.
 pub fn accumulate_repeats(once: &mut [u8], more: &mut [u8], bytes: &[u8]) {
     for ((once, more), byte) in once.iter_mut().zip(more).zip(bytes) {
         *more |= *once & byte;
@@ -141,7 +141,8 @@ pub fn get(bytes: &[u8], at: u64, width: u32) -> u64 {
     (window >> shift_of(at, width)) as u64 & mask_of(width)
 }
 
-/// Writes the low `width` bits of `value` at bit offset `at`. All of them must be within `bytes`.
+/// Writes the low `width` bits of `value` at bit offset `at`. The whole destination range must be within
+/// `bytes`.
 pub fn put(bytes: &mut [u8], at: u64, width: u32, value: u64) {
     let dest = &mut bytes[(at / 8) as usize..];
     let (window, len) = load(dest);

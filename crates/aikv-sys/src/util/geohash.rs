@@ -1,8 +1,8 @@
 //! Geohash encoding and distance calculations for the geo commands and geo fields.
 //!
-//! A score is a 52-bit geohash that interleaves the bits of latitude and longitude, so the points in one grid
-//! cell form a contiguous score range. Floating-point operations run in the same order as in Redis, so that
-//! results are bit-identical.
+//! A point is stored as a sorted set score. The score is a 52-bit geohash that interleaves the bits of
+//! latitude and longitude, so the points in one grid cell form a contiguous score range. Floating-point
+//! operations run in the same order as in Redis, so that results are bit-identical.
 //!
 //! Distances are great-circle distances on a sphere (haversine formula). Coordinates are limited to the range
 //! of Web Mercator (EPSG:3857), which excludes the poles.
@@ -153,7 +153,8 @@ pub fn score(point: Point) -> f64 {
 
 /// Decodes a score to the center of its cell. Every number decodes to some point.
 pub fn point(score: f64) -> Point {
-    // Convert as C does on x86-64: negative numbers wrap to two's complement, and too large ones become 0.
+    // Convert as C does on x86-64: negative numbers wrap to two's complement, and numbers that are too large
+    // for a `u64` become 0.
     let bits = match score {
         _ if score < i64::MAX as f64 => score as i64 as u64,
         _ if score < u64::MAX as f64 => score as u64,
@@ -260,8 +261,8 @@ impl Shape {
     }
 }
 
-/// Returns the precision at which a cell is about as large as the radius, like `geohashEstimateStepsByRadius`
-/// in Redis.
+/// Returns the number of steps (bits per coordinate) at which a cell is about as large as the radius, like
+/// `geohashEstimateStepsByRadius` in Redis.
 fn estimate_steps(radius_m: f64, latitude: f64) -> u32 {
     if radius_m == 0.0 {
         return MAX_STEPS;
