@@ -1,14 +1,16 @@
 //! The commands of Redis 8.8, its bundled modules and Valkey 9.1 that AiKv does not have.
 //!
-//! Existing ACL files name them. No client can run them here, so a rule for one changes no permission. The
-//! rule is kept, so that a saved file still works on the original server. Any other unknown name is an error,
-//! because a misspelled `-flushal` must not leave FLUSHALL allowed.
+//! ACL files from those servers can contain rules for these commands. No client can run the commands on AiKv,
+//! so such a rule changes no permission. The rule is still kept, so that a file saved by AiKv works on the
+//! original server. Any other unknown name is an error, because a misspelled `-flushal` must not leave
+//! FLUSHALL allowed.
 
 use super::catalog::CommandCatalog;
 
 const COMMANDS: &str = "cluster|flushslot cluster|syncslots clusterscan trimslots";
 
-/// The parts before the dot of those module commands that AiKv may not implement.
+/// Prefixes of module commands, such as `ft` in `ft.search`. An unknown command with one of these prefixes
+/// counts as a command of another server.
 const MODULE_PREFIXES: &str = "_ft ft search timeseries ts";
 
 /// Returns true if `name`, a command in lowercase, exists only in other servers.

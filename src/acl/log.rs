@@ -65,7 +65,7 @@ pub struct AclLogEntry {
     pub id: u64,
     /// Number of denials merged into this entry.
     pub count: u64,
-    /// The most recent of them.
+    /// The most recent of the merged denials.
     pub event: DenialEvent,
     /// Time of the first denial.
     pub created_at: UnixMs,

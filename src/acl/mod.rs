@@ -97,7 +97,8 @@ pub struct Acl {
     users: Users,
     /// The users from the configuration or the ACL file, without later changes.
     configured: Users,
-    /// The changes made on the service port, which are included in `users`.
+    /// The users that were changed on the service port (the client port that makes a cluster look like one
+    /// standalone server). `users` already includes these changes.
     pub(crate) replicated: ReplicatedUsers,
     pub(crate) stored: StoredUsers,
     catalog: CommandCatalog,
@@ -162,8 +163,8 @@ impl Acl {
         self.users.get(name).filter(|user| user.check_password(password))
     }
 
-    /// Returns a copy of the named user, or a new user, with the rules in `args` applied. The stored user is
-    /// not modified.
+    /// Applies the rules in `args` to a copy of the named user and returns the copy. If there is no such
+    /// user, starts from a new one. The stored user is not modified.
     pub(crate) fn user_with_rules(
         &self,
         name: &[u8],
@@ -185,7 +186,8 @@ impl Acl {
         user
     }
 
-    /// Replaces all users. If `users` has no default user, adds one with all permissions and `password`.
+    /// Replaces all users. If `users` has no default user, adds one that has all permissions and uses
+    /// `password` as its password.
     pub(crate) fn replace_all(&mut self, users: Users, password: &[u8]) {
         self.users = self.with_default_user(users, password);
     }
@@ -250,7 +252,8 @@ impl Acl {
                     let arg = String::from_utf8_lossy(&arg);
                     format!("Unmatched parenthesis in acl selector starting at '{arg}'.")
                 }
-                // A rule may contain a password, so only unknown command names are echoed.
+                // A rule may contain a password, so the message quotes the rule only if it names an unknown
+                // command or category.
                 RuleListError::Rule(rule, RuleError::Unknown) => {
                     let rule = String::from_utf8_lossy(&rule);
                     let error = RuleError::Unknown;

@@ -1,5 +1,6 @@
-//! The users that were changed on the service port of a single-mode cluster. These changes are part of the
-//! replicated state. Each one overrides the user of the same name from the configuration or the ACL file.
+//! The users that were changed on the service port. With `cluster-mode single`, that port makes the cluster
+//! look like one standalone server. The changed users are part of the replicated state. A changed user
+//! overrides the user of the same name from the configuration or the ACL file.
 
 use super::{Acl, DEFAULT_USER, User, Users, merge_selector_args};
 use aikv_sys::log;
@@ -8,16 +9,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The complete rules of each changed user, by name. The rules are those of ACL LIST, so they contain
-/// password hashes and no passwords. A deleted user has a record without rules, because a configuration file
-/// may still declare that user.
+/// password hashes and no passwords. A deleted user has a record without rules, so that the user stays
+/// deleted even if a configuration file still declares it.
 #[derive(Clone, Default)]
 pub(crate) struct ReplicatedUsers(BTreeMap<Vec<u8>, Vec<u8>>);
 
-/// The state of the copy of the replicated users in the node directory, relative to the user changes that the
-/// node has applied.
+/// Each node keeps a copy of the replicated users in a file in its directory. This enum describes how that
+/// copy compares with the user changes that the node has applied.
 pub(crate) enum StoredUsers {
     /// The node has started and not yet caught up with its cluster. The users in the copy take precedence,
-    /// because loading the snapshot and replaying the log pass through older versions of the users.
+    /// because older versions of the users would otherwise take effect while the node loads the snapshot and
+    /// replays the log.
     Recovering(ReplicatedUsers),
     Outdated,
     Current,
@@ -58,7 +60,8 @@ impl Acl {
     }
 
     /// Returns true if the default user was changed on the service port. After such a change, `requirepass`
-    /// matches the default user only on the node that was the leader during the change.
+    /// can differ from the default user's password on every node except the one that was the leader during
+    /// the change.
     pub(crate) fn is_default_user_replicated(&self) -> bool {
         self.replicated.0.contains_key(DEFAULT_USER)
     }
@@ -89,7 +92,7 @@ impl Acl {
     }
 
     /// Builds a user from replicated rules. Rules from a newer release may name unknown commands. The user is
-    /// then disabled, because skipping a rule could grant what it denies.
+    /// then disabled, because skipping a rule could grant a permission that the rule denies.
     fn parse_replicated(&self, name: &[u8], rules: &[u8]) -> User {
         let context = self.rule_context(false);
         let args: Vec<&[u8]> = rules.split(|byte| *byte == b' ').collect();

@@ -1,4 +1,5 @@
-//! Formats users for CONFIG REWRITE and ACL SAVE. The next start must create the same users from the result.
+//! Formats users for CONFIG REWRITE and ACL SAVE. When the server restarts and loads this output, it must get
+//! the same users.
 
 use super::{Acl, DEFAULT_USER, User, Users};
 use crate::config::Config;
@@ -9,7 +10,8 @@ impl Acl {
     /// Returns the contents of the ACL file.
     ///
     /// # Errors
-    /// Returns the reason if the file would not load as the current users, as with an empty user name.
+    /// Fails if loading the file would not recreate the current users, for example because a user has an
+    /// empty name.
     pub(crate) fn file_text(&self, config: &Config) -> Result<Vec<u8>, String> {
         let text = [self.lines().join(&b'\n').as_slice(), b"\n"].concat();
         let loaded = self.parse_file(&config.aclfile, &text, config.new_users_have_all_channels())?;
@@ -24,7 +26,8 @@ impl Acl {
     }
 
     /// Returns the `user` directives for CONFIG REWRITE. A user is omitted if `requirepass` or an included
-    /// file already produces it, so that later edits there still take effect.
+    /// file already produces the same user. A directive would override later edits to `requirepass` or to
+    /// that file.
     pub(crate) fn directives(&self, config: &Config) -> Vec<String> {
         let implied = self.implied_users(config);
         let is_needed =
@@ -70,7 +73,8 @@ impl Acl {
         users
     }
 
-    /// Makes a `requirepass` from the environment the only password of the default user in `users`.
+    /// If `requirepass` comes from the environment, makes it the only password of the default user in
+    /// `users`.
     pub(crate) fn apply_external_password(&self, users: &mut Users, config: &Config) {
         if let Some(default) = users.get_mut(DEFAULT_USER).filter(|_| config.has_external_password()) {
             *default = Arc::new(self.with_password(User::clone(default), config.requirepass.as_bytes()));

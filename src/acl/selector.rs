@@ -28,8 +28,8 @@ struct KeyPattern {
 pub(crate) struct Selector {
     /// Whether the rules start with `+@all` instead of `-@all`.
     starts_with_all: bool,
-    /// The command rules that follow, in order: the sign (true for `+`) and a command or `@category`. Used
-    /// only for display.
+    /// The command rules after the initial `+@all` or `-@all`, in order. Each entry holds the sign (true for
+    /// `+`) and a command or `@category`. Used only for display.
     rules: Vec<(bool, String)>,
     /// Bitmap of allowed commands, indexed by command ID.
     allowed: Vec<u64>,
@@ -44,7 +44,8 @@ pub(crate) struct Selector {
 }
 
 impl Selector {
-    /// Creates a selector that allows nothing, except all channels if `acl-pubsub-default` grants them.
+    /// Creates a selector that allows no commands and no keys. Depending on `acl-pubsub-default`, it allows
+    /// either all channels or none.
     pub(crate) fn new(rules: RuleContext<'_>) -> Selector {
         let allowed = vec![0; rules.catalog.len().div_ceil(64)];
         Selector { all_channels: rules.all_channels, allowed, ..Selector::default() }
@@ -74,7 +75,8 @@ impl Selector {
             b"resetchannels" => self.set_all_channels(false),
             b"allcommands" | b"+@all" => self.set_all_commands(true, catalog),
             b"nocommands" | b"-@all" => self.set_all_commands(false, catalog),
-            // Valkey writes this rule for every user. In AiKv, all users have it.
+            // Valkey writes this rule for every user. In AiKv, every user can access all databases, so the
+            // rule has no effect.
             b"alldbs" => {}
             b"resetdbs" | [b'd', b'b', b'=', ..] => return Err(RuleError::DatabaseRestriction),
             [sign @ (b'+' | b'-'), name @ ..] if is_foreign(name, catalog) => {
@@ -329,8 +331,8 @@ impl Selector {
             let sign: &[u8] = match p.permissions {
                 READ => b"%R~",
                 WRITE => b"%W~",
-                // Write `%RW~*`, because `~*` would be read back as `allkeys`, after which no pattern may
-                // follow.
+                // Write `%RW~*` instead of `~*`. The parser treats `~*` as `allkeys` and would reject any key
+                // pattern after it.
                 _ if p.pattern == b"*" && self.keys.len() > 1 => b"%RW~",
                 _ => b"~",
             };
@@ -359,8 +361,8 @@ impl Selector {
         parts.join(&b' ')
     }
 
-    /// Like [`Selector::describe`], but in parentheses. A rule is quoted if it contains a quote, which is
-    /// special inside parentheses, or if it ends with `)`, which would close the selector.
+    /// Like [`Selector::describe`], but in parentheses. A rule is quoted in two cases: it contains a quote
+    /// character, which is special inside parentheses, or it ends with `)`, which would close the selector.
     pub(crate) fn describe_in_parentheses(&self) -> Vec<u8> {
         let mut text = b"(".to_vec();
         for rule in self.describe().split(|byte| *byte == b' ') {

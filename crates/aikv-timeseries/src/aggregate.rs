@@ -55,8 +55,8 @@ impl Aggregator {
         Aggregator::NAMES[self as usize].0
     }
 
-    /// Returns true if the aggregator can combine the values of several series. That requires a result that
-    /// does not depend on timestamps.
+    /// Returns true if the aggregator can combine the values that several series have at one timestamp.
+    /// Aggregators that depend on the order or the timestamps of the samples cannot do that.
     pub fn can_reduce(self) -> bool {
         !matches!(self, Aggregator::First | Aggregator::Last | Aggregator::Twa)
     }
@@ -126,8 +126,8 @@ pub(crate) fn interpolate(left: Sample, right: Sample, timestamp: u64) -> Sample
     Sample { timestamp, value: left.value + rise / elapsed(left.timestamp, right.timestamp) }
 }
 
-/// The intermediate result of an aggregator. Each variant holds the numbers that an RDB file stores for such
-/// an aggregator.
+/// The intermediate result of an aggregator. The fields match the numbers that an RDB file stores for that
+/// aggregator.
 #[derive(Clone, Copy)]
 pub(crate) enum State {
     Count,
@@ -177,16 +177,16 @@ impl Accumulator {
         Accumulator { aggregator, count: 0, state }
     }
 
-    /// Starts a time-weighted average at `start`. The value at `start` is interpolated from `previous`, which
-    /// is the last sample before the bucket. Does nothing for other aggregators.
+    /// Starts a time-weighted average at `start`. The value at `start` is interpolated between `previous`
+    /// (the last sample before the bucket) and the bucket's first sample. Does nothing for other aggregators.
     pub fn start_after(&mut self, previous: Option<Sample>, start: u64) {
         if let State::Integral(integral) = &mut self.state {
             *integral = Integral { area: 0.0, from: start, to: start, previous };
         }
     }
 
-    /// Extends a time-weighted average to `end`. The value at `end` is interpolated from `next`, which is the
-    /// first sample after the bucket. Does nothing for other aggregators.
+    /// Extends a time-weighted average to `end`. The value at `end` is interpolated between the bucket's last
+    /// sample and `next` (the first sample after the bucket). Does nothing for other aggregators.
     pub fn end_before(&mut self, next: Option<Sample>, end: u64) {
         if let (Some(last), Some(next), State::Integral(integral)) =
             (self.last_sample(), next, &mut self.state)
@@ -242,9 +242,9 @@ impl Accumulator {
         samples.iter().for_each(|sample| self.add(*sample));
     }
 
-    /// Adds all samples of a block through its summary. Returns false, without a change, if the aggregator
-    /// needs the samples themselves. A sum may be rounded differently than if each sample were passed to
-    /// [`Accumulator::add`].
+    /// Adds all samples of a block by using the block's precomputed totals. Returns false and adds nothing if
+    /// the aggregator needs the samples themselves. A sum may be rounded differently than if each sample were
+    /// passed to [`Accumulator::add`].
     pub fn try_add_block(&mut self, block: &Block) -> bool {
         let summary = block.summary();
         match &mut self.state {

@@ -1,8 +1,8 @@
 //! [`Block`], an immutable, compressed run of samples.
 //!
-//! The timestamps are stored as bit-packed deltas. Most measurements are decimals with few digits. XOR
-//! compression works poorly on such decimals, because their bits look random. If all values of a block are
-//! such decimals, they are therefore scaled to integers and stored as bit-packed deltas too.
+//! The timestamps are stored as bit-packed deltas. The values are usually decimals with few digits, such as
+//! 21.57. XOR compression works poorly on these, because their bits look random. A block that contains only
+//! such values therefore scales them to integers (2157) and stores them as bit-packed deltas too.
 
 use crate::bits::{BitReader, BitWriter};
 use crate::gorilla::ValueCodec;
@@ -144,9 +144,9 @@ fn scale_to_integers(samples: &[Sample], integers: &mut [i64]) -> Option<ValueFo
     Some(ValueFormat::Decimal { places: places as u8 })
 }
 
-/// Writes the first integer and the lowest delta between adjacent integers. Then writes by how much each
-/// delta exceeds the lowest one, using the same bit width for all deltas. For evenly spaced integers, that
-/// width is 0. Both encoding and decoding use wrapping arithmetic.
+/// Writes the first integer and the lowest delta between adjacent integers. Then writes `delta - lowest` for
+/// each delta, using the same bit width for all of these differences. For evenly spaced integers, that width
+/// is 0. Both encoding and decoding use wrapping arithmetic.
 fn write_integers(out: &mut BitWriter, integers: &[i64]) {
     let deltas = integers.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]));
     let lowest = deltas.clone().min().unwrap_or(0);

@@ -18,10 +18,10 @@ use crate::{
     Settings, rows,
 };
 
-/// The oldest version that can be loaded. Unlike later versions, it has an extra flag after the state of the
-/// aggregators `sum`, `count` and `last`.
+/// The oldest encoding version that can be loaded. Only this version stores an extra flag after the state of
+/// a `sum`, `count` or `last` aggregator.
 const OLDEST_VERSION: u16 = 6;
-/// The version that added `IGNORE`, and the newest that Redis Stack loads.
+/// The version that added `IGNORE`. Redis Stack cannot load any later version.
 const IGNORE_VERSION: u16 = 8;
 /// The version that added NaN values, with Redis 8.6.
 const NAN_VERSION: u16 = 9;
@@ -224,7 +224,8 @@ fn sample_bytes(encoding: Encoding) -> usize {
     if encoding == Encoding::Compressed { COMPRESSED_SAMPLE_BYTES } else { size_of::<Sample>() }
 }
 
-/// Applies the minimum chunk size, because a series from an old file can have a smaller setting.
+/// Returns the number of samples in a full saved chunk. A series loaded from an old file can have a
+/// `chunk_bytes` below the minimum, in which case the minimum is used.
 fn samples_per_chunk(settings: &Settings) -> usize {
     (settings.chunk_bytes as usize).max(MIN_CHUNK_BYTES) / sample_bytes(settings.encoding)
 }
@@ -305,7 +306,8 @@ fn save_chunks(series: &Series, out: &mut dyn FieldSink) {
     chunk.save(out);
 }
 
-/// Fails unless the timestamps ascend.
+/// Appends a loaded sample. Returns `None` if its timestamp is out of range or is not after the previous
+/// sample's timestamp.
 fn push_loaded(series: &mut Series, sample: Sample) -> Option<()> {
     let is_next = series.last().is_none_or(|last| last.timestamp < sample.timestamp);
     let encoding = series.settings().encoding;
@@ -314,7 +316,7 @@ fn push_loaded(series: &mut Series, sample: Sample) -> Option<()> {
 
 fn load_uncompressed_chunk(input: &mut dyn FieldSource, series: &mut Series) -> Option<()> {
     let (_first_timestamp, len, _size) = (input.unsigned()?, input.unsigned()?, input.unsigned()?);
-    // The samples have the layout of a query result.
+    // An uncompressed chunk has the same layout as a query result, so `rows` can parse it.
     let bytes = input.string()?;
     let mut stored = rows(&bytes, 1);
     (0..len).try_for_each(|_| {

@@ -3,8 +3,9 @@
 
 use crate::bits::{BitReader, BitWriter};
 
-/// The bit widths in which a change of the timestamp delta can be stored. Each change is preceded by up to
-/// six 1 bits. The count of those bits is the index into this table.
+/// The bit widths available for storing the difference between two consecutive timestamp deltas. Each
+/// difference is preceded by zero to six bits with the value 1. The number of these bits is the index into
+/// this table.
 const CHANGE_WIDTHS: [u32; 7] = [0, 5, 8, 11, 15, 32, 64];
 const LEADING_BITS: u32 = 5;
 const LENGTH_BITS: u32 = 6;
@@ -50,8 +51,9 @@ fn sign_extend(bits: u64, width: u32) -> i64 {
 #[derive(Clone, Copy)]
 pub(crate) struct ValueCodec {
     pub previous: u64,
-    /// The number of zero bits above the window, which is the part of the XOR that is stored. `trailing`
-    /// counts the zero bits below the window. The sum of the two is at most 64.
+    /// Only a range of the bits of the XOR is stored. This range is called the window. `leading` counts the
+    /// zero bits above the window, and `trailing` counts the zero bits below it. The sum of the two is at
+    /// most 64.
     pub leading: u32,
     pub trailing: u32,
 }

@@ -68,12 +68,12 @@ impl LabelIndex {
         self.postings.range(range).map(|(posting, _)| posting.key_hash)
     }
 
-    /// Returns the distinct key hashes of all series that match, and possibly others. For an empty filter,
-    /// returns all series that have a label.
+    /// Returns the distinct key hashes of all series that match the filter. The result may also include
+    /// series that do not match. For an empty filter, the result covers every series that has a label.
     pub fn candidates(&self, filter: &LabelFilter) -> Vec<u64> {
-        // Use only one expression, preferably the one with the fewest candidates. To find it without reading
-        // long lists in full, read at most `limit` candidates per expression. Raise `limit` until the
-        // candidates of some expression fit.
+        // Look up only one of the filter's expressions, preferably the one with the fewest candidates. To
+        // find that expression without reading long lists in full, read at most `limit` candidates per
+        // expression. Raise `limit` until some expression has fewer than `limit` candidates.
         let lists = || filter.matchers.iter().filter_map(|matcher| matcher.required_labels());
         let mut limit = if lists().count() == 1 { usize::MAX } else { 16 };
         let mut hashes = Vec::new();
@@ -89,7 +89,8 @@ impl LabelIndex {
         hashes
     }
 
-    /// Replaces `hashes` with the keys that have one of the labels. Returns false if `limit` was reached.
+    /// Replaces `hashes` with the key hashes of the series that have one of the labels. Returns false if
+    /// `limit` was reached.
     fn collect_within<'a>(
         &self,
         labels: impl Iterator<Item = Label<'a>>,

@@ -1,6 +1,7 @@
 //! The labels of a series, and the filters that select series by them.
 
-/// A length below this value takes one byte. Any other length is written as this marker plus eight bytes.
+/// Each label name and value is stored after its length. A length below this constant takes one byte. Any
+/// other length is written as this marker plus eight bytes.
 const LONG_LENGTH: u8 = u8::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -66,7 +67,8 @@ fn take_text<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FilterError {
     Syntax,
-    /// No expression requires a value, so the index could not find the series.
+    /// The filter has no expression of the form `name=value` or `name=(a,b)`. The label index needs such an
+    /// expression to look up the matching series.
     NoPositiveMatcher,
 }
 
@@ -75,12 +77,13 @@ pub(crate) struct Matcher {
     name: Box<[u8]>,
     /// In ascending order. `None` matches any value.
     values: Option<Vec<Box<[u8]>>>,
-    /// Whether a series must have such a label, or must not have one.
+    /// True if a series must have a label that matches `name` and `values`. False if it must have no such
+    /// label.
     is_required: bool,
 }
 
 impl Matcher {
-    /// Parses `name=value`, `name=(a,b)` or `name=`, or one of them with `!=`.
+    /// Parses `name=value`, `name=(a,b)` or `name=`, or any of these forms with `!=` in place of `=`.
     fn parse(text: &[u8]) -> Option<Matcher> {
         let at = text.iter().position(|byte| *byte == b'=')?;
         let (left, right) = (&text[..at], &text[at + 1..]);
@@ -118,7 +121,7 @@ impl Matcher {
     }
 }
 
-/// A list of expressions that a series must all satisfy. The default filter has none.
+/// A list of expressions. A series matches if it satisfies all of them. The default filter is an empty list.
 #[derive(Default)]
 pub struct LabelFilter {
     pub(crate) matchers: Vec<Matcher>,
@@ -126,7 +129,7 @@ pub struct LabelFilter {
 
 impl LabelFilter {
     /// # Errors
-    /// Fails if an expression is malformed, or if none requires a value.
+    /// Fails if an expression is malformed, or if no expression has the form `name=value` or `name=(a,b)`.
     pub fn parse<'a>(expressions: impl Iterator<Item = &'a [u8]>) -> Result<LabelFilter, FilterError> {
         let matchers =
             expressions.map(Matcher::parse).collect::<Option<Vec<_>>>().ok_or(FilterError::Syntax)?;

@@ -29,7 +29,7 @@ fn parse_rule(text: &str) -> Option<DefaultRule> {
     parts.next().is_none().then_some(DefaultRule { aggregator, buckets, retention_ms })
 }
 
-/// Only 0 may omit its unit.
+/// Parses a duration such as `60s` and returns it in ms. Every duration except `0` needs a unit.
 fn parse_duration(text: &str) -> Option<u64> {
     let with_unit =
         |(unit, ms): &(char, u64)| text.strip_suffix(*unit)?.parse::<u64>().ok()?.checked_mul(*ms);

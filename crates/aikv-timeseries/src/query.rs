@@ -1,5 +1,6 @@
 //! Range queries. A result is a sequence of rows in one buffer, which cluster nodes also send to each other.
-//! A row is a timestamp and one value per aggregator, each in eight little-endian bytes.
+//! A row is a timestamp followed by one value per aggregator, or by a single value if the query does not
+//! aggregate. Every number takes eight bytes, in little-endian order.
 
 use crate::aggregate::{Accumulator, interpolate};
 use crate::reader::{Neighbors, Reader, Summation};
@@ -79,10 +80,10 @@ impl RangeQuery {
     /// `LATEST` option: it is the current value of the open bucket of the rule that writes to this series.
     ///
     /// # Errors
-    /// Returns the error of `admit`. That callback is called regularly, because a result can be a hundred
-    /// times larger than its series. Its argument is the number of rows to charge as extra work. Rows are
-    /// charged only if their cost is not bounded by the size of the series. That is the case if empty buckets
-    /// are reported, or if each row has several values.
+    /// Stops and returns the error if `admit` fails. That callback is called regularly, because a result can
+    /// be a hundred times larger than its series. Its argument is the number of rows that the caller should
+    /// count as extra work. The number is normally 0, because the size of the series bounds the cost of the
+    /// rows. That bound does not hold if empty buckets are reported or if each row has several values.
     pub fn run<E>(
         &self,
         series: &Series,
@@ -165,7 +166,8 @@ impl RangeQuery {
         Ok(())
     }
 
-    /// Appends the row of a bucket. Returns false if the bucket has no row, because all its values are NaN.
+    /// Appends the row of a bucket. Returns false and appends nothing if no aggregator accepted a sample (for
+    /// example, because all values are NaN) and the query omits empty buckets.
     fn push_bucket(
         &self,
         aggregation: &Aggregation,

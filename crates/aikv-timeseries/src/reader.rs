@@ -182,7 +182,8 @@ impl<'a> Reader<'a> {
         accumulator
     }
 
-    /// Returns the number of samples without decoding the blocks in the middle.
+    /// Returns the number of samples that `aggregator` accepts. Where possible, uses the precomputed totals
+    /// of a block instead of decoding the block.
     pub fn count(&mut self, aggregator: Aggregator) -> usize {
         self.aggregate(aggregator, Span::ALL, 0, Summation::Fast).count as usize
     }

@@ -99,7 +99,8 @@ impl Rule {
         OpenBucket { start: bucket.from, accumulator }
     }
 
-    /// Handles a sample that was inserted or changed at `timestamp`. `newest` is the last timestamp.
+    /// Handles a sample that was inserted or changed at `timestamp`. `newest` is the timestamp of the newest
+    /// sample in the source series.
     pub(crate) fn on_upsert(
         &mut self,
         reader: &mut Reader<'_>,
@@ -134,8 +135,9 @@ impl Rule {
             }
         }
         if open <= Some(last) {
-            // The newest remaining sample is in an earlier bucket, which therefore becomes the open bucket
-            // again. An open bucket has no sample in the destination, so delete that sample.
+            // If the newest remaining sample is in a bucket before the deleted span, that bucket becomes the
+            // open bucket again. The destination must not have a sample for an open bucket, so delete the
+            // sample that was written when the bucket was closed.
             if let Some(start) = open.filter(|start| *start < first) {
                 self.emit(Change::Delete(Span { from: start, to: start }), updates);
             }

@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// The tail holds up to this many of the newest samples uncompressed. A full tail is merged into the last
-/// block, which encodes that block again. Each sample is therefore encoded 4.5 times on average. A longer
-/// tail would save some of that work, but would take 16 bytes per sample.
+/// block, and that whole block is encoded again. Each sample is therefore encoded 4.5 times on average. A
+/// longer tail would save some of that work, but would take 16 bytes per sample.
 const MAX_TAIL_SAMPLES: usize = 32;
 /// The tail grows in small steps, because many series never have more than a few samples.
 const TAIL_GROWTH: usize = 2;
@@ -27,7 +27,7 @@ pub struct BlockInfo {
 #[derive(Clone, Default)]
 pub(crate) struct Samples {
     blocks: VecDeque<Block>,
-    /// The newest samples. The tail is empty only if there are no blocks either.
+    /// The newest samples. The tail holds at least one sample whenever the series has any.
     tail: Vec<Sample>,
 }
 

@@ -66,7 +66,7 @@ pub struct Settings {
     /// The size of the chunks in files.
     pub chunk_bytes: u32,
     pub encoding: Encoding,
-    /// `None` selects the server's default. RDB files from Redis Stack can contain that value.
+    /// `None` selects the server's default. A series loaded from a Redis Stack RDB file can have `None` here.
     pub duplicate_policy: Option<DuplicatePolicy>,
     /// Under [`DuplicatePolicy::Last`], a new sample is ignored if it is close to the newest sample in both
     /// time and value. This field is the limit for the time, and `ignore_value_diff` is the limit for the
@@ -83,7 +83,8 @@ impl Settings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Added {
     Stored,
-    /// The sample is too close to the newest one, which has this timestamp.
+    /// The new sample was ignored because it is too close to the newest stored sample. Holds the timestamp of
+    /// that stored sample.
     Ignored(u64),
 }
 
@@ -169,7 +170,7 @@ impl Series {
         self.reader().count(Aggregator::CountAll)
     }
 
-    /// Includes the tail.
+    /// Returns the number of blocks, counting the uncompressed newest samples (the tail) as one block.
     pub fn block_count(&self) -> usize {
         self.samples.blocks().len() + 1
     }
@@ -180,10 +181,11 @@ impl Series {
 
     // ---- Writing ----
 
-    /// Adds a sample, and records the effects of the rules in `compaction`.
+    /// Adds a sample, and records the resulting updates of the destination series in `compaction`.
     ///
     /// # Errors
-    /// Fails without a change if the sample is too old or a rejected duplicate.
+    /// Fails if the sample is too old, or if it is a duplicate that `policy` rejects. The series is then
+    /// unchanged.
     #[inline]
     pub fn add(
         &mut self,
@@ -241,7 +243,8 @@ impl Series {
         self.links.iter_mut().flat_map(|links| &mut links.rules).for_each(|rule| update(rule, &mut reader));
     }
 
-    /// Deletes the samples in `span` and returns their number. Records the effects of the rules.
+    /// Deletes the samples in `span` and returns their number. Records the resulting updates of the
+    /// destination series in `compaction`.
     pub fn delete(&mut self, span: Span, compaction: &mut Compaction) -> usize {
         let Some(last) = self.last() else { return 0 };
         self.purge_expired();
@@ -328,7 +331,8 @@ impl Series {
         });
     }
 
-    /// Removes each link, to the source or to a destination, for whose key `is_kept` returns false.
+    /// Calls `is_kept` with the source key and with each destination key. If the call returns false, removes
+    /// the link to that key.
     pub fn retain_links(&mut self, is_kept: impl Fn(&[u8]) -> bool) {
         self.change_links(|links| {
             links.source.take_if(|source| !is_kept(source));
@@ -348,7 +352,7 @@ impl Series {
 
     // ---- Memory ----
 
-    /// Includes the series itself, but not its share of the label index.
+    /// Includes the `Series` struct itself, but not the series' entries in the label index.
     pub fn memory_bytes(&self) -> usize {
         let links = self
             .links

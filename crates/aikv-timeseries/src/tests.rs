@@ -340,7 +340,8 @@ fn destination_and_open_bucket_equal_the_aggregated_source() {
         for _ in 0..500 {
             let (newest, mut compaction) =
                 (source.last().map_or(0, |last| last.timestamp), Compaction::default());
-            // As in Redis, a late change does not update the time-weighted averages of the adjacent buckets.
+            // As in Redis, an out-of-order change does not update the time-weighted averages of the adjacent
+            // buckets. The result would differ from the model, so only append for that aggregator.
             let kind = if aggregator == Aggregator::Twa { 9 } else { rng.below(20) };
             let timestamp = if kind < 4 { rng.below(newest + 1) } else { newest + 1 + rng.below(20) };
             let value = if aggregator.is_count() && kind > 15 { f64::NAN } else { decimal(&mut rng) };
@@ -453,7 +454,7 @@ fn index_returns_every_matching_series_and_forgets_removed_ones() {
             "{expressions}"
         );
     }
-    // A second series has the same hash as the first.
+    // Simulate a hash collision: add another series with the same key hash and labels as series 0.
     index.insert(0, labels(0).view());
     (0..1000).for_each(|key| index.remove(key, labels(key).view()));
     assert_eq!(index.candidates(&LabelFilter::default()), [0]);

@@ -7,8 +7,8 @@ use aikv_sys::simd;
 
 /// The magnitude of the largest component of an 8-bit code.
 const INT8_MAX: f32 = 127.0;
-/// Vectors with fewer dimensions are stored as floats. They need little memory anyway, and have too few
-/// components for quantization errors to average out.
+/// Vectors with fewer dimensions than this are stored as floats. Such vectors need little memory anyway, and
+/// have too few components for quantization errors to average out.
 const MIN_QUANTIZED_DIMENSIONS: usize = 32;
 /// Error bounds are widened by this fraction, to allow for the rounding of `f32` arithmetic.
 const ROUNDING: f32 = 1e-5;
@@ -110,7 +110,7 @@ pub struct Code<'a> {
 }
 
 impl<'a> Code<'a> {
-    /// Reassembles a code from the results of its accessors.
+    /// Reassembles a code from the values that `bytes`, `range` and `norm` returned.
     pub fn new(bytes: &'a [u8], range: f32, norm: f32) -> Self {
         Code { bytes, scale: Scale { range, norm, error: 0.0 } }
     }
@@ -119,7 +119,7 @@ impl<'a> Code<'a> {
         self.bytes
     }
 
-    /// Returns the value that 127 represents in an 8-bit code, and 0 for other codes.
+    /// For an 8-bit code, returns the component value that 127 represents. For other codes, returns 0.
     pub fn range(self) -> f32 {
         self.scale.range
     }
@@ -262,7 +262,8 @@ impl Codes {
         prefetch(self.scales.row(id).as_ptr());
     }
 
-    /// Compares `query` with each of `ids`. In a large index, waiting for memory takes most of the time.
+    /// Compares `query` with each of `ids`. Prefetches their codes, because in a large index most of the time
+    /// is spent waiting for memory.
     #[inline]
     pub(crate) fn compare_each(&self, query: Code<'_>, ids: &[NodeId], mut visit: impl FnMut(Neighbor)) {
         // Start by prefetching only the first cache line of every code, so that the address translations

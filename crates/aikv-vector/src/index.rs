@@ -18,9 +18,9 @@ pub struct IndexOptions {
 
 /// A collection of vectors that can be searched by distance.
 ///
-/// A new vector is *unlinked*: it is not part of the graph yet, and every search compares it with the query.
-/// Linking costs about as much as a thorough search, so the owner of the index decides when to link the
-/// vector.
+/// A new vector is *unlinked*: it is not part of the graph yet, so every search must compare it with the
+/// query directly. Linking costs about as much as a thorough search, so the owner of the index decides when
+/// to link the vector.
 #[derive(Clone)]
 pub struct VectorIndex {
     options: IndexOptions,
@@ -209,8 +209,8 @@ impl VectorIndex {
     /// Restores the links of all vectors, in the order of their IDs.
     ///
     /// # Errors
-    /// Fails without a change if the links are inconsistent, a vector is already linked, or the IDs have
-    /// gaps.
+    /// Fails if the links are inconsistent, a vector is already linked, or the IDs have gaps. The index is
+    /// then unchanged.
     pub fn restore_links(&mut self, saved: &[SavedNode]) -> Result<(), InvalidGraph> {
         let rows = self.codes.rows();
         let is_valid = self.unlinked.len() == rows && saved.len() == rows && saved::is_consistent(saved);
@@ -220,7 +220,8 @@ impl VectorIndex {
         Ok(())
     }
 
-    /// Returns true if the vector was unlinked. The caller must then add it to the graph.
+    /// Removes a vector from the set of unlinked vectors, and returns true if it was in that set. In that
+    /// case, the caller must add it to the graph.
     pub(crate) fn take_unlinked(&mut self, id: NodeId) -> bool {
         self.link_count += 1;
         self.unlinked.remove(&id)

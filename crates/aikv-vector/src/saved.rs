@@ -1,12 +1,13 @@
 //! Saves and restores the links of a graph.
 //!
 //! A vector set restores its [`SavedNode`]s in one call. That call validates the links and keeps their order,
-//! so that a replica has the same graph as its primary. The graph of a search index is only a cache. It is
-//! saved from a [`GraphSnapshot`] and restored node by node with a [`GraphImport`].
+//! so that a replica has the same graph as its primary. For a search index, in contrast, the graph is only a
+//! cache. That graph is saved from a [`GraphSnapshot`] and restored node by node with a [`GraphImport`].
 //!
-//! The serialized form of a snapshot is a version byte, followed by the nodes. A node starts with one byte,
-//! its number of levels. Each level is a `u16` count of neighbors, followed by a `u32` for each neighbor: the
-//! position of that neighbor in the snapshot. All numbers are little-endian.
+//! The serialized form of a snapshot is a version byte, followed by the nodes. A node starts with one byte
+//! that holds its number of levels. Each level consists of a `u16` count of neighbors, followed by the
+//! position of each neighbor as a `u32`. A position is an index into the list of nodes in the snapshot. All
+//! numbers are little-endian.
 
 use crate::code::Codes;
 use crate::graph::{Graph, MAX_LEVEL};
@@ -62,7 +63,8 @@ impl GraphSnapshot {
 /// Restores an encoded [`GraphSnapshot`] in small steps, between which vectors may be added and removed.
 ///
 /// A link is created in both directions when the second of its two nodes is read. The graph is therefore
-/// valid after every step and for any input, but it is not fit for searching before the last step.
+/// valid after every step, whatever the input. Do not search the graph before the last step, however, because
+/// links are still missing.
 #[derive(Default)]
 pub struct GraphImport {
     /// The number of bytes that have been read after the version.
@@ -141,7 +143,7 @@ fn can_connect(graph: &Graph, id: NodeId, other: NodeId, level: usize) -> bool {
         && !graph.links(id, level).contains(&other)
 }
 
-/// Returns true if every link leads to another node on its level, and has a counterpart in that node.
+/// Returns true if every link leads to a different node on the same level, and that node links back.
 ///
 /// The symmetry is tested with a checksum, in which the two directions of a link cancel out. Crafted input
 /// could pass that test, so [`restore`] also removes one-way links.
@@ -161,8 +163,9 @@ pub(crate) fn is_consistent(nodes: &[SavedNode]) -> bool {
     balance == 0 && nodes.iter().all(|node| node.levels.len() <= MAX_LEVEL + 1)
 }
 
-/// Copies consistent links into an empty graph, in which the ID of a node is its position. Redis can save
-/// more links than a node has room for. The excess links are dropped.
+/// Copies links that passed `is_consistent` into an empty graph. The position of a node in `saved` becomes
+/// its ID. A file from Redis can hold more links for a node than this graph has room for. The excess links
+/// are dropped.
 pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode]) {
     let nodes = || saved.iter().zip((0..).map(NodeId));
     for (node, id) in nodes() {

@@ -15,7 +15,7 @@ use std::collections::BinaryHeap;
 pub const SCAN_LIMIT: usize = 5_000;
 /// Comparing two codes of this size is one unit of work.
 const BYTES_PER_WORK_UNIT: usize = 384;
-/// The cost of an exact distance, in comparisons of codes.
+/// Computing one exact distance (rescoring a node) costs as much as this many comparisons of codes.
 const RESCORE_COST: usize = 20;
 /// Expanding one node in a traversal costs about as much as scanning this many nodes. A traversal is
 /// therefore replaced by a scan if its filter is expected to reject more than `index.len() / EXPANSION_COST`
@@ -42,7 +42,8 @@ pub trait Source {
     fn filter_work(&self) -> usize {
         0
     }
-    /// Returns the exact distance of a node, or `None` to drop it. Not called for [`Quantization::Float`].
+    /// Returns the exact distance of a node, or `None` to exclude the node from the results. Not called for
+    /// [`Quantization::Float`].
     fn rescore(&mut self, id: NodeId, estimate: f32) -> Option<f32>;
 }
 
@@ -51,8 +52,8 @@ pub enum Strategy {
     Scan,
     /// An exact scan of these distinct nodes.
     Among(Vec<NodeId>),
-    /// A traversal that keeps at least `ef` candidates. A scan replaces it if the index has no graph, the
-    /// filter rejects too many nodes, or there are too few results.
+    /// A graph traversal that keeps at least `ef` candidates. The search falls back to a scan if the index
+    /// has no graph, the filter rejects too many nodes, or the traversal finds too few results.
     Graph { ef: usize },
 }
 
@@ -72,7 +73,8 @@ enum Phase {
     /// Scans the remaining IDs, from the back.
     Among(Vec<NodeId>),
     Traverse(Box<GraphWalk>),
-    /// Rescores the remaining candidates of a traversal, from the back. `reach` is the largest estimate.
+    /// Rescores the remaining candidates of a traversal, from the back. `reach` is the estimated distance of
+    /// the farthest candidate in `GraphWalk::beam`.
     Rescore {
         candidates: Vec<Neighbor>,
         reach: f32,
@@ -83,8 +85,8 @@ enum Phase {
 struct GraphWalk {
     traversal: Traversal,
     beam: Nearest,
-    /// In a range search without a limit, the nodes that passed the filter and lie within the radius. They do
-    /// not take up room in `beam`, which holds the nearest of the other candidates.
+    /// The nodes that passed the filter and lie within the radius. Only a range search without a limit uses
+    /// this list. These nodes do not take up room in `beam`, which holds the nearest of the other candidates.
     in_range: Vec<Neighbor>,
     rejected: usize,
 }
@@ -158,8 +160,8 @@ impl Search {
         self.phase = Phase::Traverse(Box::new(walk));
     }
 
-    /// Limits a traversal to this many nodes, and disables the usual fallback to a scan. Results may
-    /// therefore be missing.
+    /// Limits a traversal to `visits` nodes, and disables the usual fallback to a scan. Results may therefore
+    /// be missing.
     pub fn limit_visits(&mut self, visits: usize) {
         self.visits_left = Some(visits);
     }
@@ -222,7 +224,7 @@ impl Search {
         self.results.threshold().min(self.radius)
     }
 
-    /// Returns true unless the error bound proves that a node is not among the results.
+    /// Returns true if a node could be among the results, allowing for the error of its estimated distance.
     fn is_contender(&self, index: &VectorIndex, estimate: Neighbor) -> bool {
         self.lower_bound(index, estimate) <= self.cutoff()
     }
@@ -240,7 +242,8 @@ impl Search {
         1
     }
 
-    /// Examines the contender with the lowest bound, or ends the batch. Returns the cost.
+    /// Examines the contender whose lower bound is smallest. Ends the batch if no remaining contender can be
+    /// among the results. Returns the cost.
     fn examine_next_contender(&mut self, index: &VectorIndex, source: &mut dyn Source) -> usize {
         match self.contenders.pop().map(|bound| bound.0.unpack()) {
             Some(bound) if bound.distance <= self.cutoff() => self.examine(index, source, bound.id),

@@ -104,7 +104,8 @@ impl Model {
     }
 }
 
-/// Checks the links, and returns the number of linked nodes that level 0 does not connect to the entry.
+/// Checks the links, and returns the number of linked nodes that cannot be reached from the entry node on
+/// level 0.
 fn check_graph(index: &VectorIndex) -> usize {
     let graph = index.graph().unwrap();
     for id in index.ids() {

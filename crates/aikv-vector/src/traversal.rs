@@ -33,7 +33,7 @@ impl Packed {
     }
 }
 
-/// The nearest of the nodes that were offered.
+/// Keeps the `limit` nearest of the nodes that were passed to `offer`.
 pub(crate) struct Nearest {
     heap: BinaryHeap<Packed>,
     limit: usize,
@@ -119,9 +119,9 @@ impl Traversal {
         }
     }
 
-    /// Removes the nearest node of the frontier, and returns it if it is closer than `threshold`. A node
-    /// exactly at `threshold` ends the traversal. Otherwise the traversal would visit every copy of a
-    /// repeated vector.
+    /// Removes the nearest node of the frontier, and returns it if it is closer than `threshold`. `None` ends
+    /// the traversal. The comparison is strict, so that a traversal does not visit every copy of a vector
+    /// that was inserted many times.
     #[inline]
     pub(crate) fn next_within(&mut self, threshold: f32) -> Option<Neighbor> {
         let nearest = self.frontier.pop()?.0.unpack();
@@ -140,8 +140,8 @@ impl Traversal {
     ) -> usize {
         let links = graph.links(id, self.level);
         self.batch.resize(self.batch.len().max(links.len()), id);
-        // This loop avoids branching on whether a node is unseen. About half of the nodes are, so such a
-        // branch would often be mispredicted.
+        // This loop avoids branching on whether a node is unseen. About half of the nodes are unseen, so such
+        // a branch would often be mispredicted.
         let mut unseen = 0;
         for &link in links {
             self.batch[unseen] = link;

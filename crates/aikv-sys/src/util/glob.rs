@@ -10,9 +10,9 @@ pub enum Case {
     Insensitive,
 }
 
-/// A pattern with this many `*` groups matches nothing. Redis has this limit because its matcher recurses for
-/// each group. This matcher does not recurse, but keeps the limit because clients and the Redis tests can
-/// observe it.
+/// A pattern with this many `*` groups (runs of consecutive stars) matches nothing. Redis has this limit
+/// because its matcher recurses for each group. This matcher does not recurse, but keeps the limit because
+/// clients and the Redis tests can observe it.
 const STAR_LIMIT: usize = 1001;
 
 /// Returns true if the entire `text` matches `pattern`. The syntax is `*`, `?`, `[a-z]`, `[^a-z]`, and `\x`
@@ -21,9 +21,10 @@ const STAR_LIMIT: usize = 1001;
 /// These edge cases follow `stringmatchlen` in Redis:
 ///
 /// - An unclosed character class extends to the end of the pattern.
-/// - An empty text matches only the empty pattern, not `*`. Callers that mean "everything" check for `*`
-///   first.
-/// - A pattern with more than 1000 `*` groups, not counting a trailing one, matches nothing.
+/// - An empty text matches only the empty pattern, not `*`. A caller that wants `*` to match everything must
+///   check for that pattern first.
+/// - A pattern with more than 1000 runs of consecutive stars matches nothing. A run at the end of the pattern
+///   does not count.
 pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
     matches_within(pattern, text, case, usize::MAX).0
 }

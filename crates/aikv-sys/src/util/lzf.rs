@@ -1,9 +1,9 @@
 //! LZF compression, used for strings in RDB files and for the inner nodes of quicklists.
 //!
 //! The format is that of Marc Lehmann's LibLZF. A control byte `c` below 32 is followed by `c + 1` literal
-//! bytes. Any other control byte starts a back reference. Its top three bits are the match length minus 2; if
-//! they are 7, the next byte is added to the length. Its low five bits and the following byte are the
-//! distance minus 1.
+//! bytes. Any other control byte starts a back reference. The top three bits of that control byte hold the
+//! match length minus 2. If they hold 7, an extra byte follows and is added to the length. The distance minus
+//! 1 is a 13-bit number: the low five bits of the control byte, followed by the last byte of the reference.
 //!
 //! Corrupt input never causes an out-of-bounds access.
 
@@ -26,7 +26,7 @@ pub fn compress(input: &[u8], max: usize) -> Option<Vec<u8>> {
     Compressor::default().compress(input, max, &mut out).then_some(out)
 }
 
-/// Maximum size of the hash table, as a power of two.
+/// Base-2 logarithm of the maximum number of hash table entries.
 const MAX_HASH_BITS: u32 = 14;
 
 /// A reusable compressor. The hash table is not cleared between inputs. Instead, the stored positions keep
@@ -154,7 +154,8 @@ fn put_match(out: &mut [u8], to: usize, distance: usize, length: usize) -> usize
     to + 3
 }
 
-/// Decompresses to exactly `len` bytes. Returns `None` if the input is corrupt or has another length.
+/// Decompresses to exactly `len` bytes. Returns `None` if the input is corrupt or decompresses to a different
+/// length.
 pub fn decompress(input: &[u8], len: usize) -> Option<Vec<u8>> {
     if len > input.len().saturating_mul(MAX_EXPANSION) {
         return None;
@@ -182,7 +183,7 @@ const SLACK: usize = MAX_LITERALS;
 /// The size of the fixed-size copies, in bytes.
 const CHUNK: usize = 16;
 
-/// Decompresses into the first `len` bytes of `out`, which must have `SLACK` more.
+/// Decompresses into the first `len` bytes of `out`, which must be at least `len + SLACK` bytes long.
 fn unpack(input: &[u8], len: usize, out: &mut [u8]) -> Option<()> {
     let (mut from, mut to) = (0, 0);
     while let Some(control) = input.get(from) {
@@ -217,7 +218,8 @@ fn unpack(input: &[u8], len: usize, out: &mut [u8]) -> Option<()> {
     (to == len).then_some(())
 }
 
-/// Copies `length` bytes from `start` to `to`. The ranges may overlap, which repeats the pattern.
+/// Copies `length` bytes from `start` to `to`. If the ranges overlap, the bytes in `start..to` are repeated
+/// as a pattern.
 #[inline]
 fn copy_match(out: &mut [u8], to: usize, start: usize, length: usize) {
     let (mut at, mut distance) = (to, to - start);
@@ -262,7 +264,7 @@ mod tests {
 
     #[test]
     fn decompresses_redis_output() {
-        // From the payload of DUMP of 40 times `a`, Redis 7.0.
+        // Taken from the DUMP payload that Redis 7.0 produces for a string of 40 `a` characters.
         let packed = [0x01, 0x61, 0x61, 0xe0, 0x1b, 0x00, 0x01, 0x61, 0x61];
         assert_eq!(decompress(&packed, 40), Some(vec![b'a'; 40]));
     }

@@ -58,9 +58,9 @@ pub fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r')
 }
 
-/// Parses a double like `strtod` with strict checks. Accepts decimal and hex (`0x1p-3`) notation, and `inf`
-/// or `infinity` in any case, with an optional sign. Rejects leading whitespace, trailing characters, NaN,
-/// overflow and underflow to zero.
+/// Parses a double like `strtod` with strict checks. Accepts decimal and hex (`0x1p-3`) notation, and the
+/// case-insensitive words `inf` and `infinity`, all with an optional sign. Rejects leading whitespace,
+/// trailing characters, NaN, overflow and underflow to zero.
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     let (negative, body) = match text {
         [b'-', rest @ ..] => (true, rest),

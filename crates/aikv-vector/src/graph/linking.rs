@@ -11,7 +11,7 @@ const MAX_CANDIDATES: usize = 2_048;
 /// all pairs of nodes in a group.
 const REPAIR_GROUP: usize = 64;
 
-/// Two members of a repair group, by their positions in it.
+/// Two members of a repair group. `a` and `b` are their positions in the group.
 struct Pair {
     distance: f32,
     a: usize,
@@ -73,14 +73,14 @@ impl Graph {
         }
     }
 
-    /// Returns the number of links that a node should have at least. `make_room` never drops a link to a node
+    /// Returns the minimum number of links that a node should have. `make_room` never drops a link to a node
     /// that has this many links or fewer.
     fn min_degree(&self) -> usize {
         (self.m / 2).max(2)
     }
 
     fn choose_links(&mut self, codes: &Codes, id: NodeId, candidates: &[Neighbor], level: usize) {
-        // Prefer links that point in different directions (algorithm 4 of the paper).
+        // Prefer links that point in different directions (algorithm 4 of the HNSW paper).
         for candidate in candidates {
             let links = self.links(id, level);
             if links.len() >= self.m {
@@ -129,8 +129,9 @@ impl Graph {
         true
     }
 
-    /// Replaces a link between `full` and one of its neighbors with two links, from `id` to each of those two
-    /// nodes. Neither node needs room for an additional link, and every node stays reachable.
+    /// Inserts `id` into a link between `full` and one of its neighbors, so that `full - neighbor` becomes
+    /// `full - id - neighbor`. Neither `full` nor the neighbor needs room for an additional link, and every
+    /// node stays reachable.
     fn splice(&mut self, codes: &Codes, id: NodeId, full: NodeId, level: usize) {
         let links = self.links(id, level);
         if links.contains(&full) || links.len() + 2 > self.capacity(level) {
@@ -161,8 +162,9 @@ impl Graph {
         self.remove_node(id);
     }
 
-    /// Adds the shortest links that connect the group again (Kruskal's algorithm). Each member has lost its
-    /// link to the removed node, so two members are also linked if neither has received a new link yet.
+    /// Adds the shortest links that connect the group again (Kruskal's algorithm). Also links any two members
+    /// that have not received a new link yet, even if a path already connects them. This makes up for the
+    /// link that each member had to the removed node.
     fn repair(&mut self, codes: &Codes, group: &[NodeId], level: usize) {
         let mut components: Vec<usize> = (0..group.len()).collect();
         let mut pairs = Vec::with_capacity(group.len() * group.len() / 2);
@@ -188,7 +190,7 @@ impl Graph {
         }
     }
 
-    /// Finds more links for a loaded node, if too few of its saved links could be restored.
+    /// If too few of the saved links of a loaded node could be restored, finds more links for that node.
     pub(crate) fn replenish_loaded(&mut self, codes: &Codes, id: NodeId, level: usize) {
         let nearest = self.descend(codes, codes.get(id), level).map(|nearest| nearest.id);
         let mut starts = self.links(id, level).to_vec();

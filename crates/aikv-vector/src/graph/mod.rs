@@ -1,7 +1,7 @@
 //! The HNSW graph (Malkov and Yashunin, 2016). This file stores the links, and [`linking`] chooses them.
 //!
-//! Unlike in the paper, every link exists in both directions. The RDB format of vector sets requires that,
-//! and it lets a removal find every node that needs repair.
+//! Unlike in the paper, every link exists in both directions. The RDB format of vector sets requires this
+//! symmetry. The symmetry also lets a removal find every node that links to the removed node.
 
 mod linking;
 mod upper;
@@ -113,7 +113,8 @@ impl Graph {
         highest.or_else(|| self.ids().next())
     }
 
-    /// Derives a number of levels from a seed. Each further level has a probability of 1/M.
+    /// Derives a number of levels from a seed. A node on one level also reaches the next level with a
+    /// probability of `1 / m`.
     fn levels_for(&self, seed: u64) -> usize {
         let is_promoted = |level: &u64| mix(mix(seed) ^ level).is_multiple_of(self.m as u64);
         1 + (0..MAX_LEVEL as u64).take_while(is_promoted).count()

@@ -1,5 +1,6 @@
 //! The links on level 1 and above. Only about one in M nodes reaches those levels, where M is
-//! `GraphOptions::m`. No node has an allocation of its own, so that cloning a graph for a snapshot is cheap.
+//! `GraphOptions::m`. The links are stored in shared rows instead of one allocation per node, which makes it
+//! cheap to clone a graph for a snapshot.
 
 use crate::NodeId;
 use crate::rows::SharedRows;
