@@ -9,9 +9,10 @@
 //! - [`Estimate`] adds up work and memory for changes that are planned first and applied afterward.
 //!
 //! The budget reads the current memory usage from the allocator, so a handler never has to release a
-//! reservation. The server limits the size of the reply (`server::exec::limits`). If a read-only command
-//! exceeds its budget, the server also replaces the command's reply with the budget error. In such a command,
-//! a callback that cannot return an error may therefore simply stop.
+//! reservation. A handler also does not have to limit the size of its reply, because the server does that
+//! (`server::exec::limits`). If a read-only command exceeds its budget, the server replaces the command's
+//! reply with the budget error. So in a read-only command, a callback that has no way to return an error can
+//! simply stop when the budget is exceeded.
 
 use crate::config::Config;
 use aikv_sys::alloc::used_memory;
@@ -32,15 +33,15 @@ const STEPS_PER_COMMAND: usize = 5_000;
 /// A transaction gets this many bytes of extra memory for each byte that it has queued. The extra memory pays
 /// for storing and propagating its writes.
 const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
-/// [`Budget::charge`] also checks the memory, once in this many steps.
+/// [`Budget::charge`] checks the memory limit each time this many steps have been charged.
 const MEMORY_CHECK_STEPS: usize = 4096;
 /// Bytes that can be allocated and filled in one step.
 pub(crate) const BYTES_PER_STEP: usize = 16;
 /// Number of copies of written data that can exist at once: in the command, in the stored value, in the
 /// propagated command and in the replication stream.
 pub(crate) const COPIES_OF_A_WRITE: usize = 4;
-/// A glob match may make this many comparisons per byte of the text before the budget is charged. Ordinary
-/// patterns need one or two.
+/// For each byte of the text, a glob match may make this many comparisons without charging the budget.
+/// Ordinary patterns need one or two comparisons per byte.
 const FREE_COMPARISONS_PER_BYTE: usize = 32;
 const COMPARISONS_PER_STEP: usize = 4;
 
@@ -222,8 +223,9 @@ impl Budget {
         self.baseline_bytes.set(None);
     }
 
-    /// Restores the full amount of work. Each command of a script starts with the full amount, because
-    /// `busy-reply-threshold`, not the budget, governs the running time of a script.
+    /// Resets the remaining steps to the full limit. Called for each request and for each command of a
+    /// script. The budget does not limit the total running time of a script, because `busy-reply-threshold`
+    /// handles long scripts.
     #[inline]
     pub(crate) fn renew_work(&mut self) {
         self.steps_left.set(self.limits.steps);
@@ -237,7 +239,8 @@ impl Budget {
         self.baseline_bytes.set(Some(used_memory() + queued_bytes * FREE_BYTES_PER_QUEUED_BYTE));
     }
 
-    /// Adds `STEPS_PER_COMMAND` steps for one command of a transaction, up to the limit.
+    /// Gives a transaction `STEPS_PER_COMMAND` more steps for one of its commands. The remaining steps never
+    /// exceed the work limit.
     #[inline]
     pub(crate) fn add_command_steps(&mut self) {
         let steps = self.steps_left.get().saturating_add(STEPS_PER_COMMAND);

@@ -18,8 +18,9 @@ pub struct User {
     pub enabled: bool,
     /// Whether any password is accepted.
     pub nopass: bool,
-    /// The `sanitize-payload` flag. Under `sanitize-dump-payload clients`, it decides whether the statistics
-    /// count this user's RESTORE payloads as sanitized. Payloads are validated either way.
+    /// The `sanitize-payload` flag. RESTORE payloads are always validated, so the flag only affects the
+    /// statistics. When the `sanitize-dump-payload` option is `clients`, this user's payloads are counted as
+    /// sanitized only if the flag is set.
     pub sanitize_payload: bool,
     /// SHA-256 hashes of the passwords, in hex.
     passwords: Vec<String>,
@@ -62,7 +63,8 @@ impl User {
         self.selectors.iter().any(Selector::is_unrestricted)
     }
 
-    /// Returns true if a selector allows the command with any arguments.
+    /// Returns true if a selector allows the command regardless of its arguments. Key and channel permissions
+    /// are not checked.
     pub(crate) fn has_command(&self, id: CommandId) -> bool {
         self.selectors.iter().any(|selector| selector.has_command(id))
     }
@@ -83,7 +85,7 @@ impl User {
         self.passwords.iter().filter(|known| same(known)).count() > 0
     }
 
-    /// Returns true if some password authenticates this user but not `new`.
+    /// Returns true if replacing this user with `new` would make a currently valid password stop working.
     pub(crate) fn loses_password(&self, new: &User) -> bool {
         let keeps_all = !self.nopass && self.passwords.iter().all(|digest| new.passwords.contains(digest));
         self.enabled && !(new.enabled && (new.nopass || keeps_all))
@@ -115,8 +117,9 @@ impl User {
         self.selectors.iter().any(Selector::can_read_all_keys)
     }
 
-    /// Returns true if one selector allows both the command and its access to all keys of a search index with
-    /// these prefixes. `may_delete` is true if the command can cause those keys to be deleted.
+    /// Returns true if a single selector allows the command and also allows access to all keys of a search
+    /// index. The index covers the keys that start with one of `prefixes`. `may_delete` is true if the
+    /// command can cause those keys to be deleted.
     pub(crate) fn can_use_index(
         &self,
         id: CommandId,
@@ -135,8 +138,8 @@ impl User {
         self.selectors.iter().any(Selector::has_all_channels)
     }
 
-    /// Returns true if one selector allows both the command and reading every key, as SORT with BY or GET
-    /// requires.
+    /// Returns true if a single selector allows the command and also allows reading every key. SORT with BY
+    /// or GET requires this permission.
     pub(crate) fn can_read_all_keys_in(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
         self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(id, spec, args).is_ok())
     }

@@ -25,8 +25,8 @@ pub(crate) struct LoadedOffset {
     pub file_offset: u64,
 }
 
-/// A sparse index from replication offsets to AOF file offsets. The stream is on disk without gaps from the
-/// first entry on.
+/// A sparse index from replication offsets to AOF file offsets. Every byte of the replication stream after
+/// the first entry is in the AOF files.
 #[derive(Default)]
 pub(crate) struct AofOffsetIndex {
     entries: Vec<IndexEntry>,
@@ -78,8 +78,9 @@ impl AofOffsetIndex {
         self.entries.retain(|entry| file.is_some_and(|file| Arc::ptr_eq(&entry.file, file)));
     }
 
-    /// Updates the offset at which `catch_up` must seek again. The stream may have moved to another file
-    /// since the reader was created.
+    /// Updates the replication offset at which `catch_up` must be replaced by a new reader. The index may
+    /// have gained entries since `catch_up` was created, for example because the stream now continues in
+    /// another file.
     pub(crate) fn update_limit(&self, catch_up: &mut AofCatchUp) {
         let next = self.entries.partition_point(|entry| entry.repl_offset <= catch_up.entry_offset);
         catch_up.limit = self.entries.get(next).map_or(u64::MAX, |next| next.repl_offset);
@@ -101,8 +102,9 @@ impl AofOffsetIndex {
     }
 }
 
-/// Appends `(repl_offset, file_offset)` to the offsets collected during loading, if the stream has advanced
-/// by at least [`INDEX_INTERVAL_BYTES`] since the last pair. Does nothing if `index` is empty.
+/// Appends `(repl_offset, file_offset)` to `index`, which holds the offsets collected during loading. Does
+/// nothing if `index` is empty, or if the stream has advanced by less than [`INDEX_INTERVAL_BYTES`] since the
+/// last pair in `index`.
 pub(crate) fn record_loaded_offset(index: &mut Vec<LoadedOffset>, repl_offset: u64, file_offset: u64) {
     if index.last().is_some_and(|last| repl_offset >= last.repl_offset + INDEX_INTERVAL_BYTES) {
         index.push(LoadedOffset { repl_offset, file_offset });

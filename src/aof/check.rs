@@ -96,8 +96,8 @@ impl<'a> AofChecker<'a> {
         AofChecker { mode, out, confirm, keys_seen: KeyCounter::default() }
     }
 
-    /// Checks the AOF at `path`. Invalid content is reported through the result; `Err` means that a file
-    /// could not be found, locked, read or written.
+    /// Checks the AOF at `path`. Returns `Ok(CheckResult::Invalid)` if the content is invalid and was not
+    /// repaired. `Err` means that a file could not be found, locked, read or written.
     pub(crate) fn run(&mut self, path: &Path) -> io::Result<CheckResult> {
         let path = resolve_path(path)?;
         if is_manifest(&path)? {
@@ -392,7 +392,8 @@ impl<'a> AofChecker<'a> {
     }
 }
 
-/// Resolves a directory to the manifest in it or in its `appendonlydir`. Other paths are returned unchanged.
+/// If `path` is a directory, returns the manifest in that directory or in its `appendonlydir` subdirectory.
+/// Any other path is returned unchanged.
 fn resolve_path(path: &Path) -> io::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.to_owned());

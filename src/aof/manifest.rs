@@ -1,8 +1,9 @@
 //! The AOF manifest and the layout of the AOF directory. The manifest is a small text file that is replaced
 //! atomically, so it always describes a complete set of files.
 //!
-//! Each line has the form `file <name> seq <number> type <b|i|h>`. The types are the base file, the incr
-//! files in load order, and history files that await deletion. Unknown key-value pairs are ignored.
+//! Each line has the form `file <name> seq <number> type <b|i|h>`. Type `b` is the base file, `i` is an incr
+//! file, and `h` is a history file, which awaits deletion. Incr files are listed in load order. Unknown
+//! key-value pairs are ignored.
 
 use aikv_sys::file;
 use aikv_sys::log;
@@ -280,9 +281,9 @@ impl Manifest {
         Manifest { base: Some(base), base_seq: 1, ..Manifest::default() }
     }
 
-    /// Recreates the lost manifest of the base file at `path` from the incr files next to it. Returns `None`
-    /// if a manifest already lists the base file. Also returns `None` if there is a second unlisted base
-    /// file, or if the incr files are missing or not numbered consecutively.
+    /// Recreates a lost manifest from the base file at `path` and the incr files in the same directory.
+    /// Returns `None` if a manifest already lists the base file. Also returns `None` if there is a second
+    /// unlisted base file, or if the incr files are missing or not numbered consecutively.
     pub(crate) fn for_unlisted_base(path: &Path) -> Option<Manifest> {
         let name = path.file_name()?.to_str()?;
         let (aof_name, seq) = name.rsplit_once(".base.")?.0.rsplit_once('.')?;
@@ -389,12 +390,12 @@ impl AofDir {
         self.data_dir.join(&self.aof_name)
     }
 
-    /// Returns the path of the incr file used while the first base is being written.
+    /// Returns the path of the incr file that is used while the AOF's first base file is being written.
     pub(crate) fn temporary_incr(&self) -> PathBuf {
         self.file(&format!("temp-{}.incr.aof", self.aof_name))
     }
 
-    /// Returns the path that the first base has until it is complete.
+    /// Returns the temporary path at which the AOF's first base file is written.
     pub(crate) fn temporary_base(&self) -> PathBuf {
         self.file(&format!("temp-{}.base", self.aof_name))
     }
@@ -422,8 +423,8 @@ impl AofDir {
         }
     }
 
-    /// Returns the path of the archived manifest. A manifest is archived when the RDB file is more complete
-    /// than the AOF.
+    /// Returns the path of the archived manifest. When the RDB file is more complete than the AOF, the server
+    /// archives the manifest by renaming it, so that the next start loads the RDB file.
     pub(crate) fn archived_manifest(&self) -> PathBuf {
         archived_path(self.manifest_path())
     }
@@ -439,9 +440,9 @@ impl AofDir {
         }
     }
 
-    /// Renames the AOF files in a directory that has no manifest. They may be the only copy of the data, and
-    /// would otherwise be overwritten or deleted as orphans. Files that an archived manifest lists get the
-    /// prefix `old-`, and all others get `lost-<now_s>-`.
+    /// Renames the AOF files in a directory that has no manifest. These files may be the only copy of the
+    /// data. Under their old names, they would be overwritten or deleted as orphans. Files that an archived
+    /// manifest lists get the prefix `old-`, and all others get `lost-<now_s>-`.
     pub(crate) fn archive_orphans(&self, now_s: i64) -> io::Result<()> {
         let old = Manifest::load(&self.archived_manifest()).ok().flatten().unwrap_or_default();
         // If `old-<name>` exists, the original file is already archived. The file now called `name` is then a
@@ -475,8 +476,8 @@ impl AofDir {
 }
 
 /// Returns the archive path for a manifest or legacy AOF. Moving the file there makes the next start load the
-/// RDB file. The server later deletes the archived AOF. The path therefore has a suffix that an operator
-/// would not choose for a manual backup.
+/// RDB file. The server later deletes the archived AOF. The suffix is deliberately unusual, so that the
+/// server does not delete an operator's manual backup by mistake.
 pub(crate) fn archived_path(path: PathBuf) -> PathBuf {
     let mut path = path.into_os_string();
     path.push(".replaced-by-snapshot");

@@ -6,9 +6,10 @@
 //! - `check` and `truncation_report`: implement `--check-aof`.
 //! - `catch_up`: reads the replication stream back from the AOF for lagging replicas.
 //!
-//! The format is the multi-part AOF of Redis 7: a base file, the incr files written since, and a manifest
-//! that lists them. Each file is a sequence of RESP commands, except that the base may be an RDB file. Lines
-//! that start with `#` are annotations, which Redis skips when loading. AiKv uses three:
+//! The format is the multi-part AOF of Redis 7: a base file, the incremental (incr) files that hold the later
+//! writes, and a manifest that lists all these files. Base and incr files are sequences of RESP commands,
+//! except that the base may be an RDB file. Lines that start with `#` are annotations, which Redis skips when
+//! loading. AiKv uses three:
 //!
 //! - `#TS:<seconds>`: the Unix time at which the following commands were written.
 //! - `#CRC:<16 hex digits>@<offset>`: the CRC-64 of all preceding bytes of the file, and the file offset of

@@ -49,8 +49,9 @@ pub(crate) struct ReplAnnotation {
     pub replid: String,
     /// Replication offset of the next command.
     pub offset: u64,
-    /// The selected database, if the stream was forwarded from a primary. The annotation is then followed by
-    /// a `SELECT`, which lets Redis load the file but does not count toward the replication offset.
+    /// The selected database. Set only if this server forwards a primary's stream. In that case, a `SELECT`
+    /// follows the annotation, because Redis ignores annotations when it loads the file. That `SELECT` does
+    /// not count toward the replication offset.
     pub db: Option<usize>,
 }
 
@@ -398,10 +399,11 @@ pub(crate) enum TailState {
 
 /// Distinguishes a truncated tail from corruption.
 ///
-/// An unexpected end of file can also result from a corrupt length. To detect that case, this function
-/// searches past the error for a checksum annotation whose recorded offset matches its actual position. Such
-/// an annotation proves that the data before it was written completely, so the error is not a torn write. A
-/// zero-filled tail counts as truncated, because some file systems leave one after a power failure.
+/// An unexpected end of file does not always mean truncation: a corrupt argument length can point past the
+/// end of the file. To detect that case, this function searches past the error for a checksum annotation
+/// whose recorded offset matches its actual position. Such an annotation proves that the data before it was
+/// written completely, so the error is not a torn write. A zero-filled tail counts as truncated, because some
+/// file systems leave zeros at the end of a file after a power failure.
 pub(crate) fn classify_tail(mut file: impl Read + Seek, error: &AofError) -> io::Result<TailState> {
     match error.kind {
         AofErrorKind::UnexpectedEof => {

@@ -23,7 +23,7 @@ const CHECKSUM_INTERVAL_BYTES: u64 = 64 * 1024;
 /// Buffer size at which the output is written.
 const WRITE_CHUNK_BYTES: usize = 256 * 1024;
 
-/// The annotations and search indexes of a base file in command format.
+/// The annotations and search indexes to write to a command-format base file.
 #[derive(Clone, Debug)]
 pub(crate) struct RewriteOptions {
     /// The replication ID and offset that the data corresponds to.
@@ -148,7 +148,8 @@ impl CommandWriter {
         self.arg(&digits);
     }
 
-    /// Starts a new command if the element at `index` of `total` is the first of a batch.
+    /// Starts a new command if the element at `index` is the first of a batch. The collection has `total`
+    /// elements, and each batch of up to `MAX_ITEMS_PER_COMMAND` elements becomes one command.
     fn start_element(
         &mut self,
         name: &[u8],
@@ -163,8 +164,9 @@ impl CommandWriter {
         }
     }
 
-    /// Writes the commands of a module type one at a time, so that a large value is not copied as a whole.
-    /// Uses RESTORE for a value that has no such commands.
+    /// Writes a value of a module type as the commands that recreate it. The commands are written one at a
+    /// time, so that a large value is not copied as a whole. A value that cannot be recreated by commands is
+    /// written as RESTORE.
     fn other_value(
         &mut self,
         entry: &Entry,

@@ -1,6 +1,7 @@
 //! Helpers for the report that `--check-aof` prints before it truncates a file: estimates of the data kept
 //! and lost, and a search for an RDB file with more keys. The estimates inform the operator and do not affect
-//! the repair. Also saves a copy of the removed tail. Existing files are never modified here.
+//! the repair. This module also saves a copy of the bytes that truncation removes. Existing files are never
+//! modified here.
 
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use crate::rdb::read::ChecksumMode;
@@ -82,8 +83,8 @@ pub(super) struct RdbCandidate {
     pub keys: usize,
 }
 
-/// Returns the valid RDB file with the most keys in the directory of `aof_path` or in its parent. One of the
-/// two is the data directory.
+/// Returns the valid RDB file with the most keys. Searches the directory that contains `aof_path` and the
+/// parent of that directory, because either one may be the data directory.
 pub(super) fn find_best_rdb(aof_path: &Path) -> Option<RdbCandidate> {
     let dir = std::fs::canonicalize(file::directory_of(aof_path)).ok()?;
     let files = [Some(dir.as_path()), dir.parent()].into_iter().flatten();

@@ -1,9 +1,9 @@
 //! Appends to an incr file. [`AofWriter`] owns the open file, [`AofBuffer`] collects the bytes to append, and
 //! [`Annotator`] generates the `#TS` and `#CRC` lines. `persistence::aof` decides when to write and fsync.
 //!
-//! After a partial write, the file is truncated to its previous length and remains usable. If that truncation
-//! fails, an fsync fails or the file is deleted, the file is permanently *broken*: every later write and
-//! fsync fails, and a rewrite must replace the file.
+//! After a partial write, the file is truncated to its previous length and remains usable. The file becomes
+//! permanently *broken* in three cases: that truncation fails, an fsync fails, or the file is deleted. Every
+//! write and fsync of a broken file fails, so a rewrite must replace the file.
 
 use super::reader::{CHECKSUM_PREFIX, TIMESTAMP_PREFIX};
 use aikv_collections::append_block::BlockView;
@@ -72,7 +72,7 @@ impl AofWriter {
     }
 
     /// Reserves disk space for twice as many bytes as were written since the last call. Reserves nothing if
-    /// the disk is full or the file system does not support it.
+    /// the disk is full or if the file system cannot reserve space.
     pub(crate) fn reserve_ahead(&self) {
         let size = self.size();
         let written = size - self.size_at_reservation.swap(size, Ordering::AcqRel);
@@ -234,12 +234,13 @@ impl AofBuffer {
         self.chunks.append(&mut other.chunks);
     }
 
-    /// Returns the number of pieces that were pushed, as a position for [`AofBuffer::split_front`].
+    /// Returns the number of chunks in the buffer. Each push adds at most one chunk. The number can later be
+    /// passed to [`AofBuffer::split_front`].
     pub(crate) fn chunk_count(&self) -> usize {
         self.chunks.len()
     }
 
-    /// Removes and returns the first `count` pieces.
+    /// Removes and returns the first `count` chunks.
     pub(crate) fn split_front(&mut self, count: usize) -> AofBuffer {
         let chunks: Vec<Chunk> = self.chunks.drain(..count).collect();
         let bytes = chunks.iter().map(|chunk| chunk.bytes().len()).sum();

@@ -1,5 +1,5 @@
-//! The set of active admission checks. Each client has such a set, and so does the server. The checks are in
-//! `server::exec::admission`.
+//! The set of active admission checks, which run before a command executes and can reject or postpone it.
+//! Each client has such a set, and so does the server. The checks are in `server::exec::admission`.
 
 bitflags::bitflags! {
     /// A set of admission checks. Each flag describes the condition under which its check is active.
@@ -9,7 +9,8 @@ bitflags::bitflags! {
         const AUTH = 1 << 0;
         /// The dataset is loading.
         const LOADING = 1 << 1;
-        /// `maxmemory` is set and this server evicts.
+        /// `maxmemory` is set and this server enforces it. The limit is not enforced in import mode, and
+        /// usually not on a replica.
         const MEMORY = 1 << 2;
         /// A persistence error blocks writes.
         const DISK = 1 << 3;

@@ -53,7 +53,8 @@ struct KeyWaiters {
     ready: bool,
 }
 
-/// The event that wakes a blocked client: any write to the key, or the key holding a value of a given type.
+/// The condition that wakes a blocked client. A client waits either for any write to the key, or for the key
+/// to hold a value of a given type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct WakeCondition(u8);
 
@@ -285,8 +286,9 @@ impl BlockedClients {
         self.last_seq
     }
 
-    /// Returns the longest-waiting client that the key's current value wakes. `found` is the type of that
-    /// value, or `None` if the key does not exist. Clients with a sequence number below `from` are skipped.
+    /// Returns the longest-waiting client whose wake condition the key now meets. `found` is the type of the
+    /// key's value, or `None` if the key does not exist. Clients with a sequence number below `from` are
+    /// skipped.
     pub(crate) fn next_waiter(
         &self,
         db_key: &DbKey,
@@ -309,8 +311,8 @@ impl BlockedClients {
         }
     }
 
-    /// Marks all blocked keys of a flushed or replaced database as ready. The key with the longest-waiting
-    /// client is queued first.
+    /// Called when the database `db` is flushed or replaced. Every key in `db` on which a client is blocked
+    /// is marked as ready. The key with the longest-waiting client is queued first.
     fn mark_db_ready(&mut self, db: usize) {
         let Some(keys) = self.by_key.get(db) else { return };
         let first = |entry: &KeyWaiters| entry.waiters.keys().map(|(_, seq)| *seq).min();
@@ -400,7 +402,8 @@ impl BlockedClients {
         }
     }
 
-    /// Handles a replacement of the whole dataset: fails all watches and marks all blocked keys as ready.
+    /// Handles a replacement of the whole dataset. Marks every client that watches a key as dirty, so that
+    /// its EXEC fails. Every key on which a client is blocked is marked as ready.
     pub(crate) fn on_dataset_replaced(&mut self) {
         self.watching.values_mut().for_each(|watching| watching.changed = true);
         (0..self.by_key.len()).for_each(|db| self.mark_db_ready(db));
@@ -417,7 +420,8 @@ impl BlockedClients {
         self.mark_key_ready(db, key);
     }
 
-    /// Fails the watches on keys that existed, and wakes the clients that wait for any write to a key.
+    /// Marks a client as dirty if it watches a key in `dbs` that existed at the time of WATCH. Also wakes the
+    /// clients that wait for any write to a key in `dbs`.
     fn on_flush(&mut self, dbs: &[usize]) {
         self.mark_dirty_in_dbs(dbs, |_, existed| existed);
         dbs.iter().for_each(|db| self.mark_db_ready(*db));
@@ -534,14 +538,17 @@ mod tests {
         assert!(registry.has_watched_key_changed(client.id, &keyspace));
     }
 
-    /// Compares random blocks, watches, changes and unblocks with a list-based model.
+    /// Applies random block, unblock, watch and write operations, and compares the results with a list-based
+    /// model.
     #[test]
     fn random_operations_match_model() {
         let (command, keyspace) = (command(), keyspace());
         for seed in 0..30 {
             let (mut rng, mut registry) = (Rng::from_seed(seed), BlockedClients::default());
             let mut clients: Vec<Client> = (1..8).map(client).collect();
-            // The model: blocked clients in order with their keys and type, and watches with a changed flag.
+            // The model has two lists. `model` holds the blocked clients in order, each with its keys and
+            // value type. `watching` holds each watched key with its client and a flag that is set once the
+            // key changes.
             let mut model: Vec<(ClientId, Vec<Vec<u8>>, Option<ValueType>)> = Vec::new();
             let mut watching: Vec<(ClientId, Vec<u8>, bool)> = Vec::new();
             for _ in 0..500 {

@@ -1,4 +1,5 @@
-//! Per-client field sets, which HIMPORT uses to create hashes from values alone.
+//! Per-client field sets. A field set is a named list of hash field names. HIMPORT creates a hash from a
+//! field set and a list of values, so the client does not have to send the field names again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,8 +10,9 @@ use crate::tracking::{Tracker, TrackingMode};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::num::push_u64;
 
-/// Output up to this size is reported as the fixed buffer (`obl`), and the rest as reply blocks (`oll`,
-/// `omem`). AiKv has a single growing buffer, but tools use `omem` to find slow readers.
+/// CLIENT LIST splits pending output into the two parts that Redis has. The first bytes, up to this size,
+/// count as the fixed buffer (`obl`). The remaining bytes count as reply blocks (`oll`, `omem`). AiKv
+/// actually has a single growing buffer, but reports the split because tools use `omem` to find slow readers.
 const FIXED_BUFFER_BYTES: usize = 16 * 1024;
 
 /// The client types of CLIENT LIST TYPE and CLIENT KILL TYPE.
@@ -56,7 +57,8 @@ impl ClientType {
 /// The inputs for a CLIENT LIST line that are not stored in the client.
 #[derive(Clone, Copy)]
 pub(crate) struct ClientInfoCtx<'a> {
-    /// Set for the calling client, whose query buffer is taken out while its command runs.
+    /// Set only for the client that sent CLIENT LIST or CLIENT INFO. That client's query buffer is moved out
+    /// of the `Client` while the command runs.
     pub running: Option<RunningCommand>,
     pub now: MonoMs,
     pub tracker: Option<&'a Tracker>,

@@ -32,7 +32,8 @@ pub struct BufferStats {
     pub(super) saved_query_len: usize,
     /// Capacity of the query buffer, saved likewise.
     pub(super) saved_query_capacity: usize,
-    /// Recent capacity of the private or shared query buffer (`qbuf` + `qbuf-free` in CLIENT LIST).
+    /// Recent capacity of the query buffer that the client used, whether its own buffer or the shared one.
+    /// CLIENT LIST reports this capacity as `qbuf` + `qbuf-free`.
     pub(super) query_capacity: usize,
     /// Peak query buffer capacity since the last cron visit.
     query_capacity_peak: usize,
@@ -154,8 +155,8 @@ pub struct ClientMemory {
     changed: Vec<ClientIndex>,
 }
 
-/// Lower bound of `maxmemory-clients`. With a lower limit, no client could stay connected long enough to
-/// raise the limit again.
+/// Lower bound of `maxmemory-clients`. A smaller limit could evict every client, so an operator could not
+/// stay connected long enough to correct the setting.
 const MIN_CLIENT_MEMORY_LIMIT: u64 = 128 * 1024;
 
 /// Returns `maxmemory-clients` in bytes, or 0 if there is no limit.
@@ -188,7 +189,8 @@ impl Clients {
         let pending = client.reply.pending_bytes();
         self.peaks.record(0, pending);
         client.buffer_stats.reply_peak = client.buffer_stats.reply_peak.max(pending);
-        // As in Redis, output that fits in the fixed buffer is not counted.
+        // Redis does not count the output in its fixed 16 KiB buffer toward the limits. AiKv therefore allows
+        // that much output too.
         if pending <= UNLIMITED_OUTPUT_BYTES {
             client.buffer_stats.soft_limit_since = None;
         } else {
@@ -313,7 +315,8 @@ impl Clients {
         self.resize_reply_buffer(client);
     }
 
-    /// Grows the output buffer to the recent peak, or shrinks it if the peak is less than half its size.
+    /// Resizes the output buffer to the recent peak of pending output. The buffer shrinks only if that peak
+    /// is less than half of the buffer's capacity.
     fn resize_reply_buffer(&mut self, client: &mut Client) {
         if self.limits.keep_reply_buffers || !client.reply.is_empty() {
             return;
@@ -346,7 +349,7 @@ impl Clients {
         client.buffer_stats.accounted_bytes = bytes;
     }
 
-    /// Marks a client's memory usage for recomputation if there is a limit.
+    /// Marks a client's memory usage for recomputation if `maxmemory-clients` is set.
     #[inline]
     pub(super) fn mark_memory_dirty(&mut self, index: ClientIndex) {
         if self.limits.memory_max > 0 {
@@ -359,8 +362,8 @@ impl Clients {
         self.memory.changed = if self.limits.memory_max > 0 { self.indexes() } else { Vec::new() };
     }
 
-    /// Updates the accounting, and returns the largest clients that must be closed to get within
-    /// `maxmemory-clients`.
+    /// Updates the memory accounting, and returns the clients that must be closed to bring the total within
+    /// `maxmemory-clients`. The largest clients are chosen first.
     pub(crate) fn clients_to_evict(
         &mut self,
         tracking: &Tracking,

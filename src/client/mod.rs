@@ -68,7 +68,7 @@ pub struct Client {
     pub fieldsets: Option<Box<Fieldsets>>,
     /// Why the client is blocked. Managed by `BlockedClients`.
     pub blocked: Option<Box<BlockReason>>,
-    /// Set by [`Client::wake`] and cleared when the client is checked in.
+    /// Set by [`Client::wake`] and cleared when the client is checked back in to the `Clients` registry.
     woken: bool,
     pub close: Option<CloseMode>,
     /// CLIENT REPLY.
@@ -84,11 +84,11 @@ pub struct Client {
     /// Total bytes sent.
     pub bytes_out: u64,
     /// Ranges of output that wait for a replication offset to become durable, in output order. [`Clients`]
-    /// keeps an index of the clients that have any.
+    /// keeps an index of the clients that have such ranges.
     held: VecDeque<HeldReply>,
     /// The replication offset just past this client's last write (`woff` in Redis).
     pub write_offset: ReplOffset,
-    /// The number of the last command to which ASKING applies, as counted by `commands`.
+    /// ASKING applies until the `commands` counter exceeds this value.
     asking_until: u64,
 }
 
@@ -152,8 +152,8 @@ pub enum BlockReason {
     Keys(BlockedOnKeys),
     /// The next request was postponed, for example by CLIENT PAUSE.
     Postponed,
-    /// The next request is waiting for the writer of a snapshot. The request runs even if the client
-    /// disconnects in the meantime. If there had been no snapshot, the request would have run before the
+    /// The next request is waiting for the thread that writes a snapshot. The request still runs if the
+    /// client disconnects in the meantime, because without the snapshot it would have run before the
     /// disconnect.
     Snapshot,
     /// The values that the command deleted are being freed in the background. The reply will be OK.
@@ -278,8 +278,8 @@ pub struct ConnInfo {
     pub is_tls: bool,
     /// Whether the connection comes from this host.
     pub is_local: bool,
-    /// Whether the client connected to a service port: either this node's, or that of a follower that relays
-    /// the connection.
+    /// Whether the client connected to a service port, where a cluster node presents itself as a standalone
+    /// server. The port can belong to this node, or to a follower that relays the connection to this node.
     pub is_service: bool,
 }
 
@@ -320,8 +320,8 @@ pub enum ReplyMode {
     SkipNext,
     /// The current command's reply is dropped.
     Skip,
-    /// Replies are dropped because the client is a replica. It would read a reply as part of the replication
-    /// stream.
+    /// Replies are dropped because the client is a replica, which would mistake a reply for part of the
+    /// replication stream.
     Replica,
 }
 
@@ -462,7 +462,7 @@ impl Client {
 
     /// Returns true if this client may see the arguments of another client's command. `flags` are that
     /// command's flags. This client needs read access to all keys, because any argument can hold a key name
-    /// or a value. For a pub/sub command, it also needs access to all channels.
+    /// or a value. For a pub/sub command, this client also needs access to all channels.
     pub(crate) fn may_see_args(&self, flags: Flags) -> bool {
         let has_all_channels = || self.user.as_ref().is_none_or(|user| user.has_all_channels());
         self.can_read_all_keys() && (!flags.any(Flags::PUBSUB) || has_all_channels())
@@ -480,7 +480,8 @@ impl Client {
         self.set_check(AdmissionFlags::AUTH, !authenticated);
     }
 
-    /// Copies the state that a script's commands depend on from the calling client to this internal client.
+    /// Prepares this internal client to run the commands of a script. Copies the state that those commands
+    /// depend on from `caller`, the client that started the script.
     #[inline]
     pub(crate) fn inherit_from(&mut self, caller: &Client) {
         self.db = caller.db;
@@ -549,8 +550,8 @@ impl Client {
         self.bytes_out + self.reply.pending_bytes() as u64
     }
 
-    /// Releases the output held for offsets up to `durable`. Returns how many pending bytes may be sent, or
-    /// `usize::MAX` if nothing is held.
+    /// Releases the output that waits for a replication offset of at most `durable`. Returns how many pending
+    /// bytes may be sent, or `usize::MAX` if nothing is held.
     #[inline]
     pub fn sendable_bytes(&mut self, durable: ReplOffset) -> usize {
         while self.held.front().is_some_and(|held| held.repl_offset <= durable) {
@@ -564,8 +565,9 @@ impl Client {
         }
     }
 
-    /// Holds the output from `held.output_offset` on. An existing range is merged into the new one if it
-    /// starts no earlier and waits for the same or a lower replication offset.
+    /// Holds the output that starts at `held.output_offset`. The new range absorbs an existing range if two
+    /// conditions are met: the existing range starts at or after `held.output_offset`, and it waits for a
+    /// replication offset of at most `held.repl_offset`.
     fn hold(&mut self, mut held: HeldReply) {
         while let Some(last) = self.held.back()
             && last.output_offset >= held.output_offset

@@ -126,8 +126,9 @@ impl<'a> EncodedPush<'a> {
         }
     }
 
-    /// Encodes the push in both protocols for a checked-out client. Both are needed because the client's
-    /// current command may switch protocols.
+    /// Encodes the push for a client that is checked out of the registry, which usually means that its
+    /// command is running. Both the RESP2 and the RESP3 encoding are needed, because that command may switch
+    /// protocols.
     pub(super) fn encode_pending(&mut self, index: ClientIndex) -> PendingPush {
         let needs_subscription = self.push.needs_subscription();
         let resp2 = self.bytes(Proto::Resp2).clone();
@@ -159,7 +160,8 @@ impl PendingPush {
     }
 }
 
-/// Returns false for a RESP2 client without subscriptions if the push requires one.
+/// Returns true if the client can receive the push. If `needs_subscription` is set, the client must use RESP3
+/// or have a subscription.
 fn can_receive(client: &Client, needs_subscription: bool) -> bool {
     !needs_subscription || client.reply.proto == Proto::Resp3 || client.subscriptions.is_some()
 }

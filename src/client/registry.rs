@@ -1,7 +1,8 @@
-//! The client registry. To modify a client, code checks it out and then checks it in again. Checking in is
-//! the one place that schedules the resulting I/O. It adds the client to up to three lists: clients with
-//! output to write, clients with requests to resume, and clients to close. The `net` module drains these
-//! lists, and skips any entry that has become stale.
+//! The client registry. To modify a client, the caller first *checks it out*, which moves the client out of
+//! the registry, and afterward *checks it in* again. Checking in is the one place that schedules the
+//! resulting I/O, by adding the client to up to three lists: clients with output to write, clients with
+//! requests to resume, and clients to close. The `net` module drains these lists, and skips any entry that
+//! has become stale.
 
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
 use super::push::{EncodedPush, PendingPush};
@@ -51,8 +52,9 @@ pub struct Clients {
     /// Clients with held output.
     held: BTreeSet<ClientIndex>,
     monitors: BTreeSet<ClientIndex>,
-    /// The ACL user of each client that may not read every key. Invalidations are checked against this map,
-    /// which stays available while the client is checked out.
+    /// The ACL user of each client that may not read every key. Before a client-side caching invalidation is
+    /// sent, its keys are checked against the user in this map. The map is separate from `Client`, so that
+    /// the user can be found while the client is checked out.
     key_restrictions: HashMap<ClientId, Arc<User>>,
     pub limits: ClientLimits,
     pub limit_stats: ClientLimitStats,
@@ -129,7 +131,7 @@ impl Clients {
         wrapped.filter(|index| self.slab.contains(*index)).take(max).map(ClientIndex::new).collect()
     }
 
-    /// Prefetches the fields of a client that a push touches.
+    /// Prefetches the `Client` fields that are accessed when a push message is delivered.
     #[inline]
     pub(crate) fn prefetch(&self, index: ClientIndex) {
         if let Some(client) = self.get(index) {
@@ -141,7 +143,8 @@ impl Clients {
         }
     }
 
-    /// Prefetches the end of the client's output buffer. Call this some time after [`Clients::prefetch`].
+    /// Prefetches the end of the client's output buffer. Call this some time after [`Clients::prefetch`],
+    /// because finding the address reads a field that the earlier call prefetches.
     #[inline]
     pub(crate) fn prefetch_output(&self, index: ClientIndex) {
         if let Some(client) = self.get(index) {
@@ -232,7 +235,8 @@ impl Clients {
         client.set_user(user);
     }
 
-    /// Returns the user of a client if that user may not read every key.
+    /// Returns the client's ACL user if that user is restricted to certain keys. Returns `None` if the client
+    /// may read every key.
     #[inline]
     pub(crate) fn key_restriction(&self, id: ClientId) -> Option<&Arc<User>> {
         self.key_restrictions.get(&id)
@@ -355,7 +359,8 @@ impl Clients {
         self.held.len()
     }
 
-    /// Releases the output held for offsets up to `durable` and schedules it for writing.
+    /// Releases the output that waits for a replication offset of at most `durable`, and schedules that
+    /// output for writing.
     pub(crate) fn release_held_replies(&mut self, durable: ReplOffset) {
         let mut held = std::mem::take(&mut self.held);
         held.retain(|index| {
@@ -378,8 +383,8 @@ impl Clients {
         self.held.iter().copied().collect()
     }
 
-    /// Returns the clients with an unacknowledged write. There are two kinds. In the first, the reply to a
-    /// write is held for an offset past `durable`. In the second, the client has unsent output, and the
+    /// Returns the clients with an unacknowledged write. A client is included in two cases. Either the reply
+    /// to one of its writes is held for an offset past `durable`, or the client has unsent output and the
     /// offset of its last write is past `written`.
     pub(crate) fn unacknowledged_writers(
         &self,
@@ -393,8 +398,9 @@ impl Clients {
         self.iter().filter(is_unacknowledged).map(|client| client.index).collect()
     }
 
-    /// Clamps each client's write offset after the dataset and the replication stream were replaced. The
-    /// client's earlier writes are in neither the new dataset nor the new stream.
+    /// Lowers each client's write offset to at most `offset`. Called after the dataset and the replication
+    /// stream were replaced. A client's earlier writes are not in the new dataset or stream, so WAIT must not
+    /// wait for their offsets.
     pub(crate) fn clamp_write_offsets(&mut self, offset: ReplOffset) {
         for client in self.iter_mut() {
             client.write_offset = client.write_offset.min(offset);

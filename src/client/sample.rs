@@ -43,8 +43,8 @@ impl Rank {
 }
 
 impl Clients {
-    /// Returns the clients that use a lot of memory, followed by the most active ones. Each call ranks the
-    /// clients that the previous call returned together with the next [`EXAMINED_MAX`] clients of the
+    /// Returns the clients that use a lot of memory, followed by the most active ones. Each call ranks only
+    /// two groups: the clients that the previous call returned, and the next [`EXAMINED_MAX`] clients of the
     /// registry. A full pass over 10,000 clients therefore takes ten calls.
     pub(crate) fn sample_notable(&mut self, now: MonoMs) -> Vec<&Client> {
         let mut indexes = self.next_indexes(self.sample.cursor, EXAMINED_MAX);

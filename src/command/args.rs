@@ -1,4 +1,5 @@
-//! Argument parsing: numbers, with the error texts of Redis, and a cursor for options.
+//! Argument parsing. Provides number parsers that return the error texts of Redis, and a cursor for reading a
+//! command's options.
 
 use super::error::{self, CmdError};
 use crate::resp::Args;
@@ -131,7 +132,7 @@ const RANDOM_COUNT: CmdError = CmdError::new(
     "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
 );
 
-/// The work of picking one random element.
+/// The request budget steps that are charged for picking one random element.
 pub(crate) const PICK_STEPS: usize = 2;
 
 /// Returns the number of elements to pick for a negative count, which allows duplicates.

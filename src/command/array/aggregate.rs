@@ -33,8 +33,8 @@ const OPERATIONS: &[(&str, Operation)] = &[
     ("used", Operation::Used),
 ];
 
-/// A numeric element or result. A `long double` holds every `i64` exactly, so integer arithmetic gives the
-/// same results until it overflows.
+/// A numeric element or result. A `long double` holds every `i64` exactly, so `i64` arithmetic gives the same
+/// results as `long double` arithmetic. A sum switches to `Float` if it overflows an `i64`.
 #[derive(Clone, Copy)]
 enum Number {
     Int(i64),
@@ -85,10 +85,10 @@ impl Number {
     }
 }
 
-/// Parses an element with the precision that it would have in Redis. Redis stores a decimal as a double under
-/// two conditions: the two lowest bits of the double are free for a type tag, and printing the double
-/// reproduces the original text. A double is less precise than a `long double`, and the difference shows in
-/// the last digits of a sum.
+/// Parses an element with the precision that it would have in Redis. Redis stores a decimal as a double if
+/// two conditions are both met: the two lowest bits of the double are zero, so they can hold a type tag, and
+/// printing the double reproduces the original text. Any other number is parsed as a `long double`. A double
+/// is less precise than a `long double`, and the difference shows in the last digits of a sum.
 fn parse_float(text: &[u8]) -> Option<LongDouble> {
     let is_decimal = text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'-'));
     let double = if is_decimal { num::parse_f64(text) } else { None };

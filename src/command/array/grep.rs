@@ -153,7 +153,8 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Parses an index, `-` for 0, or `+`, which stands for the highest index in use and is returned as `None`.
+/// Parses a range bound, which is an index, `-` or `+`. Returns 0 for `-`. Returns `None` for `+`, which
+/// stands for the highest index in use.
 fn parse_bound(text: &[u8]) -> Result<Option<u64>, CmdError> {
     match text {
         b"-" => Ok(Some(0)),

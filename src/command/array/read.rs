@@ -9,8 +9,8 @@ use crate::value::array::{self, ArrayLimits, ArrayView, INDEX_MAX, IndexRange};
 use crate::value::{self, ListpackValue, ValueType};
 use aikv_sys::util::num;
 
-/// Maximum number of indexes in an ARGETRANGE. The reply includes unused indexes, so even a small array could
-/// otherwise produce a huge reply.
+/// Maximum number of indexes in an ARGETRANGE. The reply has a null for each unused index, so without this
+/// limit even a small array could produce a huge reply.
 const RANGE_WIDTH_MAX: u64 = 1_000_000;
 
 /// Looks up the command's key and lets `respond` write the reply. The array is `None` if the key is missing.
@@ -179,8 +179,9 @@ pub(super) fn arinfo(ctx: &mut Ctx<'_>) -> CmdResult {
             ("len", array.length()),
             ("next-insert-index", if array.cursor() > INDEX_MAX { 0 } else { array.cursor() }),
             ("slices", slices),
-            // Redis finds slices through a directory that can have two levels. AiKv uses a B-tree instead,
-            // and reports it as a single-level directory with one entry per slice.
+            // A large array is stored in slices, each of which covers a range of indexes. Redis finds a slice
+            // through a directory that can have two levels. AiKv uses a B-tree instead, and reports the tree
+            // as a single-level directory with one entry per slice.
             ("directory-size", slices),
             ("super-dir-entries", 0),
             ("slice-size", stats.slice_size as u64),

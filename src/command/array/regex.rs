@@ -14,8 +14,8 @@ const POSITIONS_MAX: usize = COMPILED_BYTES_MAX / 16;
 const COMPILE_STEPS: usize = 4_000;
 const COMPILE_STEPS_PER_POSITION: usize = 100;
 /// Number of positions that are not charged to the request budget during matching. For each byte of text,
-/// matching does work in proportion to the number of positions. An expression of up to this size counts as
-/// one ordinary pass over the data.
+/// matching does work in proportion to the number of positions. An expression with at most this many
+/// positions counts as one ordinary pass over the data.
 const FREE_POSITIONS: usize = 64;
 const REPETITIONS_MAX: usize = 255;
 const CLASS_NAMES: &str = "alnum alpha blank cntrl digit graph lower print punct space upper xdigit";
@@ -49,13 +49,15 @@ impl PosixRegex {
             .size_limit(COMPILED_BYTES_MAX)
             .build()
             .map_err(|_| invalid("Out of memory"))?;
-        // A choice among fixed strings has a small DFA, which takes constant time per byte.
+        // A choice among fixed strings, such as `foo|bar`, has a small DFA that takes constant time per byte.
+        // Matching such a pattern is therefore not charged.
         let is_literal_choice = !pattern.iter().any(|byte| b"*+?{[.\\(".contains(byte));
         let positions = if is_literal_choice { 0 } else { translation.positions };
         Ok(PosixRegex { regex, steps_per_byte: positions.saturating_sub(FREE_POSITIONS) / 2 })
     }
 
-    /// Returns false if the budget is exceeded.
+    /// Returns true if the expression matches `text`. Always returns false if the match would exceed the
+    /// budget.
     #[inline]
     pub(super) fn is_match(&self, text: &[u8], budget: &Budget) -> bool {
         budget.charge(text.len() * self.steps_per_byte).is_ok() && self.regex.is_match(text)
@@ -173,9 +175,11 @@ impl<'a> Translator<'a> {
         Ok(())
     }
 
-    /// Applies a repetition operator, which the compiler writes out as `copies` copies of the last atom.
+    /// Applies a repetition operator to the last atom. `copies` is the number of copies of that atom in the
+    /// compiled expression, for example 3 for `{3}`.
     fn repeat(&mut self, operator: &str, copies: usize) -> Result<(), &'static str> {
-        // A lazy repetition matches the same elements as a greedy one.
+        // Drop the `?` of a lazy repetition such as `a*?`. The lazy and greedy forms match the same array
+        // elements.
         if !self.skip(b"?") && matches!(self.rest.first(), Some(b'*' | b'+')) {
             return Err("Invalid use of repetition operators");
         }

@@ -29,7 +29,7 @@ fn modify_or_create<T>(
     Ok(change(&mut ctx.ks.insert(ctx.db, key, ValueType::Array, array::empty(), None), &limits))
 }
 
-/// Writes `values` to consecutive indexes, and returns how many of those were unused.
+/// Writes `values` to consecutive indexes, and returns how many of those indexes had no element before.
 #[inline]
 fn set_consecutive(entry: &mut Entry, limits: &ArrayLimits, start: u64, values: Args<'_>) -> usize {
     let mut added = 0;

@@ -354,7 +354,8 @@ fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Propagates the result as SET or DEL. Used for the BITOP operations that Redis does not support before 8.2.
+/// Propagates the result as SET or DEL. Used for DIFF, DIFF1, ANDOR and ONE, because a Redis replica older
+/// than 8.2 cannot run these operations.
 fn propagate_result(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
     let mut digits = Digits::default();
     let command = match ctx.ks.peek(ctx.db, key) {
