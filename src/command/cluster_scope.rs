@@ -17,8 +17,8 @@ pub enum ClusterScope {
     Unsupported,
     /// The command runs on all shards.
     Shards(&'static Distributed),
-    /// The command changes index definitions, which are stored in the topology. Its handler runs on a copy of
-    /// the definitions, without any keys.
+    /// The command changes the definitions of search indexes, which are stored in the cluster topology. The
+    /// handler runs on a copy of the definitions and has no access to keys.
     Definitions {
         /// Returns a handler that every shard must run before the definitions change, or `None` if no
         /// preparation is needed. The handler produces no result to merge.
@@ -34,8 +34,8 @@ pub struct Distributed {
     /// Computes the partial result for the keys that pass `Ctx::key_filter`, and writes it with `Reply::raw`.
     /// The result is sent between nodes, so changing its encoding changes the node protocol.
     pub part: DataFn,
-    /// Writes the reply from all partial results. A shard can contribute several of them, but each key is
-    /// covered by only one.
+    /// Writes the reply from all partial results. A shard can contribute several partial results, but each
+    /// key is covered by only one partial result.
     pub merge: fn(&mut Ctx<'_>, &[Bytes]) -> CmdResult,
 }
 
@@ -50,7 +50,7 @@ impl ClusterScope {
     }
 }
 
-/// The error for a part that [`Distributed::merge`] cannot decode.
+/// The error for a partial result that [`Distributed::merge`] cannot decode.
 pub(crate) const INVALID_PART: super::CmdError = super::CmdError::new(
     "ERR A shard sent a result that does not match the request; check that all nodes have the same options",
 );

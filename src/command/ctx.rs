@@ -1,7 +1,7 @@
 //! [`Ctx`], the execution context of a data command.
 //!
-//! A handler has no access to clients, sockets or the AOF. The handler records its changes by calling the
-//! keyspace, and sets [`Propagate`] to control what the AOF and replicas receive.
+//! A handler has no access to clients, sockets or the AOF. The handler reports its changes to the keyspace,
+//! and sets [`Propagate`] to control what the AOF and replicas receive.
 
 use super::cluster_scope::KeyFilter;
 use super::error::CmdError;
@@ -76,10 +76,11 @@ pub struct Ctx<'a> {
     pub budget: &'a Budget,
     /// The key hash computed during prefetching.
     pub hash_hint: KeyHashHint,
-    /// The keys that this shard's partial result may include. Set if the shard also holds keys that belong in
-    /// another partial result.
+    /// In a sharded cluster, selects the keys that this shard's partial result may include. The filter is
+    /// present only if the shard may also hold keys that belong in another partial result.
     pub key_filter: Option<&'a KeyFilter>,
-    /// The keys that a restricted ACL user may read. Set only in the tasks of `READS_OTHER_KEYS` commands.
+    /// Selects the keys that the ACL user may read. The filter is present only if the user lacks read access
+    /// to some keys, and only while the task of a `READS_OTHER_KEYS` command runs.
     pub readable_keys: Option<&'a KeyFilter>,
 }
 
@@ -123,7 +124,8 @@ impl<'a> Ctx<'a> {
         }
     }
 
-    /// Runs a handler with rearranged arguments, in which the keys must have kept their positions.
+    /// Runs a handler with rearranged arguments. Each key must have the same index in `args` as in the
+    /// original arguments, because `hash_hint` identifies a key by its index.
     pub(crate) fn with_args(&mut self, args: Args<'_>, handler: super::DataFn) -> super::CmdResult {
         let mut inner = Ctx {
             ks: &mut *self.ks,
@@ -153,8 +155,8 @@ impl<'a> Ctx<'a> {
         }
     }
 
-    /// Charges the request budget for keys that appear more than once among these arguments, because each
-    /// repetition processes the value again. Returns the total size of the repeated values in bytes.
+    /// Charges the request budget for keys that appear more than once in the argument range `keys`, because
+    /// each repetition processes the value again. Returns the total size of the repeated values in bytes.
     pub(crate) fn charge_repeated_keys(&self, keys: Range<usize>) -> Result<usize, CmdError> {
         if keys.len() <= UNCHECKED_KEYS_MAX {
             return Ok(0);
@@ -179,7 +181,7 @@ impl<'a> Ctx<'a> {
         if self.is_applying { usize::MAX } else { self.config.proto_max_bulk_len }
     }
 
-    /// Returns the Unix time in ms, which is constant during an execution unit.
+    /// Returns the Unix time in ms. The time stays constant for a whole command, transaction or script.
     pub fn now_ms(&self) -> i64 {
         self.ks.now_ms()
     }
@@ -207,9 +209,9 @@ impl<'a> Ctx<'a> {
         self.ks.changes.subscriptions.contains(Subscribers::PROPAGATION)
     }
 
-    /// Returns the memory needed to propagate one command. `name_bytes` is the total length of the key and
-    /// any other names in it. A handler that propagates one command per element repeats the key each time, so
-    /// it must reserve this amount per element.
+    /// Returns the memory needed to propagate one command. `name_bytes` is the total length of the command's
+    /// key and of its other name arguments, such as a consumer group name. A handler that propagates one
+    /// command per element repeats the key each time, so it must reserve this amount per element.
     pub(crate) fn propagation_bytes(&self, name_bytes: usize) -> usize {
         if self.is_propagating() {
             (COPIES_OF_A_WRITE - 1) * (PROPAGATED_COMMAND_BYTES + name_bytes)

@@ -154,7 +154,8 @@ fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Merges the keys from argument `first` on into the registers. Returns true if any of them is dense.
+/// Merges the HyperLogLogs at argument `first` and all later arguments into the registers. Returns true if
+/// any of those HyperLogLogs has the dense encoding.
 fn merge_keys(ctx: &mut Ctx<'_>, first: usize, into: &mut Registers) -> Result<bool, CmdError> {
     let mut any_dense = false;
     for i in first..ctx.args.len() {
@@ -265,8 +266,8 @@ fn format_run(run: SparseRun, is_long: bool) -> String {
     }
 }
 
-/// Converts the value at argument 2 to the dense encoding. Returns its bytes, and 1 if it was converted or 0
-/// if it was already dense.
+/// Converts the value at argument 2 to the dense encoding. Returns the dense bytes and the reply of PFDEBUG
+/// TODENSE: 1 if the value was converted, or 0 if it was already dense.
 fn to_dense(
     ctx: &mut Ctx<'_>,
     encoding: HllEncoding,

@@ -121,8 +121,8 @@ fn find_by_spec(spec: &KeySpec, args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool 
     true
 }
 
-/// Appends the argument after every occurrence of the keyword. An option may be repeated, and the command
-/// could use any occurrence.
+/// Appends the argument after every occurrence of the keyword. A client may repeat the option, and the
+/// command could use any occurrence, so all of these arguments count as keys.
 fn find_after_each(keyword: &str, from: usize, args: &Args<'_>, access: u32, out: &mut Vec<KeyRef>) {
     let mut i = from;
     while i + 1 < args.len() {

@@ -51,10 +51,12 @@ pub enum Outcome {
     /// A script, possibly inside a transaction, exceeded `busy-reply-threshold`. The script resumes later,
     /// and other clients get `-BUSY` until it finishes.
     Suspend,
-    /// The command finished, and the server replies `+OK` once the value is freed. Normally the client blocks
-    /// while a background thread frees the value. Inside MULTI and scripts, the main thread frees it.
+    /// The command finished and left a value to free. The server replies `+OK` once that value is freed.
+    /// Normally the client blocks while a background thread frees the value. Inside MULTI and scripts, the
+    /// main thread frees it.
     FreeThenReply(Box<Garbage>),
-    /// The task does the rest of the work in time slices, and writes the reply. See [`task::continue_with`].
+    /// The command returned a task, which does the rest of the work in time slices and writes the reply. See
+    /// [`task::continue_with`].
     Continue(Box<Box<dyn task::Task>>),
 }
 
@@ -74,8 +76,8 @@ pub struct BlockOn {
     pub kind: Option<ValueType>,
     /// Timeout in milliseconds. 0 blocks indefinitely.
     pub timeout_ms: i64,
-    /// The arguments to use when the command runs again, if the original arguments would mean something else
-    /// by then (`$` in XREAD).
+    /// Replacement arguments for the next run of the command, or `None` to reuse the original arguments. For
+    /// example, XREAD replaces `$` with an explicit ID, because `$` would mean a later ID by then.
     pub args: Option<Box<OwnedArgs>>,
     /// Delay in milliseconds after which the command runs again even if no key has changed.
     pub retry_after_ms: Option<i64>,

@@ -52,8 +52,8 @@ impl ScriptFlags {
         NAMES.iter().find(|(_, known)| name == known.as_bytes()).map(|(flag, _)| *flag)
     }
 
-    /// Returns the command flags to use in admission checks. Declared script flags override the flags in the
-    /// spec of the calling command, such as EVAL or FCALL.
+    /// Returns the command flags that the server checks before it lets the script run. Declared script flags
+    /// override the flags in the spec of the calling command, such as EVAL or FCALL.
     pub(crate) fn command_flags(self, spec_flags: Flags) -> Flags {
         if self.has(ScriptFlags::UNDECLARED) {
             return spec_flags;
@@ -87,8 +87,8 @@ fn error_quoting(text: &str, quoted: &[u8]) -> CmdError {
     CmdError::text([text.as_bytes(), quoted].concat())
 }
 
-/// Parses the shebang of a script. Returns the flags and the length of the line without its newline. The
-/// caller strips the shebang but keeps its newline, so that Lua's line numbers stay correct.
+/// Parses the shebang of a script. Returns the flags and the length of the shebang line, excluding the
+/// newline. The caller strips the shebang but keeps its newline, so that Lua's line numbers stay correct.
 pub(crate) fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdError> {
     if !body.starts_with(b"#!") {
         return Ok((ScriptFlags::UNDECLARED, 0));

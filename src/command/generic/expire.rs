@@ -167,7 +167,8 @@ impl Conditions {
         Ok(set)
     }
 
-    /// Returns true if the expire time may change from `old` to `new`. No TTL counts as an infinite TTL.
+    /// Returns true if the expire time may change from `old` to `new`. A key without a TTL (`old` is `None`)
+    /// is treated as having an infinite TTL.
     fn are_met(self, old: Option<i64>, new: i64) -> bool {
         !(self.nx && old.is_some()
             || self.xx && old.is_none()

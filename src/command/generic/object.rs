@@ -96,8 +96,8 @@ fn object_encoding(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// The reference count that Redis reports for shared objects.
 const SHARED_REFCOUNT: i64 = i32::MAX as i64;
-/// Redis shares integers below this value (`OBJ_SHARED_INTEGERS`). AiKv does not allocate memory for such
-/// integers either.
+/// Redis uses shared objects for integers below this value (`OBJ_SHARED_INTEGERS`), so it allocates no memory
+/// for them. AiKv does not allocate memory for such integers either.
 const SHARED_INTEGERS: i64 = 10_000;
 
 fn object_refcount(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -57,7 +57,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 
 const DEFAULT_COUNT: usize = 10;
 
-/// The command of the SCAN family whose options are parsed.
+/// Identifies a command of the SCAN family. The command determines which options are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ScanTarget {
     /// SCAN, which accepts TYPE.

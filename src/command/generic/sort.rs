@@ -107,7 +107,7 @@ fn find_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
 const LOOKUP_STEPS: usize = 5;
 /// Steps per element that are not charged to the request budget. Ordinary options stay within this allowance.
 const FREE_STEPS_PER_ELEMENT: usize = 64;
-/// The size of an element in a propagated RPUSH, in addition to its bytes.
+/// Bytes of overhead for each element of a propagated RPUSH, in addition to the element's own bytes.
 const ELEMENT_OVERHEAD_BYTES: usize = 8;
 
 // ---- options ----
@@ -119,8 +119,8 @@ enum Pattern<'a> {
     Element,
     /// A pattern without `*`, which never finds a value.
     Nothing,
-    /// The key is `prefix + element + suffix`. The value is the hash field `field`, or else the string at
-    /// that key.
+    /// The key is `prefix + element + suffix`. If `field` is set, the value is that field of the hash at the
+    /// key. Otherwise the value is the string at the key.
     Key { prefix: &'a [u8], suffix: &'a [u8], field: Option<&'a [u8]> },
 }
 
@@ -206,7 +206,7 @@ fn parse<'a>(ctx: &Ctx<'a>, store: Store) -> Result<Plan<'a>, CmdError> {
             plan.store = Some(cursor.take()?);
         } else if remaining >= 1 && cursor.take_keyword("by") {
             let text = cursor.take()?;
-            // A BY pattern that disables sorting takes precedence over later BY options.
+            // A BY pattern without `*` disables sorting, and later BY options do not override it.
             if !matches!(plan.by, Some(Pattern::Nothing | Pattern::Element)) {
                 plan.by = Some(Pattern::parse(text));
             }
@@ -224,7 +224,8 @@ fn parse<'a>(ctx: &Ctx<'a>, store: Store) -> Result<Plan<'a>, CmdError> {
     Ok(plan)
 }
 
-/// Rejects a pattern if its keys may hash to another slot, or if the user may not read all keys.
+/// Rejects a pattern if its keys might hash to a different slot than the source key, or if the user lacks
+/// permission to read all keys.
 fn check_pattern_access(
     ctx: &Ctx<'_>,
     pattern: &[u8],
@@ -238,8 +239,9 @@ fn check_pattern_access(
     if ctx.reads_all_keys { Ok(()) } else { Err(denied) }
 }
 
-/// Returns the slot of all keys that match the pattern, or `None` if they can differ. A pattern with
-/// wildcards needs a hash tag before the first wildcard.
+/// Returns the slot shared by all keys that match the pattern, or `None` if those keys can be in different
+/// slots. A pattern with wildcards has a single slot only if a hash tag precedes the first wildcard, as in
+/// `{user}:*`.
 fn pattern_slot(pattern: &[u8]) -> Option<u16> {
     let wild = pattern.iter().position(|b| matches!(b, b'*' | b'?' | b'[' | b'\\'));
     let Some(wild) = wild else { return Some(key_slot(pattern)) };
@@ -348,8 +350,8 @@ fn look_up(
 /// A sort key is not a number.
 const NOT_A_NUMBER: CmdError = CmdError::new("ERR One or more scores can't be converted into double");
 
-/// Parses a sort key like `strtod` in Redis: the text ends at a NUL, may have leading whitespace, and is 0 if
-/// empty.
+/// Parses a sort key like `strtod` in Redis. The text ends at the first NUL and may have leading whitespace.
+/// An empty text is parsed as 0.
 fn score(text: &[u8]) -> Result<f64, CmdError> {
     let text = &text[..text.iter().position(|b| *b == 0).unwrap_or(text.len())];
     let digits = text.iter().position(|b| !num::is_space(*b));
@@ -580,8 +582,8 @@ fn store_result(
     Ok(())
 }
 
-/// Propagates the stored list as DEL and RPUSH. Running SORT on a replica could produce another result,
-/// because set order differs and expired keys may still exist there.
+/// Propagates the stored list as DEL and RPUSH. Running SORT on a replica could produce a different result,
+/// because the replica iterates over sets in a different order and may still hold expired keys.
 fn propagate_stored(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
     if !ctx.is_propagating() {
         return;

@@ -209,9 +209,9 @@ enum Target {
 struct SearchVariant {
     center_syntax: CenterSyntax,
     target: Target,
-    /// The keyspace event for storing the result.
+    /// The keyspace event that is emitted when the result is stored.
     event: KeyspaceEvent,
-    /// The error for combining a WITH option with storing.
+    /// The error for WITHDIST, WITHHASH or WITHCOORD in a command that stores its result.
     with_option_error: CmdError,
 }
 
@@ -267,7 +267,7 @@ struct Query<'a> {
     any: bool,
     /// The destination key, if the result is stored.
     to: Option<HashedKey<'a>>,
-    /// The STOREDIST option: store distances as scores instead of geohashes.
+    /// The STOREDIST option: the stored scores are distances instead of geohashes.
     store_distances: bool,
 }
 
@@ -360,7 +360,8 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    /// Consumes an option that all search commands accept. Returns false if the next argument is not one.
+    /// Consumes an option that all search commands accept. Returns false if the next argument is not such an
+    /// option.
     fn common_option(&mut self, cursor: &mut ArgCursor<'_>) -> Result<bool, CmdError> {
         if cursor.take_keyword("withdist") {
             self.with_distance = true;
@@ -409,7 +410,7 @@ impl<'a> Query<'a> {
     }
 
     /// Consumes a GEOSEARCH option that defines the search area. Returns false if the next argument is not
-    /// one.
+    /// such an option.
     fn area_option(
         &mut self,
         cursor: &mut ArgCursor<'_>,

@@ -19,7 +19,7 @@ use crate::value::{self, Entry, ValueType};
 const HEXPIRE: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpire");
 const HPERSIST: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hpersist");
 
-/// The latest expire time that a client may set, as Unix time in ms. The limit is that of Redis.
+/// The latest expire time that a client may set, as Unix time in ms. Redis has the same limit.
 const MAX_EXPIRE_TIME_MS: i64 = (1 << 46) - 1;
 
 /// Per-field reply: the field does not exist.
@@ -210,7 +210,8 @@ impl TimeFormat {
     fn parse_expire_time(self, ctx: &Ctx<'_>, argument: &[u8]) -> Result<i64, CmdError> {
         let time = int(argument)?;
         if ctx.is_applying {
-            // Clamp a replayed time instead of rejecting it, because Valkey accepts later times than Redis.
+            // Clamp a time from the AOF or the primary instead of rejecting it. The command may come from
+            // Valkey, which accepts later expire times than Redis does.
             let at = time.saturating_mul(self.unit_ms).saturating_add(self.base_ms(ctx));
             return Ok(at.clamp(1, hash::EXPIRY_MAX));
         }
@@ -236,8 +237,9 @@ fn parse_fields(args: Args<'_>, at: usize, bad_count: CmdError) -> Result<usize,
     Ok(at + 2)
 }
 
-/// Runs a handler that expects its options before FIELDS. Redis 8.4 and later also accept options after the
-/// fields, and propagate them in that order. `width` is the number of arguments per field.
+/// Runs a handler that expects its options before FIELDS. Options that follow the fields are moved in front
+/// of FIELDS. Redis 8.4 and later accept options after the fields, and propagate such a command without
+/// reordering its arguments. `width` is the number of arguments per field.
 fn with_options_first(ctx: &mut Ctx<'_>, width: usize, handler: DataFn) -> CmdResult {
     let Some(args) = move_trailing_options(ctx.args, width) else { return handler(ctx) };
     ctx.with_args(args.as_args(), handler)
@@ -293,8 +295,8 @@ impl Condition {
 
 // ---- setting TTLs ----
 
-/// Returns whether the key exists. Runs before argument parsing, because WRONGTYPE takes precedence over
-/// argument errors.
+/// Checks that the key is a hash or is missing, and returns true if it exists. Call this function before
+/// parsing the arguments, because WRONGTYPE takes precedence over argument errors.
 fn check_hash_type(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<bool, CmdError> {
     Ok(check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)?.is_some())
 }
@@ -445,9 +447,9 @@ fn reply_ttls(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
 
 // ---- HGETDEL and HGETEX ----
 
-/// Replies with the values of the fields from argument `first` on and calls `change` for each field that
-/// exists. Deletes expired fields. Returns the fields for which `change` returned true, and whether the hash
-/// became empty and was deleted.
+/// Replies with the values of the requested fields, which start at argument `first`. Calls `change` for each
+/// requested field that exists. Deletes the requested fields that have expired. Returns the fields for which
+/// `change` returned true, and whether the hash became empty and was deleted.
 fn get_and_modify<'a>(
     ctx: &mut Ctx<'a>,
     key: HashedKey<'_>,
@@ -552,9 +554,9 @@ fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
 /// The FNX or FXX option of HSETEX.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FieldCondition {
-    /// FNX: none of the fields may exist.
+    /// FNX: set the fields only if none of them exists.
     None,
-    /// FXX: all of the fields must exist.
+    /// FXX: set the fields only if all of them exist.
     All,
 }
 
@@ -672,8 +674,8 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Emits the expiration event of HSETEX and propagates the command as HSET and HPEXPIREAT (or HDEL), which
-/// older servers support.
+/// Emits the expiration event of HSETEX. Propagates HSETEX as commands that older servers support: HSET and
+/// HPEXPIREAT, or HDEL if the expire time is in the past.
 fn report_set(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,

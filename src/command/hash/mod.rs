@@ -271,8 +271,8 @@ pub(super) fn modify_existing<R>(
     Ok(Some((result, empty)))
 }
 
-/// Implements HSET and HMSET. Sets the field-value pairs from argument 2 on and returns the number of new
-/// fields.
+/// Implements HSET and HMSET. Sets the field-value pairs, which start at argument 2, and returns the number
+/// of new fields.
 pub(crate) fn set_fields(ctx: &mut Ctx<'_>) -> Result<usize, CmdError> {
     let args = ctx.args;
     let (pairs, rest) = ((args.len() - 2) / 2, args.len() % 2);

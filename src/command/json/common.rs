@@ -114,8 +114,8 @@ pub(super) fn of_mut(entry: &mut Entry) -> Result<&mut Node, CmdError> {
     }
 }
 
-/// Parses argument `at` as JSON. The FORMAT option does not affect parsing. Commands from the AOF or the
-/// primary may nest more deeply than client input, because an AOF rewrite stores a whole document in one
+/// Parses argument `at` as JSON. The FORMAT option does not affect parsing. JSON from the AOF or the primary
+/// may be nested more deeply than JSON from a client, because an AOF rewrite stores a whole document in one
 /// argument.
 pub(super) fn value(ctx: &Ctx<'_>, at: usize) -> Result<Node, CmdError> {
     let parse = if ctx.is_applying { json::parse::parse_stored } else { json::parse };
@@ -147,14 +147,15 @@ pub(super) fn check_depth<'l>(
 /// The order in which the matches of a path are modified.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum VisitOrder {
-    /// In match order. A match nested in an already modified value may no longer exist and is then skipped.
+    /// In the order in which the path finds the matches. Modifying a value can remove a later match that is
+    /// nested inside it. Such a match is skipped.
     MatchOrder,
     /// Deepest first, so that every location is still valid when it is modified.
     InnermostFirst,
 }
 
 /// Adds the cost of modifying a node to the estimate. A path can match the same node several times. The last
-/// argument is the number of times that the command will already have modified this node.
+/// argument is the number of earlier matches of this node, each of which will modify the node first.
 pub(super) type CostFn<'c> = &'c dyn Fn(&mut Estimate<'_>, &Node, usize) -> Result<(), Exceeded>;
 
 /// Describes which matches of a path a command modifies, and at what cost.

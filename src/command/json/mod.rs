@@ -18,7 +18,8 @@ const JSON: Spec = Spec {
     complexity: "O(N) where N is the size of the values that the path visits and matches.",
     ..SPEC
 };
-/// Includes ACCESS, because some of these commands return data from the document.
+/// Key specs of a command that modifies a document. The flags include ACCESS, because some of these commands
+/// also return data from the document.
 const CHANGES: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
 const DELETE_ACCESS: u32 = access::RW | access::DELETE;
 const SET_ACCESS: u32 = access::RW | access::UPDATE;
@@ -302,8 +303,9 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-/// Returns the key at index `at` with its access flags. If the path that follows may contain a filter, the
-/// key must also be readable, because the reply reveals the values that the filter tests.
+/// Returns the key at index `at` with its access flags. A path that contains `?` may have a filter, such as
+/// `[?(@.a > 1)]`. If such a path follows the key, the user also needs permission to read the key, because
+/// the reply reveals whether the filter matched.
 fn key_before_path(args: &Args<'_>, at: usize, flags: u32) -> (usize, u32) {
     let has_filter = args.try_get(at + 1).is_some_and(|path| path.contains(&b'?'));
     (at, if has_filter { flags | access::ACCESS } else { flags })

@@ -48,7 +48,8 @@ fn last_result<T>(results: Vec<Option<T>>, error: impl FnOnce() -> CmdError) -> 
 pub(super) struct Operation {
     event: &'static str,
     integers: fn(i64, i64) -> Option<i64>,
-    /// Used when applying commands from the AOF or a primary, because Redis Stack lets integers wrap around.
+    /// Replaces `integers` for commands from the AOF or a primary. Such a command may come from Redis Stack,
+    /// where an integer overflow wraps around instead of failing.
     wrapping: fn(i64, i64) -> i64,
     doubles: fn(f64, f64) -> f64,
 }
@@ -121,7 +122,7 @@ pub(super) fn number(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
 }
 
 /// Replies with one integer per match, or null for a match of the wrong type. For a legacy path, replies with
-/// a single integer or returns the error.
+/// only the last integer, or fails with `error` if there is none.
 fn reply_counts(
     ctx: &mut Ctx<'_>,
     legacy: bool,
@@ -239,8 +240,9 @@ fn add_pop(estimate: &mut Estimate<'_>, array: &Node, index: i64, earlier: usize
     let Some(len @ 1..) = elements.len().checked_sub(earlier) else { return Ok(()) };
     let at = pop_position(index, len);
     estimate.add((len - at) / ELEMENTS_PER_STEP, 0)?;
-    // The array has not been changed yet. The earlier pops remove elements either before or after `at`. This
-    // pop therefore returns the element that is now at `at + earlier` or at `at`. Charge for both.
+    // The array has not been changed yet, so the earlier pops must be accounted for. If they remove elements
+    // that precede the result of this pop, that result is now at `at + earlier`. If they remove elements that
+    // follow it, the result is now at `at`. Charge for both elements.
     for element in elements[at..=at + earlier].iter().step_by(earlier.max(1)) {
         let steps = NODE_STEPS * CopyCost::of(std::slice::from_ref(element)).steps;
         // The text is printed first and then copied into the reply.
@@ -249,13 +251,14 @@ fn add_pop(estimate: &mut Estimate<'_>, array: &Node, index: i64, earlier: usize
     Ok(())
 }
 
-/// Parses the JSON values from argument `from` on. Depth and size limits are checked later, when the targets
-/// are known.
+/// Parses argument `from` and all later arguments as JSON. Depth and size limits are checked later, when the
+/// target arrays are known.
 fn values(ctx: &Ctx<'_>, from: usize) -> Result<Vec<Node>, CmdError> {
     (from..ctx.args.len()).map(|at| value(ctx, at)).collect()
 }
 
-/// Inserts values into every array that matches the path, before index `at` or, with `None`, at the end.
+/// Inserts values into every array that matches the path. The values go before index `at`, or at the end of
+/// the array if `at` is `None`.
 fn insert(
     ctx: &mut Ctx<'_>,
     path_arg: &PathArg<'_>,

@@ -42,13 +42,14 @@ fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node, budget: &Budget) -> Res
     select(path_arg, document, budget)?.first().copied().ok_or_else(|| path_arg.missing())
 }
 
-/// Calls `pass` to process the matches of a path. A single match is read only once, so its work may go
-/// uncharged (see `Budget::free_pass`).
+/// Calls `pass` to process the matches of a path. If there is only one match, no value is read twice, so
+/// `pass` runs through `Budget::free_pass`, which can exempt its work from the budget.
 fn read_matches<T>(found: &[&Node], budget: &Budget, pass: impl FnOnce() -> T) -> T {
     if found.len() == 1 { budget.free_pass(pass) } else { pass() }
 }
 
-/// Charges for writing one value or key of `bytes`. Returns false once the budget is exceeded.
+/// Charges for writing one value or object key whose length is `bytes`. Returns false once the budget is
+/// exceeded.
 fn admit(budget: Option<&Budget>, bytes: usize) -> bool {
     budget.is_none_or(|budget| {
         budget.status().and_then(|()| budget.charge(NODE_STEPS + bytes / BYTES_PER_STEP)).is_ok()
@@ -388,9 +389,9 @@ fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) ->
     };
     let mut range = (from.max(0)..to).take_while(|_| budget.status().is_ok());
     let mut find = || range.find(|at| is_strictly_equal(&elements[*at as usize], value, budget));
-    // A search for a scalar may go uncharged, but a search for an array or object is always charged. Objects
-    // share their key lists in memory, so comparing them can take far more work than their memory usage
-    // suggests.
+    // `Budget::free_pass` can exempt a search for a scalar from the budget, but a search for an array or
+    // object is always charged. Objects share their key lists in memory, so comparing objects can take far
+    // more work than their memory usage suggests.
     Some(if value.is_container() { find() } else { budget.free_pass(find) }.unwrap_or(-1))
 }
 
@@ -448,7 +449,8 @@ pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
 
 // ---- RESP, DEBUG ----
 
-/// Writes a value in the JSON.RESP format, where the first element of an array or object is `[` or `{`.
+/// Writes a value in the JSON.RESP format. A JSON array becomes a RESP array that starts with `[`, and a JSON
+/// object becomes a RESP array that starts with `{`.
 fn as_resp(node: &Node, reply: &mut Reply, budget: &Budget) -> Result<(), Exceeded> {
     budget.charge(NODE_STEPS + text_len(node) / BYTES_PER_STEP)?;
     match node.view() {

@@ -39,7 +39,7 @@ enum Target {
     Root,
     /// The value replaces the values at these locations.
     Existing(Vec<NodeLocation>),
-    /// The value is added under a new key to the objects at these locations.
+    /// The value is added as a new member, with the given name, to the objects at these locations.
     Members(Vec<NodeLocation>, JsonString),
 }
 
@@ -216,8 +216,8 @@ pub(super) fn set(ctx: &mut Ctx<'_>) -> CmdResult {
             check_format(ctx.args.try_get(at), ctx.name)?;
             at += 1;
         } else if is_keyword(arg, "FPHA") {
-            // Redis 8.8 stores numeric arrays with this precision. AiKv validates the option but keeps full
-            // precision.
+            // In Redis 8.8, FPHA sets the floating-point precision with which numeric arrays are stored. AiKv
+            // validates the option but keeps full precision.
             let kind = ctx.args.try_get(at).ok_or_else(|| wrong_arity(ctx.name))?;
             if !["BF16", "FP16", "FP32", "FP64"].iter().any(|known| is_keyword(kind, known)) {
                 return Err(CmdError::new("ERR invalid FPHA type"));
@@ -268,9 +268,9 @@ pub(super) fn mset(ctx: &mut Ctx<'_>) -> CmdResult {
 
 // ---- DEL ----
 
-/// Orders locations for deletion as RedisJSON does: names before numbers, and higher numbers first. The
-/// deletion order matters because it determines the order of the remaining members. AiKv also sorts a parent
-/// before its descendants.
+/// Orders locations for deletion as RedisJSON does: member names come before numbers (array indexes and
+/// numeric member names), and higher numbers come first. The order is visible to clients, because deleting a
+/// member moves the object's last member into its place. AiKv also sorts a parent before its descendants.
 fn deletion_order(a: &NodeLocation, b: &NodeLocation) -> Ordering {
     let number = |segment: &PathSegment| match segment {
         PathSegment::Index(index) => Some(*index as usize),
@@ -303,8 +303,9 @@ fn charge_deletion(document: &Node, locations: &[NodeLocation], budget: &Budget)
     Ok(())
 }
 
-/// Deletes the values at the locations and returns their number, not counting values nested in other deleted
-/// values. Array elements are collected first, so that each array is compacted only once.
+/// Deletes the values at the locations and returns how many were deleted. A value nested inside another
+/// deleted value is not counted. The indexes to delete from an array are collected first, so that each array
+/// is compacted only once.
 fn delete_at(document: &mut Node, mut locations: Vec<NodeLocation>) -> usize {
     locations.sort_by(deletion_order);
     let mut outer: Vec<NodeLocation> = Vec::with_capacity(locations.len());

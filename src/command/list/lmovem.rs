@@ -100,8 +100,8 @@ fn blmovem(ctx: &mut Ctx<'_>) -> CmdResult {
     if move_elements(ctx, &request)? { Ok(Outcome::Done) } else { block_on_lists(ctx, 1..2, timeout_ms) }
 }
 
-/// Moves the elements and replies with them in their order in the destination. Returns false if the source
-/// has too few elements.
+/// Moves the elements and replies with them. The reply has the same order as the destination list. Returns
+/// false if the source has too few elements.
 fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError> {
     let (db, source, target, limits) = (ctx.db, ctx.key(1), ctx.key(2), ctx.list_limits());
     let len =
@@ -161,8 +161,9 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
     let remaining = if is_rotation { len } else { len - count };
     finish_removal(ctx, source, pop_event(request.from), Removal { count, remaining });
     if ctx.is_propagating() {
-        // If the whole list is moved to the same key, the TTL must be propagated too. On a replica, the pop
-        // empties the list and deletes the key, and the push then recreates the key without a TTL.
+        // If the source is also the destination and all elements are moved, the TTL must be propagated too.
+        // On a replica, the pop empties the list and deletes the key, and the push then recreates the key
+        // without a TTL.
         let entry = ctx.ks.peek(db, source).filter(|_| is_rotation && count == len);
         let expiry = entry.and_then(|entry| entry.expiry());
         ctx.propagate =
