@@ -37,9 +37,10 @@ pub struct Spec {
     pub deprecated: Option<Deprecated>,
     /// Later changes, as pairs of version and description.
     pub history: &'static [(&'static str, &'static str)],
-    /// The reply of a blocking command on timeout, and inside MULTI or a script, where it cannot block.
+    /// The reply of a blocking command that times out. Also used inside MULTI or a script, where the command
+    /// cannot block.
     pub on_timeout: OnTimeout,
-    /// Finds the keys if the key specs cannot describe them, as for the STORE option of SORT.
+    /// A function that finds the keys if the key specs cannot describe them, as for the STORE option of SORT.
     pub get_keys: Option<GetKeys>,
     /// The nodes that run the command in a sharded cluster. A scope other than `Node` is valid only for a
     /// data command that has no keys and has the `MODULE` flag.
@@ -107,8 +108,8 @@ pub enum OnTimeout {
     },
 }
 
-/// A custom key finder, like `getkeys_proc` in Redis. Pushes the index and access flags of each key, and
-/// returns false if the arguments are malformed.
+/// A custom key finder, like `getkeys_proc` in Redis. Appends the argument index and the access flags of each
+/// key to the vector. Returns false if the arguments are malformed.
 pub(crate) type GetKeys = fn(&crate::resp::Args<'_>, &mut Vec<(usize, u32)>) -> bool;
 
 /// A set of command flags.
@@ -195,7 +196,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     NO_ASYNC_LOADING = 18, "no_async_loading";
     /// Not allowed inside MULTI.
     NO_MULTI = 19, "no_multi";
-    /// The legacy key range does not cover all keys. COMMAND INFO derives this flag with `legacy_range`.
+    /// The legacy key range (first key, last key and step) does not cover all keys. COMMAND INFO derives this
+    /// flag with `legacy_range`.
     MOVABLEKEYS = 20, "movablekeys";
     /// Accesses keys that are not among its arguments.
     TOUCHES_ARBITRARY_KEYS = 21, "";
@@ -203,7 +205,7 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     IMMEDIATE_IN_MULTI = 22, "";
     /// Allowed for a RESP2 client in subscribed mode.
     PUBSUB_OK = 23, "";
-    /// Only groups subcommands and is never executed itself.
+    /// A command such as CONFIG, which only groups subcommands. The command itself is never executed.
     CONTAINER = 24, "";
     /// Runs a script. Any writes come from the commands that the script calls.
     SCRIPT_RUNNER = 25, "";
@@ -211,7 +213,7 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     PAUSE_OK = 26, "";
     /// The arguments contain secrets, which are redacted in MONITOR, the slow log and crash reports.
     SENSITIVE = 27, "";
-    /// A container that also executes if its first argument is not a known subcommand.
+    /// A container that has its own handler, which runs if the first argument is not a known subcommand.
     OPEN_CONTAINER = 28, "";
     /// Executes the commands queued by MULTI.
     EXEC = 29, "";
@@ -225,7 +227,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     SENSITIVE_OPTIONS = 43, "";
     /// Serves as a health check, and therefore returns an error while writes to disk are failing.
     HEALTH_CHECK = 44, "";
-    /// Often takes a large fraction of a millisecond, so a pipeline of such commands yields to other clients.
+    /// Often takes a large fraction of a millisecond, so the server lets other clients run between such
+    /// commands in a pipeline.
     YIELDS = 55, "";
     /// Moves keys of a migrating slot, and therefore runs locally instead of being redirected.
     MOVES_KEYS = 46, "";
@@ -234,7 +237,7 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     /// The first argument names a search index. The user must be allowed to read every key that the index
     /// could contain.
     NAMES_INDEX = 50, "";
-    /// With `NAMES_INDEX`: the user must also be allowed to delete those keys.
+    /// With `NAMES_INDEX`: the user must also be allowed to delete every key that the index could contain.
     DELETES_DOCUMENTS = 51, "";
     /// With `NAMES_INDEX`: the index is new, and the remaining arguments define it.
     CREATES_INDEX = 52, "";
@@ -394,8 +397,8 @@ pub struct KeySpec {
 pub enum BeginSearch {
     /// At a fixed argument index.
     Index(i32),
-    /// After a keyword, which is searched from the given index. A negative index searches backward from the
-    /// end.
+    /// After a keyword. The search for the keyword starts at the given index. If the index is negative, it
+    /// counts from the end of the arguments, and the search runs backward.
     Keyword(&'static str, i32),
     /// The position cannot be described by a key spec.
     Unknown,
@@ -441,8 +444,8 @@ pub(crate) const fn key(index: i32, access: u32) -> KeySpec {
     range(index, 0, 1, access)
 }
 
-/// Returns a key spec for every `step`th argument from `first` to `last`. `last` is relative to `first` or,
-/// if negative, to the end.
+/// Returns a key spec for every `step`th argument from `first` to `last`. `last` is relative to `first`. A
+/// negative `last` counts from the end of the arguments.
 pub(crate) const fn range(first: i32, last: i32, step: i32, access: u32) -> KeySpec {
     KeySpec {
         begin: BeginSearch::Index(first),

@@ -125,7 +125,8 @@ impl AggregateCall {
         }
     }
 
-    /// Returns the task that runs the pipeline. Its input is `input`, or else the local matches.
+    /// Returns the task that runs the pipeline. The pipeline reads `input`. If `input` is `None`, the task
+    /// runs the query on the local index and passes the matches to the pipeline.
     pub(super) fn start(self, ctx: &mut Ctx<'_>, input: Option<PipelineInput>) -> CmdResult {
         let format = self.request.options.json_format(ctx.config);
         let query = input.is_none().then(|| LocalQuery::new(self.id, self.engine_request(ctx), format));

@@ -11,7 +11,7 @@ use crate::command::{CmdError, Ctx};
 use crate::search::{IndexId, Readiness, delete_keys};
 use aikv_search::index::DocId;
 
-/// An index up to this size is dropped with its documents in one atomic step.
+/// An index with at most this many documents is dropped with its documents in one atomic step.
 const MAX_ATOMIC_DOCUMENTS: usize = 250;
 /// The work of deleting a key and removing its document.
 const DOCUMENT_WORK: usize = 400;
@@ -28,8 +28,8 @@ pub(super) struct Deletion {
     remaining: Option<usize>,
 }
 
-/// Returns true on a primary whose writes are not paused. The expire policy shows this, because only such a
-/// server deletes expired keys on its own.
+/// Returns true on a primary whose writes are not paused. Only such a server deletes expired keys on its own,
+/// so checking the expire policy is enough.
 fn accepts_writes(ctx: &Ctx<'_>) -> bool {
     ctx.ks.expire_policy.deletes_on_access()
 }

@@ -1,5 +1,6 @@
-//! FT.SEARCH in a sharded cluster. Each shard sends its rows up to the end of the requested page, and the
-//! coordinator sorts them together and cuts out the page.
+//! FT.SEARCH in a sharded cluster. Each shard sends its rows from the first match to the end of the requested
+//! page. The coordinator, which is the node that received the command, sorts the rows of all shards and
+//! extracts the page.
 
 use super::index_entry;
 use super::merge::merge_rows;
@@ -74,7 +75,7 @@ fn sort_rows(rows: &mut Vec<SearchRow>, request: &SearchRequest, knn: Option<&Kn
     }
 }
 
-/// Frees the rows that are not on the page, and then writes the others.
+/// Frees the rows that are not on the page, and then writes the page.
 struct MergedPage {
     request: SearchRequest,
     unwanted: Vec<SearchRow>,

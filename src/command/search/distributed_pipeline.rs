@@ -1,5 +1,5 @@
-//! FT.AGGREGATE and FT.HYBRID in a sharded cluster. Each shard sends the input rows of its matches, and the
-//! node that received the command runs the pipeline and keeps the cursor.
+//! FT.AGGREGATE and FT.HYBRID in a sharded cluster. Each shard sends one row per match. The node that
+//! received the command runs the pipeline on these rows and keeps the cursor.
 
 use super::aggregate::AggregateCall;
 use super::hybrid::{Candidates, HybridCall};

@@ -36,7 +36,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     hybrid,
 )];
 
-/// The work of sorting, fusing and freeing one candidate.
+/// The work of sorting, fusing and freeing one candidate. A candidate is a hit of the text query or the
+/// vector query.
 const FUSION_STEPS: usize = 50;
 
 pub(super) fn hybrid(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -98,7 +99,8 @@ impl HybridCall {
         Ok(queries)
     }
 
-    /// Returns the task that completes `candidates`, fuses them and writes the reply.
+    /// Returns the task that runs any pending queries in `candidates`, fuses the two rankings and writes the
+    /// reply.
     pub(super) fn start(self, ctx: &mut Ctx<'_>, candidates: Candidates) -> CmdResult {
         self.request.record(ctx, self.id);
         let timeout_ms = self.request.timeout_ms(ctx.config);
@@ -198,7 +200,7 @@ impl HybridTask {
         Ok(Progress::Done)
     }
 
-    /// With WITHCURSOR, the rankings are not fused. Each gets a cursor of its own.
+    /// With WITHCURSOR, the rankings are not fused. Each ranking gets its own cursor.
     fn reply_with_cursors(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -96,7 +96,8 @@ fn info(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Writes the numbers of one shard, in the order of the reply.
+/// Writes this shard's partial result: the top-level numbers of FT.INFO, in the order in which they appear in
+/// the reply.
 fn part(ctx: &mut Ctx<'_>) -> CmdResult {
     let numbers = describe_index(ctx)?.into_iter().filter_map(|(_, item)| match item {
         Item::Int(number) => Some(number as f64),
@@ -107,7 +108,8 @@ fn part(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Replies with this node's description, in which the top-level numbers cover all shards.
+/// Replies with this node's description of the index, but replaces each top-level number with the combined
+/// value from all shards.
 fn merge(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
     let shards: Vec<_> =
         parts.iter().map(|part| decode_list(part)).collect::<Option<_>>().ok_or(INVALID_PART)?;
@@ -125,7 +127,7 @@ fn merge(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
 
 /// Combines the values that the shards have for one field of the reply.
 fn combine(name: &str, mut values: Vec<f64>) -> f64 {
-    // An empty shard has no averages.
+    // Skip the averages of an empty shard, which are NaN.
     values.retain(|value| !value.is_nan());
     let sum: f64 = values.iter().sum();
     match name {

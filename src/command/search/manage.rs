@@ -1,7 +1,7 @@
 //! The commands that create, change and drop indexes and aliases.
 //!
-//! A Redis primary replicates these commands in forms such as `FT._CREATEIFNX`, which succeed if they have
-//! nothing to do.
+//! A Redis primary replicates these commands in forms such as `FT._CREATEIFNX`, which succeed even if there
+//! is nothing to do, for example because the index already exists.
 
 use super::deletion::Deletion;
 use super::{
@@ -126,7 +126,7 @@ const fn replicated(spec: Spec, name: &'static str) -> Spec {
 }
 
 /// How long FT.CREATE and FT.ALTER wait for the index to scan the existing keys. A small index finishes
-/// within this time, so an FT.INFO right after the command shows it as complete.
+/// within this time, so an FT.INFO right after the command shows the index as complete.
 const SCAN_WAIT_MS: u64 = 10;
 /// Maximum number of keys in one propagated DEL.
 const KEYS_PER_DEL: usize = 1024;
@@ -263,13 +263,14 @@ pub(super) enum Documents {
 }
 
 impl Documents {
-    /// Returns the work for each shard of a cluster before the index is dropped.
+    /// Returns the handler that each shard of a cluster must run before the index is dropped, or `None` if
+    /// the documents are kept.
     fn shard_handler(self) -> Option<DataFn> {
         matches!(self, Documents::Delete).then_some(delete_documents)
     }
 }
 
-/// As in Redis, an unknown option is ignored. Clients send an empty string instead of omitting it.
+/// As in Redis, an unknown option is ignored. Some clients send an empty string instead of omitting DD.
 fn drop_index_option(args: &Args<'_>) -> Documents {
     let deletes = args.try_get(2).is_some_and(|option| is_keyword(option, "DD"));
     if deletes { Documents::Delete } else { Documents::Keep }

@@ -1,4 +1,5 @@
-//! Decodes the rows that the shards of a cluster have sent, in steps, and then continues the command.
+//! Merges the partial results ("parts") that the shards of a cluster have sent. A task decodes the rows of
+//! the parts in steps, and then continues the command with those rows.
 
 use crate::command::cluster_scope::INVALID_PART;
 use crate::command::task::{Progress, Task, continue_with};
@@ -6,13 +7,13 @@ use crate::command::{CmdError, CmdResult, Ctx, Outcome};
 use bytes::{Buf, Bytes};
 use std::collections::VecDeque;
 
-/// The work of allocating a row, apart from its bytes.
+/// The fixed work of allocating a row. The bytes of the row are charged separately.
 const ROW_WORK: usize = 20;
 const BYTES_PER_WORK_UNIT: usize = 4;
 
 /// Removes one row from the front of a part. Returns `None` if the part is malformed.
 type RowDecoder<T> = fn(&mut &[u8]) -> Option<T>;
-/// Combines the rows of all shards, which are in the order of the parts.
+/// Combines the rows of all shards. The rows are passed in the order of the parts.
 type Combiner<T> = Box<dyn FnOnce(&mut Ctx<'_>, Vec<T>) -> CmdResult>;
 
 /// Returns the task that decodes `parts` and passes their rows to `combine`.

@@ -1,8 +1,8 @@
 //! The commands of the query engine (FT.*). Replies and errors follow RediSearch 2.10.
 //!
 //! A query has three parts: a request is parsed, a [`Task`](super::task::Task) runs it on the local index and
-//! produces plain data, and a reply is written from that data. A query waits for an index that is still
-//! scanning the existing keys, so its result is never silently incomplete.
+//! produces plain data, and a reply is written from that data. If the index is still scanning the existing
+//! keys, the query waits, so that it does not miss the keys that the scan has yet to reach.
 
 pub(crate) mod aggregate;
 mod deletion;
@@ -31,14 +31,14 @@ use crate::search::{CatalogEntry, IndexId, Readiness, SearchError, quoted};
 /// Spec defaults for all search commands.
 pub(crate) const SEARCH: Spec = Spec { flags: Flags::MODULE, acl: Acl::SEARCH, group: "search", ..SPEC };
 pub(crate) const READS: Spec = Spec { flags: SEARCH.flags.with(Flags::READONLY), ..SEARCH };
-/// Spec defaults for commands that change definitions.
+/// Spec defaults for commands that change definitions, such as index schemas and aliases.
 pub(crate) const WRITES: Spec = Spec {
     flags: SEARCH.flags.with(Flags::WRITE),
     cluster_scope: ClusterScope::Definitions { prepare: |_| None },
     ..SEARCH
 };
 /// Spec defaults for commands whose first argument is an index or an alias. By default, a sharded cluster
-/// rejects such a read, so that the read cannot return the result of only one shard by mistake. A command
+/// rejects such a command, which could otherwise return the result of only one shard by mistake. A command
 /// that supports sharding overrides `cluster_scope`.
 pub(crate) const READS_INDEX: Spec = Spec {
     flags: READS.flags.with(Flags::NAMES_INDEX).with(Flags::YIELDS),
@@ -87,12 +87,13 @@ pub(crate) fn index_entry<'c>(ctx: &'c Ctx<'_>, id: IndexId) -> Result<&'c Catal
     ctx.search.get(id).ok_or(INDEX_DROPPED)
 }
 
-/// Returns the time limit of a query whose TIMEOUT argument is `explicit`. 0 sets no limit.
+/// Returns the time limit of a query: its TIMEOUT argument `explicit`, or else the configured default.
+/// Returns `None`, meaning no limit, if that value is 0.
 pub(crate) fn timeout_ms(config: &Config, explicit: Option<u64>) -> Option<u64> {
     Some(explicit.unwrap_or(config.search_timeout)).filter(|ms| *ms > 0)
 }
 
-/// Counts a query that has run out of time.
+/// Records in the statistics that a query has run out of time.
 ///
 /// # Errors
 /// Fails if `search-on-timeout` forbids partial results.

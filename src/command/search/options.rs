@@ -99,7 +99,7 @@ impl QueryOptions {
         if has_all { JsonFormat::AllValues } else { JsonFormat::FirstValue }
     }
 
-    /// Parses the text of a query with the stop words of an index.
+    /// Parses the text of a query, using the stop words of `index`.
     pub(crate) fn parse_query(&self, text: &[u8], index: &Index, config: &Config) -> Result<Query, CmdError> {
         self.with_parse_options(index, config, |options| query::parse(text, options))
     }
@@ -161,7 +161,7 @@ fn parse_format(name: &[u8]) -> Result<ValueFormat, CmdError> {
     }
 }
 
-/// Converts an error of the engine, whose text is the complete reply.
+/// Converts an engine error to a command error. The error's text becomes the reply, with no prefix added.
 pub(crate) fn engine_error(error: impl Display) -> CmdError {
     SearchError::text(error).into()
 }

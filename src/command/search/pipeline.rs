@@ -1,5 +1,5 @@
-//! The parts that FT.AGGREGATE, FT.HYBRID and FT.CURSOR share: their options, the run of a query, and the
-//! pages of a result.
+//! The parts that FT.AGGREGATE, FT.HYBRID and FT.CURSOR share: parsing the options, running a query, and
+//! splitting a result into pages.
 
 use super::options::{QueryOptions, ValueFormat, engine_error};
 use super::rows::EncodedRows;
@@ -156,7 +156,7 @@ impl LocalQuery {
         self.hits
     }
 
-    /// Does one step of reading the hits. Returns `Done` when all have been passed to `visit`.
+    /// Does one step of reading the hits. Returns `Done` when all hits have been passed to `visit`.
     pub(super) fn read_rows(
         &mut self,
         ctx: &Ctx<'_>,
@@ -182,7 +182,7 @@ pub(super) struct Page {
     pub rows: EncodedRows,
     /// `None` if the reply has the entire result.
     cursor: Option<CursorOptions>,
-    /// The ID of an existing cursor.
+    /// The ID of the cursor that is being read, or `None` for the first page.
     cursor_id: Option<CursorId>,
     is_last: bool,
 }

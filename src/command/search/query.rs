@@ -1,5 +1,6 @@
-//! FT.SEARCH on the local index. A search finds the hits, reads their documents and writes the reply, each in
-//! as many steps as it needs. A document is read only if it has not changed since it matched.
+//! FT.SEARCH on the local index. A search has three phases: it finds the hits, reads their documents and
+//! writes the reply. Each phase takes as many steps as it needs. A document is read only if it has not
+//! changed since it matched.
 
 use super::options::{ValueFormat, engine_error};
 use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
@@ -62,7 +63,7 @@ pub(crate) struct SearchPage {
 pub(crate) struct SearchRow {
     pub key: Vec<u8>,
     pub score: f64,
-    /// The distance in the KNN clause. Meaningless if the query has none.
+    /// The vector distance that the KNN clause computed. Meaningless if the query has no KNN clause.
     pub knn_distance: f64,
     pub explanation: Option<Explanation>,
     pub payload: Option<Vec<u8>>,
@@ -266,7 +267,7 @@ impl SearchTask {
 
 /// Reads the documents of a page in steps.
 struct PageLoader {
-    /// While the results exist, the IDs in `ids` are not reused.
+    /// While `results` exists, the index does not assign the IDs in `ids` to other documents.
     results: Results,
     highlighter: Option<Highlighter>,
     /// The position of the next hit in `results`.
@@ -274,8 +275,8 @@ struct PageLoader {
     /// Parallel to `rows`.
     ids: Vec<DocId>,
     rows: Vec<SearchRow>,
-    /// True if a matching document has no row because it was changed, was deleted or expired before it was
-    /// read.
+    /// True if a matching document has no row, because the document was changed or deleted, or had expired,
+    /// before it could be read.
     has_lost_hits: bool,
 }
 
@@ -345,7 +346,7 @@ impl PageLoader {
     }
 }
 
-/// The source of some fields in each row.
+/// Specifies where one field of each row comes from. `Remaining` can produce several fields.
 enum Column<'a> {
     /// The distance at this position of [`Results::distance_names`].
     Distance {

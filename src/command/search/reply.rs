@@ -57,7 +57,7 @@ impl RowPart {
 /// The encoding of a page, which is either for the client or for the coordinator of a cluster.
 pub(super) struct PageFormat {
     pub write_row: fn(&mut Reply, &SearchRequest, &SearchRow),
-    /// Writes the entire reply. The rows of the page have been moved to the last argument.
+    /// Writes the entire reply. The rows are in the `EncodedRows` argument, and `SearchPage::rows` is empty.
     pub write_page: fn(&mut Reply, &SearchRequest, &SearchPage, &EncodedRows),
 }
 

@@ -106,7 +106,8 @@ impl SearchRequest {
             b"PAYLOAD" => self.payload = Some(take_value(cursor, "PAYLOAD")?.to_vec()),
             b"FILTER" => self.filters.push(parse_numeric_filter(cursor)?),
             b"GEOFILTER" => self.filters.push(parse_geo_filter(cursor)?),
-            // Other expanders would come from extensions. Redis ignores an expander that it does not know.
+            // Ignore EXPANDER. Custom query expanders come from extensions, which AiKv does not have, and
+            // Redis also ignores an expander that it does not know.
             b"EXPANDER" => _ = take_value(cursor, "EXPANDER")?,
             // Ignore both options, because the total is always exact.
             b"WITHCOUNT" | b"WITHOUTCOUNT" => {}

@@ -13,7 +13,7 @@ use bytes::Bytes;
 const CHUNK_BYTES: usize = 4 * SHARED_BYTES_MIN;
 /// A typical page fits in a buffer of this size.
 const INITIAL_BYTES: usize = 4096;
-/// The work of encoding and freeing a row, apart from its bytes.
+/// The fixed work of encoding and freeing a row. The bytes of the row are charged separately.
 const ROW_WORK: usize = 20;
 const BYTES_PER_WORK_UNIT: usize = 8;
 
@@ -45,7 +45,7 @@ impl EncodedRows {
     /// Appends the row that `write` encodes.
     ///
     /// # Errors
-    /// Fails if the rows exceed the memory of the request.
+    /// Fails if the rows exceed the memory limit of the request.
     pub(super) fn push(
         &mut self,
         budget: &Budget,

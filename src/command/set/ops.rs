@@ -154,7 +154,8 @@ fn touch(ctx: &mut Ctx<'_>, keys: std::ops::Range<usize>) -> Result<(), CmdError
     Ok(())
 }
 
-/// Returns the entries without side effects, so that all of them can be borrowed at once.
+/// Looks up the entries of the keys without side effects. This needs only a shared borrow of the keyspace, so
+/// the caller can hold all the entries at once.
 fn entries<'k>(
     ks: &'k Keyspace,
     db: usize,

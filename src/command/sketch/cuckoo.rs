@@ -244,7 +244,7 @@ fn create(options: CuckooOptions, limits: &dyn Limits) -> Result<CuckooFilter, C
     })
 }
 
-/// Overwrites `value` if the options of CF.RESERVE contain the keyword.
+/// If the options of CF.RESERVE contain `keyword`, parses the number after it into `value`.
 fn parse_option<N: TryFrom<i64> + PartialOrd + Copy + Display>(
     options: Args<'_>,
     keyword: &str,

@@ -1,8 +1,9 @@
 //! The command logic that Bloom and cuckoo filters share.
 //!
-//! Two effects of these commands depend on the options of the server: the parameters of a new filter, and
-//! whether a filter may grow. A new filter is therefore propagated as LOADCHUNK of its header, and an
-//! insertion is propagated without the items that were refused.
+//! The server's configuration determines the parameters of a new filter, and whether a filter may grow. A
+//! replica may be configured differently, so it must not make these decisions itself. The creation of a
+//! filter is therefore propagated as a LOADCHUNK command with the filter's header, and an insertion is
+//! propagated without the items that were refused.
 
 use super::{Call, RequestLimits, charge_item, check_unused, store, store_and_reply};
 use crate::command::{CmdError, CmdResult, Ctx, Outcome, Propagate, error};
@@ -21,23 +22,24 @@ pub(super) const UNKNOWN_ARGUMENT: CmdError = CmdError::new("Unknown argument re
 pub(super) const MAX_CAPACITY: u64 = 1 << 30;
 pub(super) const MAX_EXPANSION: u16 = 32_768;
 
-/// `Ok(true)` if an item was added, and `Ok(false)` if it was skipped because the filter contains it.
+/// `Ok(true)` if an item was added, and `Ok(false)` if it was skipped because the filter already contains it.
 pub(super) type AddResult = Result<bool, Failure>;
 
 /// A parsed command that adds items to a filter.
 pub(super) trait Insertion {
     type Filter: Filter;
 
-    /// Returns the filter for a key that does not exist.
+    /// Creates a new filter. Called if the key does not exist.
     fn create(&self, limits: &dyn Limits) -> Result<Self::Filter, CmdError>;
-    /// Can reject the whole command before its first change.
+    /// Runs before any item is added. An error rejects the whole command.
     fn check(&self, _filter: &Self::Filter) -> Result<(), CmdError> {
         Ok(())
     }
     fn add(&self, filter: &mut Self::Filter, item: &[u8], limits: &dyn Limits) -> AddResult;
 }
 
-/// Adds the arguments from index `first_item` onward, and returns a result for each. Writes no reply.
+/// Adds the arguments from index `first_item` onward to the filter, and returns one result per item. Writes
+/// no reply.
 pub(super) fn insert<I: Insertion>(
     ctx: &mut Ctx<'_>,
     insertion: &I,
@@ -85,7 +87,8 @@ fn add_items<I: Insertion>(
     Ok(results.collect())
 }
 
-/// The items are the last arguments, and `results` has one entry for each item.
+/// Copies the command, omitting the items whose result is an error. The items must be the last arguments, and
+/// `results` must have one entry for each item.
 fn without_refused_items(args: Args<'_>, results: &[AddResult]) -> OwnedArgs {
     let first_item = args.len() - results.len();
     let mut command = OwnedArgs::default();

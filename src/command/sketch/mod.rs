@@ -29,7 +29,7 @@ const UPDATED_KEY: KeySpec = key(1, access::RW | access::UPDATE);
 /// The key specs of a write that returns stored counts or items.
 const READS_AND_UPDATES_KEY: &[KeySpec] = &[key(1, UPDATED_KEY.access | access::ACCESS)];
 const MERGE_KEYS: &[KeySpec] = &[UPDATED_KEY, keynum(2, access::RO | access::ACCESS)];
-/// The index of the first source of a merge command.
+/// The argument index of the first source key in CMS.MERGE and TDIGEST.MERGE.
 const FIRST_SOURCE: usize = 3;
 
 /// Adds a command to the ACL category `@fast`. For sketch commands, that category is independent of the
@@ -39,8 +39,8 @@ const fn fast(spec: Spec) -> Spec {
 }
 
 /// Number of probes per item that are not charged to the request budget. A probe is one visit to a bit,
-/// bucket or counter. A sketch with ordinary parameters needs fewer probes, so a command on it can have any
-/// number of items.
+/// bucket or counter. A sketch with ordinary parameters needs fewer probes, so the probes do not limit the
+/// number of items in a command on such a sketch.
 const FREE_PROBES: usize = 64;
 /// Number of bytes of an item that can be hashed in the time of one probe.
 const BYTES_PER_PROBE: usize = 64;
@@ -75,8 +75,8 @@ impl Limits for RequestLimits<'_> {
         if self.budget.is_exempt() {
             return true;
         }
-        // If eviction is enabled, it can free other keys after the command. In that case, only this request's
-        // own allocations must fit in `maxmemory`.
+        // If eviction is enabled, the server can evict other keys after the command. In that case, only this
+        // request's own allocations must fit in `maxmemory`.
         let request_bytes = self.budget.allocated_bytes().saturating_add(bytes);
         let can_evict = self.config.maxmemory_policy != MaxmemoryPolicy::Noeviction;
         let needed_bytes = if can_evict || request_bytes < LARGE_REQUEST_BYTES {
@@ -129,7 +129,7 @@ fn read<T: Sketch>(
     Ok(Outcome::Done)
 }
 
-/// Like [`read`], for a command that changes the sketch unless it fails.
+/// Like [`read`], but for a command that changes the sketch. Records a write if `run` succeeds.
 #[inline]
 fn write<T: Sketch>(
     ctx: &mut Ctx<'_>,
@@ -146,14 +146,15 @@ fn write<T: Sketch>(
     Ok(Outcome::Done)
 }
 
-/// Fails with `exists` if the first argument names a `T`, and with WRONGTYPE if it names another value.
+/// Checks that the key in the first argument does not exist. Fails with `exists` if the key holds a `T`, and
+/// with WRONGTYPE if it holds another type.
 fn check_unused<T: Sketch>(ctx: &mut Ctx<'_>, exists: CmdError) -> Result<(), CmdError> {
     let key = ctx.key(1);
     let Some(entry) = ctx.ks.write(ctx.db, key) else { return Ok(()) };
     Err(if module_type::view::<T>(&entry).is_some() { exists } else { error::WRONG_TYPE })
 }
 
-/// Stores a sketch under the first argument, which must be unused.
+/// Stores a sketch under the key in the first argument. The key must not exist yet.
 fn store<T: Sketch>(ctx: &mut Ctx<'_>, sketch: T) {
     let key = ctx.key(1);
     ctx.ks.insert(ctx.db, key, T::TYPE.kind, module_type::payload(sketch), None);

@@ -289,12 +289,13 @@ fn extreme(ctx: &mut Ctx<'_>, get: fn(&TDigest) -> Option<f64>) -> CmdResult {
     })
 }
 
-/// `None` is the result for an empty digest.
+/// Writes an estimate. `None`, the result for an empty digest, is written as NaN.
 fn reply_estimate(reply: &mut Reply, estimate: Option<f64>) {
     reply.double(estimate.unwrap_or(f64::NAN));
 }
 
-/// Replies with an estimate for each argument after the key. An empty digest has no estimates.
+/// Replies with an estimate for each argument after the key. If the digest is empty, `write_estimate`
+/// receives `None`.
 fn query<I, E>(
     ctx: &mut Ctx<'_>,
     parse: impl Fn(&[u8]) -> Result<I, CmdError>,

@@ -128,7 +128,8 @@ fn reserve(ctx: &mut Ctx<'_>) -> CmdResult {
     store_and_reply(ctx, sketch)
 }
 
-/// Adds every `step`th argument after the key. `increment_of` takes the index of an item.
+/// Adds every `step`th argument after the key to the sketch. `increment_of` receives the argument index of an
+/// item and returns the item's increment.
 fn add_items(
     sketch: &mut TopK,
     call: Call<'_>,

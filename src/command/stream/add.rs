@@ -1,5 +1,5 @@
-//! XADD and XTRIM, which share their trimming options. XADD is on the hot path and appends to the last node
-//! in place.
+//! XADD and XTRIM, which share their trimming options. XADD is on the hot path and appends to the stream's
+//! last node in place.
 
 use super::idmp::{self, ID_GIVEN, IdmpOption};
 use super::{DELETES, NONDETERMINISTIC, STREAM, id, refs};
@@ -119,7 +119,8 @@ struct Trim {
 /// The options of XADD and XTRIM.
 struct AddTrimOptions<'a> {
     trim: Option<Trim>,
-    /// True if KEEPREF, DELREF or ACKED was given. Older servers reject these, so they are not propagated.
+    /// True if KEEPREF, DELREF or ACKED was given. Older servers reject these options, so the propagated
+    /// command omits them.
     has_refs_option: bool,
     message: Option<IdmpOption<'a>>,
     no_mkstream: bool,
@@ -211,8 +212,8 @@ impl<'a> AddTrimOptions<'a> {
             };
         };
         match (trim.precision, limit) {
-            // Accept LIMIT on replay, because Redis propagates it even after rewriting the trim to an exact
-            // one.
+            // Accept LIMIT with an exact trim in a command from the AOF or a primary. Redis rewrites an
+            // approximate trim to an exact one before propagating it, but keeps the LIMIT.
             (TrimPrecision::Exact, _) if parse_ctx.is_applying => {}
             (TrimPrecision::Approximate(_), _) if parse_ctx.is_applying => {
                 trim.precision = TrimPrecision::Approximate(0)
@@ -253,7 +254,8 @@ fn parse_trim(args: Args<'_>, at: usize) -> Result<Trim, CmdError> {
 enum TrimResult {
     /// The number of entries deleted. Pending entries lists were not touched.
     Count(u64),
-    /// The entries and references that DELREF or ACKED removed.
+    /// The stream entries that a DELREF or ACKED trim deleted, and the IDs that it removed from pending
+    /// entries lists.
     WithRefs(RemovedIds),
 }
 
@@ -340,7 +342,8 @@ struct AddResult {
     id: StreamId,
     trimmed: bool,
     threshold: Option<Vec<u8>>,
-    /// Commands to propagate after the XADD. They include the trim if it used DELREF or ACKED.
+    /// Commands to propagate after the XADD. If the trim used DELREF or ACKED, these commands also replicate
+    /// the trim.
     extra_commands: Option<Vec<OwnedArgs>>,
 }
 
@@ -361,8 +364,8 @@ fn xadd(ctx: &mut Ctx<'_>) -> CmdResult {
     finish_add(ctx, &options, added)
 }
 
-/// Implements XADD with IDMP or IDMPAUTO. For a duplicate message, replies with the ID of the original entry
-/// and adds nothing.
+/// Implements XADD with IDMP or IDMPAUTO. If the producer has already sent a message with the same idempotent
+/// ID, replies with the ID of the original entry and adds nothing.
 fn xadd_idempotent(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, message: IdmpOption<'_>) -> CmdResult {
     let (key, config) = (ctx.key(1), ctx.config);
     let name = message.idempotent_id(ctx.args, options.id_at + 1);
@@ -388,9 +391,10 @@ fn xadd_idempotent(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, message: Idm
 
 /// If the message is a duplicate, counts it and returns the ID of the original entry.
 ///
-/// A replayed XADD must follow the primary's decision, because each server expires IDMP records by its own
-/// clock. The ID argument shows that decision. A new entry has a new ID. A duplicate has the ID of the
-/// original entry, or `*` if Redis propagated it.
+/// A replayed XADD must follow the primary's decision on whether the message is a duplicate. The local IDMP
+/// records may disagree, because each server expires them by its own clock. The ID argument shows the
+/// primary's decision. A new entry has a new ID. A duplicate has the ID of the original entry, or `*` if the
+/// command comes from a Redis server.
 fn count_duplicate(
     ctx: &mut Ctx<'_>,
     id: IdSpec,

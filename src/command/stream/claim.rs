@@ -53,7 +53,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 /// Builds the XCLAIM that replicates the state of a pending entry. For a pending entry without a consumer,
-/// builds an XACK instead. Callers pass an unowned pending entry only if its ID was deleted from the stream.
+/// builds an XACK instead. Callers pass such a pending entry only if its ID was deleted from the stream.
 pub(crate) fn claim_command(
     key: &[u8],
     group: &ConsumerGroup,
@@ -108,7 +108,8 @@ struct ClaimResult {
     commands: Vec<OwnedArgs>,
 }
 
-/// Records the changes of XCLAIM or XAUTOCLAIM and propagates their commands instead of the original.
+/// Records the changes of XCLAIM or XAUTOCLAIM, and propagates `result.commands` instead of the original
+/// command.
 fn finish_claim(ctx: &mut Ctx<'_>, mut result: ClaimResult) {
     let key = ctx.args.get(1);
     if result.is_new_consumer {
@@ -186,9 +187,9 @@ impl ClaimArgs {
             None if just_id => DeliveryCountUpdate::Keep,
             None => DeliveryCountUpdate::Increment,
         };
-        // Replace a negative or future time with now instead of failing, because client clocks may be skewed.
-        // A replayed time may be in the future, because the primary has already checked it against its own
-        // clock.
+        // Replace a negative or future time with the current time instead of failing, because client clocks
+        // may be skewed. However, keep a future time in a replayed command, because the primary has already
+        // checked that time against its own clock.
         let latest_ms = if ctx.is_applying { i64::MAX } else { now_ms };
         let delivered_ms = time.filter(|time| (0..=latest_ms).contains(time)).unwrap_or(now_ms);
         Ok(ClaimArgs { min_idle_ms, ids, delivered_ms, deliveries, force, just_id, last_id })
@@ -207,7 +208,8 @@ fn claim_bytes(ctx: &Ctx<'_>, claim: &ClaimArgs) -> usize {
             let reply_bytes = if claim.just_id { 0 } else { super::reply_bytes(&item) };
             reply_bytes + ctx.propagation_bytes(name_bytes + ctx.args.get(3).len())
         }
-        // The removal of a deleted entry is propagated with the name of its old consumer.
+        // The entry was deleted from the stream. Its removal from the pending entries list is propagated as
+        // an XCLAIM that names the previous consumer.
         None => {
             let owned = group.get_pending(*id).filter(|pending| pending.consumer().is_some());
             ctx.propagation_bytes(name_bytes + owned.map_or(0, |pending| group.owner(pending).len()))

@@ -164,7 +164,8 @@ pub(crate) fn set_id_command(key: &[u8], group: &ConsumerGroup) -> OwnedArgs {
     ])
 }
 
-/// Builds the XGROUP CREATECONSUMER that replicates a consumer that a read or a claim created.
+/// Builds the XGROUP CREATECONSUMER that replicates a consumer created implicitly by XREADGROUP, XCLAIM or
+/// XAUTOCLAIM.
 pub(crate) fn create_consumer_command(key: &[u8], group: &[u8], consumer: &[u8]) -> OwnedArgs {
     OwnedArgs::from_slices(&[b"XGROUP", b"CREATECONSUMER", key, group, consumer])
 }
@@ -178,7 +179,7 @@ const NO_KEY: CmdError = CmdError::new(
 const BUSY_GROUP: CmdError = CmdError::new("BUSYGROUP Consumer Group name already exists");
 const NEGATIVE_READ: CmdError = CmdError::new("ERR value for ENTRIESREAD must be positive or -1");
 
-/// Calls the closure with the group that the arguments of an XGROUP subcommand name.
+/// Calls the closure with the group named in the arguments of an XGROUP subcommand.
 fn with_group<T>(
     ctx: &mut Ctx<'_>,
     f: impl FnOnce(&mut ConsumerGroup, StreamMeta) -> Result<T, CmdError>,

@@ -1,5 +1,5 @@
-//! FT.GET, FT.MGET and FT.DEL, which date from RediSearch 1, where an index owned its documents. Their
-//! arguments are keys, so a cluster routes them like other commands with keys.
+//! FT.GET, FT.MGET and FT.DEL, which date from RediSearch 1, where an index owned its documents. These
+//! commands take keys as arguments, so a cluster routes them by key, like ordinary commands.
 
 use super::vocabulary::UNKNOWN_INDEX_CAPITALIZED;
 use crate::budget::BYTES_PER_STEP;
@@ -71,7 +71,8 @@ fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Returns `None` if the key is not a document of the index. As in Redis, a JSON document has no fields.
+/// Returns `None` if the key is not a document of the index. As in Redis, returns an empty list for a JSON
+/// document.
 fn load_fields(ctx: &mut Ctx<'_>, id: IndexId, key: &[u8]) -> Option<Vec<ReturnedField>> {
     let entry = ctx.search.get_mut(id)?;
     let is_indexed = ctx.budget.without_counting_memory(|| entry.has_indexed(ctx.ks, key));
@@ -99,7 +100,7 @@ fn reply_document(ctx: &mut Ctx<'_>, id: IndexId, key: &[u8]) -> Result<(), CmdE
     Ok(())
 }
 
-/// As in Redis, the key need not belong to the index, and the option has no effect.
+/// As in Redis, the key need not belong to the index, and the DD option has no effect.
 fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.args.len() > 4 {
         return Err(wrong_arity(ctx.name));

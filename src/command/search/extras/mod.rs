@@ -1,4 +1,5 @@
-//! The search commands that neither define an index nor query it for documents, and FT.PROFILE.
+//! Auxiliary search commands: profiling, spelling correction, autocompletion, synonyms, tag values and the
+//! legacy document commands.
 
 pub(crate) mod dictionary;
 pub(crate) mod documents;

@@ -50,7 +50,8 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let rest = ctx.args.skip(cursor.index());
     let options = scan_options(rest.skip(1))?;
-    // The query of FT.HYBRID follows the keyword SEARCH. Only that side of the query is profiled.
+    // The text query of FT.HYBRID follows the keyword SEARCH. Only the clauses of that text query are
+    // profiled, not the vector query.
     let is_hybrid = ArgCursor::new(ctx.args, 2).take_keyword("HYBRID");
     let text = rest.try_get(usize::from(is_hybrid)).unwrap_or_default();
     let id = find_index(ctx, ctx.args.get(1))?;
@@ -77,7 +78,8 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
     })
 }
 
-/// Extracts the options that determine the matches. The profiled command validates all options.
+/// Extracts the options that determine which documents match. Skips other options, because the profiled
+/// command validates them.
 fn scan_options(args: Args<'_>) -> Result<QueryOptions, CmdError> {
     let (mut options, mut cursor) = (QueryOptions::default(), ArgCursor::new(args, 0));
     while !cursor.is_done() {
@@ -94,7 +96,7 @@ fn scan_options(args: Args<'_>) -> Result<QueryOptions, CmdError> {
 /// One node of the query, with its measurements.
 struct Clause {
     query: Query,
-    /// The number of direct children, whose subtrees follow this clause in the list.
+    /// The number of direct children. In `Report::clauses`, their subtrees come right after this clause.
     children: usize,
     time_us: u64,
     matches: u64,
@@ -193,7 +195,7 @@ struct Profile {
     options: QueryOptions,
     /// The encoded reply of the command, once it has finished.
     result: Option<Vec<u8>>,
-    /// The query for the clause at `counted`.
+    /// The running query that counts the matches of `report.clauses[counted]`.
     execution: Option<Execution>,
     counted: usize,
     report: Report,
@@ -201,7 +203,8 @@ struct Profile {
 }
 
 impl Profile {
-    /// Runs `step` on the command, and takes the reply out of the output if the command finishes.
+    /// Runs `step` on the profiled command. If the command finishes, moves its reply from the output buffer
+    /// to `result`.
     fn run_command(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -319,7 +322,8 @@ enum Layout {
     Shards,
 }
 
-/// Writes an encoded RESP3 map, followed by the name of one more entry.
+/// Writes an encoded RESP3 map, extended by one entry with the key `name`. The caller must write the value of
+/// that entry.
 fn write_with_extra_entry(reply: &mut Reply, map: &[u8], name: &str) {
     let header = map.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
     let digits = header.iter().filter(|byte| byte.is_ascii_digit());
@@ -376,7 +380,7 @@ fn write_clause(reply: &mut Reply, layout: Layout, clauses: &mut std::slice::Ite
     let (kind, detail) = clause.describe();
     let has_children = clause.children > 0 || clause.is_expansion();
     let entries = 3 + usize::from(detail.is_some()) + usize::from(has_children);
-    // The oldest layout appends the children to their parent's array.
+    // `Layout::Pairs` appends the children directly to their parent's array.
     match layout {
         Layout::Pairs => reply.array(2 * entries + clause.children.saturating_sub(1)),
         Layout::InResult | Layout::Shards => reply.map(entries),

@@ -76,7 +76,7 @@ struct SpellCheckTask {
     id: IndexId,
     query: Query,
     options: SpellCheckOptions,
-    /// `None` until the index is complete.
+    /// `None` until the index has scanned the existing keys.
     check: Option<SpellCheck>,
 }
 

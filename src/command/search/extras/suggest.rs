@@ -101,7 +101,7 @@ fn sugadd(ctx: &mut Ctx<'_>) -> CmdResult {
     if weight.is_nan() {
         return Err(INVALID_SCORE);
     }
-    // Redis ignores an empty string and a score of zero.
+    // As in Redis, do nothing if the string is empty or the score is zero.
     let is_ignored = text.is_empty() || score == 0.0;
     if !is_ignored {
         suggestions.insert(text, weight, new_payload);
