@@ -1,8 +1,9 @@
 //! The command table and the lookup of commands by name.
 //!
 //! The table is built once at startup. Its entries are immutable and `'static`, so a running command can hold
-//! its entry while it mutates the server. For a server command, the table stores only an index, which the
-//! server maps to the handler.
+//! its entry while it mutates the server. For a data command, which works on the keyspace, the table stores
+//! the handler function. For a server command, the table stores only an index, which the server maps to the
+//! handler.
 
 use crate::command::DataFn;
 use crate::command::key_specs::fixed_first_key;
@@ -47,8 +48,8 @@ pub struct Command {
     pub first_key: usize,
     /// The subcommands, with their lowercase short names.
     pub subcommands: Vec<(&'static str, &'static Command)>,
-    /// A scripting command has one copy of this entry for each combination of script flags. The copies are
-    /// indexed by [`ScriptFlags::variant`].
+    /// For a scripting command, one copy of this entry for each combination of script flags. Empty for other
+    /// commands. The copies are indexed by [`ScriptFlags::variant`].
     pub variants: Vec<&'static Command>,
 }
 
@@ -164,15 +165,16 @@ impl CommandTable {
         Some(subcommand(command, sub).unwrap_or(command))
     }
 
-    /// Like [`CommandTable::resolve`], but ignores `rename-command`. An AOF can contain both original and new
-    /// names.
+    /// Like [`CommandTable::resolve`], but ignores `rename-command`. This is needed because an AOF can
+    /// contain a renamed command under both its original name and its new name.
     pub(crate) fn resolve_original(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
         let command = *self.originals.get(lowercase(args.get(0)).as_str())?;
         let sub = args.try_get(1).and_then(|sub| subcommand(command, sub));
         Some(sub.unwrap_or(command))
     }
 
-    /// Looks up a subcommand by its original lowercase names, ignoring `rename-command`.
+    /// Looks up a subcommand by the original lowercase name of its container and by its own name. Ignores
+    /// `rename-command`.
     pub(crate) fn original_subcommand(&self, container: &str, name: &str) -> Option<&'static Command> {
         subcommand(self.originals.get(container)?, name.as_bytes())
     }
@@ -257,7 +259,7 @@ fn leak(
     new_command(spec, variants)
 }
 
-/// Packs a name of up to 16 bytes into an integer and lowercases it. Returns `None` if the name is empty, too
+/// Packs a name of up to 16 bytes into an integer, in lowercase. Returns `None` if the name is empty, too
 /// long, or ends with a NUL, which would be indistinguishable from padding.
 #[inline]
 fn fold(name: &[u8]) -> Option<u128> {

@@ -11,9 +11,10 @@ pub(crate) use aikv_search::work::Progress;
 
 /// The remaining work of a command.
 ///
-/// The dataset can change between two steps, so a task holds names and IDs but no references. The server
-/// drops a task without notice if its client disconnects. A task that changes the dataset must add the
-/// equivalent commands to `ctx.propagate`, and must check in each step that the server still accepts writes.
+/// A time slice consists of one or more calls to `step`. The dataset can change between two steps, so a task
+/// holds names and IDs but no references. The server drops a task without notice if its client disconnects. A
+/// task that changes the dataset must add the equivalent commands to `ctx.propagate`, and must check in each
+/// step that the server still accepts writes.
 pub trait Task {
     /// Does about `ctx.search.step_work()` units of work. Only the step that returns `Done` writes a reply.
     /// `ctx.args` holds the original arguments.
@@ -42,8 +43,8 @@ pub(crate) const TIMED_OUT: CmdError = CmdError::new("Timeout limit was reached"
 
 /// Returns the result with which a handler passes the rest of its work to the server.
 pub(crate) fn continue_with(task: impl Task + 'static) -> CmdResult {
-    // Every command returns an `Outcome`, so that type must stay small. The outer box is a thin pointer,
-    // which keeps `Outcome` at two machine words.
+    // Every command returns an `Outcome`, so that type must stay small. A `Box<dyn Task>` takes two machine
+    // words. Boxing it again leaves a one-word pointer, which keeps `Outcome` at two words.
     Ok(Outcome::Continue(Box::new(Box::new(task))))
 }
 
@@ -64,7 +65,7 @@ impl TaskRun {
         TaskRun { task, deadline, busy_ns: 0, allocated_bytes: 0 }
     }
 
-    /// Returns true once, when the task has run out of time.
+    /// Returns true on the first call after the task has run out of time, and false on all other calls.
     pub(crate) fn take_timeout(&mut self, now: MonoMs) -> bool {
         self.deadline.take_if(|deadline| *deadline <= now).is_some()
     }

@@ -4,7 +4,8 @@
 //! - `word` is a value. `WORD` or a symbol is a literal *token*.
 //! - In `TOKEN value ...`, the token belongs to the values after it, up to the next token or bracket.
 //! - `[a]` is optional, `[a | b]` is an optional choice, and `<a | b>` is a required choice.
-//! - `a b [a b ...]` occurs one or more times. `<a | b> ...` is short for `<a | b> [<a | b> ...]`.
+//! - `a b [a b ...]` means that `a b` occurs one or more times.
+//! - `<a | b> ...` is short for `<a | b> [<a | b> ...]`.
 
 use super::spec::Spec;
 
@@ -103,7 +104,7 @@ fn apply_spec(arg: &mut UsageArg, spec: &Spec, keys: &mut usize) {
     }
 }
 
-/// The type of an argument, by argument name. Unlisted names are strings.
+/// The types of arguments, as (type, space-separated argument names). Unlisted names are strings.
 const TYPES: &[(&str, &str)] = &[
     ("key", "destination destkey dst key key1 key2 newkey source sourcekey src"),
     ("double", "component delta height latitude longitude radius score width"),
@@ -279,8 +280,8 @@ fn interpret(nodes: &[Node]) -> Result<Vec<UsageArg>, String> {
     Ok(args.into_iter().map(|(_, arg)| arg).collect())
 }
 
-/// Returns the end index of the values that belong to a token: either one `<...>` group, or a run of values
-/// and their repetitions.
+/// Returns the end index of the values that belong to a token. These values are either one `<...>` group, or
+/// consecutive value words with their repetitions, such as `key [key ...]`.
 fn end_of_values(nodes: &[Node], from: usize) -> usize {
     if let Some(Node::Group { optional: false, .. }) = nodes.get(from) {
         return from + 1;

@@ -1,5 +1,8 @@
 //! Idempotent message production (IDMP): XCFGSET, XIDMPRECORD and the IDMP options of XADD.
 //!
+//! A producer tags each message with an idempotent ID. If the producer sends the same ID again, XADD returns
+//! the ID of the original entry instead of adding a duplicate.
+//!
 //! An idempotent XADD is propagated as an ordinary XADD followed by XIDMPRECORD, so a server that does not
 //! support IDMP still receives the entry.
 
@@ -130,15 +133,16 @@ pub(crate) fn idmp<'a>(stream: &'a mut Stream, config: &Config) -> &'a mut IdmpS
     stream.idmp.get_or_insert_with(|| Box::new(IdmpState::new(default_retention(config))))
 }
 
-/// Returns the retention of a stream, or the default if it has no IDMP state yet.
+/// Returns how long and how many idempotent IDs a stream retains. A stream without IDMP state uses the
+/// configured default.
 pub(crate) fn retention_of(stream: &Stream, config: &Config) -> IdmpRetention {
     stream.idmp.as_ref().map_or_else(|| default_retention(config), |idmp| idmp.retention)
 }
 
-/// Stores the configured retention in a stream without IDMP state, and returns the command that replicates
-/// it. XNACK needs this, because the RDB type for a stream with released entries always includes a retention.
-/// Without IDMP state, the RDB would store the built-in retention, which would override the configured
-/// retention after a reload.
+/// Stores the configured retention in a stream without IDMP state, and returns the XCFGSET that replicates
+/// the change. XNACK needs this, because the RDB format always includes a retention for a stream with entries
+/// that XNACK has released. Without IDMP state, the RDB would store the built-in default, which would
+/// override the configured retention after a reload.
 pub(super) fn pin_configured_retention(
     stream: &mut Stream,
     key: &[u8],
@@ -248,8 +252,8 @@ fn xidmprecord(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let is_first = stream.idmp.is_none();
     let idmp = idmp(stream, config);
-    // Do not look for an older record on replay. The message was new when the command first ran, so any older
-    // record of it had already expired.
+    // On replay, do not check whether the idempotent ID is already recorded. The ID was not a duplicate when
+    // the command first ran, so any older record of that ID had already expired.
     let old = if is_applying {
         None
     } else {

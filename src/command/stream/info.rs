@@ -1,4 +1,5 @@
-//! XINFO STREAM, GROUPS and CONSUMERS. The reply fields match Redis 7.4.
+//! XINFO STREAM, GROUPS and CONSUMERS. The reply fields match Redis 7.4, with additional fields for
+//! idempotent message production (IDMP) and XNACK.
 
 use super::group::no_such_group;
 use super::{NONDETERMINISTIC, STREAM, reply_entry};
@@ -156,7 +157,8 @@ fn reply_common_fields(reply: &mut Reply, stream: &Stream, others: usize, idmp: 
     let nodes = stream.nodes_len() as i64;
     field_int(reply, "length", meta.len as i64);
     field_int(reply, "radix-tree-keys", nodes);
-    // AiKv has no radix tree. Report the minimum size of one: a node per key plus the root.
+    // AiKv has no radix tree. Report the size of the smallest possible tree: one node for each of the
+    // `radix-tree-keys`, plus the root.
     field_int(reply, "radix-tree-nodes", nodes + 1);
     field_id(reply, "last-generated-id", meta.last_id);
     field_id(reply, "max-deleted-entry-id", meta.max_deleted_id);

@@ -16,7 +16,7 @@ use crate::resp::{Args, OwnedArgs, Proto, Reply};
 use crate::value::stream::{self, ConsumerId, DeliveryCountUpdate, Stream, StreamId};
 use crate::value::{Direction, ValueType};
 
-/// Returns the key spec for the first half of the arguments after STREAMS.
+/// Returns the key spec for the first half of the arguments after STREAMS. The second half holds the IDs.
 const fn after_streams(from: i32) -> KeySpec {
     KeySpec {
         begin: BeginSearch::Keyword("STREAMS", from),
@@ -350,8 +350,8 @@ fn xread(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
     read.block_or_reply_null(ctx, Some(ValueType::Stream), retry_argv, None)
 }
 
-/// Returns the arguments for retrying a blocked XREAD, with each `$` replaced by the current last ID. On
-/// retry, `$` would resolve to a later ID and miss the new entries.
+/// Returns the arguments for retrying a blocked XREAD, with each `$` replaced by the current last ID. If `$`
+/// were kept, the retry would resolve it to a later ID and miss the new entries.
 fn retry_args(args: Args<'_>, read: &ReadArgs<'_>, last_seen_ids: &[StreamId]) -> Option<Box<OwnedArgs>> {
     let ids = read.first + read.streams;
     if read.block_ms.is_none() || !(ids..args.len()).any(|at| args.get(at) == b"$") {
@@ -429,11 +429,13 @@ fn xreadgroup(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
         ctx.reply.insert_header(mark, |reply| reply_streams(reply, served));
         return Ok(Outcome::Done);
     }
-    // Wake on any write: replacing the key with a value of another type also deletes the group.
+    // Wake on any write to the key, whatever type the key then has. Replacing the stream with a value of
+    // another type deletes the group, and the blocked client must then get an error.
     read.block_or_reply_null(ctx, None, None, group_read.retry_after_ms)
 }
 
-/// Checks that the pending entries and the propagated commands of an XREADGROUP fit in the budget.
+/// Checks that the request budget has enough memory for the pending entries that an XREADGROUP would add and
+/// for the commands that it would propagate.
 fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]) -> Result<(), CmdError> {
     let (group_name, consumer) = read.group.ok_or(NO_GROUP_OPTION)?;
     // If a key is listed several times, each occurrence can return the same pending entries again.
@@ -462,14 +464,14 @@ fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]
     Ok(ctx.budget.reserve(bytes)?)
 }
 
-/// Approximate memory of an entry in the pending entries lists of a group and its consumer.
+/// Approximate memory of one pending entry, which is listed both in its group and in its consumer.
 const PENDING_ENTRY_BYTES: usize = 64;
 /// Estimated bytes of reply per byte of a stored stream. A reply spells out the IDs and field names that the
 /// stream stores compactly.
 const REPLY_BYTES_PER_STORED_BYTE: usize = 8;
 
-/// Minimum delay before a blocked XREADGROUP with CLAIM checks for idle entries again. It has to poll,
-/// because entries delivered to other consumers become claimable without any write to the key.
+/// Minimum delay before a blocked XREADGROUP with CLAIM checks for idle entries again. The command has to
+/// poll, because entries delivered to other consumers become claimable without any write to the key.
 const MIN_CLAIM_RETRY_MS: i64 = 100;
 
 /// The state of one XREADGROUP call.
@@ -478,7 +480,7 @@ struct GroupRead<'a> {
     group: &'a [u8],
     consumer: &'a [u8],
     size: ReplySize,
-    /// The commands to propagate, or `None` if propagation has no consumer.
+    /// The commands to propagate, or `None` if there is no AOF, replica or other receiver for them.
     commands: Option<Vec<OwnedArgs>>,
     /// Milliseconds until an entry may become claimable. `None` without the CLAIM option.
     retry_after_ms: Option<i64>,
@@ -518,8 +520,8 @@ impl GroupRead<'_> {
                 true
             }
         };
-        // A propagated XCLAIM creates its consumer. If no XCLAIM is propagated for this consumer, the
-        // creation must be propagated separately.
+        // On replay, XCLAIM creates the consumer that it names. If no XCLAIM is propagated for this consumer,
+        // the creation must be propagated separately.
         let has_claims = claimed > 0 || (delivered > 0 && !self.read.noack);
         if let Some(commands) = self.commands.as_mut().filter(|_| is_new && !has_claims) {
             commands.push(create_consumer_command(key.bytes, self.group, self.consumer));
@@ -577,7 +579,8 @@ impl GroupRead<'_> {
         claimed
     }
 
-    /// Delivers new entries and returns how many. The `claimed` entries count toward COUNT.
+    /// Delivers new entries and returns how many. `claimed` is the number of entries that CLAIM has already
+    /// returned from this stream. Those entries count toward COUNT.
     fn deliver(
         &mut self,
         reply: &mut Reply,

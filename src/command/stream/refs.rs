@@ -1,5 +1,6 @@
-//! XDELEX and XACKDEL, which delete entries with control over references from consumer groups, and XNACK,
-//! which releases pending entries. Deletions are propagated as XDEL and XACK, which older servers support.
+//! XDELEX, XACKDEL and XNACK. The first two delete entries, and have options for the case that a consumer
+//! group still references an entry. XNACK releases pending entries, so that other consumers can claim them.
+//! Deletions are propagated as XDEL and XACK, which older servers support.
 
 use super::group::no_group;
 use super::{STREAM, XDEL};
@@ -137,8 +138,8 @@ pub(crate) fn removal_commands(key: &[u8], stream: &Stream, removed: &RemovedIds
 }
 
 /// Deletes entries and writes the per-ID replies. `take` is called for each ID before the deletion. If `take`
-/// returns `None`, the ID is skipped and gets the reply [`MISSING`]. `Some` holds the reply to use if the
-/// entry turns out not to exist.
+/// returns `None`, the ID is skipped and gets the reply [`MISSING`]. If `take` returns `Some(reply)`, the
+/// deletion is attempted, and the ID gets `reply` if the stream has no such entry.
 fn delete_all(
     ctx: &mut Ctx<'_>,
     refs: RefPolicy,
@@ -236,7 +237,8 @@ impl NackMode {
     }
 }
 
-/// Parses the options of XNACK. Returns the index range of the IDs, RETRYCOUNT and FORCE.
+/// Parses the options of XNACK. Returns the index range of the IDs, the value of RETRYCOUNT, and whether
+/// FORCE was given.
 fn parse_nack(args: Args<'_>) -> Result<(std::ops::Range<usize>, Option<u64>, bool), CmdError> {
     let (mut ids, mut retries, mut force) = (None, None, false);
     let mut cursor = ArgCursor::new(args, 4);

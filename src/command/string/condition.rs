@@ -1,4 +1,5 @@
-//! The IFEQ, IFNE, IFDEQ and IFDNE conditions of SET and DELEX, and the digest that the last two compare.
+//! The IFEQ, IFNE, IFDEQ and IFDNE conditions of SET and DELEX. IFDEQ and IFDNE compare a digest (an XXH3
+//! hash) of the value instead of the value itself.
 
 use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError};

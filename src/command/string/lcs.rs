@@ -1,5 +1,5 @@
 //! LCS: the longest common subsequence of two strings, computed by dynamic programming. Backtracking breaks
-//! ties as Redis does, so both return the same subsequence.
+//! ties as Redis does, so the reply is the same as in Redis when several subsequences are equally long.
 
 use super::STRING;
 use crate::command::args::ArgCursor;
@@ -35,7 +35,7 @@ const TOO_MUCH_MEMORY: CmdError =
 const NO_MEMORY: CmdError =
     CmdError::new("ERR Insufficient memory, failed allocating transient memory for LCS");
 
-/// Table cells that are computed in one step of the request budget.
+/// Number of table cells whose computation is charged to the request budget as one step.
 const CELLS_PER_STEP: usize = 5;
 
 /// The reply format, selected by the LEN and IDX options.

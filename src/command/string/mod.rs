@@ -491,7 +491,8 @@ fn msetex(ctx: &mut Ctx<'_>) -> CmdResult {
 
 // ---- propagation ----
 
-/// Propagates MSETEX as MSET, or as one SET per key, which older servers support.
+/// Propagates MSETEX as MSET or, with a TTL option, as one SET per key, because older servers do not support
+/// MSETEX.
 fn propagate_pairs(ctx: &mut Ctx<'_>, pairs: Range<usize>, ttl: TtlUpdate) {
     if !ctx.is_propagating() {
         return;

@@ -1,5 +1,6 @@
 //! The condition and expiration options of SET, GETEX, MSETEX and INCREX. Also builds the SET command that is
-//! propagated in place of these commands. That SET uses only options that older servers support.
+//! propagated in place of SET, MSETEX or INCREX where needed. The propagated SET uses only options that older
+//! servers support.
 
 use super::condition::ValueCondition;
 use crate::command::args::{ArgCursor, int, is_keyword};
@@ -152,7 +153,7 @@ impl<'a> SetOptions<'a> {
         self.condition == SetCondition::Always || self.condition == condition
     }
 
-    /// Returns true if an option is present that Redis does not support before version 8.
+    /// Returns true if the command uses an option that was added in Redis 8.
     pub(crate) fn needs_redis_8(&self) -> bool {
         matches!(self.condition, SetCondition::If(_))
     }

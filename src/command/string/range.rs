@@ -140,8 +140,8 @@ pub(crate) enum LengthChange {
     Grown,
 }
 
-/// Calls `write` with the bytes of the string, after creating it or padding it with zeros to at least `len`
-/// bytes. The caller must record the change.
+/// Calls `write` with the bytes of the string. Before that, creates the string if it is missing, and pads it
+/// with zeros to at least `len` bytes. The caller must record the change.
 pub(crate) fn modify_padded<R>(
     ks: &mut Keyspace,
     budget: &Budget,

@@ -45,8 +45,9 @@ pub(super) fn alter(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Creates the missing series of a write, and the destinations that `ts-compaction-policy` defines. The
-/// caller must record the write to `key`.
+/// Creates the series when a write such as TS.ADD finds that `key` is missing. Also creates the compaction
+/// rules that `ts-compaction-policy` defines, and their destination series. The caller must record the write
+/// to `key`.
 ///
 /// # Errors
 /// Fails without a change if an option is invalid.
@@ -65,7 +66,8 @@ pub(super) fn create_implicitly(
     Ok(())
 }
 
-/// As in Redis, the rule is skipped if the name of its destination is taken or belongs to another hash slot.
+/// Creates one rule of `ts-compaction-policy` and its destination series. As in Redis, the rule is skipped if
+/// the destination key already exists or could be on a different shard than `source`.
 fn create_destination(ctx: &mut Ctx<'_>, source: &[u8], labels: &Labels, rule: DefaultRule) {
     let DefaultRule { aggregator, buckets, retention_ms } = rule;
     let Buckets { duration_ms, alignment } = buckets;
@@ -160,8 +162,8 @@ fn parse_series(words: Words<'_>, config: &Config) -> Result<Series, CmdError> {
     Ok(Series::new(parse_settings(words, default_settings(config))?, labels))
 }
 
-/// Parses the words after `LABELS` as name-value pairs, and ignores an unpaired last word. A pair such as
-/// `RETENTION 100` becomes a label even though it is also parsed as an option.
+/// Parses the words after `LABELS` as name-value pairs, and ignores an unpaired last word. If an option such
+/// as `RETENTION 100` follows `LABELS`, it takes effect as an option and also becomes a label.
 fn parse_labels(words: Words<'_>) -> Result<Option<Labels>, CmdError> {
     let Some(at) = words.find("LABELS") else { return Ok(None) };
     let texts: Vec<&[u8]> = words.after(at).collect();

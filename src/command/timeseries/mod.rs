@@ -2,7 +2,7 @@
 //!
 //! - `create`, `write`: creating series and changing their samples.
 //! - `rules`: compaction rules, and the links between their keys.
-//! - `read`, `info`: queries that name their keys.
+//! - `read`, `info`: queries that take keys as arguments.
 //! - `multi`: queries that select series by label, on all shards.
 //! - `options`, `reply`: arguments and replies that several commands share.
 
@@ -24,7 +24,8 @@ use crate::value::{Entry, module_type};
 use aikv_timeseries::Series;
 
 const UPDATES: u32 = access::RW | access::UPDATE;
-/// A rule passes data from its source to its destination.
+/// The source and the destination of a compaction rule. The source also needs read access, because the rule
+/// passes its data to the destination.
 const RULE_KEYS: &[KeySpec] = &[key(1, UPDATES | access::ACCESS), key(2, UPDATES)];
 
 const READ: Spec = Spec {

@@ -19,7 +19,7 @@ const BAD_AGGREGATION: CmdError = CmdError::new("ERR TSDB: Couldn't parse AGGREG
 const AGGREGATOR_LIST_MISMATCH: CmdError =
     CmdError::new("ERR TSDB: the number of AGGREGATION arguments must be equal to numkeys");
 
-/// Returns an error with the prefix of RedisTimeSeries.
+/// Returns an error with the prefix `ERR TSDB:`, as RedisTimeSeries does.
 pub(super) fn fail(text: &str) -> CmdError {
     CmdError::text(format!("ERR TSDB: {text}"))
 }
@@ -92,7 +92,7 @@ pub(super) struct RangeOptions {
     pub includes_latest: bool,
 }
 
-/// Parses the first two words.
+/// Parses the first two words as the start and end timestamps of a range.
 pub(super) fn parse_span(words: Words<'_>) -> Result<Span, CmdError> {
     let bound = |at, symbol: &[u8], limit| {
         words.get(at).and_then(|word| if word == symbol { Some(limit) } else { non_negative(word) })
@@ -103,7 +103,8 @@ pub(super) fn parse_span(words: Words<'_>) -> Result<Span, CmdError> {
     })
 }
 
-/// Parses the two timestamps and the options after them. `AGGREGATION` takes one list for each of `keys`.
+/// Parses the two timestamps and the options after them. `keys` is the number of keys, and `AGGREGATION`
+/// takes one list of aggregators per key.
 pub(super) fn parse_range(
     words: Words<'_>,
     direction: Direction,

@@ -1,4 +1,4 @@
-//! The queries that name their keys: TS.GET, TS.RANGE, TS.NRANGE, their reverse forms, and TS.READ.
+//! The queries that take keys as arguments: TS.GET, TS.RANGE, TS.NRANGE, their reverse forms, and TS.READ.
 
 use super::options::{Words, fail, non_negative, parse_range};
 use super::{reply, rules, series_of};
@@ -9,15 +9,15 @@ use crate::resp::{OwnedArgs, Reply};
 use crate::value::{ValueType, timeseries};
 use aikv_timeseries::{Direction, MAX_TIMESTAMP, RangeQuery, Sample, Series, Span, rows};
 
-/// The work of computing and sending one number of a row.
+/// The budget steps charged for computing and sending one cell, which is a timestamp or a value in a row.
 const STEPS_PER_CELL: usize = 4;
-/// The memory that one number of a row takes in the result and in the reply.
+/// The memory that one cell takes in the result and in the reply.
 const BYTES_PER_CELL: usize = 24;
 /// Number of blocking arguments at the end of a blocked TS.READ: `BLOCK milliseconds min-count`.
 pub(super) const BLOCKING_ARGS: usize = 3;
 
-/// Records a read access to a series. The query can then borrow the series with `peek`, and look up the other
-/// key of a rule at the same time.
+/// Records a read access to a series. The query can then use `peek`, which borrows the keyspace immutably,
+/// and so can hold this series and the other series of a compaction rule at the same time.
 pub(super) fn touch(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<(), CmdError> {
     series_of(ctx.ks.read(ctx.db, key).as_deref()).map(drop)
 }
@@ -62,7 +62,7 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Like [`run_query`], for a key that [`touch`] has accepted.
+/// Like [`run_query`], for a key that has already been checked with [`touch`].
 fn query_key(
     ctx: &Ctx<'_>,
     key: HashedKey<'_>,
@@ -131,7 +131,7 @@ fn reply_table(ctx: &mut Ctx<'_>, direction: Direction) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Writes one row for each timestamp that any column has.
+/// Writes one row for each timestamp that occurs in at least one column.
 fn write_table(
     reply: &mut Reply,
     columns: &[Column],

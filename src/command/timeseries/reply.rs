@@ -3,7 +3,8 @@
 use crate::resp::{Proto, Reply};
 use aikv_timeseries::{Label, Row, Sample, rows};
 
-/// Writes the header of a map. RESP2 has an array with one element per pair, not a flat array.
+/// Writes the header of a map. In RESP2, the map becomes an array with one nested array per entry, instead of
+/// the usual flat array.
 pub(super) fn nested_map(reply: &mut Reply, len: usize) {
     if reply.proto == Proto::Resp3 { reply.map(len) } else { reply.array(len) }
 }

@@ -1,9 +1,10 @@
 //! TS.CREATERULE, TS.DELETERULE, and the links between the keys of a compaction rule.
 //!
-//! A rule is *active* while its source and its destination name each other. Deleting or replacing one key
-//! therefore needs no change to the other. Only the commands in this file remove inactive links. Adding a
-//! sample does not remove an inactive link, because during a slot migration the other key may not have
-//! arrived yet.
+//! A compaction rule aggregates the samples of a source series into a destination series. Each of the two
+//! series stores the other's key as a *link*. A rule and its links are *active* only while both links exist.
+//! Deleting or replacing one key therefore needs no change to the other. Only the commands in this file
+//! remove inactive links. Adding a sample does not remove an inactive link, because during a slot migration
+//! the other key may not have arrived yet.
 
 use super::options::{Words, fail, non_negative, parse_aggregators};
 use super::{event, series_of};
@@ -20,7 +21,8 @@ pub(super) fn can_link(config: &Config, source: &[u8], destination: &[u8]) -> bo
     !config.uses_slots() || key_slot(source) == key_slot(destination)
 }
 
-/// Calls `read` if the key holds a series that `own_key` may be linked to.
+/// Calls `read` with the series at `key`. Returns `None` if `key` holds no series, or could be on a different
+/// shard than `own_key`.
 fn read_peer<T>(
     ctx: &Ctx<'_>,
     own_key: &[u8],
@@ -52,7 +54,8 @@ pub(super) fn active_source<'s>(ctx: &Ctx<'_>, key: &[u8], series: &'s Series) -
     series.source().filter(|source| read_peer(ctx, key, source, |peer| peer.rule_to(key).map(drop)).is_some())
 }
 
-/// Returns the open bucket of the rule that writes to a series, for `LATEST`.
+/// Returns the sample that the `LATEST` option adds to a destination series: the aggregate of the bucket that
+/// the rule is still filling.
 pub(super) fn latest_sample(ctx: &Ctx<'_>, key: &[u8], series: &Series) -> Option<Sample> {
     read_peer(ctx, key, series.source()?, |source| source.rule_to(key)?.latest())
 }
@@ -81,8 +84,9 @@ struct Peers {
 
 impl Peers {
     /// Finds the keys that link back to the series at `key`. `known_as` is the name by which those keys refer
-    /// to the series. Linked keys that have expired are deleted first. Otherwise a replica would still see
-    /// them, and would find different links.
+    /// to the series. Linked keys that have expired are deleted first. Otherwise this server would treat the
+    /// links to those keys as inactive, while a replica, which still has the keys, would treat the links as
+    /// active.
     fn find(ctx: &mut Ctx<'_>, key: &[u8], known_as: &[u8]) -> Result<Peers, CmdError> {
         let key = HashedKey::new(key);
         let linked: Vec<Vec<u8>> =
@@ -167,7 +171,8 @@ fn has_links(ctx: &Ctx<'_>, db: usize, key: HashedKey<'_>) -> bool {
     })
 }
 
-/// Updates the other ends of the rules of a key that has just been renamed, if it is a series.
+/// Called after a key has been renamed. If the key holds a series, updates the links in its source and its
+/// destinations to the new name.
 pub(in crate::command) fn follow_rename(ctx: &mut Ctx<'_>, from: &[u8], to: HashedKey<'_>) {
     if has_links(ctx, ctx.db, to)
         && let Ok(peers) = Peers::find(ctx, to.bytes, from)
@@ -181,7 +186,7 @@ pub(in crate::command) fn follow_rename(ctx: &mut Ctx<'_>, from: &[u8], to: Hash
     }
 }
 
-/// Removes the rules from the result of COPY, if it is a series.
+/// Called after COPY has created `key`. If the copy is a series, removes its links to other series.
 pub(in crate::command) fn unlink_copy(ctx: &mut Ctx<'_>, db: usize, key: HashedKey<'_>) {
     if has_links(ctx, db, key)
         && let Some(series) = ctx.ks.write(db, key).as_deref_mut().and_then(module_type::view_mut::<Series>)

@@ -40,7 +40,8 @@ struct Written {
 }
 
 impl Written {
-    /// Returns the reply.
+    /// Returns the timestamp to reply with. If the new sample was ignored, this is the timestamp of the
+    /// series' last sample.
     fn timestamp(&self, sample: Sample) -> i64 {
         (if let Added::Ignored(last) = self.added { last } else { sample.timestamp }) as i64
     }
@@ -90,7 +91,7 @@ fn parse_sample(ctx: &Ctx<'_>, at: usize) -> Result<Sample, CmdError> {
     Ok(Sample { timestamp, value })
 }
 
-/// Accepts NaN and the numbers of JSON, like Redis.
+/// Parses a sample value. Like Redis, accepts only NaN and numbers in JSON syntax.
 #[inline]
 fn parse_value(text: &[u8]) -> Option<f64> {
     match text.strip_prefix(b"-").unwrap_or(text) {

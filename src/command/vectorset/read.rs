@@ -12,14 +12,15 @@ use aikv_vector::{Neighbor, NodeId, Quantization};
 use std::collections::HashMap;
 use std::ops::Bound;
 
-/// Calls `write_reply` with the set under the command's key, if there is one.
+/// Calls `write_reply` with the set at the command's key, or with `None` if the key is missing.
 fn with_set(ctx: &mut Ctx<'_>, write_reply: impl FnOnce(Option<&VectorSet>, &mut Reply)) -> CmdResult {
     let entry = ctx.ks.read(ctx.db, ctx.key(1));
     write_reply(set_of(entry.as_deref())?, ctx.reply);
     Ok(Outcome::Done)
 }
 
-/// Calls `write_reply` with the element that the second argument names. Replies null if there is none.
+/// Calls `write_reply` with the element whose name is at argument 2. Replies with null if the key or the
+/// element is missing.
 fn with_element(ctx: &mut Ctx<'_>, write_reply: impl FnOnce(&VectorSet, NodeId, &mut Reply)) -> CmdResult {
     let name = ctx.args.get(2);
     with_set(ctx, |set, reply| match set.and_then(|set| Some((set, set.find(name)?))) {

@@ -156,7 +156,8 @@ fn parse_filter(text: &[u8], budget: &Budget) -> Result<Filter, CmdError> {
     })
 }
 
-/// Writes an array of names or, with details, a map. RESP2 has a flat array instead of the map.
+/// Writes an array of element names. If scores or attributes are requested, writes a map from each name to
+/// those details instead. In RESP2, the map becomes a flat array.
 pub(super) fn reply_neighbors(reply: &mut Reply, set: &VectorSet, neighbors: &[Neighbor], details: Details) {
     let detail_count = usize::from(details.with_scores) + usize::from(details.with_attributes);
     let is_map = reply.proto == Proto::Resp3 && detail_count > 0;

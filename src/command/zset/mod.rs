@@ -349,8 +349,8 @@ pub(super) struct ZaddOptions {
 impl ZaddOptions {
     /// Parses the options from argument 2 on. Also returns the index of the first score.
     fn parse(args: Args<'_>) -> Result<(ZaddOptions, usize), CmdError> {
-        // Fast path for the common case without options: a score starts with a digit or sign, an option does
-        // not.
+        // Fast path for the common case without options: an option starts with a letter, so any other first
+        // character means a score.
         if !args.get(2).first().is_some_and(u8::is_ascii_alphabetic) {
             return Self::check(&[], 2, args);
         }

@@ -137,7 +137,7 @@ enum Aggregate {
     Sum,
     Min,
     Max,
-    /// Sum the weights of the inputs that contain the member, ignoring its scores.
+    /// Sum the weights of the inputs that contain the member, ignoring the member's scores.
     Count,
 }
 
@@ -237,7 +237,8 @@ impl Plan {
         self.keys.clone().map(|i| ks.peek(db, HashedKey::new(args.get(i)))).collect()
     }
 
-    /// Returns the inputs sorted by size, smallest first. A difference keeps the argument order.
+    /// Returns the inputs sorted by size, smallest first. For ZDIFF and ZDIFFSTORE, the inputs stay in
+    /// argument order.
     fn sources<'a>(&self, entries: &'a [Option<DictRef<'a, Entry>>], op: SetOp) -> Vec<Input<'a>> {
         let source = |(entry, weight): (&'a Option<DictRef<'a, Entry>>, &f64)| Input {
             members: entry.as_ref().map_or(Members::Missing, |entry| match entry_type(entry) {

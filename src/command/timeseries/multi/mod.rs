@@ -3,7 +3,8 @@
 //!
 //! Each query has two phases. A [`Scan`] writes one [`Record`] per matching series, in time slices. The
 //! records are then sorted by key, checked against the user's key patterns and written as the reply. In a
-//! sharded cluster, every shard runs the first phase, and sends its records to the coordinator.
+//! sharded cluster, every shard runs the first phase, and sends its records to the coordinator. The
+//! coordinator is the node that received the query, and it runs the second phase.
 
 mod output;
 mod request;
@@ -25,7 +26,7 @@ use request::{Output, Request, Syntax};
 const WORK_PER_SERIES: usize = 16;
 const LENGTH_BYTES: usize = size_of::<u64>();
 
-/// The contribution of one series. Each field is encoded as its length and its bytes. Records are sent
+/// The result of the scan for one series. Each field is encoded as its length and its bytes. Records are sent
 /// between nodes, so changing this encoding changes the node protocol.
 #[derive(Clone, Copy)]
 struct Record<'a> {
@@ -58,7 +59,7 @@ fn push_field<T>(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T 
 #[derive(Clone, Copy)]
 enum Recipient {
     Client,
-    /// The node that merges the parts of all shards.
+    /// The node that merges the records from all shards.
     Coordinator,
 }
 
@@ -66,7 +67,7 @@ enum Recipient {
 /// or relabeled later may be missed. Each series is read in one step.
 struct Scan {
     request: Request,
-    /// The key hashes that remain.
+    /// The key hashes of the series that have not been visited yet.
     candidates: Vec<u64>,
     records: Vec<u8>,
     recipient: Recipient,
@@ -78,7 +79,7 @@ impl Scan {
         continue_with(Scan { request, candidates, records: Vec::new(), recipient })
     }
 
-    /// Adds the record of a series if it matches. Returns the work that this took.
+    /// Adds a record for the series if the series matches the filter. Returns the units of work spent.
     fn visit(&mut self, ctx: &Ctx<'_>, key: &[u8], series: &Series) -> Result<usize, Exceeded> {
         let (request, labels) = (&self.request, series.labels());
         let filter_work = request.filter.cost_bytes(labels) / BYTES_PER_STEP;
@@ -148,7 +149,7 @@ fn reply_from_parts<'a>(
     output::write(ctx, request, records)
 }
 
-/// The handler on a server that has all keys.
+/// Runs both phases locally. This is the handler for a server that has all keys.
 pub(super) fn select<S: Syntax>(ctx: &mut Ctx<'_>) -> CmdResult {
     Scan::start(ctx, S::parse(ctx)?, Recipient::Client)
 }

@@ -69,7 +69,8 @@ impl Request {
     }
 }
 
-/// Identifies a command, so that its handler and the two halves that run in a cluster share one parser.
+/// The argument parser of one command. The three functions that implement a command share this parser:
+/// `select` on a server that has all keys, and `part` and `merge` in a sharded cluster.
 pub(in crate::command::timeseries) trait Syntax {
     fn parse(ctx: &Ctx<'_>) -> Result<Request, CmdError>;
 }
