@@ -1,7 +1,8 @@
 //! AiKv, a Redis-compatible key-value server.
 //!
-//! `docs/architecture.md` describes the layers, the threads and the request path. The module `X` owns the
-//! state of subsystem X and never names `Server`. The module `server::X` connects it to the other subsystems.
+//! `docs/architecture.md` describes the layers, the threads and the request path. For each subsystem X, the
+//! module `X` owns its state and never refers to the `Server` type. The module `server::X` connects the
+//! subsystem to the others.
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]
 

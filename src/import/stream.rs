@@ -1,7 +1,8 @@
 //! Applies the commands of a replication stream to a target whose slot layout differs from the source's.
 //!
-//! A command whose keys are all in one slot is forwarded. The others are translated: a flush affects only the
-//! source's slots, and a command that spans slots is split or is run on copies of its keys.
+//! A command whose keys are all in one slot is forwarded. Other commands are translated. A flush deletes only
+//! the keys in the source's slots. A command that spans slots is either split by key or run on temporary
+//! copies of its keys.
 
 use super::ImportResult;
 use super::connection::Value;
@@ -194,7 +195,8 @@ impl<'a> StreamApplier<'a> {
             (Kind::FlushDb, _) if self.is_source_cluster => self.delete_source_slots(),
             (Kind::FlushAll, _) if self.is_source_cluster => self.delete_source_slots_in_all_dbs(),
             (_, None) => Err(format!("The source ran {}, which AiKv does not support", show(args[0]))),
-            // The shards of a cluster share their index definitions.
+            // The shards of a cluster share their search index definitions, so it is enough to send the
+            // command to one node.
             (_, Some(spec)) if command.keys.is_empty() && spec.acl.has(Acl::SEARCH) => {
                 self.target.push(0, &args)
             }
@@ -214,8 +216,8 @@ impl<'a> StreamApplier<'a> {
         }
     }
 
-    /// Applies a FUNCTION command of a cluster. Clients send such a command to every shard, so the import
-    /// receives it once per shard. The repetitions must not fail.
+    /// Applies a FUNCTION command from a source that is a cluster. Clients send such a command to every
+    /// shard, so the import receives it once per shard. The repetitions must not fail.
     fn apply_function_once(&mut self, args: &[&[u8]]) -> ImportResult<()> {
         match *args {
             [name, sub, .., code] if is_keyword(sub, "load") => {

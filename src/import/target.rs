@@ -9,7 +9,7 @@ use super::layout::{Info, KeyCounts, Layout};
 use crate::resp::push_request;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
-/// A batch is sent when it reaches this many bytes, over all nodes.
+/// The queued commands are sent when their total size for all nodes reaches this many bytes.
 const BATCH_BYTES: usize = 256 << 10;
 /// Number of bytes of a key that an error message shows.
 const SHOWN_KEY_BYTES: usize = 100;
@@ -156,7 +156,7 @@ impl Target {
         self.integer_reply_sum
     }
 
-    /// Returns the connections, after all queued commands were acknowledged.
+    /// Waits until all queued commands are acknowledged, then returns the connections.
     pub(super) fn connections(&mut self) -> ImportResult<impl Iterator<Item = &mut Connection>> {
         self.sync()?;
         Ok(self.nodes.iter_mut().map(|node| &mut node.connection))
@@ -204,10 +204,10 @@ impl Target {
         Ok(self.infos()?.iter().map(Info::key_counts).fold(KeyCounts::default(), add))
     }
 
-    /// Stops the target from expiring keys. A client may extend a TTL on the source just before the key
-    /// expires. That command can reach the target after the old expire time, when the target would already
-    /// have deleted the key. Keys that really expire are still removed, because the source propagates their
-    /// deletion.
+    /// Stops the target from expiring keys. Otherwise a key could be lost: if a client extends a TTL on the
+    /// source just before the key expires, that command can reach the target after the old expire time, when
+    /// the target would already have deleted the key. Keys that really expire are still removed, because the
+    /// source propagates their deletion.
     pub(super) fn enter_import_mode(&mut self) -> ImportResult<()> {
         for node in &mut self.nodes {
             node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"]).map_err(|error| {

@@ -7,8 +7,9 @@
 use crate::config::NotifyFlags;
 use crate::resp::{Args, OwnedArgs};
 
-/// For keys up to this length, each expired field is propagated as its own HDEL, as in Redis. For a longer
-/// key, the expired fields share one HDEL, so that copies of the key cannot exhaust memory.
+/// If the name of a hash key has at most this many bytes, each expired field is propagated as its own HDEL,
+/// as in Redis. With a longer name, the expired fields share one HDEL, because repeating the name for each
+/// field could exhaust memory.
 const REPEATED_KEY_BYTES_MAX: usize = 64;
 
 bitflags::bitflags! {
@@ -87,8 +88,8 @@ pub(crate) mod event {
 }
 
 bitflags::bitflags! {
-    /// Subscribers of the change log. The bits that have no name here are the [`EventClass`]es that have a
-    /// subscriber. One test can therefore decide whether a change is recorded.
+    /// Subscribers of the change log. The unnamed bits hold the [`EventClass`]es that have a subscriber, so a
+    /// single bit test decides whether a change is recorded.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Subscribers: u32 {
         /// A client is watching a key.
@@ -154,7 +155,7 @@ pub enum KeyspaceChange {
         /// Determines which subscribers see the change.
         kind: ChangeKind,
     },
-    /// An event for hash fields. Follows the entry for their key.
+    /// An event for hash fields. Comes after the `Key` entry of the same hash in the log.
     Fields { db: usize, key: Box<[u8]>, event: KeyspaceEvent, fields: Vec<Box<[u8]>> },
     /// A database was flushed, or all of them if `None`.
     Flush(Option<usize>),
@@ -258,7 +259,7 @@ impl ChangeLog {
         &self.entries[self.indexed..]
     }
 
-    /// Records that the search indexes need none of the changes so far.
+    /// Marks all changes so far as handled by the search indexes.
     pub(crate) fn mark_indexed(&mut self) {
         self.indexed = self.entries.len();
     }

@@ -1,5 +1,6 @@
 //! One database: its entries, and the timing wheel that schedules the expiry of keys and hash fields. All
-//! access to the hash tables is through [`Db`], which keeps the counts and the wheel consistent with them.
+//! access to the hash tables goes through [`Db`], which keeps the key counts and the wheel consistent with
+//! the tables.
 //!
 //! Every method that modifies or removes an entry must first pass it to the write barrier of `snapshot`.
 
@@ -25,15 +26,16 @@ const ENTRY_PREFETCH_BYTES: usize = 64;
 pub struct Db {
     tables: DbTables,
     totals: KeyCounts,
-    /// Expire times within the expire window. Allocated when the first one is scheduled.
+    /// Holds the expire times that fall within `expire_window`. Allocated when the first expire time is
+    /// scheduled.
     pub(super) wheel: Option<Box<TimingWheel>>,
     expire_window: ExpireWindow,
     pub(super) snapshot: DbScan,
-    /// Indexes the labels of every time series in `tables`, and of no other.
+    /// Indexes time series by their labels. A series is in this index if and only if it is in `tables`.
     pub(super) labels: LabelIndex,
 }
 
-/// Subtracts an entry that was removed from its table from all counts.
+/// Updates the database and slot counts after an entry was removed from its table.
 #[cold]
 fn uncount(totals: &mut KeyCounts, slot_counts: Option<SlotCounters<'_>>, entry: &Entry) {
     let removed = KeyCounts::of(entry);
@@ -364,9 +366,9 @@ impl Db {
         }
     }
 
-    /// Runs a refill step immediately if volatile keys have become rare. In that case, eviction finds its
-    /// candidates in the wheel, and could remove them faster than the periodic refill steps add them. Returns
-    /// false if there was nothing to do.
+    /// Runs a refill step immediately if volatile keys have become rare. Eviction then takes its candidates
+    /// from the wheel, and could empty the wheel faster than the periodic refill steps fill it. Returns false
+    /// if there was nothing to do.
     pub(super) fn refill_if_volatile_rare(&mut self, now_ms: i64) -> bool {
         let is_due = self.volatile() > 0 && self.expire_window.should_become_unbounded(self.totals);
         if is_due {
@@ -416,7 +418,8 @@ impl Db {
         self.remove_slot(slot)
     }
 
-    /// Moves the entries of a hash slot to a new database, which may only be scanned and dropped.
+    /// Moves the entries of a hash slot to a new database. The caller must not use that database except to
+    /// scan it and drop it.
     pub(super) fn split_off_slot(&mut self, slot: u16) -> Db {
         let SlotTable { entries, counts } = self.remove_slot(slot);
         let snapshot = self.snapshot.split_off();

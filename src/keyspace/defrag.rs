@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 pub struct KeyspaceDefrag {
     db: usize,
     position: DefragPosition,
-    /// Large values from the last bucket, which are processed in separate steps (`defragLater` in Redis).
+    /// Large values from the most recently visited bucket. They are processed in separate steps
+    /// (`defragLater` in Redis).
     deferred: VecDeque<DeferredValue>,
     /// Keys with at least one moved allocation since the caller last reset this counter.
     pub key_hits: u64,
@@ -51,9 +52,9 @@ impl KeyspaceDefrag {
 }
 
 impl Keyspace {
-    /// Runs one defrag step: either a bucket of entries, including values of up to `max_fields` elements, or
-    /// part of a larger value or of a wheel. Returns false when the pass is complete; the next call starts a
-    /// new one.
+    /// Runs one defrag step. A step processes one table bucket, part of a large value, or part of a timing
+    /// wheel. A value with up to `max_fields` elements is processed with its bucket. A larger value gets
+    /// steps of its own. Returns false when the pass is complete; the next call starts a new one.
     pub fn defrag_step(
         &mut self,
         pass: &mut KeyspaceDefrag,

@@ -13,7 +13,8 @@ use aikv_sys::util::rng::Rng;
 
 /// Number of candidates kept between evictions (`EVPOOL_SIZE` in Redis).
 const POOL_SIZE: usize = 16;
-/// Wheel items sampled per requested volatile key, because some items are stale.
+/// Number of timing wheel items to sample for each volatile key that is needed. One is not enough, because
+/// some items are stale: their key was deleted or no longer has a TTL.
 const STALE_FACTOR: usize = 4;
 
 /// If more than this many bytes await lazy free, eviction frees values on the main thread, except for very
@@ -74,8 +75,8 @@ pub(crate) struct EvictionPool {
 impl Keyspace {
     /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.
     ///
-    /// The result ignores memory allocated for propagation and tracking invalidations. Counting it would make
-    /// each eviction cause more evictions.
+    /// The memory that an eviction allocates for propagation and for tracking invalidations is not subtracted
+    /// from the result. Otherwise each eviction would cause more evictions.
     pub fn evict_one(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> Option<usize> {
         if scope == EvictionScope::Volatile {
             for database in &mut self.dbs {
@@ -180,8 +181,8 @@ impl Keyspace {
         sample_volatile(database, rng, POOL_SIZE, &mut |hash, e| {
             found = found.or_else(|| is_eligible(hash, e).then_some(hash));
         });
-        // Sampling found no eligible key. Search the wheel next: it holds every volatile key within the
-        // expire window, and few of its items are stale.
+        // If sampling found no eligible key, search the wheel: it holds every volatile key within the expire
+        // window, and few of its items are stale.
         if let Some(hash) = found.or_else(|| database.find_scheduled(is_eligible)) {
             return Some(hash);
         }

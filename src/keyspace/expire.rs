@@ -1,5 +1,6 @@
 //! Active expiry. Keys and hash fields are deleted at their expire time, regardless of how many other keys
-//! have a TTL. The timing wheel yields the hashes that may be due, and each is checked against its entry.
+//! have a TTL. The timing wheel yields the key hashes of entries that may be due. Each of those entries is
+//! then looked up to check its actual expire time.
 
 use super::field_expire::{FIELD_EXPIRE_BUDGET, INVISIBLE_RECHECK_MS, earliest_expiry, has_any_ttl};
 use super::{Db, ExpirePolicy, Keyspace};
@@ -10,7 +11,8 @@ const EXPIRE_BUDGET: usize = 400;
 /// Wheel items swept per iteration when active expiry is off. This exceeds `EXPIRE_BUDGET`, because a replica
 /// can receive many writes from its primary in one iteration.
 const SWEEP_BUDGET: usize = 4000;
-/// Extra items that a wheel may hold before it is swept, on top of two items per volatile key.
+/// Allowance for stale wheel items. A sweep discards stale items once the size of a wheel exceeds two items
+/// per volatile key plus this allowance.
 const MAX_STALE_ITEMS: usize = 1024;
 
 /// Returns the wheel size above which most items are duplicates or stale, so that a sweep is needed.
@@ -58,8 +60,8 @@ impl Keyspace {
         more
     }
 
-    /// Discards wheel items for keys that were deleted or changed by other means. Returns true if work
-    /// remains.
+    /// Discards stale wheel items while active expiry is off. An item becomes stale when, for example, a
+    /// command deletes its key or removes the TTL. Returns true if work remains.
     fn sweep_wheels(&mut self) -> bool {
         let mut more = false;
         for database in self.dbs.iter_mut().filter(|database| database.needs_sweep()) {

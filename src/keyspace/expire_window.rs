@@ -2,8 +2,9 @@
 //!
 //! If many keys have a TTL, as with sessions and caches, the wheel holds only those that expire in the next
 //! few minutes. This saves 8 bytes per key. A periodic refill scan of the table adds the other keys to the
-//! wheel before they are due. If volatile keys are few or rare, the scan would cost more than it saves, so
-//! the wheel holds all of them.
+//! wheel before they are due. If the keys with a TTL (volatile keys) are few in number or a small share of
+//! all keys, the scan would cost more than it saves. The wheel then holds all of them, and the window is
+//! called *unbounded*.
 
 use super::slot_tables::KeyCounts;
 
@@ -13,11 +14,11 @@ pub(super) const WINDOW_MS: i64 = 15 * 60_000;
 const REFILL_LEAD_MS: i64 = 5 * 60_000;
 /// Entries visited per scan step. One step runs per millisecond.
 pub(super) const REFILL_STEP_ENTRIES: usize = 2000;
-/// With fewer volatile keys, a bounded window is not worthwhile.
+/// Minimum number of volatile keys for which a bounded window is worthwhile.
 pub(super) const MIN_VOLATILE_KEYS: usize = 4096;
 /// The window becomes bounded when at least `1 / VOLATILE_RATIO` of the keys are volatile. It becomes
 /// unbounded again when their share drops to half of that threshold. Eviction samples the wheel only at an
-/// even lower share.
+/// even lower share, so the wheel normally holds all volatile keys by then.
 const VOLATILE_RATIO: usize = 4;
 /// End time of an unbounded window.
 const UNBOUNDED: i64 = i64::MAX;
@@ -109,8 +110,9 @@ impl ExpireWindow {
         })
     }
 
-    /// Records that a step reached `cursor`, where 0 means that the scan is complete. A scan that has fallen
-    /// behind continues without the 1 ms pause.
+    /// Records that a step reached `cursor`, where 0 means that the scan is complete. The next step is
+    /// normally due in 1 ms. If the previous window has already ended, the scan is late, and the next step is
+    /// due immediately.
     pub(crate) fn end_step(&mut self, scan: RefillScan, cursor: u64, now_ms: i64) {
         let due_ms = now_ms + i64::from(now_ms < scan.from_ms);
         self.scan = (cursor != 0).then_some(RefillScan { cursor, due_ms, ..scan });

@@ -123,9 +123,9 @@ impl Keyspace {
         }
     }
 
-    /// Resolves a wheel item. Deletes the key if it has expired. Otherwise deletes up to `field_budget`
-    /// expired fields and subtracts their number from the budget. Returns when the entry must be checked
-    /// next, or `None` to discard the item.
+    /// Handles the wheel item for the key hash `hash`. Deletes the key if it has expired. Otherwise deletes
+    /// up to `field_budget` expired fields and subtracts their number from the budget. Returns the time at
+    /// which the entry must be checked next, or `None` to discard the item.
     pub(super) fn resolve_due(&mut self, db: usize, hash: u64, field_budget: &mut usize) -> Option<i64> {
         let now_ms = self.now_ms;
         let is_invisible = is_hash_in_slots(&self.invisible_slots, hash);

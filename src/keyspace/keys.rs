@@ -8,8 +8,9 @@ use aikv_collections::dict::DictRef;
 use aikv_collections::hash::slot_of_hash;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
-/// Number of random draws before giving up on finding a visible, unexpired key. Under [`ExpirePolicy::Hide`],
-/// RANDOMKEY then returns an expired key, as in Redis, because all keys may have expired.
+/// Number of random draws before giving up on finding a visible, unexpired key. If RANDOMKEY reaches this
+/// limit under [`ExpirePolicy::Hide`], it returns an expired key, as in Redis. That policy deletes no keys,
+/// so without the limit RANDOMKEY would loop forever once all keys have expired.
 pub(super) const MAX_RANDOM_TRIES: usize = 100;
 
 /// Returns true if the key's hash slot is set in `slots`.
@@ -63,7 +64,8 @@ impl Keyspace {
     }
 
     /// Visits about `count` entries from `cursor` onward and returns the next cursor; 0 is both the start and
-    /// the end. Skips invisible slots and expired keys, and deletes the latter if the policy allows.
+    /// the end. Skips the keys of invisible slots. Also skips expired keys, and deletes them if the expire
+    /// policy allows it.
     pub fn scan(&mut self, db: usize, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
         let cutoff_ms = self.expiry_cutoff_ms();
         let mut expired: Vec<Vec<u8>> = Vec::new();
@@ -137,7 +139,8 @@ impl Keyspace {
     }
 
     /// Empties one database, or all if `db` is `None`. Returns the old contents, which can be slow to drop.
-    /// A running snapshot keeps the databases that it still needs, and frees them later.
+    /// If a running snapshot still needs one of the old databases, that database is not returned. The
+    /// snapshot frees it later.
     pub fn flush(&mut self, db: Option<usize>) -> Vec<Db> {
         let range = db.map_or(0..self.dbs.len(), |db| db..db + 1);
         let flushed: Vec<Db> =

@@ -1,6 +1,7 @@
-//! The 24-bit LRU or LFU field of an entry. It holds the time of the last access (LRU) or modification (LRM)
-//! in seconds, or a time in minutes and a logarithmic counter (LFU). The semantics, including
-//! `lfu-log-factor` and `lfu-decay-time`, are those of Redis.
+//! The 24-bit LRU or LFU field of an entry. Under LRU, it holds the time of the last access, in seconds.
+//! Under LRM (least recently modified), it holds the time of the last modification. Under LFU, it holds a
+//! time in minutes and a logarithmic counter. The semantics, including `lfu-log-factor` and `lfu-decay-time`,
+//! are those of Redis.
 
 use crate::config::{Config, MaxmemoryPolicy};
 use aikv_sys::util::rng::Rng;

@@ -63,7 +63,8 @@ pub enum ExpirePolicy {
     Active,
     /// Delete them only on access.
     LazyOnly,
-    /// Treat them as missing but keep them, because writes are paused or the primary decides when to delete.
+    /// Treat them as missing, but do not delete them. Used while writes are paused, and on a replica, whose
+    /// primary decides when to delete.
     Hide,
     /// Treat them as live. Used when applying an AOF or a replication stream, which contains the deletions.
     Ignore,
@@ -141,8 +142,8 @@ pub struct Keyspace {
     /// List elements of at least this many bytes get a plain node (for tests). If the value is 0, only
     /// elements above the node size limit get a plain node.
     pub list_plain_threshold: usize,
-    /// Hash slots whose keys are stored but invisible to clients, because they are being imported or already
-    /// belong to another shard. Their keys are neither actively expired nor evicted.
+    /// Hash slots whose keys are stored but invisible to clients. Such a slot is being imported or already
+    /// belongs to another shard. Its keys are neither actively expired nor evicted.
     invisible_slots: Option<Box<[bool]>>,
     /// `None` unless this server is exporting slots.
     linked_writes: Option<series::LinkedWrites>,
@@ -232,7 +233,8 @@ impl Keyspace {
     }
 
     /// Prefetches up to [`PREFETCH_BATCH_SIZE`] keys, each given as a database index and a hash. Returns the
-    /// likely entries. Their keys have not been compared, so use them only for further prefetching.
+    /// entry that probably matches each hash. The key bytes have not been compared, so use these entries only
+    /// for further prefetching.
     #[inline(always)]
     pub(crate) fn prefetch(
         &self,
@@ -359,8 +361,8 @@ impl Keyspace {
         old_kind.is_some()
     }
 
-    /// Like [`Keyspace::set`], for a command that modifies a value and therefore does not count as an
-    /// overwrite. Returns the type of the old value.
+    /// Like [`Keyspace::set`], but records no `overwritten` or `type_changed` event. Used by commands that
+    /// modify a value instead of overwriting it. Returns the type of the old value.
     #[inline]
     pub(crate) fn update(
         &mut self,
@@ -543,12 +545,13 @@ impl Keyspace {
     }
 
     /// Returns the type of a key that is about to be replaced, for [`Keyspace::record_overwrite`]. Returns
-    /// `None` without a lookup if those events have no subscriber.
+    /// `None` without a lookup if the `overwritten` and `type_changed` events have no subscriber.
     pub(crate) fn type_before_overwrite(&self, db: usize, key: HashedKey<'_>) -> Option<ValueType> {
         self.has_overwrite_subscribers().then(|| self.peek(db, key)).flatten().map(|entry| entry_type(&entry))
     }
 
-    /// Records the `overwritten` and `type_changed` events if the key has replaced a value of `old_kind`.
+    /// Records the `overwritten` event for a key whose value was replaced, and also `type_changed` if the new
+    /// type differs from `old_kind`. Does nothing if `old_kind` is `None`.
     pub(crate) fn record_overwrite(&mut self, db: usize, key: HashedKey<'_>, old_kind: Option<ValueType>) {
         let Some(old_kind) = old_kind else { return };
         self.record_event(db, key.bytes, event::OVERWRITTEN);
@@ -574,7 +577,7 @@ impl Keyspace {
         self.changes.record(db, key, event::NONE, ChangeKind::Silent);
     }
 
-    /// Records `count` metadata changes, such as those to consumer groups, that do not affect WATCH or
+    /// Records `count` changes to metadata, such as a consumer group. These changes do not affect WATCH or
     /// tracking.
     pub(crate) fn record_metadata_writes(&mut self, db: usize, key: &[u8], count: usize) {
         if count > 0 {

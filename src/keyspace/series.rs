@@ -1,8 +1,9 @@
 //! Finds time series by their labels, and logs the writes that compaction rules make to other keys.
 //!
 //! Each [`Db`](super::Db) owns its label index and updates it whenever a series enters or leaves its tables.
-//! The index therefore follows loading, flushes, SWAPDB and slot migration, which the change log omits, and
-//! adding a sample records nothing. Without series, the cost is one comparison per new or deleted key.
+//! The index therefore stays correct through loading, flushes, SWAPDB and slot migration, although the change
+//! log does not list the keys that they affect. Because the index does not subscribe to the change log, it
+//! adds no cost to writing a sample. Without series, the cost is one comparison per new or deleted key.
 
 use super::{HashedKey, Keyspace};
 use crate::value::{Entry, module_type, timeseries};
@@ -34,8 +35,8 @@ pub(super) fn unindex_entry(index: &mut LabelIndex, entry: &Entry) {
     }
 }
 
-/// Returns the labels to remove from the index when the value of an entry is replaced. A series never
-/// replaces another value in place.
+/// Returns the labels to remove from the index when the value of an entry is replaced. The new value has no
+/// labels to add, because a series never replaces another value in place.
 pub(super) fn copy_labels(entry: &Entry) -> Option<Labels> {
     Some(timeseries::view(entry)?.labels().iter().collect())
 }

@@ -9,7 +9,8 @@ use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
 
 const SLOT_COUNT: usize = SLOTS as usize;
-/// Number of slots that share a key count, so that a scan can skip empty ranges quickly.
+/// Number of consecutive slots in a group. Each group has a total key count, so that a scan can skip empty
+/// groups quickly.
 const SLOTS_PER_GROUP: usize = 128;
 
 /// Key counts of a database or a hash slot.

@@ -20,7 +20,8 @@ const PASS_INTERVAL_MS: u64 = 30_000;
 /// Only keys larger than this many bytes are tracked.
 const MIN_BYTES: usize = 1024;
 
-/// Keys with longer names are not tracked, because their names would be copied once per second.
+/// Keys with names longer than this many bytes are not tracked, because the names of the reported keys are
+/// copied once per second for the metrics.
 const MAX_KEY_LEN: usize = 1024;
 
 /// If a tracked value has more elements than this, its size is estimated instead of being measured again.

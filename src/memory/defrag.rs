@@ -1,7 +1,8 @@
-//! Active defragmentation (`activedefrag`). Once per second it decides whether allocator fragmentation
-//! justifies a pass and how much CPU time the pass may use. A pass moves keys and values, channel names and
-//! script bodies in time slices between event loop iterations. `Defragger` decides which allocations to move,
-//! and `Keyspace::defrag_step` traverses the data. No state is allocated while `activedefrag` is off.
+//! Active defragmentation (`activedefrag`). Once per second, this module decides whether allocator
+//! fragmentation justifies a pass over the data. It also sets the *effort*, which is the share of CPU time
+//! that the pass may use. A pass moves keys and values, channel names and script bodies in time slices
+//! between event loop iterations. `Defragger` decides which allocations to move, and `Keyspace::defrag_step`
+//! traverses the data. No state is allocated while `activedefrag` is off.
 //!
 //! Slices run between commands, when no entry is borrowed. They do not run while a script is suspended. They
 //! also do not run while a fork child exists, because the moves would trigger copy-on-write of all pages.
@@ -18,10 +19,11 @@ use aikv_sys::clock::Clock;
 use aikv_sys::defrag::Defragger;
 use aikv_sys::log;
 
-/// Maximum length of a time slice. Higher effort runs more slices instead of longer ones.
+/// Maximum length of a time slice. Once slices have this length, a higher effort makes them more frequent
+/// instead of longer.
 const MAX_SLICE_NS: u64 = 2_000_000;
-/// Minimum length of a time slice. Starting a slice costs 50 microseconds, so lower effort runs fewer slices
-/// instead of shorter ones.
+/// Minimum length of a time slice. Starting a slice costs 50 microseconds, so a low effort makes slices less
+/// frequent instead of shorter than this.
 const MIN_SLICE_NS: u64 = 500_000;
 /// Maximum length of a time slice during AOF loading. Slices can be longer then, because clients are already
 /// waiting for the load, and event loop iterations are far apart.
@@ -354,8 +356,9 @@ impl DefragPass {
 }
 
 impl DefragCtx<'_> {
-    /// Moves a batch of the names that a client subscribes to, and updates their other subscribers. Returns
-    /// the name to resume after, or `None` when done.
+    /// Reallocates a batch of the channel names or patterns that a client subscribes to. Updates all
+    /// subscribers of a moved name to refer to its new allocation. Returns the name to resume after, or
+    /// `None` when done.
     fn defrag_names(
         &mut self,
         index: ClientIndex,

@@ -1,6 +1,6 @@
 //! Eviction under `maxmemory`, like `performEvictions` in Redis. Keys are evicted until used memory is within
-//! the limit or the time limit for one command is reached. The rest is evicted in later event loop
-//! iterations. `Keyspace::evict_one` selects the keys.
+//! the limit or the time limit for one command is reached. If time runs out, eviction continues in later
+//! event loop iterations. `Keyspace::evict_one` selects the keys.
 
 use crate::config::{Config, MaxmemoryPolicy};
 use crate::keyspace::Keyspace;
@@ -11,9 +11,9 @@ use aikv_sys::clock::Clock;
 /// Evictions between clock reads.
 const EVICTIONS_PER_TIME_CHECK: usize = 16;
 
-/// Returns the longest time that one round of eviction may delay a command, for a
-/// `maxmemory-eviction-tenacity`. As in Redis, the limit is linear up to 10, grows by 15% per step above
-/// that, and is unlimited at 100.
+/// Returns the longest time that one round of eviction may delay a command. `tenacity` is the value of
+/// `maxmemory-eviction-tenacity`. As in Redis, the time grows linearly up to a tenacity of 10 and by 15% per
+/// step above that. At 100, there is no limit.
 fn eviction_time_limit_ns(tenacity: u32) -> u64 {
     match tenacity {
         0..=10 => 50_000 * u64::from(tenacity),
@@ -53,7 +53,7 @@ enum EvictionResult {
 pub struct EvictionState {
     /// True if, at the last command, memory was above the limit and no key could be evicted.
     pub out_of_memory: bool,
-    /// Whether eviction is currently not allowed.
+    /// True while eviction is not allowed, for example during loading or a client pause.
     pub eviction_paused: bool,
     /// Used memory that does not count toward the limit, such as data buffered for replicas or the AOF
     /// (`mem_not_counted_for_evict` in INFO).
@@ -69,7 +69,8 @@ pub struct EvictionState {
 }
 
 impl EvictionState {
-    /// Returns the bytes above `maxmemory`, excluding memory that is queued for lazy free or a snapshot.
+    /// Returns the bytes above `maxmemory`. Memory that awaits lazy free or is held by a snapshot does not
+    /// count.
     fn excess_bytes(&self, keyspace: &Keyspace, config: &Config) -> usize {
         if config.maxmemory == 0 {
             return 0;
@@ -81,8 +82,8 @@ impl EvictionState {
         }
     }
 
-    /// Returns true if a write would be rejected with OOM. Unlike `out_of_memory`, the result is also current
-    /// on a server that receives no commands.
+    /// Returns true if a write would be rejected with OOM. The field `out_of_memory` is updated only by
+    /// commands, so it can be stale on an idle server. This function also checks the current memory usage.
     pub(crate) fn is_out_of_memory(&self, keyspace: &Keyspace, config: &Config) -> bool {
         let cannot_evict = self.out_of_memory || scope_and_order(config.maxmemory_policy).is_none();
         cannot_evict && self.excess_bytes(keyspace, config) > 0

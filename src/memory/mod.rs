@@ -1,6 +1,6 @@
 //! Memory management that runs between commands: eviction under `maxmemory`, active defragmentation,
-//! compaction of the key tables and the scan for big keys. Callers run any work that deletes keys in an
-//! execution unit, whose change log records the deletions.
+//! compaction of the key tables and the scan for big keys. If a task deletes keys, the caller must run it
+//! inside an execution unit, so that the change log records the deletions.
 
 pub(crate) mod big_keys;
 pub(crate) mod defrag;

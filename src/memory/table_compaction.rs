@@ -1,7 +1,7 @@
 //! Reclaims the gaps that key tables leave in allocator slabs when their segments grow or shrink. These gaps
 //! cost 2 to 3 resident bytes per key. Compaction runs whenever the key count has stabilized at a new level.
-//! Compaction runs even if `activedefrag` is off, because there are few segments and moving one reads no
-//! keys.
+//! Compaction does not depend on `activedefrag`, because it is cheap: there are few segments, and moving a
+//! segment does not read its keys.
 
 use crate::keyspace::Keyspace;
 use aikv_sys::defrag::Defragger;

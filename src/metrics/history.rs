@@ -46,7 +46,8 @@ row! {
     commands: u64,
     /// Error replies per second, without redirects.
     errors: f64,
-    /// Error replies with one of the [`REFUSAL_CODES`], and rejected connections, per second.
+    /// Refusals per second. A refusal is a rejected connection or an error reply with one of the
+    /// [`REFUSAL_CODES`].
     refusals: f64,
     /// MOVED and ASK replies per second.
     redirects: f64,
@@ -87,7 +88,8 @@ row! {
     expiry_lag_ms: u64,
 }
 
-/// Cumulative counters of one snapshot. The rates in a [`Row`] are their differences.
+/// Cumulative counters of one snapshot. The rates in a [`Row`] are computed from the difference between two
+/// consecutive `Totals`.
 #[derive(Default)]
 struct Totals {
     mono_ns: u64,

@@ -45,7 +45,8 @@ pub(crate) struct MetricsSnapshot {
     pub held_clients: usize,
     /// Longest event loop iteration since the previous snapshot.
     pub longest_iteration_us: u64,
-    /// Longest delay between a key's expire time and its removal since the previous snapshot.
+    /// Longest delay between a key's expire time and its removal, among the keys removed since the previous
+    /// snapshot.
     pub expiry_lag_ms: u64,
     /// The latest spike of each latency monitor event, by event name.
     pub latency_spikes: Vec<(&'static str, LatencySample)>,
@@ -61,7 +62,8 @@ pub(crate) struct MetricsSnapshot {
 const STALL_THRESHOLD_NS: u64 = 3_000_000_000;
 
 impl MetricsSnapshot {
-    /// Returns the reason for a failed check if the main thread has taken no snapshot for `threshold_ns`.
+    /// Returns a failure message for a health check if the main thread has taken no snapshot for more than
+    /// `threshold_ns`.
     fn stall(&self, now_ns: u64, threshold_ns: u64) -> Option<String> {
         let age_ns = now_ns.saturating_sub(self.mono_ns);
         (age_ns > threshold_ns).then(|| format!("the server has been busy for {} s", age_ns / 1_000_000_000))

@@ -130,7 +130,8 @@ impl MetricsWriter {
 
 /// Number of histogram buckets. Their bounds are the powers of two from 1 µs to about 1 second.
 const BUCKETS: u32 = 21;
-/// The time to take a snapshot. The name predates the current terminology and stays for existing dashboards.
+/// The name of the metric for the time spent taking a metrics snapshot. The name uses an outdated term, but
+/// is kept so that existing dashboards still work.
 const RETIRED_SNAPSHOT_METRIC: &str = "aikv_figures_seconds";
 
 /// Renders the body of the `/metrics` response.

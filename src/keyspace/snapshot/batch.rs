@@ -1,13 +1,14 @@
-//! Captured entries on their way to the snapshot writer. Capturing does not encode: short values are copied,
-//! and blobs and objects are shared.
+//! Captured entries on their way to the snapshot writer. Capturing an entry does not serialize it. Short
+//! values are copied, and blobs and objects are shared with the writer.
 
 use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{MAX_INLINE, NewPayload, Payload};
 use std::io;
 
 /// An object is copied if its free effort (roughly its number of allocations) is within this limit and its
-/// size is within `TINY_BYTES`. A larger object is shared with the writer, which is called a *loan*. Tiny
-/// objects are not shared, because a loan enlarges an object permanently.
+/// size is within `TINY_BYTES`. A larger object is shared with the writer. This sharing is called a *loan*.
+/// Tiny objects are not shared, because a loan moves the object to a larger allocation, where it stays even
+/// after the snapshot ends.
 const TINY_EFFORT: usize = 64;
 const TINY_BYTES: usize = 16 << 10;
 /// A value counts as large if its free effort exceeds this or its size exceeds `LARGE_BYTES`. Copying such a
@@ -62,7 +63,7 @@ impl Weight {
     }
 }
 
-/// Identifies a blob or object among the entries that share it.
+/// The address of a blob or object. Entries that share a value have the same address.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct ValueAddress(usize);
 

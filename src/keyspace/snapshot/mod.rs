@@ -1,8 +1,10 @@
 //! Point-in-time snapshots without fork (`snapshot-method thread`).
 //!
-//! Starting a snapshot advances the epoch of each database, which makes all its entries *unsaved*. Each of
-//! them is then *captured* exactly once: by an incremental scan, or by the write barrier just before its
-//! first change. New entries get the current epoch and are never captured.
+//! Starting a snapshot advances the epoch of each database, which makes all its entries *unsaved*. Each
+//! unsaved entry is then *captured* exactly once, which means that it is copied or shared for the snapshot's
+//! writer. Normally an incremental scan captures it. If the entry is about to change before the scan has
+//! reached it, the write barrier captures it instead. New entries get the current epoch and are never
+//! captured.
 //!
 //! - `scan`: the epoch, cursor and barrier of one database.
 //! - `batch`: captured entries.
@@ -83,7 +85,8 @@ pub(crate) enum KeyChange {
 #[derive(Default)]
 pub(super) struct Snapshots {
     current: Option<Snapshot>,
-    /// Where to look for a database with a pending scan. `None` if there is none.
+    /// The database number at which the search for an unfinished scan starts. `None` once all scans are
+    /// finished.
     next_db: Option<usize>,
     /// Set while commands are postponed.
     waiters: Option<Waiters>,
@@ -105,7 +108,7 @@ struct DetachedDb {
 }
 
 struct Waiters {
-    /// The number of written batches before the first command was postponed.
+    /// The number of batches that had been written when the first command was postponed.
     completed: u64,
     timer: Option<StallTimer>,
 }
@@ -136,9 +139,9 @@ impl Keyspace {
         let used_dbs = self.dbs.iter().filter(|db| !db.is_empty()).count();
         let batch_bytes = (OPEN_BATCHES_BYTES / used_dbs.max(1)).clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES);
         for (number, db) in self.dbs.iter_mut().enumerate().filter(|(_, db)| !db.is_empty()) {
-            // If entries still carry the next epoch, finish the previous scan first. That blocks the event
-            // loop, but happens only after three snapshots in a row were canceled before their scan could
-            // finish.
+            // Epoch numbers wrap around. If some entries still have the number that the new snapshot would
+            // use, finish the previous scan first. That blocks the event loop, but happens only after three
+            // snapshots in a row were canceled before their scan could finish.
             while !db.snapshot.can_start() {
                 db.scan_for_snapshot(db.len());
             }
@@ -258,7 +261,8 @@ impl Keyspace {
             .is_some_and(|snapshot| must_wait(&mut self.dbs[db], &snapshot.queue, key, KeyChange::InPlace))
     }
 
-    /// Takes a database that was removed from the keyspace. Returns it, unless the snapshot still needs it.
+    /// Decides who frees a database that was removed from the keyspace. If the snapshot still needs the
+    /// database, keeps it and returns `None`. Otherwise returns it for the caller to drop.
     pub(super) fn release_db(&mut self, db: Db) -> Option<Db> {
         let is_needed = |snapshot: &&mut Snapshot| {
             db.snapshot.has_barrier(Barrier::Flush) && !db.is_empty() && !snapshot.queue.is_closed()
@@ -293,8 +297,8 @@ impl Keyspace {
     }
 }
 
-/// Returns true if the change should wait for the writer. Captures a large value that is to be modified in
-/// place, so that the writer takes it next.
+/// Returns true if the change should wait for the writer. If the change would modify a large value in place,
+/// this also captures the value, so that the writer saves it ahead of the ordinary batches.
 fn must_wait(db: &mut Db, queue: &SnapshotQueue, key: HashedKey<'_>, change: KeyChange) -> bool {
     let Some(entry) = db.get(key).filter(|_| queue.is_draining()) else { return false };
     let class = SizeClass::of(&entry);

@@ -15,7 +15,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The scan pauses at this many queued bytes. That is enough to keep the writer busy until the event loop
-/// resumes the scan. A larger queue takes longer to fill, and the scan occupies a whole core meanwhile.
+/// resumes the scan. A higher limit would make the scan run longer without a pause, and the scan occupies a
+/// whole core while it runs.
 const SCAN_LIMIT: usize = 2 << 20;
 /// Commands that would add to a lane are postponed once the lane holds this many bytes. A lane is one of the
 /// two parts of the queue.
@@ -85,7 +86,7 @@ pub(crate) struct SnapshotQueue {
     held_bytes: AtomicUsize,
     /// Number of batches written.
     completed: AtomicU64,
-    /// Changes whenever the writer gets further.
+    /// Incremented whenever the writer writes some bytes or finishes a batch.
     progress: AtomicU64,
     /// True once the writer takes no more batches.
     is_closed: AtomicBool,
@@ -118,15 +119,17 @@ impl SnapshotQueue {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends the snapshot. The keyspace stops capturing and frees the queued entries at its next step.
+    /// Ends the snapshot. When the keyspace next polls the snapshot, it stops capturing and frees the queued
+    /// entries.
     pub(crate) fn close(&self) {
         let _contents = self.lock();
         self.is_closed.store(true, SeqCst);
         self.changed.notify_all();
     }
 
-    /// Always returns true in a fork child, such as a script debugging session. The writer thread does not
-    /// exist there, and may have held the lock at the time of the fork.
+    /// Returns true once the snapshot has ended. Always returns true in a fork child, such as a script
+    /// debugging session. The writer thread does not exist there, and may have held the lock at the time of
+    /// the fork.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(SeqCst) || fork::in_child()
     }

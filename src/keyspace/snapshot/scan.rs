@@ -1,5 +1,5 @@
 //! The part of a snapshot that lives in each database: the epoch, the scan cursor and the write barrier.
-//! Because this state moves with the database, SWAPDB and FLUSHDB do not disturb it.
+//! Because this state moves with the database, SWAPDB and FLUSHDB do not disturb a snapshot.
 
 use super::Barrier;
 use super::batch::{Batch, SizeClass, Weight};
@@ -184,8 +184,8 @@ struct SnapshotBorrower {
 
 impl Borrower<Object> for SnapshotBorrower {
     fn wait(&self, is_returned: &dyn Fn() -> bool) {
-        // Wait for the writer. Saving a large object takes a fraction of the time that copying it would, and
-        // needs no memory.
+        // Wait for the writer instead of copying a large object. Saving the object is much faster than
+        // copying it, and needs no extra memory.
         if self.class == SizeClass::Large && self.queue.is_draining() {
             self.queue.wait(is_returned, LOAN_TIMEOUT_MS);
         }

@@ -21,7 +21,7 @@ pub(super) struct ClusterView<'a> {
     metadata: Option<GroupView<'a>>,
     /// Ordered by their first slot. Shards without slots are last.
     shards: Vec<GroupView<'a>>,
-    /// The zones and hosts whose loss would stop a group.
+    /// The zones and hosts whose loss would stop a Raft group.
     critical_domains: Vec<String>,
 }
 
@@ -51,7 +51,7 @@ struct MemberView<'a> {
     role: &'static str,
     state: &'static str,
     lag_entries: Option<u64>,
-    /// `None` if the node has no metrics port, or has not reported since this node started.
+    /// `None` if the member has no metrics port, or has sent no report since the local node started.
     dashboard: Option<DashboardAddress>,
 }
 

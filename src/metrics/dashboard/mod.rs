@@ -14,7 +14,7 @@ use cluster::ClusterView;
 use serde::{Serialize, Serializer};
 use std::borrow::Cow;
 
-/// The page. The scripts share one scope, and each uses only the ones before it.
+/// The dashboard page. Its scripts share one scope, and a script uses only the scripts listed before it.
 pub(super) const HTML: &str = concat!(
     include_str!("page.html"),
     "<style>\n",
