@@ -1,5 +1,5 @@
-//! The Prometheus metrics of a cluster node, which are modeled on etcd's. They derive from INFO raft,
-//! and from the fields of the service port in INFO cluster.
+//! The Prometheus metrics of a cluster node, which are modeled on etcd's metrics. The values come from INFO
+//! raft and from the INFO cluster fields that describe the service port.
 
 use super::info_subfield;
 use super::prometheus::MetricType::{self, Counter, Gauge};

@@ -45,7 +45,8 @@ impl Response {
         Response { status, content_type: TEXT, extra_headers: "", body: body.into() }
     }
 
-    /// Returns the response of a health check that tests whether the server is in `state`.
+    /// Returns the response of a health check that tests whether the server is in `state`, such as "ready".
+    /// `failure` is the reason why the check failed, or `None` if it passed.
     fn probe(state: &str, failure: Option<String>) -> Response {
         match failure {
             Some(reason) => Response::new("503 Service Unavailable", format!("not {state}: {reason}\n")),

@@ -176,7 +176,7 @@ pub(super) enum ReadResult {
     Closed,
 }
 
-/// Values by client index.
+/// A table that holds at most one value for each client index.
 pub(super) struct ClientTable<T>(Vec<Option<T>>);
 
 /// The connections that the main thread serves.
@@ -408,7 +408,8 @@ impl Connection {
         self.token
     }
 
-    /// Reads once into the client's query buffer. `budget` limits the bytes read, except for a big argument.
+    /// Reads once into the client's query buffer. `budget` limits the bytes read, but does not apply while a
+    /// big argument is being received.
     pub(super) fn read(&mut self, input: &mut QueryBuffer, budget: usize) -> ReadResult {
         self.read_with(|stream| input.read_from(budget, stream))
     }
@@ -418,7 +419,8 @@ impl Connection {
         self.read_with(|stream| Ok((stream.read(buffer)?, buffer.len())))
     }
 
-    /// `read` returns the number of bytes read and the number of bytes requested.
+    /// Reads once by calling `read`, which returns the number of bytes read and the number of bytes
+    /// requested.
     #[inline]
     fn read_with(&mut self, mut read: impl FnMut(&mut Stream) -> io::Result<(usize, usize)>) -> ReadResult {
         loop {
@@ -464,8 +466,8 @@ impl Connection {
         false
     }
 
-    /// Returns the file descriptor if the connection is eligible for batched I/O: plaintext, established and
-    /// not known to be full.
+    /// Returns the file descriptor if the connection is eligible for batched I/O. The connection must be
+    /// plaintext and established, and its send buffer must not be known to be full.
     pub(crate) fn batchable_socket(&self) -> Option<BorrowedFd<'_>> {
         match &self.stream {
             _ if !self.writable || self.connecting => None,
@@ -477,7 +479,7 @@ impl Connection {
 
     /// Writes up to `sendable` bytes of pending output, stopping early if the socket is full or the write
     /// budget is used up. The first `already_sent` bytes were sent by a batched write. Returns the total
-    /// bytes written, including those.
+    /// bytes written, including `already_sent`.
     pub(super) fn write(
         &mut self,
         reply: &mut Reply,
@@ -506,7 +508,7 @@ impl Connection {
     }
 
     /// Writes `slices`, which must not be empty, until the socket is full. The first `already_sent` bytes
-    /// were sent by a batched write. Returns the total bytes written, including those.
+    /// were sent by a batched write. Returns the total bytes written, including `already_sent`.
     pub(super) fn write_slices(
         &mut self,
         mut slices: &mut [IoSlice<'_>],
@@ -559,8 +561,8 @@ pub(super) fn reject(mut stream: Stream, conn_info: &ConnInfo, text: &[u8]) {
     }
 }
 
-/// Enables TCP keepalive as Redis does: the first probe after `seconds` of idle time, then three probes at a
-/// third of that interval. 0 leaves keepalive off.
+/// Enables TCP keepalive as Redis does. Probing starts after `seconds` of idle time, and up to three probes
+/// are sent, `seconds / 3` apart. If `seconds` is 0, keepalive stays off.
 pub(super) fn set_keepalive(tcp: &TcpStream, seconds: u32) -> io::Result<()> {
     if seconds == 0 {
         return Ok(());

@@ -62,7 +62,8 @@ pub(super) fn bind(config: &Config, choice: PortChoice) -> io::Result<TcpListene
     }
 }
 
-/// The main thread's handle to the HTTP thread. Its pipe becomes readable when a snapshot is requested.
+/// The main thread's handle to the HTTP thread. `request_rx` becomes readable when the HTTP thread requests a
+/// snapshot.
 pub(super) struct MetricsHandle {
     request_rx: pipe::Receiver,
     shared: Arc<Shared>,

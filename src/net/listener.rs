@@ -76,8 +76,8 @@ impl Listeners {
         let is_unchanged = |at: SocketAddr, tls: bool| {
             wanted.as_ref().is_ok_and(|all| all.iter().any(|w| (w.address, w.is_tls) == (at, tls)))
         };
-        // Close obsolete TCP sockets first, because they may conflict with the new ones. Keep the sockets
-        // whose address is unchanged open, because clients may be connecting to them.
+        // Close obsolete TCP sockets first, because they may conflict with the new ones. Do not close a
+        // socket whose address is unchanged, because clients may be connecting to it.
         let mut kept = Vec::new();
         for mut listener in std::mem::take(&mut old.list).into_iter().flatten() {
             match &mut listener {

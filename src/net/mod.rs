@@ -2,8 +2,9 @@
 //! `net` uses mio.
 //!
 //! mio is edge-triggered and reports readiness only once, so each connection records its readiness in flags.
-//! Only `WouldBlock` or a short read clears a flag. Each client has a budget per iteration. A client with
-//! work left is put on the next iteration's ready list, and the next poll does not sleep.
+//! Only `WouldBlock` or a short read clears a flag. The work done for each client in one iteration is
+//! limited. A client with work left is put on the next iteration's ready list, and the next poll does not
+//! sleep.
 //!
 //! Connections are closed at the end of an iteration. Tokens include the client ID, so an event for a closed
 //! connection never reaches a new client that reuses its index.
@@ -85,8 +86,8 @@ pub(crate) struct Reactor {
     uring: Option<UringBatch>,
     /// Receive buffers for batched reads, one per client in the batch.
     batch_buffers: Vec<u8>,
-    /// Clients whose short requests have been read and are deferred, so that their keys can be prefetched
-    /// together.
+    /// Clients whose short requests have been read but not yet run. The requests are deferred so that the
+    /// keys of all these clients can be prefetched together.
     prefetch_batch: Vec<ClientIndex>,
     /// The shared query buffer, used by each client in turn while it is being served.
     shared_query_buffer: Vec<u8>,
@@ -224,8 +225,8 @@ impl Reactor {
         self.server.run_cron();
         self.server.before_sleep();
         self.resume_clients();
-        // Run these before sending replies, so that a new port is open by the time its CONFIG SET is
-        // acknowledged.
+        // Process the server's network requests before sending replies, so that a new port is open by the
+        // time the CONFIG SET that changed it is acknowledged.
         self.process_net_requests();
         if self.server.cluster.is_some() {
             self.send_cluster_requests();
@@ -290,8 +291,7 @@ impl Reactor {
     }
 
     /// Adds a client to the next iteration's ready list unless it is already queued. Skips a client that is
-    /// still connecting. Such a client may have reused the index of a closed client, for which the call was
-    /// intended.
+    /// still connecting, because the call may have been meant for a closed client that had the same index.
     fn enqueue_next(&mut self, index: ClientIndex) {
         if let Some(connection) = self.connections.get_mut(index)
             && !connection.is_connecting()
@@ -347,7 +347,8 @@ impl Reactor {
                 }
             }
         }
-        // The backlog may hold more connections, and epoll will not report them again unless re-armed.
+        // The backlog may hold more connections, and epoll reports them again only if the listener is
+        // re-armed.
         self.listeners.rearm(listener, self.poll.registry());
     }
 
@@ -463,14 +464,16 @@ impl Reactor {
 
     // ---- metrics, signals and requests from the server ----
 
-    /// Starts the HTTP thread on `metrics-port`, unless it is running. A failure is logged and is not fatal.
+    /// Starts the HTTP thread on `metrics-port`, unless the thread is already running. A failure is logged
+    /// and is not fatal.
     fn start_http_server(&mut self) {
         let config = &self.server.config;
         if config.metrics_port == 0 || self.metrics.is_some() {
             return;
         }
         // Nodes on one host often share a configuration file, so a node takes another port if its metrics
-        // port is in use. An operator can still find that port, because the dashboards link to each other.
+        // port is in use. An operator can still find the new port, because the nodes' dashboards link to each
+        // other.
         let is_node = config.cluster_enabled || self.server.cluster.is_some();
         let choice = if is_node { PortChoice::AnyIfInUse } else { PortChoice::Fixed };
         let (clock, registry) = (self.server.time.clock.clone(), self.poll.registry());
@@ -583,8 +586,8 @@ impl Reactor {
             }
             Err(error) => self.exit = Some(Err(format!("Failed to start the cluster node: {error}"))),
         }
-        // Try the metrics port again. If it was in use, a standalone server had to do without it, but a
-        // cluster node may choose another port.
+        // Try the metrics port again. If the port was in use while this server was standalone, the server has
+        // been running without metrics. As a cluster node, it may choose another port.
         self.start_http_server();
         self.server.announce();
     }

@@ -1,6 +1,7 @@
 //! The read half of an event loop iteration. Each ready client is read once and runs one batch of requests,
-//! in event order. Clients with short requests are read in one system call and have their keys prefetched
-//! together, like the requests of one pipeline. Replies are sent later, by `net::write`.
+//! in event order. When several clients have short requests, one system call reads from all of them, and
+//! their keys are prefetched together, as if the requests formed one pipeline. Replies are sent later, by
+//! `net::write`.
 
 use super::Reactor;
 use super::connection::{Connection, ReadResult};
@@ -14,8 +15,8 @@ use std::os::fd::BorrowedFd;
 pub(super) const READ_BUDGET: usize = 16 * 1024;
 /// The read budget for the link to the primary, which sends in bulk.
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
-/// Input of up to this many bytes counts as short. Prefetching within such input gains little, because it
-/// holds too few requests for their cache misses to overlap.
+/// Input of up to this many bytes counts as short. Prefetching the keys of a single short input gains little,
+/// because the input holds too few requests for their cache misses to overlap.
 pub(super) const SHORT_INPUT: usize = 256;
 /// Buffer size per client in a batched read.
 pub(super) const BATCH_READ_BYTES: usize = 2048;
@@ -50,8 +51,8 @@ impl Reactor {
             self.run_prefetch_batch();
             let mut has_more_work = self.run_client(index);
             if was_read && let Some(client) = self.server.clients.get_mut(index) {
-                // A batched read fills the client's own buffer. Shrink it, as if the shared query buffer had
-                // been used.
+                // A batched read fills the client's own buffer. Shrink that buffer to the remaining input,
+                // which is all that a client keeps after using the shared query buffer.
                 client.query_buf.return_shared(&mut Vec::new());
             }
             // The rest of a big argument has probably arrived already. Reading it now saves an iteration.
@@ -65,8 +66,8 @@ impl Reactor {
         self.run_prefetch_batch();
     }
 
-    /// Reads in one system call from those clients that have probably sent little. Returns, for each position
-    /// in `indexes`, whether data was read.
+    /// Uses one system call to read from all clients in `indexes` that have probably sent only a short
+    /// request. Returns, for each position in `indexes`, whether data was read.
     fn batch_read(&mut self, indexes: &[ClientIndex]) -> [bool; PREFETCH_CLIENTS] {
         let mut has_data = [false; PREFETCH_CLIENTS];
         let Some(uring) = self.uring.as_mut().filter(|_| indexes.len() > 1) else { return has_data };
@@ -88,9 +89,9 @@ impl Reactor {
             {
                 connection.record_read(n, BATCH_READ_BYTES);
                 client.query_buf.feed(&self.batch_buffers[buffer * BATCH_READ_BYTES..][..n]);
-                // If the batch buffer was filled, read on up to the normal budget. A client that disconnects
-                // right after sending may not be served again, so its requests must be read now. An EOF can
-                // be ignored here, because the next read reports it again.
+                // If the batch buffer was filled, continue reading up to the normal budget. A client that
+                // disconnects right after sending may not be served again, so its requests must be read now.
+                // An EOF can be ignored here, because the next read reports it again.
                 if n == BATCH_READ_BYTES
                     && let ReadResult::Bytes(more) = connection.read(&mut client.query_buf, READ_BUDGET - n)
                 {
@@ -177,9 +178,9 @@ impl Reactor {
                 ReadResult::WouldBlock => {}
                 ReadResult::Closed => {
                     client.query_buf.return_shared(&mut self.shared_query_buffer);
-                    // The client may have half-closed the connection and still expect a reply. That reply may
-                    // be held until its write is durable, or may have been released earlier in this iteration
-                    // and not sent yet.
+                    // The client may have half-closed the connection and still expect a reply. Such a reply
+                    // is either still held until its write is durable, or was released earlier in this
+                    // iteration and has not been sent yet.
                     let can_reply = client.blocked.is_none() && !connection.has_failed();
                     let has_reply = client.has_held_output() || self.server.clients.is_write_pending(index);
                     let close = if can_reply && has_reply { CloseMode::AfterReply } else { CloseMode::Now };

@@ -103,9 +103,10 @@ pub(crate) struct NodeConn {
     output: SendQueue,
     /// The other node's cluster address, if it announced its port in the handshake.
     pub listen_address: Option<SocketAddr>,
-    /// The node that responded, if it is not the one that was dialed.
+    /// Set if a node other than the dialed one responded. Holds the ID of the responding node.
     pub unexpected_node: Option<NodeId>,
-    /// The log entries in the last queued message, or `None` if it had none. Used to drop duplicates.
+    /// The log entries in the last queued message, or `None` if it had none. Used to avoid queuing the same
+    /// entries twice.
     pub last_span: Option<EntrySpan>,
 }
 
@@ -116,8 +117,8 @@ pub(super) struct Hello<'a> {
     pub nonce: &'a str,
 }
 
-/// Computes the HMAC that proves knowledge of the acceptor's secret. The tag covers the role and both nonces
-/// and node IDs, so it cannot be replayed or reflected.
+/// Computes the HMAC that proves knowledge of the acceptor's secret. The tag covers the role, both nonces and
+/// both node IDs, so it cannot be replayed or reflected.
 pub(super) fn auth_tag(cluster_secret: &str, role: &str, dialer: Hello<'_>, acceptor: Hello<'_>) -> String {
     let text = format!("{role} {} {} {} {}", dialer.nonce, acceptor.nonce, dialer.node_id, acceptor.node_id);
     hmac_sha256_hex(cluster_secret.as_bytes(), text.as_bytes())
@@ -226,7 +227,8 @@ impl NodeConn {
         self.stream.tcp()?.peer_addr().ok()
     }
 
-    /// Combines the remote IP address with the cluster port from the handshake. Returns `None` for `-`.
+    /// Combines the remote IP address with the cluster port from the handshake. Returns `None` if `port` is
+    /// `-`, which marks a one-way connection.
     fn announced_address(&self, port: &str) -> Option<SocketAddr> {
         Some(SocketAddr::new(self.peer_addr()?.ip(), port.parse().ok()?))
     }
@@ -300,8 +302,8 @@ impl NodeConn {
     }
 
     /// Reads the available data through `buffer`. Returns true if there may be more. Each call reads only a
-    /// limited amount, because a snapshot can arrive as fast as it is read and would then keep the call from
-    /// returning. EOF is an error.
+    /// limited amount. Without the limit, a snapshot that arrives as fast as it is read would keep the call
+    /// from returning. EOF is an error.
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
         let mut left = READ_MAX;
         while left > 0 && self.prepare_read() > 0 {

@@ -1,5 +1,6 @@
-//! Finds the address and the secret that are needed to dial a node. This is the I/O for [`AddressBook`]: DNS
-//! lookups and probes, each on a helper thread.
+//! Finds the address and the secret that are needed to dial a node. This module does the I/O for
+//! [`AddressBook`]: DNS lookups and probes, each on a helper thread. A probe tests whether a node completes
+//! the handshake at a given address.
 
 use super::{CONTROL, RaftThread, RaftThreadMsg, blocking};
 use aikv_cluster::address_book::{AddressBook, AddressChange, ProbeResult};
@@ -10,7 +11,7 @@ use aikv_sys::{background, interfaces};
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
-/// Addresses and secrets of other nodes from sources other than the topology.
+/// The addresses and secrets of other nodes, as learned from sources other than the topology.
 #[derive(Default)]
 pub(super) struct Discovery {
     pub addresses: AddressBook,
@@ -27,7 +28,7 @@ struct DnsEntry {
 }
 
 impl RaftThread {
-    /// Returns the secret that a node expects from those that dial it.
+    /// Returns the secret that is needed to authenticate when dialing `node_id`.
     pub(super) fn secret_of(&self, node_id: &str) -> Option<String> {
         let listed = self.multi_raft.topology().contact(node_id).map(|contact| contact.secret);
         let secret = listed.or_else(|| self.discovery.introduced.get(node_id).cloned())?.value;
@@ -94,9 +95,10 @@ impl RaftThread {
         let new_target = self.dial_params(&change.node_id, change.observed);
         let thread_sender = self.thread_sender.clone();
         let work = move || {
-            // Probe the recorded address last. A node may listen on both addresses and start between the two
-            // probes. In the opposite order, that node would respond only at the observed address, and would
-            // wrongly count as moved. Its clients may be unable to reach the observed address.
+            // Probe the recorded address (the one in the topology) last. A node that listens on both
+            // addresses may start up between the two probes. If the recorded address were probed first, that
+            // node would respond only at the observed address and would wrongly count as moved. Its clients
+            // would then be sent to an address that they may be unable to reach.
             let is_at_observed = blocking::probe(&new_target);
             if blocking::probe(&old_target) {
                 thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtRecorded));
@@ -116,8 +118,8 @@ impl RaftThread {
     }
 
     /// Returns true if this node listens on the IP address that the topology has for it. In that case, this
-    /// node has not moved, so it ignores `ObservedAddress` messages. A peer that cannot reach the recorded
-    /// address has a network problem.
+    /// node has not moved, so it ignores `ObservedAddress` messages. If a peer cannot reach the recorded
+    /// address, the cause is a network problem rather than a move.
     pub(super) fn is_at_recorded_address(&self) -> bool {
         let my_ip =
             self.multi_raft.topology().nodes.get(&self.my_id).and_then(|node| node.address.host.parse().ok());

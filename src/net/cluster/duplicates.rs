@@ -1,5 +1,6 @@
 //! Keeps a second process with the same node ID out of the cluster. Such a process runs on a copy of the
-//! node's directory and shares its member IDs, so the two could vote twice in one term.
+//! node's directory and has the same Raft member IDs as the original, so one member could vote twice in one
+//! term.
 //!
 //! A node accepts one process for each node ID. Another process can replace the accepted one only after the
 //! connections of the accepted process have closed or stopped delivering messages. See "Duplicate nodes" in
@@ -87,8 +88,8 @@ impl RaftThread {
     }
 
     /// Handles a report from the node `from` that another process, on `host`, uses this node's ID. This
-    /// process exits unless more nodes accept it than refuse it. The original process therefore keeps running
-    /// if only a minority of the nodes connected to the copy first.
+    /// process keeps running only if more nodes accept it than refuse it. So if only a minority of the nodes
+    /// connected to the copy first, their reports do not stop the original process.
     pub(super) fn on_duplicate_report(&mut self, from: NodeId, host: &str, output: &mut MultiRaftReady) {
         // Ignore reports from outside this node's cluster. A copied node that was reset forms a separate
         // cluster and may keep running. If an operator tries to add it, CLUSTER MEET returns an error that

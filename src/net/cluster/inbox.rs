@@ -1,4 +1,5 @@
-//! Sends messages to the Raft thread. The eventfd is written only while that thread sleeps in epoll.
+//! Sends messages to the Raft thread. A sender writes to the eventfd that wakes the Raft thread only if that
+//! thread is sleeping in epoll.
 
 use super::RaftThreadMsg;
 use mio::Waker;

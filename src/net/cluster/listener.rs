@@ -17,7 +17,8 @@ const RETRY_INTERVAL_US: u64 = 1_000_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PortChoice {
     Fixed,
-    /// Other nodes learn the port from the topology or from the node's reports.
+    /// The node may use any free port. Other nodes learn that port from the topology or from the node's
+    /// reports.
     AnyIfInUse,
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct MeetResult {
     pub response: Result<MeetResponse, MeetError>,
 }
 
-/// Starts exchanges and collects their results. It also works outside cluster mode.
+/// Starts exchanges and collects their results. Exchanges can also be started outside cluster mode.
 pub(crate) struct MeetClient {
     sender: Sender<MeetResult>,
     results: Receiver<MeetResult>,

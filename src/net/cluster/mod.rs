@@ -4,7 +4,7 @@
 //! thread through channels.
 //!
 //! - `listener`: the cluster port.
-//! - `transport`: accepts, dials, and sends and receives messages.
+//! - `transport`: accepts and dials connections, and sends and receives messages.
 //! - `connection`: one connection to another node, with authentication and framing.
 //! - `send_queue`: the output queue of a connection.
 //! - `discovery`: the address and the secret with which to dial a node.
@@ -80,7 +80,8 @@ const FRAME_MESSAGE: u8 = b'P';
 const FRAME_SNAPSHOT_CHUNK: u8 = b'F';
 /// The Raft message that ends a snapshot transfer.
 const FRAME_SNAPSHOT_END: u8 = b'E';
-/// The last frame for a process whose node ID is in use. The payload is the host of the other process.
+/// The last frame sent to a process whose node ID another process is already using. The payload is the host
+/// of that other process.
 const FRAME_DUPLICATE: u8 = b'D';
 /// The only frame of a relayed client connection. The payload describes the client.
 const FRAME_RELAY: u8 = b'R';
@@ -315,9 +316,9 @@ impl RaftThread {
         }
     }
 
-    /// Returns the queued WAL jobs if this thread should run them itself. A primary never runs them on this
-    /// thread. It can commit through its followers while its own disk is slow, so it should not wait for that
-    /// disk.
+    /// Returns the queued WAL jobs if this thread should run them itself. On a primary, the jobs always go to
+    /// the WAL thread. A primary can commit through its followers while its own disk is slow, so its Raft
+    /// thread should not wait for that disk.
     fn take_direct_write(&mut self) -> Option<DirectWrite> {
         self.writer.as_mut().filter(|_| !self.multi_raft.is_shard_leader())?.take_direct_write()
     }

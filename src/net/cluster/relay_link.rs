@@ -1,6 +1,6 @@
 //! Relayed client connections on the cluster port. A follower opens a one-way node connection to its leader,
-//! authenticates, and sends one [`FRAME_RELAY`] that describes the client. From then on, the connection has
-//! no frames and belongs to `net::relay`.
+//! authenticates, and sends one [`FRAME_RELAY`] that describes the client. That frame is called the preamble.
+//! From then on, the connection carries unframed bytes and belongs to `net::relay`.
 
 use super::connection::{ConnState, LINE_MAX, NodeConn};
 use super::{ClusterTls, FRAME_RELAY, RaftThread};
@@ -25,7 +25,8 @@ pub(crate) struct RelayTarget {
 }
 
 impl RelayTarget {
-    /// Returns true if the connections that were opened for `earlier` may stay open.
+    /// Returns true if the connections that were opened to the previous target, `earlier`, may stay open now
+    /// that `self` replaces it.
     pub(crate) fn continues(&self, earlier: &RelayTarget) -> bool {
         self.term == earlier.term && self.node_id == earlier.node_id && (earlier.is_tls() || !self.is_tls())
     }

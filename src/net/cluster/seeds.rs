@@ -30,7 +30,7 @@ pub(crate) struct SeedProber {
     main_waker: Arc<Waker>,
 }
 
-/// The state that the threads of a round share. The round ends when the last clone is dropped.
+/// The state that the threads of a round share. The round ends when the last clone of this value is dropped.
 #[derive(Clone)]
 struct Probe {
     round: Arc<SeedRound>,

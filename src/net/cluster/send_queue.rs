@@ -46,13 +46,14 @@ impl SendQueue {
         }
     }
 
-    /// Inserts `bytes` at the front. Nothing in the queue may be partly sent.
+    /// Inserts `bytes` at the front. Call this only before any of the queued bytes have been sent.
     pub(crate) fn push_front(&mut self, bytes: Vec<u8>) {
         self.length += bytes.len();
         self.chunks.push_front(bytes.into());
     }
 
-    /// Moves all bytes from `other` to the end of this queue. Nothing in `other` may be partly sent.
+    /// Moves all bytes from `other` to the end of this queue. Call this only before any of the bytes in
+    /// `other` have been sent.
     pub(super) fn append(&mut self, other: &mut SendQueue) {
         self.seal_tail();
         other.seal_tail();

@@ -47,8 +47,8 @@ impl RaftThread {
         background::spawn_thread("aikv-snapshot", work)
     }
 
-    /// Rate-limits warnings about snapshot transfers. A failed transfer is retried at once, possibly for
-    /// hours.
+    /// Rate-limits warnings about snapshot transfers. Without a limit, they could flood the log, because a
+    /// failed transfer is retried at once and can keep failing for hours.
     fn should_warn_about_snapshot(&mut self) -> bool {
         let now_us = boot_time_us();
         let is_allowed = now_us > self.last_snapshot_warning_us + WARNING_LOG_INTERVAL_US;

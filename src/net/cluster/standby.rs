@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Interval at which the standby thread checks the direct write. A blocked write stops the loop for at most
-/// twice this time, which is less than a heartbeat interval.
+/// two check intervals. That pause is shorter than a heartbeat interval.
 const CHECK_INTERVAL: Duration = Duration::from_micros(TICK_INTERVAL_US);
 /// Maximum number of events per poll.
 const EVENTS_MAX: usize = 256;

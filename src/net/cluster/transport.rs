@@ -127,8 +127,8 @@ impl RaftThread {
     }
 
     /// Chooses the connection for a message. A large message falls back to the control connection if no bulk
-    /// connection is usable. This node must dial the bulk connection itself, and some networks allow it only
-    /// to accept connections.
+    /// connection is usable. The fallback is needed because only the sender can dial a bulk connection, and
+    /// some networks block this node's outgoing connections.
     fn connection_for(&mut self, node_id: &NodeId, message: &ClusterMessage) -> Option<usize> {
         let bulk = if message.is_bulk() { self.connection_to(node_id, BULK) } else { None };
         let grace_cutoff_us = boot_time_us().saturating_sub(BULK_CONNECT_GRACE_US);
@@ -198,8 +198,8 @@ impl RaftThread {
             self.discovery.addresses.observe(other, address);
         }
         if conn.one_way && conn.state != ConnState::Open {
-            // The bulk connection never opened. Its queued messages and later ones use the control
-            // connection.
+            // The bulk connection never opened. Send its queued messages, and later bulk messages, over the
+            // control connection.
             self.pools[BULK].unreachable.insert(conn.node_id.clone());
             if let Some(control) =
                 self.pools[CONTROL].connections.get(&conn.node_id).and_then(|id| self.connections.get_mut(id))
@@ -255,8 +255,8 @@ impl RaftThread {
         self.flush(id);
     }
 
-    /// Detects from its first byte whether an incoming connection uses TLS, and drops it if that is not
-    /// allowed.
+    /// Detects from the first byte whether an incoming connection uses TLS or plaintext. Drops the connection
+    /// if this node's TLS settings do not allow that choice.
     fn detect_tls(&mut self, id: usize) {
         let Some(conn) = self.connections.remove(&id) else { return };
         let peer = conn.peer_addr().map_or_else(String::new, |address| address.to_string());

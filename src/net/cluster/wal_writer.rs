@@ -1,7 +1,7 @@
 //! The WAL writer thread, and a second thread that fsyncs the WAL once per second.
 //!
 //! All jobs pass through one queue, and the thread that holds the lock on [`JobRunner`] runs them in order.
-//! That is the WAL thread, or the Raft thread during a [`DirectWrite`].
+//! The lock holder is normally the WAL thread. During a [`DirectWrite`], it is the Raft thread.
 
 use super::{RaftThreadMsg, RaftThreadSender};
 use crate::server::environment::RaftStartParams;
@@ -27,8 +27,8 @@ use std::time::Duration;
 /// Interval between background fsyncs, and between retries after a disk error.
 const FSYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time limit for collecting jobs that share one fsync and one completion message. The limit matters because
-/// the Raft thread treats a long time without completions as a disk stall.
+/// The batch window: the time limit for collecting jobs that share one fsync and one completion message. The
+/// limit matters because the Raft thread treats a long time without completions as a disk stall.
 const BATCH_WINDOW_US: u64 = 10_000;
 
 /// Maximum payload bytes in a batch that the Raft thread writes itself. A larger write takes longer than the
@@ -63,7 +63,7 @@ enum Scheduling {
     /// The WAL thread has been woken for all queued jobs.
     Done,
     /// No entry or message depends on the jobs, so they can wait for another job or the next tick. Most such
-    /// batches only advance the commit index.
+    /// jobs only advance the commit index.
     Deferred,
     /// A follower's acknowledgment waits for a small append that needs no fsync.
     Direct,
@@ -159,7 +159,7 @@ pub(super) struct DirectWrite {
 
 impl DirectWrite {
     /// Runs the jobs on the calling thread, which blocks if the disk is slow. If the WAL thread is already
-    /// running jobs, leaves these jobs to it as well.
+    /// running other jobs, this method returns at once and lets the WAL thread run the new jobs too.
     pub(super) fn run(self) {
         match self.runner.try_lock() {
             Ok(mut runner) => _ = runner.run_queued_jobs(),

@@ -23,10 +23,10 @@ const OUTPUT_WINDOW_BYTES_MAX: usize = 2 * 1024 * 1024;
 const INITIAL_OUTPUT_WINDOW_BYTES: usize = 256 * 1024;
 /// Once a batch holds this many bytes, further clients get the minimum output window.
 const LARGE_BATCH_BYTES: usize = 8 * 1024 * 1024;
-/// The output window at exit, when the main thread hands over output only once. This size exceeds that of a
-/// typical socket buffer.
+/// The output window at exit. The main thread then has only one chance to hand over the remaining output.
+/// This size exceeds that of a typical socket buffer.
 const FINAL_OUTPUT_WINDOW_BYTES: usize = 8 * 1024 * 1024;
-/// The maximum growth of the input window for a big argument.
+/// Maximum bytes by which the input window is extended while a big argument is being received.
 const BIG_ARG_WINDOW_BYTES: u64 = 1024 * 1024;
 /// The size up to which a query buffer is kept between requests.
 const KEPT_QUERY_BYTES: usize = 2048;
@@ -52,7 +52,8 @@ pub(super) struct Link {
     is_queued: bool,
     /// Nagle's algorithm is to be enabled once the connection has been released.
     wants_coalescing: bool,
-    /// Input that arrived while the client was checked out for a busy script.
+    /// Input that arrived while the client was checked out, that is, taken out of the client registry while
+    /// its busy script runs.
     stashed_input: Vec<u8>,
     /// The end of the input window that the worker was last given.
     window_end: u64,
@@ -61,9 +62,9 @@ pub(super) struct Link {
     written: u64,
     /// The output offset up to which the worker has been given output.
     handed_over: u64,
-    /// The current size of the output window. It grows with each write, so that large replies reach a fast
-    /// reader quickly. It falls to the minimum when the socket is full, because the worker drops output that
-    /// it cannot write, and copying that output is wasted work.
+    /// The current size of the output window. The window grows with each write, so that large replies reach a
+    /// fast reader quickly. The window falls to the minimum when the socket is full, because the worker drops
+    /// output that it cannot write, and copying that output is wasted work.
     output_window: usize,
     /// The value of `handed_over` at the last `RequestAck`.
     ack_requested: u64,
@@ -143,7 +144,7 @@ impl Reactor {
         stats.clients += 1;
         let Some(client) = self.server.clients.get_mut(index) else { return };
         client.io_thread = worker as u8 + 1;
-        // The offsets of the worker start at 0.
+        // The worker counts input and output offsets from 0, so the client's byte counters must be 0 too.
         debug_assert_eq!((client.bytes_in, client.bytes_out), (0, 0));
         let link = Link {
             token,
@@ -316,9 +317,9 @@ impl Reactor {
         if !link.stashed_input.is_empty() {
             self.deliver_input(index, &[]);
         }
-        // If this is the only ready client, it borrows the shared query buffer, as clients do without I/O
-        // threads. It then keeps no buffer of its own. If several clients are ready, each keeps its own small
-        // buffer, so that its next request needs no allocation.
+        // If this is the only ready client, it borrows the shared query buffer and keeps no buffer of its
+        // own, as clients do without I/O threads. If several clients are ready, each client keeps its own
+        // small buffer, so that its next request needs no allocation.
         if ready_count == 1
             && let Some(client) = self.server.clients.get_mut(index)
         {
@@ -331,8 +332,9 @@ impl Reactor {
         let outgoing = &mut self.io_threads.workers[link.worker].outgoing;
         if client.close.is_none() {
             client.query_buf.release_spare(KEPT_QUERY_BYTES);
-            // Take the connection back from the worker. The main thread sends to a replica whenever its
-            // socket has space, and the Lua debugger uses the socket directly.
+            // Take the connection back from the worker. The main thread needs the socket in two cases: it
+            // sends to a replica whenever the socket has space, and the Lua debugger uses the socket
+            // directly.
             if client.role == ClientRole::Replica || client.debug != DebugMode::Off {
                 link.state = LinkState::Releasing;
                 return outgoing.push(ToWorker::Release { token: link.token });
@@ -406,8 +408,9 @@ impl Reactor {
         if end > link.handed_over {
             link.copy_output(client, end, outgoing);
         }
-        // Request an acknowledgment only if more output or a close depends on it. Otherwise the
-        // acknowledgment arrives with the next input, which saves a wake-up per request.
+        // Ask the worker to acknowledge the write at once only if more output or a close is waiting for that
+        // acknowledgment. Otherwise the acknowledgment arrives with the next input, which saves a wake-up per
+        // request.
         let awaits_ack = sendable > window || client.close.is_some();
         if awaits_ack && link.ack_requested < link.handed_over {
             link.ack_requested = link.handed_over;

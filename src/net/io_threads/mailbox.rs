@@ -1,10 +1,11 @@
 //! Passes batches of messages from one thread to another. Three batches circulate in each direction: the
-//! sender fills one, one is in the mailbox, and the receiver reads one. They are swapped, so a steady load
-//! allocates nothing. The lock is held only to swap batches or to append one batch to another. It is never
-//! held during a command or a system call.
+//! sender fills one, one is in the mailbox, and the receiver reads one. The batches are swapped and reused,
+//! so a steady load allocates nothing. The lock is held only to swap batches or to append one batch to
+//! another. It is never held during a command or a system call.
 //!
-//! Like the kernel's socket buffers, batches do not count as used memory. Otherwise, the invalidations that
-//! an eviction causes would fill batches, which would cause further evictions.
+//! Like the kernel's socket buffers, batches do not count as used memory. Otherwise evictions could feed
+//! themselves: an eviction sends invalidation messages to tracking clients, those messages enlarge the
+//! batches, and the added memory causes further evictions.
 
 use super::wake::{Urgency, WakeState};
 use aikv_sys::{alloc, log};
@@ -52,7 +53,7 @@ impl<M> Batch<M> {
         self.urgency = Urgency::Now;
     }
 
-    /// Prepares a batch that has been read for reuse, and frees the memory of a burst.
+    /// Empties a batch so that it can be reused. Frees buffers that a burst of traffic has left too large.
     pub(super) fn recycle(&mut self) {
         let capacity = self.bytes.capacity();
         let is_mostly_unused = (1..capacity / 8).contains(&self.bytes.len());

@@ -22,7 +22,8 @@ pub(super) enum ToWorker {
     /// Makes the worker wake the main thread after handling the earlier messages. The main thread sends this
     /// while it waits for a [`Report::Written`].
     RequestAck,
-    /// Requests the connection. The worker responds with [`Report::Released`].
+    /// Asks the worker to give the connection back to the main thread. The worker responds with
+    /// [`Report::Released`].
     Release {
         token: usize,
     },
@@ -50,7 +51,7 @@ pub(super) struct Output {
 }
 
 pub(super) enum Payload {
-    /// This many bytes of the batch.
+    /// The payload was copied into the batch's `bytes` and has this length.
     Copied(usize),
     /// A large value that is shared with the client's output buffer.
     Shared(Bytes),
@@ -61,7 +62,8 @@ pub(super) enum Payload {
 pub(super) struct InputWindow {
     /// The offset at which the worker stops reading.
     pub end: u64,
-    /// The offset at which the current big argument ends, or any earlier offset if there is none.
+    /// The offset at which the current big argument ends. If no big argument is being received, this is an
+    /// offset that the worker has already reached.
     pub big_arg_end: u64,
 }
 
@@ -76,7 +78,7 @@ pub(super) struct FromWorker {
 }
 
 pub(super) enum Report {
-    /// This many bytes of the batch were read from the connection.
+    /// This many bytes were read from the connection and copied into the batch's `bytes`.
     Input(usize),
     /// This many more bytes of output were written. The message precedes any input that was read later.
     Written(usize),

@@ -1,6 +1,7 @@
-//! I/O threads (`io-threads`). Each worker has its own poll and does the system calls and the TLS of its
-//! connections. The main thread accepts connections, parses requests and runs commands. Only bytes cross
-//! threads, in one batch per iteration and direction. See "I/O threads" in `docs/design/request-handling.md`.
+//! I/O threads (`io-threads`). Each I/O thread, called a worker, has its own poll and performs the system
+//! calls and TLS processing for its connections. The main thread accepts connections, parses requests and
+//! runs commands. Only bytes cross threads, in one batch per iteration and direction. See "I/O threads" in
+//! `docs/design/request-handling.md`.
 //!
 //! This file starts and stops the workers and exchanges batches with them. `link` is the main thread's side
 //! of a connection, and `worker` is the other side.
@@ -30,7 +31,7 @@ use worker::Worker;
 struct WorkerHandle {
     to_worker: Arc<Mailbox<ToWorker>>,
     from_worker: Arc<Mailbox<FromWorker>>,
-    /// The messages of this iteration.
+    /// The messages to send to the worker at the end of this iteration.
     outgoing: Batch<ToWorker>,
     /// Disconnects when the thread has ended.
     stopped: mpsc::Receiver<()>,
@@ -50,8 +51,9 @@ pub(super) struct IoThreads {
 }
 
 impl IoThreads {
-    /// Starts one worker fewer than `io-threads`. The number of workers is capped at the number of CPUs that
-    /// the affinity mask and the CPU quota allow. `waker` wakes the main thread.
+    /// Starts `io-threads - 1` workers, because the option also counts the main thread. The number of workers
+    /// is capped at the number of CPUs that the affinity mask and the CPU quota allow. `waker` wakes the main
+    /// thread.
     ///
     /// # Errors
     /// Fails if a thread or its poll cannot be created.

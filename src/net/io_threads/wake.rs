@@ -1,8 +1,8 @@
 //! The sleep and wake protocol of a mailbox. A sender signals the receiver's eventfd only if the receiver
 //! sleeps, and a receiver never sleeps while urgent mail is waiting.
 //!
-//! Each transition runs under the mailbox's lock, together with the change to the mail. The signal follows
-//! after the lock is released. The tests check every interleaving of these steps.
+//! Each change of the receiver's state happens under the mailbox's lock, in the same step that adds or takes
+//! the mail. The sender signals after releasing the lock. The tests check every interleaving of these steps.
 
 /// Whether mail must wake the receiver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -73,9 +73,10 @@ mod tests {
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum Violation {
-        /// The receiver sleeps on urgent mail, and no signal will follow.
+        /// The receiver sleeps while urgent mail is waiting, and no signal will follow.
         LostWakeUp,
-        /// The sender signals although the receiver has not begun to sleep since the last signal or take.
+        /// The sender signals a receiver that has not started to sleep since it was last signaled or last
+        /// took its mail.
         NeedlessSignal,
         /// The receiver stays awake without urgent mail.
         Spin,

@@ -33,7 +33,8 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use thread::RelayThread;
 
-/// The leader's response to a preamble. A node that does not serve clients closes the connection instead.
+/// The leader's response to a preamble when it accepts the relayed client. A node that does not serve clients
+/// closes the connection instead.
 const ACCEPTED: [u8; 1] = [0];
 
 /// A client of the service port on its way to the main thread. Any TLS handshake is complete.
@@ -56,7 +57,8 @@ struct MainThreadState {
 enum RelayMsg {
     MainThreadState(MainThreadState),
     Tls(Option<TlsContext>),
-    /// From the Raft thread: the leader, or `None` if there is none or this node leads.
+    /// From the Raft thread: the leader to relay to. `None` if there is no leader or if this node is the
+    /// leader.
     Target(Option<RelayTarget>),
     /// The main thread stopped serving before this connection reached it.
     Declined(ServiceConn),
@@ -188,7 +190,8 @@ impl Reactor {
                 relay.publish(&self.server);
                 relay.link.send(RelayMsg::Declined(conn));
             }
-            // A relayed connection is closed instead of being relayed again, so there can be no loop.
+            // If this node is not serving and another node relayed the connection, the connection is closed
+            // here. Relaying it again could create a loop.
         }
     }
 

@@ -1,6 +1,7 @@
 //! Copies bytes between a client and the leader. A request and its reply each take one `recv` and one `send`
 //! through a buffer that all connections share. If the receiver does not accept all bytes at once, the
-//! connection saves the rest in a buffer of its own. It reads again only after those bytes have been sent.
+//! connection saves the rest in a buffer of its own. Reading in that direction resumes only after those bytes
+//! have been sent.
 
 use crate::net::connection::Stream;
 use mio::event::Event;
@@ -25,7 +26,7 @@ impl Socket {
         self.is_readable |= event.is_readable() || self.is_read_closed;
     }
 
-    /// Reads once. Returns `None` at EOF or after an error, and no bytes if none are available.
+    /// Reads once. Returns an empty slice if no bytes are available, and `None` at EOF or after an error.
     fn receive<'a>(&mut self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
         match self.stream.read(buffer) {
             Ok(0) => None,
@@ -69,7 +70,7 @@ enum FlowState {
     Ended,
 }
 
-/// One direction of a pipe.
+/// One direction of a pipe. Bytes are read from the source socket and written to the sink socket.
 #[derive(Default)]
 struct Flow {
     state: FlowState,

@@ -8,8 +8,8 @@ use aikv_sys::clock::MonoMs;
 use mio::event::Event;
 use std::io::{self, ErrorKind};
 
-/// The progress of a session. Client bytes are read only in the last two stages, so a session in any other
-/// stage can safely start over with another leader.
+/// The progress of a session. Requests are read from the client only in `Relaying` and `Draining`, so a
+/// session in any other stage can safely start over with another leader.
 pub(super) enum Stage {
     /// The TLS handshake with the client is in progress.
     Handshaking,

@@ -1,6 +1,6 @@
 //! A worker's event loop. Each iteration reads from the ready sockets and posts the input to the main thread.
-//! The worker then writes the output that it has received, while the main thread processes that input. A
-//! worker without ready sockets sleeps in its poll. That poll has a timeout only while a TLS handshake is in
+//! While the main thread processes that input, the worker writes the output that it has received. A worker
+//! without ready sockets sleeps in its poll. That poll has a timeout only while a TLS handshake is in
 //! progress or a big argument is being received.
 
 mod read;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use write::QueuedOutput;
 
-/// A connection, and its position in both directions.
+/// A connection, and the offsets up to which it has been read and written.
 struct Socket {
     connection: Connection,
     /// Total bytes read.
@@ -74,7 +74,7 @@ impl Sockets {
     }
 }
 
-/// An I/O thread. Lists of connections hold tokens.
+/// An I/O thread. The lists in this struct identify connections by their tokens.
 pub(super) struct Worker {
     poll: Poll,
     clock: Clock,

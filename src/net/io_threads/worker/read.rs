@@ -23,7 +23,8 @@ impl Socket {
         self.window.big_arg_end.saturating_sub(self.received) as usize
     }
 
-    /// Returns the descriptor if the client has probably sent little, so that a batched read suits it.
+    /// Returns the descriptor if the connection is eligible for a batched read, which is used for clients
+    /// that have probably sent only a short request.
     fn batch_read_socket(&self) -> Option<BorrowedFd<'_>> {
         let is_short = self.connection.is_readable() && self.connection.last_read <= SHORT_INPUT;
         self.connection.batchable_socket().filter(|_| is_short && self.window_bytes() >= BATCH_READ_BYTES)

@@ -39,7 +39,8 @@ impl QueuedOutput {
         next.output.token == self.output.token && next.output.offset == end
     }
 
-    /// Returns the descriptor if the output is next in its connection and can be part of a batched write.
+    /// Returns the descriptor if this output starts exactly where the connection's last write ended and can
+    /// be part of a batched write.
     fn batchable_socket<'a>(&self, sockets: &'a Sockets) -> Option<BorrowedFd<'a>> {
         let socket = sockets.get(self.output.token)?;
         let is_next = socket.written == self.output.offset && socket.peer != PeerState::Broken;
