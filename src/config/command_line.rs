@@ -1,7 +1,7 @@
 //! Command line parsing. AiKv's own switches, such as `--check-aof`, are parsed by clap. Configuration
 //! options follow the rules of redis-server: `--name` takes all arguments up to the next one that starts with
-//! `--`, except that its first argument may itself start with `--`. Options are converted to redis.conf
-//! lines.
+//! `--`. The first argument after `--name` is an exception: it is a value even if it starts with `--`.
+//! Options are converted to redis.conf lines.
 
 use super::error::{ConfigError, Location};
 use super::load::by_flag;
@@ -105,7 +105,8 @@ impl CommandLine {
     }
 }
 
-/// Command line arguments, separated into those for clap and configuration options.
+/// Command line arguments, separated into two groups: the switches that clap parses, and the configuration
+/// options.
 #[derive(Default)]
 struct SplitArgs {
     switches: Vec<OsString>,
@@ -149,8 +150,9 @@ impl SplitArgs {
         split
     }
 
-    /// Returns true if a configuration file was already given. As in Redis, further arguments without dashes
-    /// then form an option line.
+    /// Returns true if a configuration file was already given. As in Redis, any further arguments without
+    /// dashes are then read as a redis.conf line. For example, `aikv a.conf loglevel verbose` sets
+    /// `loglevel`.
     fn has_file(&self) -> bool {
         let mut args = self.switches.iter().map(|arg| arg.to_string_lossy());
         let mut found = false;

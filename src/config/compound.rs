@@ -8,8 +8,8 @@ use aikv_sys::util::memsize::parse_memory;
 use aikv_sys::util::num::{parse_f64, parse_i64};
 use aikv_sys::util::quote::needs_quotes;
 
-/// Parses a hostname or IP address. Anything that needs quoting is rejected: it cannot be a host and would
-/// not survive CONFIG REWRITE.
+/// Parses a hostname or IP address. Text that needs quoting is rejected. Such text cannot be a host, and
+/// CONFIG REWRITE writes hosts without quotes.
 fn host(arg: &[u8]) -> Result<String, ValueError> {
     if needs_quotes(arg) {
         return Err(ValueError::new("argument must be a host name or address"));
@@ -77,7 +77,7 @@ impl Seed {
         };
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-        // A plain number is a port without its host.
+        // Reject a plain number, which is probably a port whose host is missing.
         let is_number = host.bytes().all(|byte| byte.is_ascii_digit());
         (is_ipv6(host) || (is_name && !is_number)).then(|| Seed { host: host.to_owned(), port })
     }
@@ -343,9 +343,10 @@ impl NotifyFlags {
     pub const OVERWRITTEN: NotifyFlags = NotifyFlags(1 << 18);
     /// `c`: the value of a key was replaced by one of another type.
     pub const TYPE_CHANGED: NotifyFlags = NotifyFlags(1 << 19);
-    /// `a`: arrays. The change log uses the bits from 20 upward for its other subscribers.
+    /// `a`: arrays. This flag is bit 31, because the keyspace's change log uses the bits that follow bit 19
+    /// for other purposes, such as WATCH and client tracking.
     pub const ARRAY: NotifyFlags = NotifyFlags(1 << 31);
-    /// `A`: `g$lshzxetda`.
+    /// `A`: shorthand for `g$lshzxetda`.
     pub const ALL: NotifyFlags = NotifyFlags(0b1_0111_1111_1100).with(NotifyFlags::ARRAY);
 
     /// The flag characters, in the order in which CONFIG GET prints them.
@@ -561,7 +562,7 @@ impl SlotStats {
         self.0 & metrics.0 == metrics.0
     }
 
-    /// Returns true if commands must be measured.
+    /// Returns true if the CPU time or network traffic of each command must be recorded for its slot.
     pub(crate) const fn is_tracking(self) -> bool {
         self.0 & (SlotStats::CPU.0 | SlotStats::NETWORK.0) != 0
     }

@@ -1,5 +1,5 @@
-//! Rules for the options that locate the data files. They cover the `{port}` placeholder in `dir`, valid file
-//! names, and combinations of options that would prevent a save or the next start.
+//! Rules for the options that locate the data files. The rules expand the `{port}` placeholder in `dir`,
+//! validate file names, and reject combinations of options that would make a save or the next start fail.
 
 use super::{Config, Engine};
 use std::path::{Path, PathBuf};
@@ -36,7 +36,8 @@ impl Config {
         Some(self.start_dir.join(expanded))
     }
 
-    /// Removes the start directory from `path`. Braces in that directory's name are not placeholders.
+    /// Strips the startup directory from the front of `path`, so that a literal `{port}` in that directory's
+    /// name is not mistaken for the placeholder.
     fn configured_part<'a>(&self, path: &'a Path) -> &'a Path {
         path.strip_prefix(&self.start_dir).unwrap_or(path)
     }
@@ -45,15 +46,16 @@ impl Config {
         self.configured_part(&self.dir).to_string_lossy().contains(PORT_PLACEHOLDER)
     }
 
-    /// Returns the directory against which relative paths are resolved while the configuration is read. That
-    /// is `dir`, as in Redis, unless `dir` depends on the port, which is not known yet.
+    /// Returns the directory against which relative paths are resolved while the configuration is read.
+    /// Normally returns `dir`, as in Redis. If `dir` contains `{port}`, returns the startup directory
+    /// instead, because the port is not known yet.
     pub(super) fn base_dir(&self) -> &Path {
         if self.has_port_placeholder() { &self.start_dir } else { &self.dir }
     }
 
     /// Replaces `{port}` in `dir`, and remembers the original value for CONFIG REWRITE. If `dir` has that
-    /// placeholder, the server creates the directory itself. Relative paths of other files are then resolved
-    /// against the startup directory instead of `dir`.
+    /// placeholder, the server creates the directory itself. In that case, relative paths such as `logfile`
+    /// are resolved against the startup directory instead of `dir`.
     pub(super) fn expand_dir(&mut self) {
         if self.has_port_placeholder() {
             self.dir_template = Some(self.dir.clone());
@@ -64,7 +66,8 @@ impl Config {
         }
     }
 
-    /// Makes the options that name files outside the dataset absolute, by resolving them against `base`.
+    /// Resolves the relative paths of the log file, PID file, Unix socket, ACL file and TLS files against
+    /// `base`.
     pub(crate) fn resolve_paths(&mut self, base: &Path) {
         let paths = [
             &mut self.logfile,
@@ -84,8 +87,8 @@ impl Config {
     }
 
     /// Returns the configuration that CONFIG REWRITE must write, so that the next start finds the same data.
-    /// `dir` keeps its `{port}` placeholder only if the result still expands to the directory in use. That
-    /// may no longer be true after `CONFIG SET port`.
+    /// `dir` keeps its `{port}` placeholder only if the current port yields the directory in use. After
+    /// `CONFIG SET port`, the new port may yield another directory, so the expanded path is written instead.
     pub(super) fn for_next_start(&self) -> Config {
         let mut config = self.clone();
         if let Some(template) = &self.dir_template

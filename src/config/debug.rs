@@ -19,7 +19,7 @@ pub struct DebugSettings {
     pub reply_peak_reset_ms: Option<u64>,
     /// Delay added to each AOF flush (AOF-FLUSH-SLEEP).
     pub aof_flush_sleep_us: u64,
-    /// Advances the scan of a snapshot only on request (SNAPSHOT PAUSE).
+    /// Pauses the keyspace scan of a snapshot (SNAPSHOT PAUSE). SNAPSHOT STEP then advances the scan.
     pub pause_snapshot_scan: bool,
 }
 

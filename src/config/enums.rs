@@ -42,7 +42,7 @@ choices! {
     MaxmemoryPolicy {
         /// Approximated LRU among keys with a TTL.
         VolatileLru = "volatile-lru",
-        /// Approximately the least recently modified key with a TTL.
+        /// The least recently modified key (approximated) among keys with a TTL.
         VolatileLrm = "volatile-lrm",
         /// Approximated LFU among keys with a TTL.
         VolatileLfu = "volatile-lfu",
@@ -52,7 +52,7 @@ choices! {
         VolatileTtl = "volatile-ttl",
         /// Approximated LRU among all keys.
         AllkeysLru = "allkeys-lru",
-        /// Approximately the least recently modified of all keys.
+        /// The least recently modified key (approximated) among all keys.
         AllkeysLrm = "allkeys-lrm",
         /// Approximated LFU among all keys.
         AllkeysLfu = "allkeys-lfu",
@@ -119,7 +119,7 @@ choices! {
 
     /// The format of the time in log lines (`log-timestamp-format`).
     LogTimestampFormat {
-        /// The default of the line format.
+        /// The default timestamp format of the selected `log-format`.
         Legacy = "legacy",
         /// ISO 8601.
         Iso8601 = "iso8601",
@@ -211,14 +211,14 @@ choices! {
         Resetchannels = "resetchannels",
     }
 
-    /// Values of `sanitize-dump-payload`. AiKv always validates payloads fully; the option only affects a
-    /// counter.
+    /// Values of `sanitize-dump-payload`. AiKv always validates payloads fully. The option only selects the
+    /// payloads that INFO counts as sanitized.
     SanitizeDumpPayload {
         /// No payloads.
         No = "no",
         /// All payloads.
         Yes = "yes",
-        /// Payloads from clients, but not from the primary or from files.
+        /// Payloads from clients whose ACL user has the `sanitize-payload` flag.
         Clients = "clients",
     }
 
@@ -252,7 +252,7 @@ choices! {
 
     /// Controls when a cluster primary acknowledges a write (`cluster-write-acks`).
     WriteAcks {
-        /// After a majority of the shard has the write, so that no failover loses it.
+        /// After a majority of the shard's members have the write, so that no failover loses it.
         Quorum = "quorum",
         /// Immediately, as Redis does. A failover can lose the most recent writes.
         Local = "local",

@@ -1,8 +1,9 @@
 //! Reads options from environment variables.
 //!
-//! `AIKV_MAXMEMORY` overrides the file, and `AIKV_DEFAULT_MAXMEMORY` replaces the default, so that a
-//! container image can set defaults which the user's file overrides. With the suffix `_FILE`, the variable
-//! for a secret names a file that contains it.
+//! A variable such as `AIKV_MAXMEMORY` overrides the configuration file. A variable such as
+//! `AIKV_DEFAULT_MAXMEMORY` replaces only the built-in default, so a container image can set defaults that
+//! the user's file overrides. A secret can also be read from a file: for example, `AIKV_REQUIREPASS_FILE`
+//! names a file that contains the password.
 //!
 //! Other programs use the same prefix. Kubernetes sets `AIKV_SERVICE_PORT` and `AIKV_PORT=tcp://...` in every
 //! pod of a namespace that has a Service named `aikv`. An unknown name, or a value such as `tcp://...`, is
@@ -20,10 +21,11 @@ const PREFIX: &str = "AIKV_";
 const DEFAULT_PREFIX: &str = "AIKV_DEFAULT_";
 const FILE_SUFFIX: &str = "_FILE";
 
-/// An unknown variable is reported as a misspelled option if it is at most this many edits away from one.
+/// An unknown variable is reported as a typo if its name is at most this many edits away from the name of an
+/// option.
 const MAX_TYPO_EDITS: usize = 2;
 
-/// The variables of the process that start with `AIKV_`, sorted by name.
+/// The environment variables whose names start with `AIKV_`, sorted by name.
 #[derive(Default)]
 pub(super) struct Variables(Vec<Variable>);
 
@@ -32,7 +34,7 @@ struct Variable {
     value: OsString,
 }
 
-/// The rank of a variable relative to the configuration file.
+/// Whether the configuration file overrides a variable, or the variable overrides the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Precedence {
     BelowFile,
@@ -45,7 +47,8 @@ impl Variables {
         let mut variables: Vec<Variable> = named
             .filter(|variable| variable.name.starts_with(PREFIX) && !variable.is_service_link())
             .collect();
-        // The port of a Kubernetes Service named `aikv` is not the option `service-port`.
+        // For a Service named `aikv`, Kubernetes sets `AIKV_SERVICE_HOST` and `AIKV_SERVICE_PORT`. Drop both,
+        // so that the latter is not mistaken for the option `service-port`.
         if variables.iter().any(|variable| variable.name == "AIKV_SERVICE_HOST") {
             variables
                 .retain(|variable| !["AIKV_SERVICE_HOST", "AIKV_SERVICE_PORT"].contains(&&*variable.name));
@@ -54,7 +57,7 @@ impl Variables {
         Variables(variables)
     }
 
-    /// Sets the options of the variables that have the given precedence.
+    /// Reads the variables that have the given precedence, and sets the corresponding options.
     pub(super) fn read(&self, loader: &mut Loader, precedence: Precedence) -> Result<(), ConfigError> {
         let mut seen: Vec<(&OptionSpec, &str)> = Vec::new();
         for variable in self.0.iter().filter(|variable| variable.precedence() == precedence) {
@@ -67,7 +70,8 @@ impl Variables {
                 ));
             }
             seen.push((option, &variable.name));
-            // A variable replaces an option whose directives accumulate, such as `save`.
+            // Repeated directives for an option such as `save` accumulate, but a variable must replace the
+            // earlier value.
             loader.forget(option);
             redis_conf::set(loader, option, option.name, &[&value], &location)?;
             loader.external_options.push(option);
@@ -95,7 +99,8 @@ impl Variable {
         self.name.strip_prefix(DEFAULT_PREFIX).unwrap_or(&self.name[PREFIX.len()..])
     }
 
-    /// Returns the option that this variable sets and its value, or `None` if the variable is ignored.
+    /// Returns the option that this variable sets and the option's new value, or `None` if the variable is
+    /// ignored.
     fn resolve(
         &self,
         loader: &mut Loader,
@@ -103,8 +108,8 @@ impl Variable {
     ) -> Result<Option<(&'static OptionSpec, Vec<u8>)>, ConfigError> {
         let file_of = || self.key().strip_suffix(FILE_SUFFIX).and_then(by_key);
         let reason = match (by_key(self.key()), file_of()) {
-            // Ignore an empty secret, which a deployment template produces from an undefined variable. It
-            // would otherwise remove the password that the configuration file sets.
+            // Ignore an empty secret, because it would remove the password that the configuration file sets.
+            // A deployment template produces an empty value when one of its variables is undefined.
             (Some(option), _) | (_, Some(option)) if option.has(SENSITIVE) && self.value.is_empty() => {
                 "the variable is empty".to_owned()
             }
@@ -185,7 +190,7 @@ impl ExternalValue {
 }
 
 impl Config {
-    /// Keeps the current value of the option `name` out of the configuration file.
+    /// Marks the current value of the option `name` as external, so that CONFIG REWRITE does not save it.
     pub(crate) fn mark_external(&mut self, name: &str) {
         let value = super::lookup(name.as_bytes()).map(|option| ExternalValue::of(option, self));
         self.external_values.extend(value);

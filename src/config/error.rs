@@ -73,8 +73,8 @@ impl ConfigError {
     }
 
     /// Returns the multi-line report in Redis' format, which the Redis test suite expects on standard error.
-    /// The report is empty unless the error is in a line of redis.conf syntax. For other errors, it would add
-    /// nothing to the one-line message.
+    /// The report is empty unless the error is in a line of redis.conf syntax. For other errors, a report
+    /// would add nothing to the one-line message.
     pub(crate) fn redis_report(&self) -> String {
         let (Some(line), Some(text)) = (self.line, &self.redis.line) else { return String::new() };
         let source = match self.file {
@@ -130,7 +130,7 @@ impl Display for ConfigWarning {
     }
 }
 
-/// Returns `value` for use in a message, hidden if the option is `SENSITIVE`.
+/// Returns `value` for use in a message, or `(hidden)` if the option is `SENSITIVE`.
 pub(super) fn redact_value(option: &OptionSpec, value: &str) -> String {
     match () {
         () if option.has(SENSITIVE) => "(hidden)".to_owned(),

@@ -1,7 +1,8 @@
 //! The options of Redis and Valkey that have no effect in AiKv. They are accepted so that existing
 //! configuration files and tools work, and each has a note that explains why it is ignored.
 //!
-//! The entries have the format of the table in the `options` module, and are expanded there.
+//! The entries have the same format as the option table in the `options` module. That module invokes the
+//! macro below, which appends these entries to the table.
 
 pub(super) const NO_IO_TUNING: Option<&str> =
     Some("I/O threads do all reads and writes of their clients, and need no tuning");
@@ -64,16 +65,16 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             note: Some("AiKv has no such checks");
         /// Number of pipelined commands that are decoded and prefetched at once.
         "lookahead" lookahead: u32 = 16, int(1, INT_MAX), MODIFIABLE, note: AUTOMATIC_PREFETCH;
-        /// Keep the I/O threads active without load.
+        /// Keep the I/O threads active even when there is no load.
         "io-threads-always-active" io_threads_always_active: bool = false, YesNo, MODIFIABLE | HIDDEN,
             note: NO_IO_TUNING;
-        /// Number of I/O threads from which replies are sent without a copy.
+        /// Minimum number of I/O threads needed to send replies without copying them.
         "min-io-threads-avoid-copy-reply" min_io_threads_avoid_copy_reply: u32 = 7, int(0, INT_MAX),
             MODIFIABLE | HIDDEN, note: NO_IO_TUNING;
-        /// Size in bytes from which a string is sent without a copy.
+        /// Minimum size in bytes of a string that is sent without being copied.
         "min-string-size-avoid-copy-reply" min_string_size_avoid_copy_reply: u32 = 16384, int(0, INT_MAX),
             MODIFIABLE | HIDDEN, note: Some("the size is fixed");
-        /// Size in bytes from which I/O threads send a string without a copy.
+        /// Minimum size in bytes of a string that I/O threads send without copying it.
         "min-string-size-avoid-copy-reply-threaded" min_string_size_avoid_copy_reply_threaded: u32 = 65536,
             int(0, INT_MAX), MODIFIABLE | HIDDEN, note: NO_IO_TUNING;
     }
@@ -219,7 +220,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Number of threads that run during loading and resharding.
         "search-min-operation-workers" search_min_operation_workers: u32 = 4, int(0, UINT_MAX), MODIFIABLE,
             note: NO_SEARCH_THREADS;
-        /// Number of threads that prefer queries to indexing.
+        /// Number of threads that give queries priority over indexing.
         "search-workers-priority-bias-threshold" search_workers_priority_bias_threshold: u32 = 1,
             int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
         /// Number of threads that coordinate queries in a cluster.
@@ -267,7 +268,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Store document IDs without compression.
         "search-raw-docid-encoding" search_raw_docid_encoding: bool = false, YesNo, MODIFIABLE,
             note: NO_SEARCH_TUNING;
-        /// Number of alternatives from which a union uses a heap.
+        /// Minimum number of alternatives for which a union query uses a heap.
         "search-union-iterator-heap" search_union_iterator_heap: u32 = 20, int(0, UINT_MAX), MODIFIABLE,
             note: NO_SEARCH_TUNING;
         /// Maximum growth of a vector index in one step, in bytes.
@@ -282,7 +283,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Enable experimental features, such as the COLLECT reducer.
         "search-enable-unstable-features" search_enable_unstable_features: bool = false, YesNo, MODIFIABLE,
             note: Some("all search features are always enabled");
-        /// Response of a query to a lack of memory.
+        /// How a query behaves when memory runs out.
         "search-on-oom" search_on_oom: String = "return".to_owned(), TEXT, MODIFIABLE,
             note: Some("a query that exceeds the request budget always fails");
         /// Path of the configuration for Chinese word segmentation.

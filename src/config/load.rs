@@ -1,5 +1,6 @@
-//! Builds the [`Config`] at startup. The file is read first, then standard input, environment variables and
-//! the command line options, and the last value wins. Loading has no side effects apart from reading files.
+//! Builds the [`Config`] at startup. The sources are read in this order: the file, standard input,
+//! environment variables and command line options. The last value for an option wins. Loading has no side
+//! effects apart from reading files.
 
 use super::command_line::CommandLine;
 use super::data_files::Conflict;
@@ -17,9 +18,9 @@ use std::path::Path;
 /// The file that is loaded if no configuration file is given. A missing default file is not an error.
 const DEFAULT_FILE: &str = "config.toml";
 
-/// A shorter cluster secret causes a warning.
+/// A cluster secret shorter than this causes a warning.
 const MIN_SECRET_BYTES: usize = 16;
-/// A longer `cluster-secret-file` is probably the wrong file.
+/// A `cluster-secret-file` of this size or more is rejected, because it is probably the wrong file.
 const MAX_SECRET_BYTES: u64 = 64 * 1024;
 
 /// The syntax of a configuration file.
@@ -100,15 +101,16 @@ impl Loader {
         Ok(())
     }
 
-    /// Makes the next directive for `option` count as its first. This call does not change the option's
-    /// value.
+    /// Makes the next directive for `option` count as the first one, so that it replaces the option's value
+    /// instead of adding to it. The value stays unchanged until then.
     pub(super) fn forget(&mut self, option: &OptionSpec) {
         self.seen.retain(|(given, _)| given.name != option.name);
     }
 
     /// Adds a `user` directive: a name followed by rules. If another file has declared the same user, this
-    /// directive replaces that declaration. CONFIG REWRITE relies on this to override a user that an included
-    /// file declares. A duplicate within one file is kept, and is rejected when the users are created.
+    /// directive replaces that declaration. CONFIG REWRITE relies on this rule to override a user that an
+    /// included file declares. If one file declares a user twice, both directives are kept here, and the
+    /// server reports an error when it creates the users.
     pub(super) fn add_user(&mut self, directive: String, location: &Location) {
         let name_of =
             |directive: &str| split_args(directive.as_bytes()).and_then(|args| args.into_iter().next());
@@ -206,7 +208,7 @@ impl Loader {
         config.check_distinct_files()
     }
 
-    /// Checks `cluster-seeds` and the related options, with which nodes form a cluster automatically.
+    /// Checks `cluster-seeds` and the other options that let nodes form a cluster automatically.
     fn check_seeds(&mut self) -> Result<(), Conflict> {
         let config = &self.config;
         let (seeds, nodes, shards) =
@@ -271,7 +273,7 @@ impl Loader {
     }
 
     /// Rejects `port = 0` in a TOML file if there is no Unix socket or TLS port either. Port 0 disables TCP,
-    /// so this is almost certainly a mistake.
+    /// so no client could connect, which is almost certainly a mistake.
     fn check_reachable(&self) -> Result<(), ConfigError> {
         let config = &self.config;
         match &self.port_zero_location {
@@ -330,7 +332,8 @@ impl Config {
         loader.finish()
     }
 
-    /// Returns the port on which other nodes probe this one, or 0 if that port is disabled.
+    /// Returns the port on which other nodes contact this node as one of their `cluster-seeds`, or 0 if that
+    /// port is disabled.
     pub(crate) fn seed_port(&self) -> u16 {
         if self.tls_cluster { self.tls_port } else { self.port }
     }

@@ -122,13 +122,13 @@ impl Config {
         self.cluster_enabled && !self.is_single_mode()
     }
 
-    /// Returns the maximum number of file descriptors per client. A client that is relayed to the leader
-    /// needs a second connection.
+    /// Returns the maximum number of file descriptors per client. With `cluster-mode single`, a follower
+    /// needs a second connection to relay a client's requests to the leader.
     pub(crate) fn files_per_client(&self) -> u64 {
         if self.is_single_mode() { 2 } else { 1 }
     }
 
-    /// Checks that the service ports fit the other options.
+    /// Checks that `service-port` and `service-tls-port` do not conflict with other options.
     pub(crate) fn check_service_ports(&self) -> Result<(), data_files::Conflict> {
         let mut in_use = vec![self.port, self.tls_port, self.cluster_port, self.metrics_port];
         let ports = [("service-port", self.service_port), ("service-tls-port", self.service_tls_port)];
@@ -173,8 +173,9 @@ impl Config {
         self.min_replicas_to_write > 0 && self.min_replicas_max_lag > 0
     }
 
-    /// Returns the name and value of every option that matches the glob `pattern`. A hidden option matches
-    /// only a pattern without wildcards. A matching alias is returned under the alias name.
+    /// Returns the name and value of every option that matches the glob `pattern`. An option with the
+    /// `HIDDEN` flag is returned only if `pattern` is its exact name. A matching alias is returned under the
+    /// alias name.
     pub fn get(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
         self.get_all(&[pattern])
     }
@@ -184,7 +185,8 @@ impl Config {
         self.get_bytes(patterns).into_iter().map(|(name, value)| (name, lossy(&value))).collect()
     }
 
-    /// Like [`Config::get_all`], but returns the exact bytes of passwords.
+    /// Like [`Config::get_all`], but returns the values as bytes, so that a password that is not valid UTF-8
+    /// stays intact.
     pub(crate) fn get_bytes(&self, patterns: &[&[u8]]) -> Vec<(&'static str, Vec<u8>)> {
         let is_match = |name: &str, hidden: bool| {
             patterns.iter().any(|pattern| {
@@ -205,8 +207,8 @@ impl Config {
     }
 
     /// Sets several options atomically and returns the hooks that the caller must apply, without duplicates.
-    /// If one of those fails, roll back with [`Config::restore`]. [`Config::set_for`] also checks that the
-    /// client may set the options.
+    /// If a hook fails, roll back with [`Config::restore`]. [`Config::set_for`] also checks that the client
+    /// may set the options.
     ///
     /// # Errors
     ///

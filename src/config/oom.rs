@@ -18,7 +18,7 @@ const OOM_SCORE_MAX: i32 = 1000;
 
 impl Config {
     /// Returns the score for `class`. `base` is the process's score before any adjustment. Returns `None` if
-    /// adjustment is disabled, or if it is relative and `base` is unknown.
+    /// `oom-score-adj` is `no`. Also returns `None` if the adjustment is relative and `base` is unknown.
     pub(crate) fn oom_score(&self, class: OomClass, base: Option<i32>) -> Option<i32> {
         let value = self.oom_score_adj_values[class as usize];
         let score = match self.oom_score_adj {

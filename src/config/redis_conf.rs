@@ -160,7 +160,8 @@ fn run_directive(
     }
 }
 
-/// Returns the feature of the module at `path`, if AiKv has that feature built in.
+/// Returns the name of the built-in feature that replaces the module at `path`, or `None` if AiKv has no such
+/// feature.
 fn built_in_module(path: &str) -> Option<&'static str> {
     let file = Path::new(path).file_name()?.to_str()?.to_ascii_lowercase();
     // Release archives append the platform and version, as in `rejson.Linux-x86_64.2.8.4.so`.
@@ -175,8 +176,8 @@ fn built_in_module(path: &str) -> Option<&'static str> {
     }
 }
 
-/// Reads the files that match `pattern`, which is relative to the current value of `dir`. A pattern with
-/// wildcards may match no file.
+/// Reads the files that match `pattern`, which is relative to the current value of `dir`. If a pattern with
+/// wildcards matches no file, that is not an error.
 pub(super) fn include(
     loader: &mut Loader,
     pattern: &str,

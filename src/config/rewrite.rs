@@ -1,7 +1,8 @@
 //! CONFIG REWRITE: produces the new contents of the configuration file, in the file's existing syntax.
 //! Loading those contents yields the current configuration. Comments, ordering and unchanged lines are
-//! preserved. Options missing from the file are added only if they differ from their defaults or from what an
-//! included file sets. Values from the environment are never written. The caller writes the file.
+//! preserved. An option that the file does not mention is added only if it differs from the value that it
+//! would otherwise get: its default, or the value from an included file. Values from the environment are
+//! never written. The caller writes the file.
 
 use super::error::{ConfigError, Location};
 use super::load::{ConfigSyntax, Loader};
@@ -115,8 +116,8 @@ impl ConfFile {
 
     /// Applies and classifies a line. Returns `None` if the line is an invalid directive that would prevent a
     /// start. Two errors are tolerated: an invalid value for an option, and an `include` of an unreadable
-    /// file. Such a line sets nothing, so the affected options are rewritten if their current values differ
-    /// from the loaded ones.
+    /// file. Such a line sets nothing in `self.loaded`. An option that the line should have set is therefore
+    /// rewritten if its current value differs from its value in `self.loaded`.
     fn apply(&mut self, line: &[u8]) -> Option<LineKind> {
         if line.is_empty() || line.starts_with(b"#") {
             return Some(LineKind::Other);
@@ -175,14 +176,16 @@ impl ConfFile {
         self.lines.iter().filter(|line| line.kind == kind).count()
     }
 
-    /// Replaces the lines of `kind` with `wanted` at the end of the file, where they override included files.
+    /// Deletes the lines of `kind` and appends `wanted` to the end of the file. There, the new lines override
+    /// included files.
     fn move_to_end(&mut self, kind: LineKind, wanted: Vec<String>) {
         self.lines.retain(|line| line.kind != kind);
         self.added.extend(wanted);
     }
 
     /// Replaces each line of `kind` with the next line of `wanted`. If `wanted` is longer, its remaining
-    /// lines are inserted after the last replaced line. If it is shorter, the surplus old lines are deleted.
+    /// lines are inserted after the last replaced line. If `wanted` is shorter, the surplus old lines are
+    /// deleted.
     fn replace(&mut self, kind: LineKind, wanted: Vec<String>) {
         let (mut remaining, mut wanted) = (self.count(kind), wanted.into_iter());
         self.lines.retain_mut(|line| {
@@ -400,8 +403,8 @@ include other.conf
         assert!(config.rewrite_text("[server", ConfigSyntax::Toml, RewriteScope::Changed).is_err());
     }
 
-    /// Rewriting a random configuration over another one, in either syntax, yields a file that loads as the
-    /// new one.
+    /// Writes a file for one random configuration, then rewrites that file for a second one. Loading the
+    /// result must yield the second configuration, in either syntax.
     #[test]
     fn rewritten_files_round_trip() {
         let seed = 20261122;

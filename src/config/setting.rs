@@ -11,8 +11,9 @@ use std::path::{Component, Path, PathBuf};
 /// Parses and prints option values of type `V`. Each entry of the option table contains a `Setting` that
 /// carries the bounds, while the `Config` field holds the plain value.
 pub(super) trait Setting<V> {
-    /// Parses `args`, the arguments after the option name. `old` is the current value, for settings that
-    /// update only part of it or are relative to it.
+    /// Parses `args`, the arguments after the option name. `old` is the current value. For example,
+    /// `client-output-buffer-limit` updates only part of `old`, and a relative `dir` is resolved against
+    /// `old`.
     fn parse(&self, args: &[&[u8]], old: &V, occurrence: Occurrence) -> Result<V, ValueError>;
 
     /// Formats the value for CONFIG GET.
@@ -77,8 +78,8 @@ impl ValueError {
         ValueError { redis_text: reply.into(), startup_text: None }
     }
 
-    /// Returns the reason for a startup error such as `port = 70000: <reason>`. The subject "argument" is
-    /// dropped because the option precedes the text.
+    /// Returns the reason for a startup error such as `port = 70000: <reason>`. The leading word "argument"
+    /// is dropped, because the message already names the option.
     pub(crate) fn startup_message(&self) -> String {
         if let Some(plain) = &self.startup_text {
             return plain.clone();
@@ -159,9 +160,11 @@ pub(super) struct Int {
     pub min: i128,
     /// Largest accepted value.
     pub max: i128,
-    /// Accepted values outside this range are silently clamped to it.
+    /// A narrower range. A value that is within `min..=max` but outside this range is accepted and silently
+    /// clamped.
     pub clamp: Option<(i128, i128)>,
-    /// The minimum shown in the startup error. Set for options that accept 0 only to disable the feature.
+    /// The minimum shown in the startup error. Used for options such as `port`, where 0 is valid but disables
+    /// the feature.
     pub displayed_min: Option<i128>,
 }
 
@@ -173,7 +176,7 @@ pub(super) const fn int(min: i128, max: i128) -> Int {
 /// A TCP port. 0 disables the listener.
 pub(super) const PORT: Int = Int { displayed_min: Some(1), ..int(0, 65535) };
 
-/// An integer in a range, or 0 for automatic.
+/// An integer in a range, or 0 to let the server choose the value.
 pub(super) struct ZeroOr(pub Int);
 
 impl Setting<u16> for ZeroOr {

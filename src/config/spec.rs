@@ -19,7 +19,8 @@ pub(crate) const PROTECTED: OptionFlags = 8;
 pub(crate) const HIDDEN: OptionFlags = 16;
 /// CONFIG SET is rejected while the dataset is loading.
 pub(crate) const DENY_LOADING: OptionFlags = 32;
-/// The apply hook runs even if the value is unchanged, because the file that it names may have changed.
+/// The option's `ApplyHook` runs even if the value is unchanged, because the value names a file whose
+/// contents may have changed.
 pub(crate) const VOLATILE: OptionFlags = 64;
 /// Lets CONFIG SET set an `IMMUTABLE` option to its current value. Some tools write back everything that
 /// CONFIG GET returns, skipping only the options that are immutable in Redis. Options that are immutable only
@@ -31,7 +32,7 @@ pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs)]
 pub enum ApplyHook {
-    /// No action: the value is read wherever it is used.
+    /// No action is needed, because the server reads the option each time it needs the value.
     None,
     AofGc,
     Appendfsync,
@@ -41,9 +42,9 @@ pub enum ApplyHook {
     Cluster,
     CrashLog,
     Dir,
-    /// The size limits of the compact encodings.
+    /// A size limit of a compact encoding has changed.
     Encodings,
-    /// The number of replicas within `min-replicas-max-lag`.
+    /// `min-replicas-to-write` or `min-replicas-max-lag` has changed.
     GoodReplicas,
     Hz,
     JemallocThread,
@@ -58,7 +59,7 @@ pub enum ApplyHook {
     ReplBacklog,
     RequirePass,
     Save,
-    /// The Lua memory limit.
+    /// The Lua memory limit has changed.
     Scripts,
     Slowlog,
     SocketGroup,
@@ -124,7 +125,7 @@ pub(crate) type SetFn = fn(&mut Config, &[&[u8]], Occurrence) -> Result<bool, Va
 
 /// The metadata and accessors of one configuration option.
 pub(crate) struct OptionSpec {
-    /// The name used in redis.conf, in CONFIG and, after `--`, on the command line.
+    /// The name used in redis.conf and in CONFIG commands. On the command line, it is written as `--name`.
     pub name: &'static str,
     /// Alternative names, accepted wherever `name` is.
     pub aliases: &'static [&'static str],
@@ -219,7 +220,7 @@ macro_rules! options {
             pub start_dir: PathBuf,
             /// The value of `dir` before `{port}` was expanded. `None` if it had no placeholder.
             pub dir_template: Option<PathBuf>,
-            /// A digest of the contents of `cluster-secret-file`. Empty without that option.
+            /// A digest of the contents of `cluster-secret-file`. Empty if that option is not set.
             pub cluster_secret: super::Secret,
             /// Settings changed by DEBUG.
             pub debug: super::DebugSettings,

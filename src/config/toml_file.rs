@@ -25,7 +25,8 @@ impl SourceFile<'_> {
         Location { file: Some(self.path.to_owned()), line: Some(line) }
     }
 
-    /// Converts an error of the TOML parser, whose messages do not name the key.
+    /// Converts an error from the TOML parser. Adds the key where possible, because the parser's messages do
+    /// not name it.
     fn syntax_error(&self, error: &toml::de::Error) -> ConfigError {
         let span = error.span().unwrap_or(0..0);
         let location = self.location(span.clone());
@@ -49,8 +50,8 @@ fn key_of_line(line: &str) -> Option<&str> {
     Some(line.split_once('=')?.0.trim()).filter(|key| !key.contains(' '))
 }
 
-/// Builds the error message for a section or key `name` that `line` defines a second time. `earlier` holds
-/// the lines before `line`.
+/// Builds the error message for a duplicate section or key called `name`. `line` is the second definition.
+/// `earlier` holds the lines before `line`.
 fn duplicate_message(name: &str, line: &str, earlier: &[&str]) -> String {
     let place =
         |index: Option<usize>| index.map_or_else(String::new, |index| format!(" on line {}", index + 1));

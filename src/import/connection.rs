@@ -1,4 +1,4 @@
-//! A blocking RESP2 client with a password and TLS.
+//! A blocking RESP2 client that supports password authentication and TLS.
 
 use super::ImportResult;
 use crate::net::dial;
@@ -11,7 +11,7 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit for a read or write without progress. Equals the default of `repl-timeout`.
+/// Maximum time for which a read or write may make no progress. Equals the default of `repl-timeout`.
 const IO_TIMEOUT: Duration = Duration::from_secs(60);
 const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Limit for the length of a status, error or header line.
@@ -39,13 +39,13 @@ impl fmt::Display for Address {
     }
 }
 
-/// The credentials for all servers of one side of the import.
+/// The credentials for one side of the import: either all source servers or all target servers.
 #[derive(Clone)]
 pub(super) struct Access {
     /// The arguments of AUTH: none, a password, or a user name and a password.
     pub login: Vec<String>,
     pub tls: Option<TlsContext>,
-    /// The options that error messages recommend.
+    /// The names of this side's command line options for the password and for TLS, for use in error messages.
     pub password_option: &'static str,
     pub tls_option: &'static str,
 }
@@ -92,7 +92,8 @@ impl Value {
         })
     }
 
-    /// Returns the first error in this value. The reply of EXEC has errors inside an array.
+    /// Returns the first error in this value. Arrays are searched too, because the reply of EXEC contains its
+    /// errors in an array.
     pub(super) fn error(&self) -> Option<&str> {
         match self {
             Value::Error(text) => Some(text),

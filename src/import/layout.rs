@@ -1,4 +1,5 @@
-//! Finds the primaries of a server or cluster and their slots, from INFO and CLUSTER NODES.
+//! Uses INFO and CLUSTER NODES to find the primaries of a server or cluster, and the slots that each primary
+//! owns.
 
 use super::ImportResult;
 use super::connection::{Address, Connection};
@@ -11,7 +12,7 @@ pub(super) struct Info(String);
 #[derive(Clone, Copy, Default)]
 pub(super) struct KeyCounts {
     pub keys: u64,
-    /// Keys that have a TTL, or a field with a TTL.
+    /// Number of keys that have a TTL, plus the number of hashes that have a field with a TTL.
     pub volatile: u64,
 }
 
@@ -116,8 +117,8 @@ impl Layout {
     }
 }
 
-/// Parses a line of CLUSTER NODES that `seed` sent. Returns `None` for a replica, and for a primary that has
-/// no slots and cannot be reached.
+/// Parses a line of CLUSTER NODES. `seed` is the address of the node that sent the reply. Returns `None` for
+/// a replica, and for a primary that has no slots and cannot be reached.
 fn parse_primary(line: &str, seed: &Address) -> Option<Primary> {
     /// Index of the first slot range in the line.
     const SLOTS_FIELD: usize = 8;

@@ -1,13 +1,16 @@
-//! `aikv --import`: copies RDB files and running servers to a server or cluster.
+//! `aikv --import`: copies the data of RDB files or running servers (the sources) to a server or cluster (the
+//! target).
 //!
-//! The import is a client of both sides. Each source has a thread, which decodes a snapshot and pipelines
-//! `RESTORE` commands over its own connections to the target. With `--follow`, the thread then applies the
-//! source's replication stream. The main thread reports progress, watches the topology of the sources and
-//! verifies the key counts.
+//! The import connects to both sides as a client. Each source has a thread, which decodes a snapshot and
+//! pipelines `RESTORE` commands over its own connections to the target. With `--follow`, the thread then
+//! applies the source's replication stream. The main thread reports progress, watches the topology of the
+//! sources and verifies the key counts.
 //!
 //! - `options`: the command line. `connection`: a blocking RESP client. `layout`: nodes and their slots.
-//! - `source`: the sources and their threads. `snapshot`, `stream`: the two phases of a source.
-//! - `target`: the pipelined writer. `monitor`: progress, lag and the cutover.
+//! - `source`: the sources and their threads. `snapshot`: copies a source's RDB. `stream`: applies a source's
+//!   replication stream.
+//! - `target`: the pipelined writer. `monitor`: reports progress and lag, and decides when an import with
+//!   `--follow` may end.
 
 mod connection;
 mod layout;
@@ -98,7 +101,7 @@ fn follow(sources: Vec<Source>, target: &mut Target, before: KeyCounts) -> Impor
     let result = target.enter_import_mode().and_then(|()| {
         let monitor = Monitor::start(sources, target, ImportMode::Follow, Some(signals))?;
         let reports = monitor.run().map_err(incomplete)?;
-        // Count while the target is still in import mode, in which no key expires.
+        // Count the keys while the target still has `import-mode yes`, which stops keys from expiring.
         let (expected, found) =
             (reports.iter().map(|report| report.keys).sum::<u64>(), target.key_counts()?.keys);
         if found == expected {

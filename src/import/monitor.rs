@@ -30,9 +30,9 @@ struct WatchedServer {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// The operator has requested the end, but clients may still write to the source.
+    /// The operator has asked the import to end, but clients may still write to the source.
     Draining,
-    /// The threads apply the rest of their streams.
+    /// The source threads apply the rest of their replication streams and then exit.
     Finishing,
 }
 
@@ -40,7 +40,8 @@ pub(super) struct Monitor {
     results: Receiver<ImportResult<SourceReport>>,
     progress: Vec<Arc<Progress>>,
     servers: Vec<WatchedServer>,
-    /// Present with `--follow`. Otherwise a signal ends the process.
+    /// `Some` with `--follow`. Without that option, no signal handler is installed, so a signal ends the
+    /// process.
     signals: Option<Signals>,
     phase: Phase,
     clock: Clock,

@@ -7,7 +7,8 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
 
-/// The treatment of existing keys and of later writes.
+/// How the import treats keys that already exist on the target, and writes that the source receives after its
+/// snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImportMode {
     /// A key or function library that exists on the target is an error.

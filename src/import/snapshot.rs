@@ -31,7 +31,7 @@ pub(super) enum Item<'a> {
     },
     Library(&'a [u8]),
     Search(&'a SavedCatalog),
-    /// Data of an unknown module that belongs to no key.
+    /// The name of an unknown module that has stored data outside of any key.
     ModuleData(&'a str),
 }
 
@@ -100,9 +100,9 @@ pub(super) fn read_file(path: &Path, consume: Consumer<'_>) -> ImportResult<()> 
     }
 }
 
-/// Makes the RDB loader accept short reads. Every second read returns `WouldBlock`, which makes the loader
-/// parse the bytes that it has. Otherwise the loader would keep reading until its buffer is full, and would
-/// hang at the end of the RDB.
+/// Makes the RDB loader accept short reads. Every other read returns `WouldBlock`, which makes the loader
+/// parse the bytes that it has received so far. Otherwise the loader would keep reading until its buffer is
+/// full, and would hang at the end of the RDB.
 struct ShortReads<R> {
     input: R,
     has_read: bool,
@@ -179,7 +179,8 @@ impl<'a> SnapshotWriter<'a> {
     }
 
     fn write_key(&mut self, db: u64, entry: &Entry) -> ImportResult<()> {
-        // With `--follow`, the source decides when a key has expired.
+        // Skip expired keys, except with `--follow`. In that mode, the source decides when a key has expired
+        // and sends the deletion.
         if self.mode != ImportMode::Follow && entry.expiry().is_some_and(|at| at <= self.started_ms) {
             self.report.expired += 1;
             return Ok(());
@@ -244,14 +245,16 @@ impl<'a> SnapshotWriter<'a> {
         Ok(())
     }
 
-    /// Creates the indexes and dictionaries through one node, because a cluster shares them among its shards.
+    /// Creates the search indexes and dictionaries. Sending the commands to one node is enough, because a
+    /// cluster shares these definitions among its shards.
     fn write_search_catalog(&mut self, catalog: &SavedCatalog) -> ImportResult<()> {
         catalog.indexes.iter().try_for_each(|index| self.write_index(index))?;
         let commands = dictionary_rdb::rewrite_commands(&catalog.dictionaries);
         commands.iter().try_for_each(|command| self.write_definition(command))
     }
 
-    /// An index that the target already has is kept, because every shard of a source has the same indexes.
+    /// Creates an index on the target, or keeps the existing index of that name. An existing index is not an
+    /// error: every shard of a source has the same indexes, so another shard's thread may have created it.
     fn write_index(&mut self, index: &SavedIndex) -> ImportResult<()> {
         self.target.select(index.db as u64)?;
         let created = self.write_definition(&index.create_command());

@@ -1,4 +1,4 @@
-//! The sources of an import: finds and checks them, and does the work of each source's thread.
+//! Finds and checks the sources of an import, and implements the thread that imports each source.
 
 use super::connection::{Access, Address, Connection};
 use super::layout::{Info, Layout, Primary};
@@ -19,9 +19,11 @@ use std::time::Duration;
 const EXPIRY_BUCKET_MS: i64 = 10_000;
 /// Maximum number of buckets. Beyond this limit, the buckets with the latest expire times are dropped.
 const EXPIRY_BUCKETS_MAX: usize = 100_000;
-/// Limit for one wait for the replication stream. The thread acknowledges its offset after each wait.
+/// Limit for one wait for the replication stream. After each wait, the thread acknowledges its offset to the
+/// source.
 const IDLE_WAIT: Duration = Duration::from_millis(100);
-/// Number of stream bytes after which the applied offset is published even though more input is waiting.
+/// A thread normally reports its applied offset to the main thread when it runs out of input. Under
+/// continuous input, it reports the offset after this many bytes of the stream.
 const PUBLISH_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// Advice that is appended to every error caused by a failover or resharding of the source.
@@ -30,7 +32,8 @@ pub(super) const START_AGAIN: &str = "When the source is stable, empty the targe
 /// The result of importing one source.
 #[derive(Default)]
 pub(super) struct SourceReport {
-    /// Keys written or, with `--follow`, keys that the source had when the import ended.
+    /// Number of keys written to the target. With `--follow`, this is instead the number of keys that the
+    /// source had when the import ended.
     pub keys: u64,
     pub replaced: u64,
     /// Keys that were skipped because they had expired.
@@ -109,7 +112,8 @@ pub(super) struct ServerSource {
     access: Access,
     /// Whether the server owns each slot.
     slots: Vec<bool>,
-    /// The layout of the server's cluster, and the server's INFO, when the import started.
+    /// The layout of the server's cluster when the import started. `info` is the server's INFO from that
+    /// time.
     layout: Layout,
     info: Info,
 }
@@ -123,7 +127,8 @@ impl fmt::Display for Source {
     }
 }
 
-/// Resolves the sources on the command line. A cluster node represents all shards of its cluster.
+/// Resolves the sources on the command line. The address of one cluster node expands to one source for each
+/// shard of that cluster.
 pub(super) fn discover(options: &ImportOptions) -> ImportResult<Vec<Source>> {
     let (mut sources, mut run_ids, mut deployments) = (Vec::new(), BTreeSet::new(), 0);
     for name in &options.sources {
@@ -140,7 +145,7 @@ pub(super) fn discover(options: &ImportOptions) -> ImportResult<Vec<Source>> {
         let known = sources.len();
         for primary in layout.primaries.iter().filter(|primary| primary.has_slots()) {
             let server = ServerSource::new(primary, &layout, &options.source_access)?;
-            // Several nodes of one cluster may be listed.
+            // Skip duplicates, which occur if the command line lists several nodes of one cluster.
             if run_ids.insert(server.identity()) {
                 sources.push(Source::Server(Arc::new(server)));
             }
@@ -277,8 +282,8 @@ impl ServerSource {
         Ok(report)
     }
 
-    /// Applies the replication stream from `start_offset` until the main thread requests the end. Returns the
-    /// number of keys that the source had at the last applied offset.
+    /// Applies the replication stream from `start_offset` until the main thread asks this thread to finish.
+    /// Returns the number of keys that the source had at the last applied offset.
     fn follow(
         &self,
         mut link: Connection,
@@ -297,7 +302,8 @@ impl ServerSource {
                 progress.publish(offset, applier.client_writes());
                 link.send(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()]).map_err(link_lost)?;
                 if last_info.is_none() && progress.should_finish.load(Ordering::SeqCst) {
-                    // One INFO reply contains an offset and the key count at exactly that offset.
+                    // INFO reports the replication offset and the key count from the same instant. The thread
+                    // stops at that offset, so that the count can be compared with the target.
                     last_info = Some(self.poll(&mut self.connect()?)?);
                 }
             }

@@ -259,7 +259,7 @@ fn blocking_pop(ctx: &mut Ctx<'_>, end: &End) -> CmdResult {
 }
 
 /// Parses the arguments of ZMPOP, starting with `numkeys` at index `at`. Returns the index range of the keys,
-/// the end and the count.
+/// the end to pop from (MIN or MAX), and the count.
 fn parse_mpop(ctx: &Ctx<'_>, at: usize) -> Result<(std::ops::Range<usize>, &'static End, usize), CmdError> {
     let positive = |text: &[u8], error: CmdError| {
         num::parse_i64(text).and_then(|n| usize::try_from(n).ok()).filter(|n| *n > 0).ok_or(error)

@@ -206,8 +206,8 @@ enum End {
 }
 
 impl End {
-    /// Returns whether the bound lies before or after equal members. `first` is the first byte of the
-    /// argument, where `(` marks an exclusive bound.
+    /// Returns the side on which the bound lies: before or after the members that equal it. `first` is the
+    /// first byte of the argument. A `(` there marks an exclusive bound.
     fn side(self, first: Option<&u8>) -> BoundSide {
         let exclusive = first == Some(&b'(');
         if exclusive == (self == End::Max) { BoundSide::Before } else { BoundSide::After }
@@ -246,7 +246,8 @@ impl<'a> RangeSpec<'a> {
         })
     }
 
-    /// Resolves the range to ascending ranks. Rank arguments are counted in `direction`.
+    /// Resolves the range to ranks that count from the lowest member. If `direction` is `Backward`, the
+    /// arguments of a rank range count from the highest member instead, and are converted.
     pub(crate) fn ranks(self, view: zset::ZsetView<'_>, direction: Direction) -> Range<usize> {
         match self {
             RangeSpec::Ranks(start, stop) => {
@@ -372,8 +373,8 @@ fn range(ctx: &mut Ctx<'_>, by: Option<RangeType>, direction: Option<Direction>)
 }
 
 /// Returns the `start` and `stop` arguments that select `ranks`. A write with a lexicographic range is
-/// propagated by rank. The result of a lexicographic range is unspecified if the scores differ, so another
-/// server could select different members.
+/// propagated with these arguments instead of its own bounds. Given the original bounds, a replica could
+/// select different members, because the result of a lexicographic range is unspecified if the scores differ.
 fn rank_arguments(ranks: &Range<usize>) -> [String; 2] {
     let bounds = if ranks.is_empty() { [1, 0] } else { [ranks.start, ranks.end - 1] };
     bounds.map(|rank| rank.to_string())

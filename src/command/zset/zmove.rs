@@ -197,8 +197,9 @@ fn zmovemember(ctx: &mut Ctx<'_>) -> CmdResult {
 const NUMMEMBERS_MISMATCH: CmdError =
     CmdError::new("ERR The `nummembers` parameter must match the number of arguments");
 
-/// Adds members that were removed from the source to the destination, records both changes and replies with
-/// the members. `remaining` is the new size of the source. Returns false if `moved` is empty.
+/// Adds the members in `moved` to the destination. The caller has already removed them from the source.
+/// Records the changes to both keys and replies with the members. `remaining` is the new size of the source.
+/// Returns false if `moved` is empty.
 fn finish_move(ctx: &mut Ctx<'_>, moved: Moved, remaining: usize) -> bool {
     let Some((first, _)) = moved.first() else { return false };
     let (db, source, target, limits) = (ctx.db, ctx.key(1), ctx.key(2), limits(ctx.config));
