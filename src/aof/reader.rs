@@ -261,21 +261,21 @@ impl<R: Read> AofReader<R> {
 
     /// Parses a RESP header such as `*3` or `$5` and returns the number.
     fn read_header(&mut self, prefix: u8, expected: &'static str) -> Result<i64, AofError> {
-        let start = self.next;
+        let offset = self.position();
         let line = self.read_line()?;
         let number = match line.split_first() {
             Some((first, digits)) if *first == prefix => num::parse_i64(digits),
             _ => None,
         };
         number.ok_or_else(|| {
-            self.next = start;
+            self.rewind_to(offset);
             self.error(AofErrorKind::Format(expected))
         })
     }
 
     fn read_annotation(&mut self) -> Result<AofItem, AofError> {
         let sum = if self.verify == AofChecksumMode::Verify { self.checksum() } else { None };
-        let (start, offset) = (self.next, self.position());
+        let offset = self.position();
         let line = self.read_line()?;
         if let Some(seconds) = line.strip_prefix(TIMESTAMP_PREFIX) {
             return match num::parse_i64(seconds) {
@@ -291,7 +291,7 @@ impl<R: Read> AofReader<R> {
         };
         match (parse_checksum(annotation), sum) {
             (Some(found), Some(sum)) if found != (sum, offset) => {
-                self.next = start;
+                self.rewind_to(offset);
                 Err(AofError { valid_up_to: self.verified.offset, ..self.error(AofErrorKind::Checksum) })
             }
             (Some(_), _) => {
@@ -300,10 +300,16 @@ impl<R: Read> AofReader<R> {
             }
             (None, None) => Ok(AofItem::UnknownAnnotation),
             (None, Some(_)) => {
-                self.next = start;
+                self.rewind_to(offset);
                 Err(self.error(AofErrorKind::Format("malformed checksum annotation")))
             }
         }
+    }
+
+    /// Returns to the file offset at which the last line started, so that an error points at that line. An
+    /// index into `buffer` would not work, because reading the line may have shifted the buffer.
+    fn rewind_to(&mut self, offset: u64) {
+        self.next = (offset - self.buffer_offset) as usize;
     }
 
     /// Consumes a line and returns it without the line ending.
@@ -470,5 +476,39 @@ fn has_later_checksum(mut file: impl Read, from: u64) -> io::Result<bool> {
         let kept = window.len().min(MAX_ANNOTATION_BYTES);
         window_offset += (window.len() - kept) as u64;
         window.drain(..window.len() - kept);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Cursor;
+
+    /// Returns the first error in `file`.
+    fn first_error(file: &[u8]) -> AofError {
+        let mut reader = AofReader::new(file, file.len() as u64, AofChecksumMode::Verify);
+        loop {
+            match reader.read(&mut OwnedArgs::default()) {
+                Ok(item) => assert_ne!(item, AofItem::Eof, "the file has no error"),
+                Err(error) => return error,
+            }
+        }
+    }
+
+    #[test]
+    fn corrupt_line_that_spans_two_reads_is_not_a_torn_write() {
+        const COMMAND: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+        for line in ["*corrupt_argument_count\r\n", "#CRC:corrupt_checksum\r\n"] {
+            let mut file = COMMAND.repeat((READ_CHUNK_BYTES - 1) / COMMAND.len());
+            let line_offset = file.len() as u64;
+            file.extend_from_slice(line.as_bytes());
+            // Complete commands follow, and then the zeros that a power failure can leave.
+            file.extend_from_slice(&COMMAND.repeat(1000));
+            file.extend_from_slice(&[0; 100]);
+
+            let error = first_error(&file);
+            assert_eq!(error.detected_at, line_offset, "{line}");
+            assert_eq!(classify_tail(Cursor::new(&file), &error).unwrap(), TailState::Corrupt, "{line}");
+        }
     }
 }
