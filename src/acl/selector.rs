@@ -298,7 +298,7 @@ impl Selector {
     pub(super) fn covers_prefix(&self, prefix: &[u8], permissions: u8) -> bool {
         let covers = |p: &KeyPattern| {
             p.permissions & permissions == permissions
-                && ends_with_wildcard(&p.pattern)
+                && glob::ends_with_wildcard(&p.pattern)
                 && (p.pattern == b"*" || glob::matches(&p.pattern, prefix, Case::Sensitive))
         };
         self.all_keys || self.keys.iter().any(covers)
@@ -387,23 +387,6 @@ pub(crate) enum ChannelMatch {
     Literal,
     /// The argument is a PSUBSCRIBE pattern, which must be equal to an allowed pattern.
     Pattern,
-}
-
-/// Returns true if the last byte of a glob pattern is a `*` that is neither escaped nor inside brackets.
-fn ends_with_wildcard(pattern: &[u8]) -> bool {
-    let (mut bytes, mut in_brackets, mut is_wildcard) = (pattern.iter(), false, false);
-    while let Some(byte) = bytes.next() {
-        is_wildcard = *byte == b'*' && !in_brackets;
-        match byte {
-            b'\\' => _ = bytes.next(),
-            // The end of a range can be any byte, including a bracket.
-            b'-' if in_brackets => _ = bytes.next(),
-            b'[' => in_brackets = true,
-            b']' => in_brackets = false,
-            _ => {}
-        }
-    }
-    is_wildcard
 }
 
 /// Splits `RW~pattern` into permission bits and pattern.

@@ -76,6 +76,16 @@ pub fn matches_within(pattern: &[u8], text: &[u8], case: Case, max: usize) -> (b
     (p + trailing_stars == pattern.len(), examined + trailing_stars)
 }
 
+/// Returns true if the pattern ends with a `*` that is neither escaped nor part of a character class.
+pub fn ends_with_wildcard(mut pattern: &[u8]) -> bool {
+    while pattern.len() > 1 {
+        // Only the length of the element matters. A `*` has length 1, like a literal.
+        let (_, length) = match_one(pattern, 0, Case::Sensitive);
+        pattern = &pattern[length..];
+    }
+    pattern == b"*"
+}
+
 /// Matches one byte against the first element of the pattern, which must not be `*`. Also returns the length
 /// of that element.
 #[inline]
@@ -179,6 +189,16 @@ mod tests {
         }
         assert!(matches(b"HE[L-M]*", b"hello", Case::Insensitive));
         assert!(!matches(b"HE[L-M]*", b"hello", Case::Sensitive));
+    }
+
+    #[test]
+    fn final_star_is_a_wildcard_unless_it_is_escaped_or_in_a_class() {
+        for pattern in ["*", "a*", "**", "[a-c]*", r"\\*", "[-]*", "[a-c-]*"] {
+            assert!(ends_with_wildcard(pattern.as_bytes()), "{pattern}");
+        }
+        for pattern in ["", "a", "*a", r"a\*", "[a*", "[a-]*", r"[-\]*", r"[a-c-\]*"] {
+            assert!(!ends_with_wildcard(pattern.as_bytes()), "{pattern}");
+        }
     }
 
     #[test]
