@@ -77,6 +77,22 @@ unsafe fn inner<'a>(node: NodePtr) -> &'a mut Inner {
     unsafe { node.cast().as_mut() }
 }
 
+/// Like `leaf`, but for a shared tree, which another thread may be reading at the same time.
+///
+/// # Safety
+/// `node` must be a live leaf of a tree that the caller has borrowed.
+unsafe fn leaf_ref<'a>(node: NodePtr) -> &'a Leaf {
+    // SAFETY: the caller guarantees a live leaf and a borrow of the tree.
+    unsafe { node.cast().as_ref() }
+}
+
+/// # Safety
+/// As for `leaf_ref`, but `node` must be an inner node.
+unsafe fn inner_ref<'a>(node: NodePtr) -> &'a Inner {
+    // SAFETY: the caller guarantees a live inner node and a borrow of the tree.
+    unsafe { node.cast().as_ref() }
+}
+
 impl SortedBound<'_> {
     /// Returns true if this bound comes after the member.
     #[inline(always)]
@@ -174,13 +190,13 @@ impl BTree {
         let mut before = 0;
         for _ in 0..self.height {
             // SAFETY: nodes above height 0 are inner nodes, and the tree is borrowed.
-            let inner = unsafe { inner(node) };
+            let inner = unsafe { inner_ref(node) };
             let at = bound.child_in(inner);
             before += inner.entries.counts[..at].iter().map(|count| *count as usize).sum::<usize>();
             node = inner.node(at);
         }
         // SAFETY: nodes at height 0 are leaves, and the tree is borrowed.
-        before + bound.slot_in(unsafe { leaf(node) })
+        before + bound.slot_in(unsafe { leaf_ref(node) })
     }
 
     /// Finds the leaf that contains `bound`. Returns the position of the first member in that leaf that is at
@@ -216,7 +232,7 @@ impl BTree {
         let mut path = [None; MAX_HEIGHT];
         for step in path.iter_mut().take(self.height) {
             // SAFETY: nodes above height 0 are inner nodes, and the tree is borrowed.
-            let inner = unsafe { inner(node) };
+            let inner = unsafe { inner_ref(node) };
             let at = choose(inner);
             *step = Some((node.cast(), at));
             node = inner.node(at);
@@ -307,7 +323,11 @@ impl BTree {
     fn is_full(&self, node: NodePtr, height: usize) -> bool {
         // SAFETY: callers pass a live node of this tree with its correct height.
         unsafe {
-            if height == 0 { leaf(node).len() == LEAF_CAPACITY } else { inner(node).len() == INNER_CAPACITY }
+            if height == 0 {
+                leaf_ref(node).len() == LEAF_CAPACITY
+            } else {
+                inner_ref(node).len() == INNER_CAPACITY
+            }
         }
     }
 
@@ -317,11 +337,11 @@ impl BTree {
         // members.
         unsafe {
             if height == 0 {
-                let leaf = leaf(node);
+                let leaf = leaf_ref(node);
                 let first = leaf.link(0);
                 ChildEntry { score: first.score(), first, count: leaf.len, node }
             } else {
-                let inner = inner(node);
+                let inner = inner_ref(node);
                 ChildEntry { count: inner.total() as u32, node, ..inner.child(0) }
             }
         }
@@ -655,7 +675,7 @@ impl BTree {
         let mut before: Option<(f64, &[u8])> = None;
         for (i, &node) in leaves.iter().enumerate() {
             // SAFETY: a live leaf of this tree.
-            let leaf = unsafe { leaf(node) };
+            let leaf = unsafe { leaf_ref(node) };
             assert_eq!(leaf.prev, i.checked_sub(1).map(|i| leaves[i].cast()));
             assert_eq!(leaf.next, leaves.get(i + 1).map(|leaf| leaf.cast()));
             for slot in 0..leaf.len() {
@@ -673,10 +693,10 @@ impl BTree {
         if height == 0 {
             leaves.push(node);
             // SAFETY: a live leaf of this tree.
-            return (unsafe { leaf(node) }.len(), 0);
+            return (unsafe { leaf_ref(node) }.len(), 0);
         }
         // SAFETY: a live inner node of this tree.
-        let inner = unsafe { inner(node) };
+        let inner = unsafe { inner_ref(node) };
         assert!(inner.len() > 1, "inner node must have at least two children");
         let (mut total, mut inners) = (0, 1);
         for at in 0..inner.len() {
