@@ -168,7 +168,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             MODIFIABLE, note: Some("AiKv does not perform this check");
         /// Number of databases in cluster mode.
         "cluster-databases" cluster_databases: u32 = 1, int(1, INT_MAX), MODIFIABLE,
-            note: Some("cluster mode supports only one database");
+            note: Some("a sharded cluster supports only one database");
         /// How a node reacts when it cannot save its cluster configuration.
         "cluster-config-save-behavior" cluster_config_save_behavior: String = "sync".to_owned(),
             checked("sync or best-effort", sync_or_best_effort), MODIFIABLE,

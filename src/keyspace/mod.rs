@@ -84,7 +84,7 @@ pub struct LazyFreeOptions {
     pub eviction: bool,
     /// `lazyfree-lazy-expire`.
     pub expire: bool,
-    /// `lazyfree-lazy-server-del`: values overwritten or deleted as a side effect.
+    /// `lazyfree-lazy-server-del`: keys that a command deletes as a side effect.
     pub server_del: bool,
     /// `lazyfree-lazy-user-del`: values deleted by DEL.
     pub user_del: bool,

@@ -269,7 +269,7 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
     counter("expired_subkeys", "expired_subkeys_total",
         "Number of hash fields deleted because they expired."),
     counter("expired_time_cap_reached_count", "expired_time_cap_reached_total",
-        "Number of active expire cycles that stopped at their time limit."),
+        "Number of active expire cycles that stopped at their work limit."),
     counter("io_threaded_reads_processed", "io_threaded_reads_processed",
         "Number of socket reads by I/O threads."),
     counter("io_threaded_writes_processed", "io_threaded_writes_processed",
