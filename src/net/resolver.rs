@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 pub(super) struct Resolved {
     /// Index of the client that the connection is for.
     pub index: ClientIndex,
-    /// ID of that client, to detect that its index has been reused.
+    /// ID of that client. Used to detect that the index now belongs to another client.
     pub id: ClientId,
     /// The TLS server name, or `None` for a plaintext connection.
     pub tls: Option<String>,
@@ -77,7 +77,7 @@ impl Resolver {
     }
 }
 
-/// Starts a non-blocking connect, from the source address `from` if that is a valid IP address.
+/// Starts a non-blocking connect to `to`. If `from` is a valid IP address, uses it as the source address.
 pub(super) fn start_connect(to: SocketAddr, from: &str) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;

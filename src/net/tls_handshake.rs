@@ -1,6 +1,7 @@
-//! Scheduling of TLS handshakes. A handshake costs up to a millisecond, mostly for its signature, so
-//! handshakes are queued and get a fixed time budget per iteration. A connection storm therefore does not
-//! stall established clients. Clients that do not finish their handshake in time are disconnected.
+//! Scheduling of TLS handshakes. A handshake takes up to a millisecond of CPU time, mostly to compute a
+//! signature. Handshakes are therefore queued, and get a fixed time budget per event-loop iteration. The
+//! budget keeps a connection storm from stalling established clients. Clients that do not finish their
+//! handshake in time are disconnected.
 
 use super::connection::Connection;
 use super::{Reactor, token_index};
@@ -16,7 +17,7 @@ use std::io;
 pub(super) const HANDSHAKE_BUDGET_NS: u64 = 500_000;
 /// Time that a client has to complete its handshake.
 const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
-/// Maximum number of failures logged per second. There can be thousands.
+/// Maximum number of failures logged per second. Thousands of handshakes can fail in one second.
 const LOGGED_FAILURES_MAX: u32 = 10;
 
 /// One thread's TLS handshakes in progress, identified by their connection tokens.

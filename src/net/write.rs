@@ -24,8 +24,8 @@ impl Reactor {
         self.pending_write = pending;
     }
 
-    /// Sends the output of a prefix of `indexes` in one system call. Returns the length of that prefix, which
-    /// is 0 if batching is not possible.
+    /// Sends the output of the first clients in `indexes` with one system call. Returns the number of clients
+    /// handled, which is 0 if batching is not possible.
     fn batch_send(&mut self, indexes: &[ClientIndex]) -> usize {
         if indexes.len() < 2 || self.uring.is_none() {
             return 0;
@@ -51,8 +51,8 @@ impl Reactor {
         Some((socket, client.reply.as_contiguous().filter(|bytes| !bytes.is_empty())?))
     }
 
-    /// Writes the client's output, except for held replies. The first `already_sent` bytes were just sent by
-    /// a batched write.
+    /// Writes the client's output, except for replies that are held until a write is durable. `batch_send`
+    /// has just sent the first `already_sent` bytes.
     fn send(&mut self, index: ClientIndex, already_sent: usize) {
         let Some(client) = self.server.clients.client_for_write(index) else { return };
         let Some(connection) = self.connections.get_mut(index) else { return self.hand_over_output(index) };
@@ -79,7 +79,8 @@ impl Reactor {
         let held = client.sendable_bytes(self.server.repl_stream.durable_offset()) == 0;
         let should_close = result.is_err() || (all_sent && client.close == Some(CloseMode::AfterReply));
         connection.blocked_on_write = result.is_ok() && !all_sent && !connection.is_writable();
-        // If the write budget ran out before the socket buffer did, no writable event will follow.
+        // `Connection::write` sends a limited number of bytes per call. If it reached that limit before the
+        // socket buffer was full, no writable event will follow, so the client must be scheduled again.
         let has_more = result.is_ok() && !all_sent && !held && connection.is_writable();
         if drained_over_soft_limit {
             self.server.clients.on_output_written(index);

@@ -3,12 +3,13 @@
 //!
 //! 1. `START` triggers an AOF rewrite (state `snapshotting`).
 //! 2. When the rewrite finishes, the new base is linked (state `incrementing`).
-//! 3. `SEAL` opens a new incr file, links the earlier ones and writes a manifest for them (state `sealed`).
+//! 3. `SEAL` opens a new incr file, links the earlier incr files and writes the backup's manifest (state
+//!    `sealed`).
 //! 4. `CLEANUP` deletes the backup's files (state `idle`).
 //!
 //! Automatic rewrites are suspended until the backup is sealed. If the AOF is nevertheless rewritten or
-//! disabled, the backup fails and also needs `CLEANUP`. With `appendonly no`, the server keeps a temporary
-//! AOF for the duration of the backup.
+//! disabled, the backup fails. A failed backup needs `CLEANUP`, just as a sealed one does. If `appendonly` is
+//! `no`, the server keeps a temporary AOF for the duration of the backup.
 
 use super::aof::foreign::keep_aof;
 use super::{AofState, PersistCtx, Persistence};
@@ -116,8 +117,9 @@ fn mark_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
     std::fs::File::create(aof_dir.path().join(TEMP_AOF_MARKER)).map(drop)
 }
 
-/// Removes the directory of a temporary AOF that was left behind by a crash. The AOF files are moved aside
-/// first, because an operator may have replaced them with a backup since the crash.
+/// Removes the directory of a temporary AOF that was left behind by a crash. The AOF files are first moved
+/// aside instead of being deleted, because an operator may have restored a backup into that directory since
+/// the crash.
 pub(super) fn remove_stale_temp_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>) -> io::Result<()> {
     if aof_dir.path().join(TEMP_AOF_MARKER).exists() {
         keep_aof(aof_dir, ctx, "An interrupted BACKUP left a temporary AOF")?;
@@ -130,7 +132,8 @@ fn remove_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
     if !aof_dir.path().join(TEMP_AOF_MARKER).exists() {
         return Ok(());
     }
-    // Delete the marker last, so that the remaining files are still recognized after a crash.
+    // Delete the marker last, so that after a crash the remaining files are still recognized as a temporary
+    // AOF.
     for entry in std::fs::read_dir(aof_dir.path())? {
         let path = entry?.path();
         if !path.ends_with(TEMP_AOF_MARKER) {

@@ -55,7 +55,7 @@ enum Runner {
 
 /// The server's record of the running child.
 pub struct Child {
-    /// The server's own PID unless the child is a process.
+    /// The PID of the forked process. If the child is not a process, this is the server's own PID.
     pub pid: Pid,
     pub kind: ChildKind,
     pub started_at: MonoMs,
@@ -242,8 +242,9 @@ impl SaveObserver for Reporter {
     }
 }
 
-/// Sleeps after the `nth` key, for `rdb-key-save-delay` and `key-load-delay`. A positive `us` sleeps that
-/// many microseconds per key. A negative value sleeps for one microsecond once per `-us` keys.
+/// Sleeps after the `nth` key, for `rdb-key-save-delay` and `key-load-delay`. If `us` is positive, sleeps for
+/// that many microseconds after every key. If `us` is negative, sleeps for one microsecond once per `-us`
+/// keys. For example, -100 sleeps after every 100th key.
 pub(crate) fn delay(us: i32, nth: u64) {
     let duration = delay_for(us, nth);
     if !duration.is_zero() {
@@ -447,7 +448,7 @@ fn run_child(
     }
 }
 
-/// Applies the child's `oom_score_adj`, so that the OOM killer prefers it to the server.
+/// Applies the child's `oom_score_adj`, so that the OOM killer kills the child before the server.
 pub(crate) fn set_oom_score(config: &Config, base: Option<i32>) {
     let score = config.oom_score(OomClass::Child, base);
     if let Some(Err(error)) = score.map(process::set_oom_score_adj) {

@@ -42,8 +42,8 @@ impl DataLocks {
         lock_name(&mut self.rdb, dir, name)
     }
 
-    /// Locks the name of the AOF. Unlike the lock on an open incr file, this lock also covers the time in
-    /// which the AOF is being loaded or has no manifest yet.
+    /// Locks the name of the AOF. The open incr file has a lock of its own, but that lock does not protect an
+    /// AOF that is still being loaded or has no manifest yet.
     pub(crate) fn lock_aof(&mut self, config: &Config) -> Result<(), String> {
         let aof_dir = aof_dir_in(PathBuf::new(), config);
         let manifest = aof_dir.manifest_path();
@@ -58,7 +58,7 @@ impl DataLocks {
         self.aof = None;
     }
 
-    /// Takes the locks that this server held in its previous working directory.
+    /// Takes the same locks in the current working directory that this server held in the previous one.
     fn relock(&mut self, config: &Config) -> Result<(), String> {
         let has_dir = self.lock_dir(config.storage_engine).map_err(|error| io_error_text(&error))?;
         if !has_dir || (self.rdb.is_some() && !self.lock_rdb(Path::new("."), &config.dbfilename)) {

@@ -1,7 +1,7 @@
 //! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
 //! `kept-<Unix time>` with the layout of a data directory, so `aikv --restore` accepts that directory. The
-//! server never deletes a directory with that name. It deletes only old `kept-resync-*` directories, which
-//! `resync_copy` creates.
+//! server never deletes a `kept-<Unix time>` directory. It does delete old `kept-resync-*` directories, which
+//! the `resync_copy` module creates.
 
 use crate::aof::manifest::{AofDir, Manifest};
 use crate::config::{Config, KEPT_DIR_PREFIX};
@@ -31,7 +31,8 @@ impl KeptDir {
         self.path.as_deref()
     }
 
-    /// Moves the file at `relative` within the data directory, if there is one.
+    /// Moves a file into this directory. `relative` is the file's path within the data directory. Does
+    /// nothing if there is no such file.
     pub(crate) fn keep_file(&mut self, relative: &Path) -> io::Result<()> {
         let from = self.data_dir.join(relative);
         if !from.is_file() {
@@ -65,7 +66,8 @@ impl KeptDir {
         others.iter().try_for_each(|path| self.keep_file(path))
     }
 
-    /// Creates a durable hard link to the file at `relative`. Not every file system can do that.
+    /// Creates a durable hard link to the file at `relative`. Fails on file systems that do not support hard
+    /// links.
     fn link_file(&mut self, relative: &Path) -> io::Result<()> {
         let from = self.data_dir.join(relative);
         if !from.is_file() {

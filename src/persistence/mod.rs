@@ -6,8 +6,9 @@
 //! - `aof`: appending, fsync, loading, rewriting, error handling and `CONFIG SET appendonly`.
 //! - `rdb`: `SAVE`, `BGSAVE`, save points and loading.
 //! - `child`: the background job that writes an RDB file or an AOF base, in a forked process or a thread.
-//! - `snapshot_file`: the contents of such a file. `snapshot_thread`: the thread. `spool`: its output to
-//!   replicas.
+//! - `snapshot_file`: the contents of such a file.
+//! - `snapshot_thread`: running the background job in a thread.
+//! - `spool`: buffering the output of that thread for slow replicas.
 //! - `backup`: the `BACKUP` command.
 //! - `data_dir`: locks, and changes of the data directory.
 //! - `kept`: moving files aside instead of overwriting them.
@@ -78,15 +79,15 @@ pub(crate) struct StoredReplPosition {
 #[derive(Debug)]
 pub(crate) enum PersistEvent {
     /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write. A
-    /// client has such a write in two cases. Either its reply is held for an offset past `durable`, or its
-    /// write lies past `written` and the client has unsent output.
+    /// client has such a write in two cases: its reply is held until an offset greater than `durable` becomes
+    /// durable, or it has unsent output and its write ends at an offset greater than `written`.
     AofFailed {
         /// The durable offset at the time of the failure.
         durable: ReplOffset,
         /// The offset up to which the AOF was written to the kernel.
         written: ReplOffset,
     },
-    /// A requested rewrite has started, was postponed or failed to start.
+    /// A requested AOF rewrite has started, has been postponed, or has failed to start.
     RewriteStarted {
         /// IDs of the clients blocked in `BGREWRITEAOF`.
         clients: Vec<ClientId>,

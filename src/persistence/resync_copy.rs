@@ -1,10 +1,10 @@
-//! Keeps a copy of a former primary's data before a full resync replaces the data. The latest writes may
-//! exist on no other server.
+//! Keeps a copy of a former primary's data before a full resync replaces the data. The copy is needed because
+//! the latest writes may exist on no other server.
 //!
 //! A server gets a new replication ID whenever it becomes a primary, and its data files store the current ID.
-//! If the current ID came from a primary, the server is a plain replica and its dataset needs no copy. The
-//! server lists the IDs that came from primaries in a file. If the list is lost, the worst result is an
-//! unnecessary copy.
+//! If the current ID came from a primary, the server is a plain replica and its dataset needs no copy. To
+//! recognize that case, the server keeps a file that lists the IDs it has received from primaries. If the
+//! list is lost, the worst result is an unnecessary copy.
 
 use super::kept::{KeptDir, restore_command};
 use super::{AofState, PersistCtx, Persistence};
@@ -19,8 +19,9 @@ use std::path::{Path, PathBuf};
 /// Maximum number of IDs in the list. Older IDs are needed too, because after a crash the RDB file may hold
 /// an ID from before the latest resync.
 const MAX_PRIMARY_IDS: usize = 16;
-/// Number of most recent copies that remain. The largest of the older copies remains too, so that a series
-/// of resyncs with a wrong or empty primary cannot displace the real data.
+/// Number of recent copies that are kept when old copies are deleted. The largest of the older copies is kept
+/// too. Otherwise, a series of resyncs with a wrong or empty primary could delete the only copy of the real
+/// data.
 const RECENT_COPIES: usize = 2;
 
 /// The replication IDs that this server received from its primaries, oldest first.
@@ -63,7 +64,8 @@ impl Persistence {
 
     /// Clears the list of IDs from primaries, because this server is now a primary itself. Until the first
     /// write, the data files can still hold the ID of the previous primary. If that ID stayed in the list, a
-    /// later full resync would make no copy, although no other server may have the data anymore.
+    /// later full resync would make no copy, although this server might be the only one that still has the
+    /// data.
     pub(crate) fn forget_primary_ids(&mut self, ctx: &mut PersistCtx<'_>) {
         if !std::mem::take(&mut self.primary_ids.0).is_empty() && self.rdb.automatic {
             file::remove_if_exists(&PrimaryIds::path(ctx.config));
@@ -75,8 +77,8 @@ impl Persistence {
             && (config.appendonly || !config.save.is_empty() || self.rdb.own_files.is_own(&config.dbfilename))
     }
 
-    /// Moves the data files aside, unless the dataset came from a primary. May stop the AOF, which the caller
-    /// must restart if the full resync does not take place.
+    /// Moves the data files aside, unless the dataset came from a primary. This function may stop the AOF. If
+    /// the full resync then does not take place, the caller must restart the AOF.
     ///
     /// # Errors
     /// Fails if the data could not be saved or moved. The caller must then leave the dataset alone.

@@ -13,8 +13,8 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
 
-/// The state that the server shares with a child. A child that is not a thread uses the default, and is never
-/// canceled.
+/// The state that the server shares with a child. A child that is not a thread gets `JobControl::default()`,
+/// and is never canceled through this type.
 #[derive(Default)]
 pub(super) struct JobControl {
     queue: Option<Arc<SnapshotQueue>>,
@@ -33,7 +33,8 @@ impl JobControl {
         if self.is_canceled() { Err(io::Error::other("the snapshot was canceled")) } else { Ok(()) }
     }
 
-    /// Runs a step that creates or renames files.
+    /// Runs `step`, which creates or renames files, under the `files` lock. If the child has been canceled,
+    /// fails without running `step`.
     pub(super) fn unless_canceled<T>(&self, step: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let _files = self.lock_files();
         self.check_canceled()?;
@@ -51,7 +52,8 @@ pub(super) struct WatchedWriter<W> {
     control: Arc<JobControl>,
 }
 
-/// Limits a single write, so that a huge string also shows progress.
+/// Maximum size of a single write. A huge string is split into several writes, so that progress is reported
+/// while it is being written.
 const MAX_WRITE_BYTES: usize = 1 << 20;
 
 impl<W> WatchedWriter<W> {
@@ -85,7 +87,8 @@ impl<W: Seek> Seek for WatchedWriter<W> {
 pub(super) struct SnapshotThread {
     control: Arc<JobControl>,
     queue: Arc<SnapshotQueue>,
-    /// In a simulation, the work that runs on the main thread after the scan.
+    /// Set only in a simulation: the child's work, which runs on the main thread after the keyspace has been
+    /// scanned.
     deferred: Option<Box<dyn FnOnce() + Send>>,
 }
 
@@ -128,7 +131,7 @@ impl Drop for SnapshotThread {
 }
 
 impl Persistence {
-    /// Starts a snapshot of the keyspace and the thread that passes it to `work`.
+    /// Starts a snapshot of the keyspace, and spawns a thread that runs `work` on that snapshot.
     pub(super) fn start_snapshot_thread(
         &self,
         ctx: &mut PersistCtx<'_>,

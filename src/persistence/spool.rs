@@ -1,6 +1,7 @@
 //! Decouples a snapshot thread from the replicas of a diskless full resync. Clients may be waiting for the
-//! snapshot thread, so a slow replica must not slow that thread down. Output that the replicas are not ready
-//! for goes to an unlinked file, and a second thread feeds the pipe.
+//! snapshot thread, so a slow replica must not slow that thread down. Output that the replicas cannot take
+//! yet is buffered in an unlinked file. A second thread writes the output to the pipe that leads to the
+//! replicas.
 
 use super::child::error_text;
 use super::snapshot_thread::JobControl;
@@ -24,8 +25,8 @@ pub(super) struct Spool {
     chunks: SyncSender<Vec<u8>>,
     /// Receives the result of the thread that writes to the pipe.
     result: Receiver<io::Result<()>>,
-    /// A chunk that did not fit in the channel. It precedes the chunks on disk. Between writes, `None`
-    /// implies that there are no chunks on disk.
+    /// A chunk that did not fit in the channel. It precedes the chunks on disk. If this is `None` between two
+    /// writes, there are no chunks on disk either.
     next: Option<Vec<u8>>,
     disk: DiskQueue,
     /// The newest output, which does not fill a chunk yet.
@@ -77,8 +78,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Queues a full chunk. If the disk has no space, waits until the replicas have taken one chunk. Returns
-    /// as soon as the new chunk fits. Waiting for the whole disk queue to drain could exceed
+    /// Queues a full chunk. If the disk queue has no space, waits for the replicas to take older chunks, but
+    /// only until the new chunk fits. Waiting for the whole disk queue to drain could exceed
     /// `snapshot-stall-timeout`.
     fn push(&mut self, chunk: Vec<u8>) -> io::Result<()> {
         self.send_available()?;

@@ -1,5 +1,5 @@
-//! Storage for the replication stream, including the backlog. The bytes are kept once, in reference-counted
-//! blocks, and readers receive views of those blocks.
+//! Storage for the replication stream, including the backlog. There is only one copy of the bytes, in
+//! reference-counted blocks, and readers receive views of those blocks.
 
 use super::ReplOffset;
 use aikv_collections::append_block::{AppendBlock, BlockView};
@@ -12,7 +12,8 @@ const BLOCK_OVERHEAD_BYTES: usize = 32;
 const MIN_BLOCK_BYTES: usize = 16 * 1024;
 /// Maximum number of released blocks kept for reuse.
 const MAX_SPARE_BLOCKS: usize = 2;
-/// Minimum distance between recorded unit boundaries. AOF annotations may be inserted only at a boundary.
+/// Minimum distance between two recorded boundaries of execution units. AOF annotations may be inserted only
+/// at such a boundary.
 pub(super) const UNIT_END_INTERVAL_BYTES: u64 = 4096;
 
 /// The part of the replication stream that is in memory, from `start()` to `end()`.
@@ -94,8 +95,8 @@ impl ReplBuffer {
     }
 
     /// Returns up to `max` contiguous bytes starting at `from`, stopping at the next recorded unit boundary.
-    /// The flag is true if the view ends at such a boundary or at the end of the buffer. Returns `None` if
-    /// `from` is the end.
+    /// The returned `bool` is true if the view ends at such a boundary or at the end of the buffer. Returns
+    /// `None` if `from` is the end.
     pub(super) fn read(&self, from: ReplOffset, max: usize) -> Option<(BlockView, bool)> {
         let at = self.blocks.partition_point(|block| block.end() <= from);
         let block = self.blocks.get(at)?;

@@ -35,9 +35,9 @@ impl DurabilityPolicy {
         DurabilityPolicy { local, ..DurabilityPolicy::default() }
     }
 
-    /// Returns true if replies must be held to meet this policy. `Durability::Written` does not require that,
-    /// because the event loop writes the AOF before it sends replies. That level matters only if writing the
-    /// AOF fails.
+    /// Returns true if replies must be held to meet this policy. `Durability::Written` does not require
+    /// holding replies, because the event loop writes the AOF before it sends them. `Written` differs from
+    /// `Memory` only if writing the AOF fails.
     fn holds_replies(self) -> bool {
         self.local == Durability::Fsynced || self.replicas > 0 || self.quorum
     }
@@ -45,7 +45,7 @@ impl DurabilityPolicy {
 
 /// The current policy, preceded by the earlier policies whose writes are still waiting.
 pub(super) struct PolicyHistory {
-    /// Each policy applies from its offset to the offset of the next one. Never empty.
+    /// Each policy applies from its offset up to the offset of the next policy. The queue is never empty.
     ranges: VecDeque<(ReplOffset, DurabilityPolicy)>,
 }
 

@@ -1,10 +1,11 @@
 //! Propagation of writes. Every write is encoded as a RESP command and appended once to the [`ReplStream`],
 //! in which each byte has a replication offset. The AOF, each replica and the shard's Raft group are *sinks*:
-//! each reads the same bytes at its own pace and acknowledges how durably it has stored them.
+//! each sink reads the same bytes at its own pace and acknowledges how durably it has stored them.
 //!
 //! A write passes through these steps:
 //!
-//! 1. [`ReplStream::propagate`] encodes the command while its execution unit runs.
+//! 1. [`ReplStream::propagate`] encodes the command while its execution unit runs. An execution unit is a
+//!    single command, a transaction or a script.
 //! 2. [`ReplStream::flush_pending`] appends the unit's commands to the stream when the unit ends.
 //! 3. Sinks consume the bytes with [`ReplStream::read_chunk`] and report progress with [`ReplStream::ack`].
 //! 4. The reply is sent once [`ReplStream::durable_offset`] has reached the end of the write.
@@ -67,8 +68,8 @@ impl Sub for ReplOffset {
 /// A replication ID: 40 hex digits that identify one history of writes.
 pub(crate) type ReplId = String;
 
-/// Maximum distance by which a replica may start before the retained part of the stream. The retained part is
-/// what a sink or the backlog still needs. The older bytes must still be in memory.
+/// The retained part of the stream is the part that a sink or the backlog still needs. A replica may start
+/// reading up to this many bytes before that part, provided that those bytes are still in memory.
 const BACKLOG_SLACK_BYTES: u64 = 64 * 1024;
 
 /// The current and previous replication IDs. An offset is meaningful only together with an ID.
@@ -85,8 +86,8 @@ pub struct ReplIds {
 pub enum SinkKind {
     /// The local AOF.
     Aof,
-    /// A replica. The stream retains any number of unread bytes for it. The output buffer limit is enforced
-    /// by `replica_cron`.
+    /// A replica. The stream keeps all bytes that a replica has not read yet, without a limit. `replica_cron`
+    /// enforces the output buffer limit.
     Replica,
     /// The shard's Raft group, which acknowledges bytes once a quorum has committed them.
     RaftGroup,
@@ -143,7 +144,8 @@ pub struct ReplStream {
     backlog_bytes: u64,
     /// The database selected at the end of the stream.
     selected_db: usize,
-    /// True if the stream is forwarded from a primary. A new reader then cannot count on a leading `SELECT`.
+    /// True if the stream is forwarded from a primary. A forwarded stream must not be changed, so no `SELECT`
+    /// can be inserted for a new reader.
     forwarding: bool,
     /// Incremented each time the replication IDs are set.
     generation: u64,
@@ -155,16 +157,16 @@ pub struct ReplStream {
     durable_offset: ReplOffset,
     /// True if each reply must be held until the offset that it depends on is durable.
     holding_replies: bool,
-    /// True while the AOF write is deferred. Normally, each event-loop iteration writes the AOF before it
-    /// sends replies.
+    /// True while the fsync thread has a batch to write to the AOF. Replies are then held, because the event
+    /// loop cannot write the AOF before it sends them, as it normally does.
     aof_write_deferred: bool,
 }
 
 // ---- appending commands ----
 
 impl ReplStream {
-    /// Queues a command for propagation. Deletions that the keyspace has recorded in `changes` (expiry and
-    /// eviction) are queued before the command, and after any commands queued earlier.
+    /// Queues a command for propagation. If `changes` holds deletions caused by expiry or eviction, they are
+    /// queued immediately before the command.
     #[inline]
     pub(crate) fn propagate(
         &mut self,
@@ -207,7 +209,8 @@ impl ReplStream {
         self.buffer.end()
     }
 
-    /// Records a change made by the unit that was just flushed, so that reads of the key wait for that unit.
+    /// Records a change made by the unit that was just flushed, so that replies to reads of the changed key
+    /// are held until that unit is durable.
     pub(crate) fn record_change(&mut self, change: &KeyspaceChange) {
         self.unsynced_keys.record(change, self.buffer.end());
     }
@@ -358,7 +361,7 @@ impl ReplStream {
         self.replid_shared |= kind == SinkKind::Replica;
         self.last_sink_id += 1;
         let id = SinkId(self.last_sink_id);
-        // A replica counts as having nothing until it sends `REPLCONF ACK`.
+        // A replica's acknowledged offsets are 0 until it sends `REPLCONF ACK`.
         let acked = if kind == SinkKind::Replica { ReplOffset::default() } else { from };
         self.sinks.push(Sink { id, kind, read_offset: from, written: acked, fsynced: acked });
         self.update_durable_offset();
@@ -472,7 +475,7 @@ impl ReplStream {
     }
 
     /// Stops waiting for all writes made so far, because their policies can no longer be met. The caller must
-    /// not reply to the clients that wait for such a write. It must disconnect them.
+    /// disconnect the clients that wait for such a write, instead of replying to them.
     pub(crate) fn abandon_pending_writes(&mut self) {
         self.policies.abandon_before(self.buffer.end());
         self.update_durable_offset();

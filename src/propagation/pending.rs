@@ -16,8 +16,8 @@ const MAX_RETAINED_CAPACITY: usize = 1 << 20;
 pub(crate) enum Atomicity {
     /// Two or more commands are wrapped in `MULTI`/`EXEC`.
     Transaction,
-    /// Deletions caused by expiry or eviction are propagated one by one. If the unit also propagates a
-    /// command, it is wrapped in `MULTI`/`EXEC` after all.
+    /// If the unit contains only deletions caused by expiry or eviction, they are propagated without
+    /// `MULTI`/`EXEC`. If the unit also propagates a command, this variant behaves like `Transaction`.
     Individual,
 }
 
@@ -90,8 +90,8 @@ impl PendingCommands {
         self.buffer.len()
     }
 
-    /// Queues any remaining keyspace deletions and empties the buffer. If there were commands, calls `emit`
-    /// with their bytes and the database selected after them.
+    /// Queues any remaining keyspace deletions. Then, if any commands are queued, calls `emit` with their
+    /// bytes and the database selected after them, and empties the buffer.
     pub(super) fn flush(
         &mut self,
         changes: &mut ChangeLog,

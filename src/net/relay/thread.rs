@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-/// Size of one read, and thus the most that a connection buffers in each direction.
+/// Size of one read. A connection buffers at most this many bytes in each direction.
 const BUFFER_BYTES: usize = 32 * 1024;
 /// How long a new connection waits for a leader.
 const LEADER_WAIT_MS: u64 = 2_000;
@@ -32,8 +32,8 @@ const TLS_HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 const DIAL_TIMEOUT_MS: u64 = 2_000;
 /// Pause after a failed dial. A new leader refuses clients until it has applied its log.
 const REDIAL_INTERVAL_MS: u64 = 10;
-/// Maximum number of node handshakes in progress. The leader's Raft thread performs them, and it drops
-/// connections if too many are unauthenticated.
+/// Maximum number of sessions that dial the leader at the same time. The leader's Raft thread performs the
+/// node handshakes, and drops connections if too many of them are still unauthenticated.
 const DIALS_MAX: usize = 32;
 /// How long a former leader's last replies are still forwarded. After a handover, the former leader closes
 /// the connections before this time is up.
@@ -67,7 +67,7 @@ pub(super) struct RelayThread {
     status: Arc<RelayStatus>,
     tls: Option<TlsContext>,
     target: Option<RelayTarget>,
-    /// When to dial again and why the last dial failed. `None` if it succeeded.
+    /// The time of the next dial, and the error of the last one. `None` if the last dial succeeded.
     dial_failure: Option<(MonoMs, String)>,
     sessions: Slab<Session>,
     /// The sessions that are not in [`Stage::Relaying`]. While there are none, the thread reads no clock.
@@ -186,8 +186,8 @@ impl RelayThread {
     }
 
     /// Switches to another leader, or to none. A request is never sent again, because the former leader may
-    /// have executed it. The clients that were relayed to the former leader are disconnected, without waiting
-    /// for TCP to notice a partition.
+    /// have executed it. This thread disconnects the clients that were relayed to the former leader. It does
+    /// not wait for their connections to fail, because TCP is slow to notice a network partition.
     fn set_target(&mut self, target: Option<RelayTarget>) {
         let is_same = target.as_ref().zip(self.target.as_ref()).is_some_and(|(new, old)| new.continues(old));
         self.status.has_leader.store(target.is_some(), Relaxed);
@@ -370,8 +370,8 @@ impl RelayThread {
             keys.iter().filter(|key| matches!(self.sessions[**key].stage, Stage::Dialing(..))).count();
         for key in keys {
             let is_late = now >= self.sessions[key].deadline;
-            // Refuse a late session only if there is no reachable leader. A session that is merely held back
-            // by `DIALS_MAX` keeps waiting.
+            // Refuse a session that is past its deadline only if there is no reachable leader. A session that
+            // is merely held back by `DIALS_MAX` keeps waiting.
             let has_no_leader = self.target.is_none() || self.dial_failure.is_some();
             let can_dial = self.dial_failure.as_ref().is_none_or(|(retry_at, _)| now >= *retry_at);
             match self.sessions[key].stage {

@@ -39,7 +39,7 @@ impl AofFailure {
 }
 
 impl Persistence {
-    /// Records an AOF failure, after which writes are rejected and reads continue. Clients with an
+    /// Records an AOF failure. The server then rejects writes, but still serves reads. Clients with an
     /// unacknowledged write are disconnected, because the server cannot know whether that write will persist.
     pub(crate) fn on_aof_failure(&mut self, ctx: &mut PersistCtx<'_>, failure: AofFailure) {
         let text = aikv_sys::util::text::io_error_text(failure.error());
@@ -61,7 +61,8 @@ impl Persistence {
             // Leave a marker file, so that the next start knows that the AOF is broken. Without the marker,
             // the next start could not detect the loss, because the page cache still holds the data that may
             // be missing on disk. The marker needs no fsync. Only a reboot could lose it, and a reboot also
-            // empties the page cache. If the directory is gone, there is nothing to mark.
+            // empties the page cache. A failure to create the marker is ignored. If the directory is gone,
+            // there is no AOF to mark.
             let _ = std::fs::File::create(self.aof.files.dir().broken_marker());
         }
         self.fail_backup_if_temp_aof(ctx, &text);
@@ -97,7 +98,8 @@ impl Persistence {
         }
         match self.try_write_aof(ctx) {
             Ok(()) => {}
-            // No write was accepted since the first failure, so there are no more clients to disconnect.
+            // The server has rejected all client writes since the first failure, so there are no more clients
+            // to disconnect.
             Err(failure @ AofFailure::Write(_)) => return self.aof.failure = Some(failure),
             Err(failure) => return self.on_aof_failure(ctx, failure),
         }
@@ -112,8 +114,9 @@ impl Persistence {
         self.update_durability(ctx);
     }
 
-    /// Returns true if the AOF could not be created or completed. A restart would then lose new writes.
-    /// Replicas are exempt, because they can resync from their primary.
+    /// Returns true if the AOF could not be created, or if the rewrite that would add missing data to it
+    /// failed. A restart would then lose new writes. Returns false on a replica, which can resync from its
+    /// primary.
     pub(crate) fn is_aof_missing(&self, config: &Config) -> bool {
         self.aof.start_failed && config.writes_aof() && config.replicaof.is_none()
     }

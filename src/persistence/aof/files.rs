@@ -14,16 +14,16 @@ use aikv_sys::{file, log};
 use std::io;
 use std::sync::Arc;
 
-/// The files that make up the AOF. Every byte destined for the open incr file is accounted for here, so that
-/// its length, checksum and offset index stay exact.
+/// The files that make up the AOF. Every byte for the open incr file passes through this type, so that the
+/// recorded length, checksum and offset index of the file stay exact.
 #[derive(Default)]
 pub(crate) struct AofFiles {
     dir: AofDir,
     manifest: Manifest,
     /// The incr file that is open for appending.
     writer: Option<Arc<AofWriter>>,
-    /// Set whenever `writer` is set. Also set after the last incr file has been loaded but before it is
-    /// opened.
+    /// Always `Some` while `writer` is `Some`. Also `Some` at startup, between loading the last incr file and
+    /// opening it for appending.
     annotator: Option<Annotator>,
     /// Maps replication offsets to file offsets, for AOF catch-up.
     offset_index: AofOffsetIndex,
@@ -32,7 +32,8 @@ pub(crate) struct AofFiles {
     rewrite_base_size: u64,
     /// The database selected in the stream at the AOF's read offset.
     selected_db: usize,
-    /// The stream generation for which the open file already has an `#AT` annotation.
+    /// The value of `ReplStream::generation` when the last `#AT` annotation was added to the open file. That
+    /// annotation records the replication ID and offset. The generation changes whenever the ID is set.
     annotated_generation: Option<u64>,
     last_append: MonoMs,
 }
@@ -137,8 +138,9 @@ impl AofFiles {
 
     // ---- the open incr file ----
 
-    /// Opens the last incr file, or creates the first one, and returns its name. The manifest is written only
-    /// if it differs from `loaded`, so that the server can start on a full disk.
+    /// Opens the last incr file, or creates the first one, and returns its name. `loaded` is the manifest
+    /// that was read at startup. The current manifest is written to disk only if it differs from `loaded`.
+    /// Skipping that write lets the server start on a full disk.
     pub(super) fn open_last_incr(&mut self, loaded: &Manifest) -> io::Result<String> {
         let name = match self.manifest.incrs.last() {
             Some(entry) => entry.name.clone(),
@@ -252,7 +254,8 @@ impl AofFiles {
     }
 }
 
-/// Removes the history files from the manifest, then deletes them.
+/// Removes the history files from the manifest, then deletes them. History files are the base and incr files
+/// that a rewrite has replaced.
 pub(super) fn remove_history(manifest: &mut Manifest, aof_dir: &AofDir) {
     if manifest.history.is_empty() {
         return;

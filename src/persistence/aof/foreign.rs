@@ -12,7 +12,8 @@ use std::path::Path;
 /// How the manifest on disk relates to the one in memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoredManifest {
-    /// The manifest lists the same base and incr files, or cannot be read at the moment.
+    /// Both manifests list the same base and incr files, or the manifest on disk cannot be read at the
+    /// moment.
     Own,
     Missing,
     Foreign,

@@ -28,8 +28,8 @@ impl Aof {
 }
 
 impl Persistence {
-    /// Counts a client toward group commit, once per batch. `previous_write` is the offset of the client's
-    /// previous write.
+    /// Counts a client as one of the writers of the next group commit batch. `previous_write` is the offset
+    /// of the client's previous write. If that write is in the same batch, the client is not counted again.
     #[inline]
     pub(crate) fn count_writer(&mut self, repl_stream: &ReplStream, previous_write: ReplOffset) {
         let Some(sink) = self.aof.sink else { return };
@@ -126,8 +126,8 @@ impl Persistence {
         let current = self.aof.files.writer().is_some_and(|file| Arc::ptr_eq(file, &job.file));
         match (completion.result, outcome) {
             (Ok(()), _) => {
-                // If the file is broken, a successful fsync proves nothing. Only a rewrite makes its writes
-                // durable.
+                // If the file is broken, a successful fsync proves nothing. Only a rewrite can make the
+                // commands in that file durable.
                 if !matches!(self.aof.failure, Some(AofFailure::Broken(_))) {
                     self.ack_aof(ctx, SinkAck::Fsynced(job.end_offset));
                 }

@@ -75,7 +75,8 @@ impl FsyncState {
         token
     }
 
-    /// Removes a completed job. Returns `None` if the token belongs to a rewrite or to a forgotten job.
+    /// Removes a completed job. Returns `None` if the token belongs to a rewrite, or to a job that
+    /// `forget_jobs` has removed.
     pub(super) fn complete(&mut self, token: u64) -> Option<FsyncJob> {
         let index = self.jobs.iter().position(|(job_token, _)| *job_token == token)?;
         self.jobs.remove(index).map(|(_, job)| job)
@@ -107,7 +108,8 @@ impl FsyncState {
         self.jobs.iter().filter_map(|(_, job)| job.batch.as_ref()).map(|batch| batch.bytes).sum()
     }
 
-    /// Returns true while the fsync thread has a batch to write. Later bytes must not be written before it.
+    /// Returns true while the fsync thread has a batch to write. Newer bytes must not be written until that
+    /// batch is in the file.
     pub(super) fn has_write_in_flight(&self) -> bool {
         self.bytes_in_flight() > 0
     }

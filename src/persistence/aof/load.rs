@@ -52,10 +52,11 @@ pub struct AofLoader {
     stream_db: usize,
     /// True if the current commands were forwarded from a primary.
     pub forwarded: bool,
-    /// True if the next command is the `SELECT` of a [`ReplAnnotation`], which does not count toward the
-    /// offset.
+    /// True if the next command is the `SELECT` that follows a [`ReplAnnotation`]. That `SELECT` does not
+    /// count toward the replication offset.
     skip_next_in_offset: bool,
-    /// Bytes of the open transaction. They are added to the offset only after `EXEC`.
+    /// Number of bytes read in the open transaction. This number is added to the replication offset only
+    /// after `EXEC`.
     transaction_bytes: u64,
     /// Offsets found in the current file, used to build the AOF offset index.
     offsets: Vec<LoadedOffset>,
@@ -137,7 +138,7 @@ impl AofLoader {
         self.repl_position.clone()
     }
 
-    /// Returns the database selected at that offset.
+    /// Returns the database selected at the replication offset reached so far.
     pub(crate) fn stream_db(&self) -> usize {
         self.stream_db
     }
@@ -197,7 +198,8 @@ impl AofLoader {
 }
 
 impl Persistence {
-    /// Continues loading until the caller has to act or `until` bytes of all files have been loaded.
+    /// Continues loading. Returns when the caller has to act, or when the total number of bytes loaded from
+    /// all files reaches `until`.
     pub(crate) fn step_aof_load(
         &mut self,
         ctx: &mut PersistCtx<'_>,
@@ -261,8 +263,8 @@ impl Persistence {
                     log::warn!("{}: ignoring unknown annotation at offset {at}", source.path.display())
                 }
                 Ok(AofItem::ReplPosition(ReplAnnotation { replid, offset, db })) => {
-                    // The index stays valid across a change of replication ID, but not across a gap in the
-                    // offsets.
+                    // The offset index stays valid across a change of replication ID, but not across a gap in
+                    // the offsets.
                     if loader.repl_position.offset < offset {
                         loader.offsets.clear();
                     }

@@ -1,21 +1,24 @@
-//! The AOF of a running server. The AOF is a sink of the replication stream: once per event-loop iteration it
-//! reads the new commands, inserts annotations between execution units, writes them and acknowledges its
-//! progress. The file formats are in `crate::aof`.
+//! The AOF of a running server. The AOF is a sink (a consumer) of the replication stream. Once per event-loop
+//! iteration, it reads the new commands, writes them to the file and acknowledges its progress. It inserts
+//! annotations, such as checksums, only between execution units. An execution unit is a single command, a
+//! transaction or a script. The file formats are in `crate::aof`.
 //!
 //! [`Aof`] consists of [`AofFiles`], a `WriteQueue` for the bytes that are not written yet, and an
 //! `FsyncState` for the jobs on the fsync thread. The write path depends on `appendfsync`:
 //!
 //! - `always`: the fsync thread writes and fsyncs one batch while the next one accumulates, and replies are
 //!   held until their batch is durable (group commit). Clients usually write again right after a reply. The
-//!   next batch therefore waits briefly, until it has as many writers as were recently active. Without that
-//!   wait, the clients would split into two groups that take turns, and each group would need its own fsync.
+//!   next batch therefore waits briefly, until the number of clients with a write in it reaches the number of
+//!   clients that wrote recently. Without that wait, the clients would split into two groups that take turns,
+//!   and each group would need its own fsync.
 //! - `everysec` and `no`: the main thread writes before it sends the iteration's replies. Under `everysec`
 //!   the fsync thread fsyncs once per second. A write to the file could block behind that fsync, so the write
 //!   is postponed for up to two seconds, as in Redis. Replies are still sent during that time, so the
 //!   postponed write must not fail on a full disk. A write is therefore postponed only if disk space is
 //!   reserved for it.
 //!
-//! After an error, writes are rejected with `MISCONF` and reads continue:
+//! After an error, the server rejects writes with `MISCONF`, but still serves reads. There are two kinds of
+//! error:
 //!
 //! - [`AofFailure::Write`]: the file is unchanged, and the write is retried every second.
 //! - [`AofFailure::Broken`]: an fsync failed, so the disk may be missing written data. Repeating the fsync
@@ -64,7 +67,8 @@ pub enum AofState {
 /// AOF counters for `INFO` and the metrics.
 #[derive(Default)]
 pub struct AofStats {
-    /// Number of writes that stopped waiting for a slow fsync (`aof_delayed_fsync` in `INFO`).
+    /// Number of times that the AOF was written during a slow fsync, because the write could not be postponed
+    /// any longer (`aof_delayed_fsync` in `INFO`).
     pub delayed_fsyncs: u64,
     /// Total main-thread time spent flushing the AOF.
     pub flush_us: u64,
@@ -130,7 +134,7 @@ impl Aof {
         self.sink.is_some_and(|sink| repl_stream.written_offset(sink) < self.queue.replied_offset())
     }
 
-    /// Returns the number of buffered bytes, excluding submitted batches.
+    /// Returns the number of buffered bytes, excluding the batches submitted to the fsync thread.
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.queue.buffer().len()
     }
@@ -141,8 +145,8 @@ impl Aof {
     }
 
     /// Returns true if the files on disk are missing data that only a rewrite can add. That is the case if
-    /// the AOF has no base yet, could not be created, or does not contain the local writes of a former
-    /// replica.
+    /// the AOF has no base yet, could not be created, or lacks writes. For example, the AOF of a promoted
+    /// replica lacks the writes that clients made on that replica before the promotion.
     pub(crate) fn is_incomplete(&self) -> bool {
         self.state == AofState::WaitRewrite
             || (self.state == AofState::Off && self.start_failed)
@@ -163,7 +167,8 @@ impl Aof {
         }
     }
 
-    /// Returns true until a rewrite has captured the writes that are missing from the AOF.
+    /// Returns true if the dataset contains writes that are missing from the AOF. The result stays true until
+    /// a rewrite that captures those writes has succeeded.
     pub(super) fn is_missing_writes(&self) -> bool {
         self.has_unlogged_writes || self.rewrite.captures_unlogged_writes()
     }
@@ -178,8 +183,9 @@ impl Aof {
         self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink))
     }
 
-    /// Reads roughly `max` bytes of the replication stream from the files, for AOF catch-up. The result is
-    /// empty if the reader has reached the written offset.
+    /// Reads roughly `max` bytes of the replication stream from the files. Used for AOF catch-up, which sends
+    /// a replica the part of the stream that is no longer in memory. The result is empty if `catch_up` has
+    /// reached the written offset.
     ///
     /// # Errors
     /// Fails if the AOF was disabled, a rewrite removed the needed file, or the file cannot be read.
@@ -252,8 +258,8 @@ impl Persistence {
     /// Recomputes the durability policy for new writes from the configuration and the AOF state.
     pub(crate) fn update_durability(&mut self, ctx: &mut PersistCtx<'_>) {
         if self.required_durability(ctx) == Durability::Fsynced && !ctx.repl_stream.is_holding_replies() {
-            // Replies are about to be held. Those that are already queued in this iteration will still be
-            // sent without waiting, so write their commands to the file now.
+            // Replies are about to be held. The replies that are already queued in this iteration will still
+            // be sent without waiting, so write the commands that they acknowledge to the file now.
             self.fill_aof_buffer(ctx);
             self.write_aof(ctx);
         }
@@ -355,8 +361,9 @@ impl Persistence {
     pub(super) fn try_write_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), AofFailure> {
         let aof = &mut self.aof;
         let Some(file) = aof.files.writer() else { return Ok(()) };
-        // Write the commands whose replies were already sent first, in a separate call. They fit in the
-        // reserved disk space, whereas a write of the whole buffer could fail on a full disk.
+        // First write the postponed commands, whose replies were already sent. Use a separate call, because
+        // these commands fit in the reserved disk space, whereas a write of the whole buffer could fail on a
+        // full disk.
         if let Some(postponed) = aof.queue.take_postponed() {
             if let Err(error) = file.write(&postponed) {
                 aof.queue.put_back(postponed);
@@ -400,8 +407,8 @@ impl Persistence {
         self.unlock_aof_if_unused(ctx);
     }
 
-    /// Writes and fsyncs everything, blocking until done. Used before shutdown, reloading or disabling the
-    /// AOF. Returns false on failure.
+    /// Writes and fsyncs everything, blocking until done. Called before the server shuts down, reloads the
+    /// AOF or disables the AOF. Returns false on failure.
     pub(crate) fn flush_aof_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
         if !self.aof.is_open() {
             return true;

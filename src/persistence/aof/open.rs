@@ -117,8 +117,8 @@ impl Persistence {
         }
     }
 
-    /// Reads the manifest. If there is none, returns an empty manifest. Any existing AOF files are then
-    /// archived, so that new files cannot overwrite them.
+    /// Reads the manifest. If there is none, renames any existing AOF files so that new files cannot
+    /// overwrite them, and returns an empty manifest.
     pub(crate) fn load_or_init_manifest(&self, ctx: &PersistCtx<'_>) -> Result<Manifest, LoadFailure> {
         remove_stale_temp_aof(self.aof.files.dir(), ctx).map_err(|e| io_error_text(&e))?;
         if let Some(manifest) = self.read_manifest()? {
@@ -129,8 +129,8 @@ impl Persistence {
         Ok(Manifest::default())
     }
 
-    /// Archives the manifest, so that the next start loads the RDB file instead of the incomplete AOF.
-    /// Returns false on failure.
+    /// Renames the manifest, so that the next start loads the RDB file instead of the incomplete AOF. Returns
+    /// false on failure.
     pub(crate) fn archive_incomplete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
         let archived = self.configured_aof_dir(ctx).and_then(|aof_dir| {
             let all = [aof_dir.manifest_path(), aof_dir.legacy_file()];
@@ -186,8 +186,8 @@ impl Persistence {
         Ok(sources)
     }
 
-    /// Opens the AOF for appending after loading. A new AOF first receives a base, so that it is complete
-    /// from the start.
+    /// Opens the AOF for appending after loading. For a new AOF, first writes the current dataset as the
+    /// base, so that the AOF is complete from the start.
     pub(crate) fn open_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadFailure> {
         if self.aof.state != AofState::On {
             return Ok(());
@@ -204,7 +204,8 @@ impl Persistence {
             self.create_first_base(ctx).map_err(failed)?;
         } else if let Err(error) = self.keep_orphans(ctx) {
             if loaded.incrs.is_empty() {
-                // Creating the first incr file could overwrite an unlisted file that was not moved aside.
+                // Fail the startup, because creating the first incr file could overwrite a file that the
+                // manifest does not list and that was not moved aside.
                 return Err(failed(error));
             }
             log::warn!("Failed to move unlisted AOF files aside: {}", io_error_text(&error));
@@ -230,7 +231,7 @@ impl Persistence {
     }
 
     /// Ensures that the loaded commands are on the disk, and not only in the page cache. If an fsync failed
-    /// in an earlier run, only a rewrite can ensure that. Writes are then rejected until the rewrite
+    /// in an earlier run, only a rewrite can ensure that. Client writes are then rejected until the rewrite
     /// succeeds.
     fn make_loaded_aof_durable(&mut self, ctx: &mut PersistCtx<'_>) {
         let Some(writer) = self.aof.files.writer() else { return };

@@ -1,5 +1,6 @@
-//! AOF rewrite: a child writes the dataset to a new base while new commands go to a new incr file. The new
-//! base and the new incr file then replace all older files. A rewrite has three phases:
+//! AOF rewrite: a child (a forked process or a thread) writes the dataset to a new base while new commands go
+//! to a new incr file. The new base and the new incr file then replace all older files. A rewrite has three
+//! phases:
 //!
 //! 1. `Preparing`: create the new incr file and add it to the manifest.
 //! 2. `Running`: the child writes the base.
@@ -93,8 +94,8 @@ enum RewritePhase {
         file: SharedWriter,
     },
     Running(PendingBase),
-    /// The fsync thread is installing the new base and storing `manifest`. It then removes the history files
-    /// from the manifest.
+    /// The fsync thread is installing the new base and storing `manifest`. That thread then removes the
+    /// replaced files, called history files, from the manifest.
     Finishing {
         token: u64,
         manifest: Arc<Mutex<Manifest>>,
@@ -140,7 +141,8 @@ impl AofRewrite {
         self.captures_unlogged_writes
     }
 
-    /// Drops all reasons for another rewrite after the AOF was disabled.
+    /// Cancels any scheduled rewrite, and forgets that writes are missing from the AOF. Called when the AOF
+    /// has been disabled.
     pub(super) fn on_aof_disabled(&mut self) {
         self.captures_unlogged_writes = false;
         self.scheduled = false;
@@ -244,7 +246,7 @@ impl Persistence {
         }
     }
 
-    /// Starts a rewrite. A failure has already been logged and counted when this returns.
+    /// Starts a rewrite. This function logs and counts a failure itself, so the error carries no details.
     pub(crate) fn start_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), ()> {
         let mut prepared = self.reenter_data_dir(ctx).map_err(|error| error.to_string());
         if self.aof.state != AofState::Off {
@@ -264,8 +266,8 @@ impl Persistence {
     }
 
     /// Retries a failed write before switching to a new incr file, and returns an error if the write still
-    /// fails. The switch would discard the unwritten commands, and only a new base could then save their
-    /// effects. If the disk is too full for the write, writing that base would fail too.
+    /// fails. Switching despite the failure would discard the unwritten commands, and only a new base could
+    /// then save their effects. If the disk is too full for the write, writing that base would fail too.
     fn require_successful_write(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         self.retry_write(ctx);
         match &self.aof.failure {
@@ -431,7 +433,7 @@ impl Persistence {
 
     /// Creates the temporary incr file that a newly enabled AOF uses until it has a base.
     fn open_temporary_incr(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
-        // A killed rewrite may have left one open.
+        // A killed rewrite may have left its temporary incr file open.
         self.drop_temporary_incr(ctx);
         let aof_dir = self.aof.files.dir();
         let path = aof_dir.temporary_incr();
@@ -610,7 +612,8 @@ impl Persistence {
         self.update_durability(ctx);
     }
 
-    /// Closes and deletes the temporary incr file, if any. The next base will contain its writes.
+    /// Closes and deletes the temporary incr file, if any. The next base will contain the effects of the
+    /// commands in that file.
     pub(crate) fn drop_temporary_incr(&mut self, ctx: &mut PersistCtx<'_>) {
         let aof = &mut self.aof;
         if aof.state != AofState::WaitRewrite || !aof.is_open() {
@@ -645,8 +648,8 @@ impl Persistence {
         must_wait
     }
 
-    /// Starts a rewrite that was scheduled or that the AOF's growth calls for. Also retries enabling an AOF
-    /// that failed to start.
+    /// Starts a rewrite if one is scheduled, or if the AOF has grown by `auto-aof-rewrite-percentage`. Also
+    /// retries enabling an AOF that failed to start.
     pub(crate) fn maybe_start_rewrite(&mut self, ctx: &mut PersistCtx<'_>) {
         let (write_failed, urgent) = match &self.aof.failure {
             Some(AofFailure::Write(_)) => (true, false),

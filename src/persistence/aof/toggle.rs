@@ -26,7 +26,8 @@ impl Persistence {
         }
     }
 
-    /// Lets another server use the AOF once it is disabled and no rewrite is running.
+    /// If the AOF is disabled and no rewrite is running, releases the AOF's lock so that another server can
+    /// use the files.
     pub(super) fn unlock_aof_if_unused(&mut self, ctx: &PersistCtx<'_>) {
         if !ctx.config.appendonly && self.aof.state == AofState::Off && !self.aof.rewrite.is_running() {
             self.locks.unlock_aof();

@@ -21,10 +21,11 @@ struct GroupCommitDelay {
 }
 
 impl GroupCommitDelay {
-    /// Computes the delay after a job that took `job_ns`. `writers` counts the clients that wrote in that job
-    /// or since it started. Serving each one again takes about [`WRITER_COST_NS`]. The next batch waits for
-    /// all of these clients. Otherwise they would form two groups with an fsync each, which lowers
-    /// throughput. The delay never exceeds twice the job's duration.
+    /// Computes the delay after a job that took `job_ns`. `writers` is the number of clients that had a write
+    /// in that job, plus the number that have written since the job started. The next batch waits for all of
+    /// these clients. Otherwise they would form two groups with an fsync each, which lowers throughput.
+    /// Serving the next write of one client takes about [`WRITER_COST_NS`]. The delay is limited to twice the
+    /// time needed to serve all of the clients, and never exceeds twice the job's duration.
     fn after(writers: u64, job_ns: u64, now_ns: u64) -> GroupCommitDelay {
         GroupCommitDelay { writers, deadline_ns: now_ns + 2 * (writers * WRITER_COST_NS).min(job_ns) }
     }
@@ -43,7 +44,8 @@ pub(super) struct WriteQueue {
     postponed_since: Option<MonoMs>,
     /// The offset up to which replies were sent although their write was postponed.
     replied_offset: ReplOffset,
-    /// Number of pieces at the start of `buffer` whose replies were sent.
+    /// Number of chunks at the start of `buffer` that hold postponed commands, whose replies were already
+    /// sent.
     postponed_chunks: usize,
 }
 
@@ -66,7 +68,7 @@ impl WriteQueue {
         self.buffer.push_annotation(line);
     }
 
-    /// Empties the buffer after its bytes were written or given up.
+    /// Empties the buffer. Called when its bytes have been written or are to be discarded.
     pub(super) fn clear(&mut self) {
         self.postponed_chunks = 0;
         self.buffer.clear();
@@ -82,7 +84,8 @@ impl WriteQueue {
 
     // ---- group commit ----
 
-    /// Counts a client's write toward group commit if it is that client's first one in the buffer.
+    /// Counts one more writer for group commit if `is_first` is true, which means that the client has no
+    /// earlier write in the buffer.
     #[inline]
     pub(super) fn count_write(&mut self, is_first: bool) {
         self.writers += u64::from(is_first);
@@ -148,7 +151,8 @@ impl WriteQueue {
         false
     }
 
-    /// Removes the part of the buffer whose replies were sent, if there is one.
+    /// Removes and returns the postponed commands, whose replies were already sent. Returns `None` if there
+    /// are none.
     #[inline]
     pub(super) fn take_postponed(&mut self) -> Option<AofBuffer> {
         let count = std::mem::take(&mut self.postponed_chunks);

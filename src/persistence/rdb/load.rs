@@ -188,7 +188,8 @@ impl RdbLoad {
         self.stats.repl_position.clone()
     }
 
-    /// Returns the database selected at that offset (`repl-stream-db`), which may not exist on this server.
+    /// Returns the database selected at the RDB's replication offset (`repl-stream-db`). That database may
+    /// not exist on this server.
     pub(crate) fn stream_db(&self) -> usize {
         self.stats.stream_db
     }
@@ -247,16 +248,18 @@ struct KeyspaceInserter<'a> {
     duplicates: DuplicateKeyPolicy,
     delay_us: i32,
     now_s: i64,
-    /// Upper bound on the remaining input, which limits how far tables are pre-sized.
+    /// Upper bound on the size of the remaining input. This bound limits the number of keys for which hash
+    /// tables reserve space.
     bytes_left: u64,
     /// The next batch to insert, as (database, key hash, entry).
     batch: Vec<(usize, u64, Entry)>,
 }
 
-/// Practical lower bound on the RDB size of a key and its value. A table entry takes about as much memory.
+/// Practical lower bound on the RDB size of a key and its value. A hash table entry takes about the same
+/// number of bytes in memory.
 const MIN_BYTES_PER_KEY: u64 = 12;
-/// In a diskless load, tables are pre-sized for at most this many bytes of input. The length that the primary
-/// announces cannot be verified in advance.
+/// A diskless load reserves hash table space for at most the keys that this many bytes of input can hold. The
+/// limit is needed because the length that the primary announces cannot be verified in advance.
 const MAX_TRUSTED_DISKLESS_BYTES: u64 = 16 << 20;
 /// Time limit for a diskless load per event-loop iteration.
 const DISKLESS_SLICE_NS: u64 = 2_000_000;
@@ -266,8 +269,8 @@ const INSERT_BATCH_SIZE: usize = 32;
 impl KeyspaceInserter<'_> {
     /// Inserts the batched entries into the keyspace.
     fn insert_batch(&mut self) -> Result<(), RejectReason> {
-        // Issue all prefetches before the first insertion, so that the page-table walks overlap. Without the
-        // overlap, the walks take a seventh of the load time.
+        // Issue all prefetches before the first insertion, so that the CPU's page-table walks for the buckets
+        // overlap. Without the overlap, these walks take a seventh of the load time.
         self.batch.iter().for_each(|(db, hash, _)| self.keyspace.prefetch_insertion(*db, *hash));
         for (db, hash, entry) in self.batch.drain(..) {
             let Err(entry) = self.keyspace.insert_loaded(db, hash, entry) else { continue };
@@ -328,8 +331,8 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     }
 
     fn on_resize_db(&mut self, keys: u64, volatile: u64) {
-        // Keys with a TTL may be skipped as expired, so do not reserve for them. The cap ensures that a
-        // corrupt key count cannot reserve more memory than the size of the file.
+        // Keys with a TTL may be skipped as expired, so do not reserve space for them. The limit based on
+        // `bytes_left` ensures that a corrupt key count cannot reserve more memory than the size of the file.
         let keys = keys.saturating_sub(volatile).min(self.bytes_left / MIN_BYTES_PER_KEY);
         self.keyspace.reserve(self.stats.db, keys as usize);
     }

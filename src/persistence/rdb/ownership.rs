@@ -2,8 +2,9 @@
 //! into the data directory. A file is the server's own if this process loaded or wrote exactly that content.
 //! A save moves a foreign file aside instead of replacing it.
 //!
-//! A server that starts from its AOF does not load the RDB file. The fingerprints are therefore also stored
-//! next to the manifest, where they identify the RDB files that this AOF supersedes.
+//! The server recognizes its own files by their fingerprints. A server that starts from its AOF does not load
+//! the RDB file, so a list of the fingerprints is also stored next to the AOF manifest. That list identifies
+//! the RDB files that the AOF supersedes.
 
 use crate::config::Engine;
 use crate::persistence::child::ChildKind;
@@ -22,7 +23,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const SAMPLE_BYTES: u64 = 4096;
 
 /// A hash of an RDB file's length, its header (which has the creation time) and its end (which has the
-/// checksum of the whole file). Unlike an inode number, it survives a copy of the data directory.
+/// checksum of the whole file). Unlike an inode number, the fingerprint stays the same when the data
+/// directory is copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint(pub(crate) NonZeroU64);
 
@@ -166,8 +168,8 @@ impl Persistence {
         }
     }
 
-    /// Makes the complete file `temp` the server's RDB file. Stops a running `BGSAVE`, which would later
-    /// replace that file with older data.
+    /// Makes the complete file `temp` the server's RDB file. Stops any running `BGSAVE`, which would
+    /// otherwise later replace that file with older data.
     pub(crate) fn install_rdb(&mut self, ctx: &PersistCtx<'_>, temp: &Path) -> io::Result<()> {
         let fingerprint = Fingerprint::of(temp)?;
         if self.is_saving_rdb() {
@@ -194,9 +196,9 @@ impl Persistence {
     /// Stores the list of own files with the AOF. A failure is only logged: its worst result is that the next
     /// start treats the RDB file as foreign.
     pub(crate) fn store_own_rdb_files(&self, ctx: &PersistCtx<'_>) {
-        // Do not overwrite the stored list during a BGSAVE. The child adds its file to the stored list, but
-        // the list in memory gets that entry only when the child exits. Storing the list now would remove the
-        // entry.
+        // Do not overwrite the stored list during a BGSAVE. The child adds its RDB file to the stored list,
+        // but the list in memory gets that entry only when the child exits. Storing the in-memory list now
+        // would remove the entry from disk.
         if let Some(path) = self.rdb_list_path(ctx)
             && !(self.is_saving_rdb() && path.exists())
             && let Err(error) = self.store_rdb_list(&path)
@@ -219,11 +221,12 @@ impl Persistence {
         self.rdb.node_list_path = Some(path);
     }
 
-    /// Returns where the list of own files is stored. A cluster node has a path for this purpose, and other
-    /// servers use the AOF directory. A list in the AOF directory declares that the AOF is at least as new as
-    /// the listed RDB files. This function therefore returns `None` while the AOF on disk may be older than a
-    /// new RDB file. Engine `aidb` is an exception. Its AOF can be older only during a full resync, and a
-    /// replica can safely restart from either file.
+    /// Returns where the list of own files is stored. A cluster node uses the path that was passed to
+    /// `store_rdb_list_at`, and other servers use the AOF directory. A list in the AOF directory declares
+    /// that the AOF is at least as new as the listed RDB files. This function therefore returns `None` while
+    /// the AOF on disk may be older than a new RDB file. With engine `aidb`, the path is returned even then.
+    /// That engine's AOF can be older only during a full resync, and a replica can safely restart from either
+    /// the AOF or the RDB file.
     fn rdb_list_path(&self, ctx: &PersistCtx<'_>) -> Option<PathBuf> {
         let is_current = self.aof.state() == AofState::On || ctx.config.storage_engine == Engine::Aidb;
         let in_aof_dir =

@@ -90,7 +90,8 @@ fn temp_rdb_path(pid: Pid) -> PathBuf {
     PathBuf::from(format!("temp-{pid}.rdb"))
 }
 
-/// Like [`temp_rdb_path`], for the snapshot thread. `DEBUG RELOAD` can save while that thread runs.
+/// Like [`temp_rdb_path`], but for the snapshot thread. The thread has the server's PID and needs a different
+/// name, because `DEBUG RELOAD` can save on the main thread at the same time.
 fn temp_thread_rdb_path(pid: Pid) -> PathBuf {
     PathBuf::from(format!("temp-bg-{pid}.rdb"))
 }
@@ -143,7 +144,8 @@ pub(crate) fn repl_aux_fields(repl_stream: &ReplStream) -> Vec<(&'static str, St
     ]
 }
 
-/// Returns the replication aux fields, or none if no other server knows the replication ID.
+/// Returns the replication aux fields if another server may know the replication ID. Otherwise returns an
+/// empty list.
 fn repl_aux_fields_if_shared(repl_stream: &ReplStream) -> Vec<(&'static str, String)> {
     if repl_stream.is_shared() { repl_aux_fields(repl_stream) } else { Vec::new() }
 }
@@ -257,7 +259,8 @@ impl Persistence {
         started
     }
 
-    /// Writes the snapshot from which a new shard starts, on the main thread. The dataset has no keys.
+    /// Writes the first Raft snapshot of a new shard. Runs on the main thread, which is fast because the
+    /// dataset has no keys.
     pub(crate) fn save_first_raft_snapshot(ctx: &PersistCtx<'_>, path: &Path) -> io::Result<()> {
         let temp = path.with_extension("part.rdb");
         write_rdb_file(ctx, &temp, &mut ()).and_then(|()| rename_durably(&temp, path))
@@ -383,8 +386,8 @@ impl Persistence {
         if let Some(point) = due {
             log::info!("{changes} changes in {} seconds. Saving...", point.seconds);
         }
-        // If a failed save has stopped writes, retry even though no save point is due. Without writes, a save
-        // point might never be reached.
+        // If writes are rejected because a save failed, retry even if no save point is due. Without new
+        // writes, a save point might never be reached, and writes would stay rejected.
         if due.is_some() || self.rdb.scheduled || self.is_stopped_by_bgsave_error(ctx.config) {
             // A failure is logged, and the save is retried later.
             let _ = self.save_in_background(ctx);
@@ -401,8 +404,8 @@ impl Persistence {
         self.rdb.last_failed && config.stop_writes_on_bgsave_error && self.has_save_points(config)
     }
 
-    /// Handles `FLUSHALL`: kills a child that is saving the old dataset and, if there are save points, saves
-    /// the empty one.
+    /// Handles `FLUSHALL`: kills any child that is saving the old dataset. If there are save points, also
+    /// saves the empty dataset.
     pub(crate) fn on_flushall(&mut self, ctx: &mut PersistCtx<'_>) {
         if std::mem::take(&mut self.rdb.reloading) || ctx.loading {
             return;
@@ -414,7 +417,8 @@ impl Persistence {
         self.kill_child(ChildKind::RdbToReplicas);
         if self.has_save_points(ctx.config) {
             if saving {
-                // Wait for the child to exit, so that its file cannot replace the new one.
+                // Wait for the child to exit, so that its RDB file cannot replace the one that is saved
+                // below.
                 self.kill_child_now();
             }
             // A failure is logged. The flush succeeds regardless.
