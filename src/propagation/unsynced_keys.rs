@@ -5,7 +5,8 @@ use super::ReplOffset;
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange};
 use aikv_collections::hash::hash_bytes;
 
-/// Table size. A collision only makes a read wait for another key's write, slightly longer than necessary.
+/// Table size. A collision only adds latency, because a read then also waits for writes to the other keys in
+/// its bucket.
 const BUCKETS: usize = 1 << 14;
 
 /// For each key, an upper bound on the replication offset of its last write.

@@ -64,7 +64,8 @@ impl Subscriptions {
         self.bytes
     }
 
-    /// Returns up to `max` names in sorted order, starting past `after`, or from the first if it is `None`.
+    /// Returns up to `max` names that sort after `after`, in order. Starts at the first name if `after` is
+    /// `None`.
     pub(crate) fn names_after(
         &self,
         kind: SubscriptionKind,
@@ -91,11 +92,12 @@ impl Subscriptions {
     }
 }
 
-/// Names with more subscribers are not defragmented, because every subscriber would have to be updated.
+/// A name with more than this many subscribers is not defragmented, because every subscriber would have to be
+/// updated.
 const DEFRAG_MAX_SUBSCRIBERS: usize = 64;
 
-/// Larger subscriber sets are stored in a tree. Removal from a vector is O(n), and subscribers often all
-/// leave at once.
+/// A set with more than this many subscribers is stored in a tree instead of a vector. Removal from a vector
+/// is O(n), and subscribers often all leave at once.
 const SMALL_MAX: usize = 256;
 
 /// The client indexes subscribed to one name, sorted so that delivery visits clients in order. Most names

@@ -1,7 +1,8 @@
 //! The RDB encoding of arrays (`RDB_TYPE_ARRAY`).
 //!
 //! The encoding starts with the element count and a flag. If the flag is 1, the index of the last insertion
-//! follows, which is the array's cursor minus one. Each element then has its index, a tag and its value.
+//! follows. That index is the array's cursor minus one. The elements come last, each as an index, a tag and a
+//! value.
 
 use super::input::{RdbInput, RdbResult};
 use super::output::RdbOutput;

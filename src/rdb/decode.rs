@@ -1,6 +1,7 @@
 //! Decodes RDB values incrementally, so that a large collection can be built over several event-loop
-//! iterations. Lengths, ordering and duplicates are always validated, either here or in each type's `load`
-//! function, regardless of `sanitize-dump-payload`. The rest of the server can therefore trust loaded values.
+//! iterations. Every value is checked for invalid lengths, wrong ordering and duplicates, regardless of
+//! `sanitize-dump-payload`. The checks are either here or in each type's `load` function. The rest of the
+//! server can therefore trust loaded values.
 
 use super::format::{RdbFlavor, RdbType, container, kind as types, score};
 use super::input::{RdbInput, RdbResult, RdbString};

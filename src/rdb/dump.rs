@@ -1,5 +1,5 @@
-//! `DUMP` and `RESTORE` payloads: an RDB-encoded value, followed by the RDB version (`u16`) and a CRC-64 of
-//! both. The footer is little-endian.
+//! `DUMP` and `RESTORE` payloads: an RDB-encoded value followed by a footer. The footer holds the RDB version
+//! (`u16`) and a CRC-64 of the value and the version. Both numbers are little-endian.
 
 use super::decode::PartialValue;
 use super::encode::{rdb_type_for, write_value};

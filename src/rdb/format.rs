@@ -62,8 +62,8 @@ pub struct RdbFormat {
 }
 
 impl RdbFormat {
-    /// Parses a file header. Returns `None` if the signature is wrong, and an error that holds the version
-    /// digits if they are not a valid version.
+    /// Parses a file header. Returns `None` if the signature is wrong. If the version digits are invalid,
+    /// returns an error that holds those digits.
     pub(crate) fn from_header(head: &[u8; HEADER_BYTES]) -> Option<Result<RdbFormat, String>> {
         let (flavor, oldest, digits) = match head.strip_prefix(VALKEY_MAGIC) {
             Some(digits) => (RdbFlavor::Valkey, VERSION_VALKEY, digits),
@@ -76,8 +76,8 @@ impl RdbFormat {
         Some(version.map(|version| RdbFormat { flavor, version: version as u16 }).ok_or_else(unknown))
     }
 
-    /// Returns the format of a `DUMP` payload. Payloads have no signature, but the version ranges of the two
-    /// flavors do not overlap.
+    /// Returns the format of a `DUMP` payload. Payloads have no signature, so the version determines the
+    /// flavor: Redis and Valkey use separate version ranges.
     pub(crate) fn from_payload_version(version: u16) -> RdbFormat {
         let flavor = if version < VERSION_VALKEY { RdbFlavor::Redis } else { RdbFlavor::Valkey };
         RdbFormat { flavor, version }
@@ -146,7 +146,7 @@ pub(crate) mod opcode {
     pub(crate) const FREQUENCY: u8 = 249;
     /// An aux field: a name and a value that describe the file.
     pub(crate) const AUX: u8 = 250;
-    /// Number of keys and of keys with a TTL in the database (`RDB_OPCODE_RESIZEDB`).
+    /// The number of keys in the database, then the number of keys that have a TTL (`RDB_OPCODE_RESIZEDB`).
     pub(crate) const RESIZE_DB: u8 = 251;
     /// Expire time of the next key, as Unix time in ms.
     pub(crate) const EXPIRE_MS: u8 = 252;
@@ -195,11 +195,12 @@ pub(crate) mod kind {
     pub(crate) const ZSET_LISTPACK: u8 = 17;
     /// A list as listpacks and plain elements.
     pub(crate) const LIST_QUICKLIST_2: u8 = 18;
-    /// Adds the first ID, the maximum deleted ID and the entry counters of the stream and its groups.
+    /// A stream that also stores its first ID, its maximum deleted ID, and entry counters for the stream and
+    /// its groups.
     pub(crate) const STREAM_LISTPACKS_2: u8 = 19;
     /// A small set as a listpack.
     pub(crate) const SET_LISTPACK: u8 = 20;
-    /// Adds consumer active times.
+    /// A stream that also stores the active times of its consumers.
     pub(crate) const STREAM_LISTPACKS_3: u8 = 21;
     /// A hash with field TTLs, as written by the Redis 7.4 release candidates.
     pub(crate) const HASH_METADATA_PRE_GA: u8 = 22;
@@ -222,7 +223,7 @@ pub(crate) mod kind {
     /// A Valkey hash with field TTLs: field, value and expire time.
     pub(crate) const VALKEY_HASH_2: u8 = 22;
 
-    /// Returns the lowest version that AiKv can write for a value of this type.
+    /// Returns the lowest RDB version in which AiKv can write a value of this type.
     pub(crate) fn min_version(kind: u8) -> u16 {
         match kind {
             ARRAY => super::VERSION_ARRAYS,

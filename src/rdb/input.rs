@@ -1,6 +1,7 @@
 //! Reads RDB primitives: lengths, integers and strings. Handles buffering, LZF decompression and the running
-//! checksum. Length fields are untrusted, so memory use stays proportional to the bytes that have actually
-//! arrived. A compressed string can take at most as much memory as LZF can produce from those bytes.
+//! checksum. Length fields are untrusted, so memory is allocated in proportion to the bytes that have
+//! actually arrived. For a compressed string, the allocation is limited to the largest output that LZF can
+//! produce from the compressed bytes.
 
 use super::format::{length, special};
 use super::{RdbError, RdbErrorKind};

@@ -1,5 +1,6 @@
-//! Parsers for obsolete packed encodings: ziplist (up to Redis 6) and zipmap (up to Redis 2.4). They are
-//! converted at load time, with every length validated, and are never kept in memory.
+//! Parsers for obsolete packed encodings: ziplist (up to Redis 6) and zipmap (up to Redis 2.4). Values in
+//! these encodings are converted at load time, with every length validated. The server never keeps either
+//! encoding in memory.
 //!
 //! - Ziplist: total size (`u32`), offset of the last entry (`u32`), entry count (`u16`, 65535 if unknown),
 //!   the entries, and 0xff. Each entry has the length of the previous entry, an encoding and the data.
@@ -11,7 +12,7 @@ use aikv_collections::listpack::ListpackValue;
 
 const HEADER_BYTES: usize = 10;
 const END: u8 = 0xff;
-/// The entry count of a ziplist whose entries must be counted by scanning.
+/// The value of a ziplist's count field if the number of entries is unknown and must be found by scanning.
 const UNKNOWN_COUNT: usize = 0xffff;
 /// Introduces a five-byte length in both formats.
 const LONG_LEN_PREFIX: u8 = 0xfe;

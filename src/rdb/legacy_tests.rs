@@ -366,7 +366,7 @@ fn loads_valkey_files_and_payloads() {
     for version in [18, 79, 81] {
         assert!(!dump::verify(&payload(version, [1, 1]), dump::PayloadChecksum::Verify));
     }
-    // Redis' format assigns a different type to this number.
+    // Version 12 selects Redis' format, in which type number 22 (`VALKEY_HASH_2`) means a different type.
     assert!(dump::restore(&payload(12, [1, 1]), b"k", None, &limits()).is_err());
     let distant = dump::restore(&payload(80, [1 << 48, -1]), b"k", None, &limits()).unwrap().unwrap();
     assert_eq!(elements(&distant), ["f", "v", "281474976710655", "g", "w"]);

@@ -3,8 +3,8 @@
 //! handled by `persistence`.
 //!
 //! - `format`: opcodes, type numbers and versions. `output`, `input`: lengths and strings.
-//! - `encode`, `decode`: values. `stream`: stream values. `module_value`: values of module types. `legacy`:
-//!   ziplists and zipmaps. `search_data`: the definitions of search indexes.
+//! - `encode`, `decode`: values. `stream`: stream values. `array`: array values. `module_value`: values of
+//!   module types. `legacy`: ziplists and zipmaps. `search_data`: the definitions of search indexes.
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
 
@@ -55,8 +55,8 @@ pub enum RdbErrorKind {
     UnexpectedEof,
     /// The data is malformed.
     Corrupt(Cow<'static, str>),
-    /// The data may be valid but cannot be loaded, for example because it needs an unknown module, too many
-    /// databases or a newer version.
+    /// The data may be valid but cannot be loaded. For example, it needs an unknown module or a newer
+    /// version, or it has more databases than the server.
     Rejected(String),
 }
 

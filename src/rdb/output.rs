@@ -21,7 +21,7 @@ const INTEGER_DIGITS_MAX: usize = 11;
 /// String compression in RDB output, set by `rdbcompression`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// Use LZF for strings that it makes shorter.
+    /// Compress a string with LZF if that makes the string shorter.
     Lzf,
     Off,
 }

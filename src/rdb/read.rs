@@ -37,7 +37,8 @@ pub trait RdbVisitor {
     /// Selects the database for the following keys.
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason>;
 
-    /// Provides the number of keys and of keys with a TTL in the current database, as a sizing hint.
+    /// Receives a sizing hint for the current database: the total number of keys, and the number of keys that
+    /// have a TTL.
     fn on_resize_db(&mut self, _keys: u64, _volatile: u64) {}
 
     /// Called before a key's value is decoded, so that an error report can name the key.
@@ -295,8 +296,8 @@ impl<R: Read> RdbLoader<R> {
 
     fn read_footer(&mut self) -> RdbResult<()> {
         if self.format.is_some_and(|format| format.version < VERSION_CHECKSUM) {
-            // These versions have no checksum, so the input must end here. Without this check, a corrupted
-            // version number in a newer file would disable checksum verification.
+            // Versions before `VERSION_CHECKSUM` have no checksum, so the input must end here. Without this
+            // check, a corrupted version number in a newer file would disable checksum verification.
             return if self.input.is_at_end()? {
                 Ok(())
             } else {

@@ -1,5 +1,6 @@
-//! Search indexes in an RDB. They belong to no key, and are stored in three places: AiKv's aux fields, and
-//! RediSearch's module data for indexes (before the keys) and for dictionaries (after the keys).
+//! Search indexes in an RDB. Search data belongs to no key and is stored in three places. The first is AiKv's
+//! aux fields. The other two use the format of RediSearch's module data: index definitions before the keys,
+//! and dictionaries after the keys.
 
 use super::input::{RdbInput, RdbResult};
 use super::module_value::{self, AuxPosition};

@@ -1,7 +1,8 @@
 //! RDB encoding of streams: the nodes keyed by master ID, the stream metadata, and the consumer groups with
-//! their pending entries lists (PELs) and consumers. There are five RDB types. Version 2 adds the first ID,
-//! the maximum deleted ID and entry counters; version 3 adds consumer active times; version 4 adds
-//! idempotency records; version 5 adds entries released by `XNACK`.
+//! their pending entries lists (PELs) and consumers. Streams have five RDB types, numbered as versions 1 to 5
+//! of the stream encoding. Version 2 adds the first ID, the maximum deleted ID and entry counters; version 3
+//! adds consumer active times; version 4 adds idempotency records; version 5 adds entries released by
+//! `XNACK`.
 
 use super::format::kind as types;
 use super::input::{RdbInput, RdbResult};
@@ -16,8 +17,8 @@ const UNKNOWN_ENTRIES_READ: u64 = u64::MAX;
 /// The active time of a consumer that has never received an entry.
 const NEVER_ACTIVE: i64 = -1;
 
-/// Returns the oldest RDB type that represents the stream without loss. Type version 2 stores no active
-/// times, so it fits only if each consumer's active time equals its seen time.
+/// Returns the oldest RDB type that represents the stream without loss. `STREAM_LISTPACKS_2` stores no active
+/// times, so it is lossless only if each consumer's active time equals that consumer's seen time.
 pub(super) fn rdb_type_for(stream: &Stream) -> u8 {
     let differs = |consumer: &Consumer| consumer.active_ms != Some(consumer.seen_ms);
     let groups = || stream.groups().iter();
@@ -110,8 +111,8 @@ fn write_group<W: Write>(out: &mut RdbOutput<W>, group: &ConsumerGroup, rdb_type
         out.length(pending.deliveries);
     }
     let nacked = group.nacked_ids();
-    // Older types require an owner for each nacked entry. Use the first consumer, or add one with an empty
-    // name if the group has none.
+    // A nacked entry is a pending entry that `XNACK` released, so it has no owner. Older types require an
+    // owner. Use the group's first consumer, or add a consumer with an empty name if the group has none.
     let mut unassigned = if rdb_type < types::STREAM_LISTPACKS_5 { &nacked[..] } else { &[] };
     let needs_placeholder = !unassigned.is_empty() && group.consumers_len() == 0;
     out.length(group.consumers_len() as u64 + u64::from(needs_placeholder));
@@ -178,10 +179,11 @@ pub(super) fn read_metadata<R: Read>(
     }
     if rdb_type >= types::STREAM_LISTPACKS_4 {
         let idmp = read_idmp(input)?;
-        // Redis 8.8 writes type 5, with idempotency state, for every stream. Drop that state if it is unused,
-        // so that the stream can be saved in a type that older servers read. Keep the state if the stream
-        // needs this type anyway. Unused state cannot be distinguished from settings that a client explicitly
-        // set to their default values.
+        // Redis 8.8 writes every stream as `STREAM_LISTPACKS_5`, which includes idempotency state. Drop that
+        // state if it is unused, so that the stream can be saved in a type that older servers read. However,
+        // state that looks unused may hold settings that a client explicitly set to their default values.
+        // Therefore keep the state if the type is `STREAM_LISTPACKS_4`, or if the stream needs
+        // `STREAM_LISTPACKS_5` anyway.
         let needs_type = rdb_type == types::STREAM_LISTPACKS_4 || rdb_type_for(stream) == rdb_type;
         if needs_type || !is_unused(&idmp) {
             record_idmp_or_xnack_use();
@@ -191,7 +193,7 @@ pub(super) fn read_metadata<R: Read>(
     Ok(())
 }
 
-/// Returns true if the state has neither settings of its own nor any history.
+/// Returns true if the state has the default settings and has never recorded a message.
 fn is_unused(idmp: &IdmpState) -> bool {
     idmp.is_empty() && idmp.added == 0 && idmp.retention == IdmpRetention::default()
 }

@@ -125,8 +125,8 @@ impl StreamingLoader {
         self.trailing.as_deref().unwrap_or_default()
     }
 
-    /// Decodes the available input and passes the items to `visitor`. Stops when the input runs out, the RDB
-    /// ends, or `should_yield`, which is called after each item, returns true.
+    /// Decodes the available input and passes the items to `visitor`. Calls `should_yield` after each item.
+    /// Stops when the input runs out, the RDB ends or `should_yield` returns true.
     pub(crate) fn step(
         &mut self,
         visitor: &mut impl RdbVisitor,

@@ -42,7 +42,8 @@ impl RdbContent {
     pub const ALL: RdbContent = RdbContent { keys: true, functions: true };
 }
 
-/// Adapts a writer that cannot seek for use with [`VersionPolicy::Pinned`]. Every seek fails.
+/// Wraps a writer that cannot seek, so that it can be passed to `write`. Every seek fails, so the version
+/// must be [`VersionPolicy::Pinned`].
 pub(crate) struct Unseekable<W: Write>(pub W);
 
 impl<W: Write> Write for Unseekable<W> {

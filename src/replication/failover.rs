@@ -1,6 +1,6 @@
-//! State of the `FAILOVER` command. The primary pauses writes and waits for a replica to catch up. The
-//! primary then swaps roles with that replica: it connects to it as a replica and promotes it with `PSYNC ...
-//! FAILOVER`.
+//! State of the `FAILOVER` command. The primary pauses writes and waits for a replica to catch up. The two
+//! servers then swap roles: the old primary becomes a replica of the other server, and promotes that server
+//! with `PSYNC ... FAILOVER`.
 
 use aikv_sys::clock::MonoMs;
 

@@ -27,7 +27,8 @@ pub(crate) enum HandshakeStep {
     Version,
     /// `PSYNC`, with the `FAILOVER` option during a failover.
     Psync,
-    /// A plain `PSYNC`. Sent if the target rejects `PSYNC ... FAILOVER` because it is already a primary.
+    /// A plain `PSYNC`. Sent if the target rejects `PSYNC ... FAILOVER` because the target is already a
+    /// primary.
     PsyncAfterFailover,
 }
 
@@ -248,8 +249,8 @@ mod tests {
             matches!(link.handle_reply(reply.as_bytes(), &params), HandshakeEvent::Continue(_))
         };
         assert!(is_accepted("+CONTINUE"));
-        // A full resync would replace this server's data with a different history. Abort instead: two
-        // primaries are better than none.
+        // A full resync would replace this server's data with a different history. Abort the failover
+        // instead, which makes this server a primary again: two primaries are better than none.
         assert!(!is_accepted(&format!("+FULLRESYNC {id} 5")));
     }
 

@@ -33,7 +33,7 @@ pub struct ReplStats {
     pub sync_full: u64,
     /// Partial resyncs accepted.
     pub sync_partial_ok: u64,
-    /// Partial resyncs requested but not possible.
+    /// Requests for a partial resync that could not be served.
     pub sync_partial_err: u64,
     /// Bytes received from the primary.
     pub input_bytes: u64,

@@ -5,7 +5,7 @@
 //!                                 -> Receiving -> Loading -> Up  (full resync)
 //! ```
 //!
-//! Any failure returns to `Down`. The dataset is unchanged until a new RDB is loaded.
+//! Any failure returns to `Down`. The dataset is unchanged until the replica starts to load a new RDB.
 
 use super::handshake::HandshakeStep;
 use super::rdb_receiver::RdbReceiver;
@@ -41,9 +41,10 @@ pub struct PrimaryLink {
     pub(super) resume_from: Option<(ReplId, ReplOffset)>,
     /// The replication ID and offset from `+FULLRESYNC`, kept until the RDB is loaded.
     pub(super) full_resync_point: Option<(ReplId, ReplOffset)>,
-    /// The received bytes of an incomplete transaction, which are forwarded after its `EXEC`.
+    /// The received bytes of an incomplete transaction. These bytes are appended to this server's own
+    /// replication stream once the transaction's `EXEC` arrives.
     pub partial_unit: Vec<u8>,
-    /// True while applying is suspended by a local disk error.
+    /// True while a local disk error keeps the replica from applying the replication stream.
     pub stalled_on_disk: bool,
     /// True if the primary sent `REPLCONF GETACK` and the acknowledgment is still to be sent.
     pub ack_requested: bool,
@@ -138,7 +139,7 @@ impl PrimaryLink {
     }
 
     /// Enters `Down` and returns the previous state. The next attempt is due after the delay set by
-    /// [`PrimaryLink::back_off`], or immediately if there is none.
+    /// [`PrimaryLink::back_off`], or immediately if no delay was set.
     pub(crate) fn mark_down(&mut self, now: MonoMs) -> LinkState {
         let retry_at = now.plus_ms(std::mem::take(&mut self.backoff_ms));
         std::mem::replace(&mut self.state, LinkState::Down(retry_at))
@@ -149,13 +150,13 @@ impl PrimaryLink {
         self.state = LinkState::Down(at);
     }
 
-    /// Records when a link that was up went down, and the point from which to resume.
+    /// Records the time at which a working link went down, and the point from which to resume.
     pub(crate) fn record_outage(&mut self, resume_from: Option<(ReplId, ReplOffset)>, now_s: i64) {
         self.resume_from = resume_from;
         self.down_since_s = Some(now_s);
     }
 
-    /// Makes the next handshake request a full resync.
+    /// Discards the resume point, so that the next handshake asks for a full resync.
     pub(crate) fn require_full_resync(&mut self) {
         self.resume_from = None;
     }

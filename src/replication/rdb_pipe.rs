@@ -15,7 +15,7 @@ pub struct RdbPipe {
     eof_mark: String,
     /// The most recent bytes, kept to detect the EOF mark.
     tail: Vec<u8>,
-    /// True from a readiness event until a read would block.
+    /// Set when the event loop reports the pipe as readable, and cleared when a read would block.
     pub readable: bool,
 }
 

@@ -6,8 +6,9 @@
 //! partial resync:         Handshake -> [AofCatchUp ->] Online
 //! ```
 //!
-//! From `WaitBgsaveEnd` on, a replica is a sink of the [`ReplStream`], which retains its unread bytes and
-//! stores its acknowledged offsets. During AOF catch-up, the replica has no sink.
+//! From `WaitBgsaveEnd` on, a replica is registered as a sink (a reader) of the [`ReplStream`]. The stream
+//! retains the bytes that the replica has not read yet, and stores the offsets that the replica has
+//! acknowledged. In `AofCatchUp`, the replica is sent the stream from the AOF and has no sink.
 
 use crate::aof::catch_up::AofCatchUp;
 use crate::client_id::{ClientId, ClientIndex};
@@ -113,7 +114,7 @@ pub struct Replica {
     last_input_at: MonoMs,
     /// Time since which the replica has exceeded the soft output buffer limit.
     over_soft_limit_since: Option<MonoMs>,
-    /// The lag in the last warning, or 0 if the replica has since caught up.
+    /// The lag reported in the last log warning, or 0 if the replica has since caught up.
     pub logged_lag_bytes: u64,
 }
 
@@ -175,8 +176,9 @@ impl Replica {
         now.ms_since(self.last_input_at.max(self.last_ack_at))
     }
 
-    /// Records whether the replica exceeds the soft output buffer limit. Returns for how many milliseconds it
-    /// has done so without interruption, or `None` if it is within the limit.
+    /// Records whether the replica exceeds the soft output buffer limit. Returns the number of milliseconds
+    /// for which the replica has continuously exceeded the limit, or `None` if the replica is within the
+    /// limit.
     pub(crate) fn track_soft_limit(&mut self, is_exceeded: bool, now: MonoMs) -> Option<u64> {
         self.over_soft_limit_since = is_exceeded.then(|| self.over_soft_limit_since.unwrap_or(now));
         self.over_soft_limit_since.map(|since| now.ms_since(since))
@@ -217,7 +219,8 @@ pub struct Replicas {
     all: BTreeMap<ClientId, Replica>,
     /// Number of entries that are past the `Handshake` state.
     attached: usize,
-    /// (time, end offset) samples, used to convert a lag in bytes to a lag in time.
+    /// Samples of the replication stream's end offset, each with the time at which it was taken. Used to
+    /// convert a lag in bytes to a lag in time.
     offset_samples: VecDeque<(MonoMs, ReplOffset)>,
 }
 

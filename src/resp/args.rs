@@ -4,8 +4,8 @@
 use aikv_collections::blob::Blob;
 use std::ops::Range;
 
-/// The location of one argument: a range of the query buffer or, if `start` is [`Arg::BIG`], an index into
-/// the list of big arguments, which have their own buffers.
+/// The location of one argument, normally a range of the query buffer. A big argument has its own buffer:
+/// `start` is then [`Arg::BIG`], and `len` is an index into the list of big arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arg {
     /// Offset of the first byte, or [`Arg::BIG`].
@@ -28,7 +28,7 @@ pub struct Args<'a> {
 }
 
 impl<'a> Args<'a> {
-    /// Creates a view from a buffer, the argument locations and the big arguments that they refer to.
+    /// Creates a view of the arguments located by `args`. Each location refers to either `buf` or `big`.
     pub fn new(buf: &'a [u8], args: &'a [Arg], big: &'a [Blob]) -> Self {
         Args { buf, args, big }
     }

@@ -1,6 +1,6 @@
-//! A binary encoding for a list of byte strings: each follows its 32-bit little-endian length. Lists can
-//! nest. Unlike RESP, a list is decoded in one call and without copies. The encoding appears in files and in
-//! messages between nodes, so it must not change.
+//! A binary encoding for a list of byte strings. Each string is preceded by its length, a 32-bit
+//! little-endian integer. Lists can nest. Unlike RESP, a list is decoded in one call and without copies. The
+//! encoding appears in files and in messages between nodes, so it must not change.
 
 pub(crate) fn encode_list<T: AsRef<[u8]>>(items: impl IntoIterator<Item = T>) -> Vec<u8> {
     let mut bytes = Vec::new();

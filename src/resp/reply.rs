@@ -11,7 +11,7 @@ use std::ops::Range;
 /// Values of at least this size are shared with the keyspace instead of copied into the buffer.
 pub(crate) const SHARED_BYTES_MIN: usize = 16 * 1024;
 
-/// Pushes below this size are always copied, which is cheaper than tracking a shared reference.
+/// Push messages below this size are always copied, which is cheaper than tracking a shared reference.
 const PUSH_SHARED_BYTES_MIN: usize = 128;
 
 /// A reply of up to this size is accepted regardless of the reply limit.
@@ -66,7 +66,8 @@ impl OutputPart<'_> {
     }
 }
 
-/// A client's output buffer, with methods that append RESP values.
+/// A client's output buffer, with methods that append RESP values. Most output is copied into the inline
+/// buffer, `buf`. Large values are held by reference in `shared`.
 pub struct Reply {
     buf: Vec<u8>,
     /// Bytes of `buf` already sent.
@@ -75,8 +76,8 @@ pub struct Reply {
     shared: VecDeque<(usize, Bytes)>,
     shared_bytes: usize,
     pub proto: Proto,
-    /// The size in KiB beyond which `buf` does not grow. 0 means that a write has been dropped. Counting in
-    /// KiB lets the field be a `u32`, which fits in the struct's padding.
+    /// The maximum size of `buf` in KiB. Set to 0 once a write has been dropped for exceeding the limit.
+    /// Counting in KiB lets the field be a `u32`, which fits in the struct's padding.
     limit_kib: u32,
 }
 
@@ -124,8 +125,8 @@ impl Reply {
         self.buf.capacity()
     }
 
-    /// Returns the unsent bytes of shared values. The rest of [`Reply::pending_bytes`] is in the inline
-    /// buffer.
+    /// Returns the number of unsent bytes in shared values. The rest of [`Reply::pending_bytes`] is in the
+    /// inline buffer.
     pub(crate) fn shared_bytes(&self) -> usize {
         self.shared_bytes
     }
@@ -304,7 +305,7 @@ impl Reply {
 
     // ---- limits ----
 
-    /// Returns the unsent bytes in the inline buffer.
+    /// Returns the number of unsent bytes in the inline buffer.
     #[inline]
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.buf.len() - self.sent
@@ -352,7 +353,7 @@ impl Reply {
         }
     }
 
-    /// Makes room for `bytes` more. Returns false if the limit does not allow that.
+    /// Makes room for `bytes` more bytes. Returns false if the limit does not allow that.
     #[inline]
     fn make_room(&mut self, bytes: usize) -> bool {
         bytes <= self.spare_bytes() || self.grow(bytes)
@@ -381,16 +382,16 @@ impl Reply {
         }
     }
 
-    /// Appends an encoded push that is sent to many clients. The push is shared if it is large or if copying
-    /// it would grow the buffer. A backlog of pushes is then stored once for all clients and freed as soon as
-    /// it is sent.
+    /// Appends an encoded push message that is sent to many clients. The message is stored by reference if it
+    /// is large or if copying it would grow the buffer. A backlog of messages is then stored once for all
+    /// clients and freed as soon as it is sent.
     pub(crate) fn encoded(&mut self, bytes: &Bytes) {
         let spare = self.spare_bytes();
         if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= spare && bytes.len() < SHARED_BYTES_MIN {
             if !self.buf.is_empty() {
-                // Prefetch the part of the buffer that this client's next push will use. The memory has time
-                // to arrive, because all other subscribers are served first. This saves a sixth of the time
-                // of a pipelined PUBLISH to 100 subscribers.
+                // Prefetch the part of the buffer that this client's next push will use. The prefetch has
+                // time to complete, because all other subscribers are served first. The prefetch makes a
+                // pipelined PUBLISH to 100 subscribers take a sixth less time.
                 let next = self.write_ptr().wrapping_add(bytes.len());
                 [LINE, 2 * LINE].into_iter().for_each(|distance| prefetch(next.wrapping_add(distance)));
             }
@@ -642,5 +643,5 @@ impl Reply {
     }
 }
 
-/// Minimum number of sent bytes before they are removed from the front of a partly sent buffer.
+/// Sent bytes are removed from the front of a partly sent buffer only once there are more than this many.
 const RECLAIM_SENT_BYTES: usize = 64 * 1024;

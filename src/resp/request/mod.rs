@@ -14,10 +14,10 @@ use std::mem::MaybeUninit;
 /// Arguments of at least this size are read into their own buffer, which can then be stored without a copy.
 pub(crate) const BIG_ARG_BYTES: usize = 32 * 1024;
 /// Maximum bytes of a big argument per read. A read of this size delays other clients by at most half a
-/// millisecond, and a value of several megabytes still needs only a few iterations.
+/// millisecond, and a value of several megabytes still needs only a few event-loop iterations.
 const BIG_READ_BYTES: usize = 1 << 20;
 /// Length of the CRLF after an argument. The CRLF after a big argument is read into the argument's buffer and
-/// then removed, because a separate read would cost an iteration.
+/// then removed, because a separate read would cost an event-loop iteration.
 const CRLF_BYTES: usize = 2;
 /// Maximum memory allocated for a big argument before its data arrives.
 const BIG_ARG_PREALLOC_BYTES: usize = 16 << 20;
@@ -29,8 +29,9 @@ const BIG_ARG_GROWTH_FACTOR: usize = 32;
 const INPUT_BYTES_MAX: usize = u32::MAX as usize - 2 * BIG_ARG_BYTES;
 /// The consumed prefix of the buffer is always discarded once it exceeds this size.
 const CONSUMED_BYTES_MAX: usize = 1 << 30;
-/// Leftover input of up to this size is copied into the shared query buffer. If a client has more leftover
-/// input, the next read uses the client's own buffer.
+/// Clients take turns reading into one shared query buffer. Before a read, up to this many bytes of a
+/// client's leftover input are copied into that buffer. A client with more leftover input reads into its own
+/// buffer.
 const SHARED_COPY_BYTES_MAX: usize = 16 * 1024;
 /// Minimum free space made available for a read.
 const READ_BYTES_MIN: usize = 16 * 1024;
@@ -97,8 +98,8 @@ enum ParseState {
     BigBody { left: i64, len: usize },
 }
 
-/// A source of bytes for a [`QueryBuffer`]. Closures implement it; sockets implement it directly to avoid
-/// zeroing memory.
+/// A source of bytes for a [`QueryBuffer`]. A closure can be a source, but uninitialized memory must be
+/// zeroed before the closure reads into it. Sockets have their own implementation, which avoids the zeroing.
 pub(crate) trait ByteSource {
     type Error;
 
@@ -234,8 +235,9 @@ impl QueryBuffer {
     }
 
     /// Takes the shared query buffer for the next read. Does nothing if this client has too much leftover
-    /// input to copy, or if its own buffer is at least as large. Most requests are executed right after they
-    /// are read. Between reads, a client therefore needs a buffer of its own only for a partial request.
+    /// input to copy, or if the client's own buffer is at least as large as the shared one. Most requests are
+    /// executed right after they are read. Between reads, a client therefore needs a buffer of its own only
+    /// for a partial request.
     pub(crate) fn borrow_shared(&mut self, shared: &mut Vec<u8>) {
         if self.filled <= SHARED_COPY_BYTES_MAX && self.buf.len() < shared.len() {
             shared[..self.filled].copy_from_slice(&self.buf[..self.filled]);
@@ -255,9 +257,9 @@ impl QueryBuffer {
         *shared = std::mem::replace(&mut self.buf, rest);
     }
 
-    /// Discards the executed requests, and trims a mostly unused buffer of more than `kept_bytes`. A client
-    /// whose input arrives through `feed` then holds as little memory as a client that uses the shared query
-    /// buffer.
+    /// Discards the executed requests, and trims the buffer if it is larger than `kept_bytes` and mostly
+    /// unused. A client whose input arrives through `feed` then holds as little memory as a client that uses
+    /// the shared query buffer.
     #[inline]
     pub(crate) fn release_spare(&mut self, kept_bytes: usize) {
         self.compact();
@@ -425,8 +427,8 @@ impl QueryBuffer {
         self.compact();
     }
 
-    /// Sets the flag that stops further reads while buffered input cannot be used yet. [`QueryBuffer::parse`]
-    /// clears it.
+    /// Pauses or resumes reads from the connection, for example when buffered input cannot be used yet. While
+    /// reads are paused, `has_more` returns true. [`QueryBuffer::parse`] ends the pause.
     pub(crate) fn set_read_paused(&mut self, has_unparsed_requests: bool) {
         self.has_unparsed_requests = has_unparsed_requests;
     }
@@ -444,7 +446,8 @@ impl QueryBuffer {
         if self.big.is_empty() || last + 1 < self.requests.len() {
             return Cow::Borrowed(&self.buf[self.front..request.end as usize]);
         }
-        // Big arguments are not in `buf`, so re-encode their request. It is always the last one in the batch.
+        // Big arguments are not in `buf`, so re-encode the request that has them. That request is always the
+        // last one in the batch.
         let before = last.checked_sub(1).map_or(self.front, |before| self.requests[before].end as usize);
         let mut bytes = self.buf[self.front..before].to_vec();
         crate::resp::push_request(&mut bytes, self.args(request).iter());
@@ -470,8 +473,8 @@ impl QueryBuffer {
         &self.requests[self.next..]
     }
 
-    /// Returns true if more requests may be available without another read. They are either already parsed,
-    /// or in buffered input that did not fit in the last batch.
+    /// Returns true if more requests may be available without another read. Such requests are either already
+    /// parsed, or still in the buffer because they did not fit in the last batch.
     pub(crate) fn has_more(&self) -> bool {
         self.has_unparsed_requests || self.next < self.requests.len()
     }
@@ -752,7 +755,8 @@ impl QueryBuffer {
             }
             return Ok(true);
         }
-        // Unquoted arguments are never longer than the line, so they overwrite it in place.
+        // Removing quotes and escapes never makes the arguments longer than the line, so they can overwrite
+        // the line in place.
         let mut offset = self.parse_pos;
         for arg in &args {
             self.buf[offset..offset + arg.len()].copy_from_slice(arg);
@@ -765,8 +769,8 @@ impl QueryBuffer {
         Ok(true)
     }
 
-    /// Returns the range of the header line at `parse_pos` without its type byte, and the offset of the next
-    /// line. Returns `None` if the line is incomplete.
+    /// Returns the range of the header line at `parse_pos`, excluding its type byte. Also returns the offset
+    /// of the next line. Returns `None` if the line is incomplete.
     #[inline]
     fn header_line(&self, too_long: &str) -> Result<Option<(std::ops::Range<usize>, usize)>, ProtocolError> {
         let rest = &self.buf[self.parse_pos..self.filled];
