@@ -46,7 +46,7 @@ pub struct Script {
     /// The flags declared in the `#!` line.
     pub flags: ScriptFlags,
     function: FunctionRef,
-    /// Position in the LRU list, or `None` if the script is pinned.
+    /// Position in the LRU list, or `None` if the script is pinned (exempt from eviction).
     lru_links: Option<LruLinks>,
 }
 
@@ -205,8 +205,8 @@ impl ScriptCache {
         (from + BATCH_SIZE < self.scripts.capacity()).then_some(from + BATCH_SIZE)
     }
 
-    /// Replaces the cache and its VM with empty ones. Returns the old cache, so that the caller can free it
-    /// lazily, and the number of objects in it.
+    /// Replaces the cache and its VM with empty ones. Returns the old cache and its object count. The caller
+    /// can then free the old cache lazily.
     pub fn flush(&mut self) -> (Box<dyn std::any::Any + Send>, usize) {
         self.seed = self.seed.wrapping_add(1);
         let old = std::mem::replace(self, ScriptCache::new(self.limit, self.seed));

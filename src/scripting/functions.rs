@@ -1,5 +1,5 @@
 //! Function libraries (FUNCTION LOAD). RDB files, FUNCTION DUMP payloads and the AOF contain only the source
-//! of a library, which is run again on load to register its functions.
+//! of a library. Loading a library runs that source again to register the functions.
 
 use super::run_without_commands;
 use crate::command::error::CmdError;
@@ -74,8 +74,8 @@ impl Functions {
         self.vm.set_limit(bytes);
     }
 
-    /// Calls `run` with the memory limit disabled. A library that was accepted earlier, here or on the
-    /// primary, must not fail to load.
+    /// Calls `run` with the memory limit disabled. Use this to load a library that was accepted earlier, here
+    /// or on the primary, because the limit must not reject such a library.
     pub(crate) fn without_limit<T>(&mut self, run: impl FnOnce(&mut Functions) -> T) -> T {
         let limit = self.limit;
         self.set_limit(0);
@@ -200,8 +200,9 @@ impl Functions {
     ///
     /// # Errors
     ///
-    /// Fails if a library name exists and the policy is [`RestorePolicy::Append`], or if a function name is
-    /// used by another new library or by an existing library that is not being replaced.
+    /// Fails if a library name already exists and the policy is [`RestorePolicy::Append`]. Also fails if the
+    /// name of a new function is already used, either by another new library or by an existing library that
+    /// is not being replaced.
     fn install(&mut self, new: Libraries, policy: RestorePolicy) -> Result<(), CmdError> {
         let is_kept = |name: &Vec<u8>| policy == RestorePolicy::Append || !new.contains_key(name);
         let taken =
@@ -222,7 +223,8 @@ impl Functions {
             self.drop_all(new);
             return Err(CmdError::text(text));
         }
-        // Delete all replaced libraries first, because a function may have moved between them.
+        // Delete all replaced libraries first, because a function may have moved from one of these libraries
+        // to another.
         for name in new.keys() {
             self.delete(name);
         }
@@ -250,8 +252,8 @@ impl Functions {
         true
     }
 
-    /// Replaces the libraries and their VM with empty ones. Returns the old state, so that the caller can
-    /// free it lazily, and the number of objects in it.
+    /// Replaces the libraries and their VM with empty ones. Returns the old state and its object count. The
+    /// caller can then free the old state lazily.
     pub fn flush(&mut self) -> (Box<dyn std::any::Any + Send>, usize) {
         self.seed = self.seed.wrapping_add(1);
         let old = std::mem::replace(self, Functions::new(self.limit, self.seed));
@@ -276,8 +278,8 @@ impl Functions {
     }
 
     /// Restores the libraries from a FUNCTION DUMP payload whose checksum the caller has verified.
-    /// `start_timer` is called once per library and returns its timeout check. On error, the existing
-    /// libraries are unchanged.
+    /// `start_timer` is called once per library and returns a closure that reports whether loading that
+    /// library has timed out. On error, the existing libraries are unchanged.
     pub fn restore<W: FnMut() -> bool>(
         &mut self,
         payload: &[u8],

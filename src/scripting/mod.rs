@@ -33,8 +33,8 @@ pub struct RunningScript {
     pub single_slot: bool,
     /// The hash slot of the script's keys, once known.
     pub slot: Option<u16>,
-    /// The declared keys. They are recorded only during a migration of their slot, because other keys of that
-    /// slot may then be on another node.
+    /// The keys that the script declared. The list is filled only while their slot is migrating, because
+    /// undeclared keys of that slot may then be on another node.
     pub keys: Vec<Box<[u8]>>,
     /// The script has run a write command and can no longer be killed.
     pub wrote: bool,
@@ -46,7 +46,7 @@ pub struct RunningScript {
     pub kill_reason: Option<&'static str>,
 }
 
-/// All cached scripts and function libraries, and the one that is running.
+/// All cached scripts and function libraries, and the script or function that is running.
 pub struct Scripts {
     /// Scripts added by EVAL and SCRIPT LOAD.
     pub cache: ScriptCache,
@@ -163,8 +163,8 @@ impl Scripts {
     }
 }
 
-/// Runs code that cannot call commands, namely a library being loaded. Kills it with `timeout_error` once
-/// `is_timed_out` returns true.
+/// Runs code that is not allowed to call commands, namely the code of a library that is being loaded. Kills
+/// the code with `timeout_error` once `is_timed_out` returns true.
 fn run_without_commands(vm: &mut Vm, timeout_error: &'static str, mut is_timed_out: impl FnMut() -> bool) {
     let mut step = vm.start();
     while step != ScriptStep::Done {

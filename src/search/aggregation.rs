@@ -1,7 +1,7 @@
 //! A running aggregation: reads the documents that a query has matched, and passes them through a pipeline.
 //!
-//! Documents are read when the pipeline needs them. A document that has been deleted by then is skipped,
-//! and one that has been changed has its new values.
+//! Documents are read when the pipeline needs them. A document that has been deleted by then is skipped, and
+//! a document that has been changed is read with its new values.
 
 use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
 use crate::budget::Budget;
@@ -18,9 +18,9 @@ use aikv_sys::util::num::parse_f64;
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashSet};
 
-/// The work of reading one value.
+/// The units of work charged for reading one value.
 const VALUE_WORK: usize = 8;
-/// The work of opening a key.
+/// The units of work charged for opening a key.
 const KEY_WORK: usize = 40;
 
 /// The state of the server that is needed to read the documents of an index.
@@ -53,7 +53,8 @@ pub(crate) struct HitRow<'a> {
 }
 
 impl Hits {
-    /// [`Source::Yielded`] is a position in `distance_names`.
+    /// `distance_names` lists the distances that the plan reads. [`Source::Yielded`] holds a position in that
+    /// list.
     pub(crate) fn new(results: Results, distance_names: &[String], format: JsonFormat) -> Hits {
         let position = |name: &String| results.distance_names().iter().position(|it| it == name.as_bytes());
         let distances = distance_names.iter().map(position).collect();
@@ -111,9 +112,11 @@ struct DocumentReader<'a> {
     hits: &'a Hits,
     dataset: Dataset<'a>,
     hit: Hit,
-    /// The current ID of the document, which differs from that of `hit` after some updates.
+    /// The current ID of the document. This differs from `hit.id` if an update has given the document a new
+    /// ID since the query ran.
     id: DocId,
-    /// The key is opened only for values that have no column in the index.
+    /// The hash or JSON document. The key is opened only when a value cannot be read from a column of the
+    /// index.
     document: OnceCell<Option<KeyDocument<'a>>>,
 }
 
@@ -218,7 +221,8 @@ impl RowSource for HitSource<'_> {
 /// The rows that enter a pipeline.
 pub(crate) enum PipelineInput {
     Hits(Box<Hits>),
-    /// Rows that have been read already, by other shards or for a fusion.
+    /// Rows that have been read already: either by other shards, or by FT.HYBRID to fuse the results of its
+    /// queries.
     Rows(std::vec::IntoIter<Row>),
 }
 
@@ -261,7 +265,7 @@ impl Aggregation {
         self.pipeline.total()
     }
 
-    /// Works until there is a result or the allowance runs out.
+    /// Runs the pipeline until there is a result or `work` is used up.
     ///
     /// # Errors
     /// Fails if an expression fails or a limit is exceeded.

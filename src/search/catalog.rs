@@ -2,8 +2,8 @@
 //!
 //! The catalog subscribes to the change log only while an index exists. [`Catalog::sync`] applies the changes
 //! at the end of each execution unit and before each search command, so a write is visible to the next query.
-//! Two kinds of change bypass the log: loading keys ([`Catalog::rescan_all`]) and dropping hash slots
-//! ([`Catalog::sweep_all`]).
+//! Two kinds of change bypass the log and need an explicit call: loading keys needs [`Catalog::rescan_all`],
+//! and dropping hash slots needs [`Catalog::sweep_all`].
 
 use super::cursors::Cursors;
 use super::prefixes::PrefixTable;
@@ -53,7 +53,7 @@ pub struct CatalogStats {
     pub timeouts: u64,
 }
 
-/// The indexes that use each name. Each database has its own names.
+/// Maps a name to the indexes that use it. There can be several, because each database has its own names.
 #[derive(Default)]
 struct NameTable(HashMap<Vec<u8>, Vec<IndexId>>);
 
@@ -150,7 +150,7 @@ impl Catalog {
         self.step_work
     }
 
-    /// Returns the allowance for one step.
+    /// Returns the amount of work that one step may do.
     pub(crate) fn work(&self) -> Work {
         Work::new(self.step_work as u64)
     }
@@ -219,7 +219,8 @@ impl Catalog {
         Some(entry)
     }
 
-    /// Adds fields to an index. The existing documents get them only after [`Catalog::rescan`].
+    /// Adds fields to an index. The new fields of existing documents are indexed only after
+    /// [`Catalog::rescan`].
     ///
     /// # Errors
     /// Fails without a change if a field is invalid.
@@ -230,7 +231,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Drops an index and its aliases, and frees it in the background.
+    /// Drops an index and its aliases, and frees the index in the background.
     pub(crate) fn remove(&mut self, ks: &mut Keyspace, id: IndexId) {
         if let Some(entry) = self.unregister(id) {
             free_later(ks, entry.into_index());
@@ -337,8 +338,8 @@ impl Catalog {
                 continue;
             }
             free_later(ks, entry.take_documents());
-            // Assign a new ID, so that running queries and cursors, which refer to the old documents, no
-            // longer find the index.
+            // Running queries and cursors refer to the old documents. Give the index a new ID, so that they
+            // no longer find the index.
             entry.id = self.next_id();
             self.register(entry);
         }
@@ -351,7 +352,8 @@ impl Catalog {
         }
     }
 
-    /// Schedules a pass over all keys of an index, after a change of its schema or its synonyms.
+    /// Schedules a scan that indexes all keys again. Call this after changing the schema or the synonyms of
+    /// the index.
     pub(crate) fn rescan(&mut self, id: IndexId) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.start_scan();
@@ -359,7 +361,7 @@ impl Catalog {
         }
     }
 
-    /// Schedules a pass over all keys for each index. Call this after loading keys.
+    /// Schedules a scan of all keys for each index. Call this after loading keys.
     pub(crate) fn rescan_all(&mut self) {
         self.entries.values_mut().for_each(CatalogEntry::start_scan);
         self.busy.extend(self.entries.keys());
@@ -371,7 +373,8 @@ impl Catalog {
         self.busy.extend(self.entries.keys());
     }
 
-    /// Brings an index up to date, with at most one step of work. Returns `None` if it has been dropped.
+    /// Does at most one step of work to bring an index up to date, and returns whether the index is ready.
+    /// Returns `None` if the index has been dropped.
     pub(crate) fn prepare(&mut self, ks: &mut Keyspace, id: IndexId) -> Option<Readiness> {
         self.sync(ks);
         let mut work = self.work();
@@ -410,7 +413,7 @@ impl Catalog {
             .extend(self.entries.values().filter(|entry| entry.has_background_work()).map(|entry| entry.id));
     }
 
-    /// Advances the timers of the TEMPORARY indexes, and returns those that have been idle for long enough.
+    /// Advances the timers of the TEMPORARY indexes, and returns the indexes whose idle timeout has passed.
     pub(crate) fn idle_indexes(&mut self, now: MonoMs) -> Vec<IndexId> {
         self.entries
             .values_mut()

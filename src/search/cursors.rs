@@ -1,13 +1,13 @@
 //! The cursors of FT.AGGREGATE and FT.HYBRID. A cursor is an aggregation that waits for FT.CURSOR READ.
 //!
-//! Cursors belong to one node, and are neither saved nor replicated. A cursor leaves the table while a
-//! client reads from it.
+//! Cursors belong to one node, and are neither saved nor replicated. While a client reads from a cursor, the
+//! cursor is temporarily removed from `Cursors`.
 
 use super::IndexId;
 use super::aggregation::Aggregation;
 use std::collections::BTreeMap;
 
-/// The ID that clients see. It is never 0, which marks the end of a result.
+/// The ID that clients see. An ID is never 0, because 0 in a reply marks the end of the result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CursorId(pub i64);
 

@@ -10,8 +10,9 @@ use aikv_search::schema::{
 
 /// The upper bound of `search-max-dimensions`.
 const MAX_DIMENSIONS: usize = 32_768;
-/// Two words that end the options of one field in a stored definition. They cannot be mistaken for a field
-/// named `SCHEMA`, because `ADD` is not a field type.
+/// Two words that separate two fields in a stored definition, where the boundary would otherwise be
+/// ambiguous; see `append_fields`. The words cannot be mistaken for a field named `SCHEMA`, because `ADD` is
+/// not a field type.
 const SEPARATOR: [&[u8]; 2] = [b"SCHEMA", b"ADD"];
 const PHONETIC_MATCHERS: [&[u8]; 4] = [b"dm:en", b"dm:fr", b"dm:pt", b"dm:es"];
 const SVS_COMPRESSIONS: [&str; 6] = ["LVQ4", "LVQ8", "LVQ4x4", "LVQ4x8", "LeanVec4x8", "LeanVec8x8"];
@@ -126,7 +127,8 @@ fn parse_index_option(
         b"NOFREQS" => schema.flags |= IndexFlags::NO_FREQS,
         b"MAXTEXTFIELDS" => schema.flags |= IndexFlags::MAX_TEXT_FIELDS,
         b"SKIPINITIALSCAN" => schema.flags |= IndexFlags::SKIP_INITIAL_SCAN,
-        // In Redis, these options trade freshness or memory for speed. They never change a result.
+        // ASYNC and INDEXALL are accepted and ignored. In Redis, they trade freshness or memory for speed,
+        // but never change a result.
         b"ASYNC" => {}
         b"INDEXALL" if reader.take_keyword("ENABLE") || reader.take_keyword("DISABLE") => {}
         _ => return Err(SearchError::text(format_args!("Unknown argument `{}`", quoted(option)))),
@@ -191,8 +193,8 @@ fn parse_kind(reader: &mut Reader<'_>, name: &[u8], key_type: KeyType) -> Result
     })
 }
 
-/// The options of the field's type must precede SORTABLE and NOINDEX. After those, a word such as `weight` is
-/// the name of the next field.
+/// Type-specific options such as WEIGHT must precede SORTABLE and NOINDEX. After SORTABLE or NOINDEX, a word
+/// such as `weight` is the name of the next field.
 fn parse_field_options(reader: &mut Reader<'_>, field: &mut Field) -> Result<(), SearchError> {
     while parse_kind_option(reader, &mut field.kind)? || parse_flag(reader, field) {}
     while !matches!(field.kind, FieldKind::Vector(_)) {
@@ -227,7 +229,7 @@ fn parse_flag(reader: &mut Reader<'_>, field: &mut Field) -> bool {
     true
 }
 
-/// Returns false if the next argument is not an option of this type.
+/// Returns false if the next argument is not an option of the field type `kind`.
 fn parse_kind_option(reader: &mut Reader<'_>, kind: &mut FieldKind) -> Result<bool, SearchError> {
     match kind {
         FieldKind::Text(text) if reader.take_keyword("NOSTEM") => text.no_stem = true,

@@ -1,5 +1,5 @@
-//! The file formats of the spelling dictionaries. In an RDB file, they are the module data of RediSearch's
-//! type `scdtype00`, which follows the keys.
+//! The file formats of the spelling dictionaries. An RDB file stores the dictionaries after the keys, as
+//! module data of RediSearch's type `scdtype00`.
 
 use crate::value::module_type::{FieldReader, ModuleField, read_terminated, terminated};
 use aikv_search::spelling::Dictionaries;

@@ -75,14 +75,14 @@ enum Content<'a> {
     Json(&'a Node),
 }
 
-/// The current value of a key that has the type of an index.
+/// The current value of a key whose type (hash or JSON) matches that of an index.
 pub(crate) struct KeyDocument<'a> {
     entry: DictRef<'a, Entry>,
     /// Hash fields that expire at or before this time are hidden.
     cutoff_ms: i64,
     paths: &'a SchemaPaths,
     budget: Option<&'a Budget>,
-    /// Limits the paths that are not charged to `budget`.
+    /// Limits the work of evaluating JSON paths when that work is not charged to `budget`.
     allowance: PathAllowance,
 }
 
@@ -100,8 +100,9 @@ impl<'a> KeyDocument<'a> {
         view.has_expired_fields() && view.iter().next().is_none()
     }
 
-    /// Charges JSON paths and JSON text to the budget of a request. The caller must check
-    /// [`Budget::status`], because a value is missing or incomplete once the budget is exceeded.
+    /// Charges the evaluation of JSON paths and the printing of JSON text to the budget of a request. The
+    /// caller must check [`Budget::status`], because a value is missing or incomplete once the budget is
+    /// exceeded.
     pub(crate) fn with_budget(self, budget: &'a Budget) -> KeyDocument<'a> {
         KeyDocument { budget: Some(budget), ..self }
     }
@@ -120,7 +121,8 @@ impl<'a> KeyDocument<'a> {
         self.load_as(identifier, b"", format)?.value
     }
 
-    /// Like [`KeyDocument::load`], but returns a field with this name, which may hold `null`.
+    /// Like [`KeyDocument::load`], but returns the value as a field named `name`. A JSON `null` is returned
+    /// as a field without a value.
     pub(crate) fn load_as(
         &self,
         identifier: &[u8],
@@ -247,8 +249,8 @@ impl Document for KeyDocument<'_> {
         }
     }
 
-    /// Returns only the expire time of the key. When a hash field expires, the document is instead indexed
-    /// again without that field.
+    /// Returns only the expire time of the key. The expire times of hash fields are handled separately: when
+    /// a field expires, the document is indexed again without it.
     fn expire_ms(&self) -> Option<i64> {
         self.entry.expiry()
     }

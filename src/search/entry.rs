@@ -18,7 +18,7 @@ use aikv_sys::util::num;
 
 /// The work that is charged for indexing one document. The real cost varies from 1 to 200 µs.
 const DOCUMENT_WORK: usize = 5_000;
-/// The work of looking at one key without indexing it.
+/// The work that is charged for looking at one key without indexing it.
 const KEY_WORK: usize = 20;
 /// Number of keys to take from the database at a time.
 const SCAN_BATCH_KEYS: usize = 64;
@@ -28,7 +28,7 @@ const SCAN_BATCH_KEYS: usize = 64;
 struct KeyScan {
     /// `None` once the last batch has been taken.
     cursor: Option<u64>,
-    /// The keys of the current batch that have a prefix of the index.
+    /// The keys of the current batch that start with one of the index's prefixes.
     batch: Vec<Box<[u8]>>,
     visited_keys: usize,
     /// The size of the database when the last batch was taken.
@@ -64,7 +64,7 @@ struct IndexUsage {
     /// Bit `n` is set once a query has used dialect `n`.
     dialects: u8,
     background_ns: u64,
-    /// When the cron first saw the index after its last use. `None` right after a use.
+    /// The time of the first cron run after the last use of the index. `None` until that run.
     idle_since: Option<MonoMs>,
 }
 
@@ -162,7 +162,8 @@ impl CatalogEntry {
 
     // ---- Updates ----
 
-    /// Makes the index agree with the current value of a key that has one of its prefixes.
+    /// Makes the index agree with the current value of `key`, which must start with one of the index's
+    /// prefixes.
     pub(super) fn refresh(&mut self, ks: &Keyspace, key: &[u8]) {
         let key_type = self.schema().key_type;
         let document = KeyDocuments { ks, db: self.db, key_type, paths: &self.paths }.get_stored(key);
@@ -180,8 +181,8 @@ impl CatalogEntry {
         }
     }
 
-    /// Returns true if the index has a document for `key`, which may have expired. While a scan is running,
-    /// it may not have reached the key yet, so a missing key is indexed first.
+    /// Returns true if the index has a document for `key`, even an expired one. A running scan may not have
+    /// reached the key yet. During a scan, a key without a document is therefore indexed first.
     pub(crate) fn has_indexed(&mut self, ks: &Keyspace, key: &[u8]) -> bool {
         if self.scan.is_some() && self.schema().covers_key(key) && self.index.doc_id(key).is_none() {
             self.refresh(ks, key);
@@ -226,7 +227,7 @@ impl CatalogEntry {
         self.scan.is_some() || self.sweep.is_some()
     }
 
-    /// Returns the part of the keys that has been scanned, from 0 to 1.
+    /// Returns the fraction of the keys that has been scanned, from 0 to 1.
     pub(crate) fn scan_fraction(&self) -> f64 {
         let fraction = |scan: &KeyScan| (scan.visited_keys as f64 / scan.total_keys.max(1) as f64).min(0.99);
         self.scan.as_ref().map_or(1.0, fraction)
@@ -268,7 +269,8 @@ impl CatalogEntry {
         Some(DocumentSweep { last: Some(id) })
     }
 
-    /// Indexes one key, takes the next batch, or applies the loaded graphs. Returns `None` at the end.
+    /// Does the next step of the scan: indexes one key or takes the next batch of keys. After the last key,
+    /// applies any vector graphs that were loaded from a file. Returns `None` when the scan is complete.
     fn scan_next(&mut self, mut scan: KeyScan, ks: &Keyspace, work: &mut Work) -> Option<KeyScan> {
         if let Some(key) = scan.batch.pop() {
             self.refresh(ks, &key);

@@ -1,4 +1,5 @@
-//! The hashes of an index that have fields with a TTL, ordered by their next expire time.
+//! Tracks the indexed hashes that have fields with a TTL, ordered by the time at which their next field
+//! expires.
 //!
 //! A field can expire long before it is deleted, especially on a replica. The change log reports only the
 //! deletion. The first query after the expire time must not see the field, so the hash is indexed again

@@ -1,10 +1,10 @@
 //! The search indexes of a server, kept up to date with the keyspace. The engine is in `aikv-search`.
 //!
-//! - `catalog`: all indexes, their names, and the code that follows the change log.
+//! - `catalog`: all indexes, their names, and the code that applies the keyspace's change log to them.
 //! - `entry`: one index, with its scan of the existing keys.
 //! - `definition`: the arguments of FT.CREATE.
-//! - `document`: hashes and JSON values as the engine and the replies read them.
-//! - `saved`: definitions and graphs in files.
+//! - `document`: reads hashes and JSON values for the engine and for replies.
+//! - `saved`: stores index definitions and vector graphs in files.
 //!
 //! This layer has no clock. Long work is done in steps, which the server repeats until a time slice ends.
 

@@ -1,25 +1,28 @@
-//! Limits the work of reading the JSON paths of a schema from one document.
+//! Limits the work of evaluating a schema's JSON paths on one document.
 //!
 //! A limit is needed because a path such as `$..*..*..*` takes time that grows exponentially with its length.
-//! Indexing is part of a write, which cannot fail or pause because of an index. The limit depends only on the
-//! document, so that a replica indexes the same documents as its primary.
+//! Indexing is part of a write, and an index must not make a write fail or pause. The limit depends only on
+//! the document, so that a replica indexes the same documents as its primary.
 
 use crate::budget::{Budget, BudgetLimits, Exceeded};
 use crate::value::json::{JsonView, Node};
 use std::cell::Cell;
 
-/// The work that is allowed without measuring the document. Ordinary paths need a small part of it.
+/// The base allowance: the steps that are allowed regardless of the document's size. Ordinary paths need only
+/// a small part of this allowance.
 const BASE_STEPS: usize = 50_000;
-/// Enough for about a hundred paths that each visit the entire document.
+/// Additional steps for each node of the document. This is enough for about a hundred paths that each visit
+/// the entire document.
 const STEPS_PER_NODE: usize = 1_000;
 const MAX_NODE_STEPS: usize = 30_000_000;
-/// The number of times that the paths together may match all text of the document.
+/// Additional steps for each byte of text. Matching a byte costs one step, so the paths together may match
+/// all text of the document this many times.
 const STEPS_PER_TEXT_BYTE: usize = 16;
 
 /// The work that all paths may still do in one document.
 pub(super) struct PathAllowance {
     steps: Cell<usize>,
-    /// True once the allowance for the size of the document has been granted.
+    /// True once the allowance has been extended according to the size of the document.
     is_extended: Cell<bool>,
 }
 
@@ -28,7 +31,8 @@ impl PathAllowance {
         PathAllowance { steps: Cell::new(BASE_STEPS), is_extended: Cell::new(false) }
     }
 
-    /// Runs `read` on the document `root`, and repeats it once if the base allowance is not enough.
+    /// Runs `read` within the remaining allowance. The first time that the allowance runs out, it is extended
+    /// according to the size of the document `root`, and `read` runs again.
     ///
     /// # Errors
     /// Fails if the allowance for this document is used up.

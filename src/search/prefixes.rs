@@ -1,5 +1,5 @@
-//! Finds the indexes whose prefixes cover a key. The cost depends on the number of distinct prefix lengths
-//! and not on the number of indexes, which can be one per tenant.
+//! Finds the indexes whose prefixes cover a key. The cost depends on the number of distinct prefix lengths,
+//! not on the number of indexes. This matters because a server may have one index per tenant.
 
 use super::IndexId;
 use foldhash::HashMap;
@@ -37,7 +37,8 @@ impl PrefixTable {
         self.lengths.retain(|_, count| *count > 0);
     }
 
-    /// Returns an index once for each of its prefixes that `key` starts with.
+    /// Returns the indexes that have a prefix of `key`. An index with several matching prefixes is returned
+    /// once per prefix.
     pub(super) fn matches<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = IndexId> + 'a {
         let prefixes = self.lengths.keys().map_while(|length| key.get(..*length));
         prefixes.filter_map(|prefix| self.indexes.get(prefix)).flatten().copied()

@@ -4,8 +4,8 @@
 //!
 //! The commands and output match what `redis-cli --ldb` expects from Redis 7.4.
 //!
-//! A session alternates between running and stopped. The `eval` command switches from stopped to evaluating
-//! and back.
+//! A session alternates between the states *running* and *stopped*. While the code of an `eval` command runs,
+//! the session is in a third state, *evaluating*.
 
 mod protocol;
 #[cfg(test)]
@@ -103,7 +103,7 @@ enum DebuggerCommand {
 /// The caller's next task after the debugger returns control.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum DebuggerAction {
-    /// The script was resumed and has yielded with this step.
+    /// The script was resumed and has yielded again. The caller handles the `ScriptStep`.
     Step(ScriptStep),
     /// The user entered a Redis command. The caller runs it, logs it with [`Debugger::log_call`] and
     /// [`Debugger::log_reply`] or [`Debugger::log_rejection`], and then calls [`Debugger::on_command_done`].
@@ -277,8 +277,8 @@ impl Debugger {
 
     // ---- Redis commands ----
 
-    /// Returns true if the next Redis command should be logged: the user entered it, or the script called it
-    /// in step mode.
+    /// Returns true if the next Redis command should be logged. That is the case if the user entered the
+    /// command, or if the script called it in step mode.
     pub(crate) fn should_log_calls(&self) -> bool {
         match self.state {
             SessionState::Running => self.stepping,
@@ -322,7 +322,7 @@ impl Debugger {
 
     // ---- Command loop ----
 
-    /// Executes debugger commands until one resumes the script or needs the server.
+    /// Executes debugger commands until one resumes the script or asks the caller to run a Redis command.
     fn command_loop(&mut self, vm: &mut Vm, conn: &mut dyn DebuggerConn, clock: &Clock) -> DebuggerAction {
         loop {
             let args = match self.read_command(conn) {

@@ -78,8 +78,8 @@ fn parse_replies(mut bytes: &[u8]) -> Vec<Vec<String>> {
     }
 }
 
-/// Debugs `script` with the given client input. Every Redis command replies `:7`, except that `no` is
-/// rejected.
+/// Debugs `script` with the given client input. Every Redis command replies `:7`, except that a command named
+/// `no` is rejected.
 fn run_session(inputs: Vec<Vec<u8>>, script: &str) -> Session {
     let mut vm = Vm::new(VmRole::Scripts, 64 << 20, 7);
     let function = vm.compile(c"@user_script", script.as_bytes()).expect("the script compiles");

@@ -1,8 +1,8 @@
 //! AiKv's own encoding of index definitions and vector graphs. RDB files store both in aux fields, which
 //! Redis skips.
 //!
-//! Values are nested [byte lists](crate::resp::byte_list). A reader ignores further items at the end of an
-//! index, so that a later release can add some.
+//! Values are nested [byte lists](crate::resp::byte_list). A reader ignores extra items at the end of an
+//! index's list, so that a later release can append new items.
 
 use super::{SavedCatalog, SavedIndex};
 use crate::resp::byte_list::{decode_list, encode_list};
@@ -81,7 +81,8 @@ impl SavedCatalog {
         } else if let Some([field, chunk]) = decode_list(value).as_deref()
             && let (Some(field), Some(index)) = (decode_number(field), self.indexes.last_mut())
         {
-            // An invalid piece is skipped. The incomplete graph is then rejected and rebuilt.
+            // A piece that cannot be decoded is skipped instead of appended. Its graph is then incomplete, so
+            // the graph is later rejected and rebuilt.
             index.graphs.entry(FieldId(field)).or_default().append(chunk);
         }
         AuxField::Consumed

@@ -42,12 +42,13 @@ pub(crate) struct SavedIndex {
     pub definition: Definition,
     pub aliases: BTreeSet<Vec<u8>>,
     pub synonyms: SynonymGroups,
-    /// The graph of each HNSW field. A graph is only a cache, which saves linking the vectors again.
+    /// The graph of each HNSW field. A graph is only a cache: without it, the links between the vectors are
+    /// computed again.
     pub graphs: BTreeMap<FieldId, SavedGraph>,
 }
 
 impl Catalog {
-    /// Returns true if a [`SavedCatalog`] of this catalog would not be empty.
+    /// Returns true if this catalog has an index or a dictionary to store in a [`SavedCatalog`].
     pub(crate) fn has_definitions(&self) -> bool {
         !self.is_empty() || !self.dictionaries.is_empty()
     }
@@ -88,7 +89,9 @@ impl SavedCatalog {
         Ok(())
     }
 
-    /// Replaces the dictionaries and the indexes of the same names. A background scan then indexes the keys.
+    /// Installs the saved dictionaries and indexes in `catalog`. All existing dictionaries are replaced, but
+    /// an existing index is replaced only by a saved index with the same name and database. A background scan
+    /// then indexes the keys.
     ///
     /// # Errors
     /// Returns a message that names the first index that cannot be created.

@@ -40,8 +40,8 @@ impl SavedCatalog {
         Some(catalog)
     }
 
-    /// Makes `catalog` have exactly these definitions. An index keeps its documents and graphs if it has only
-    /// gained fields or synonyms.
+    /// Makes `catalog` have exactly these definitions. An existing index keeps its documents and graphs if
+    /// its new definition at most adds fields or synonyms. Any other existing index is dropped.
     ///
     /// # Errors
     /// Returns a message that names the first index that cannot be created.
@@ -78,7 +78,8 @@ impl SavedCatalog {
 }
 
 impl SavedIndex {
-    /// Returns true if this index has the name, the schema and the synonyms of `old`, and possibly more.
+    /// Returns true if this index has the same name and database as `old`, and differs from it at most by
+    /// added fields or synonyms. Aliases are not compared.
     fn extends(&self, old: &SavedIndex) -> bool {
         let is_kept = |(group, words)| self.synonyms.get(group).is_some_and(|new| new.is_superset(words));
         (self.db, &self.name) == (old.db, &old.name)

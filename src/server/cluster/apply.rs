@@ -23,7 +23,8 @@ use bytes::Bytes;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-/// Target size of a Raft entry. Entries are split only between execution units, so they can be larger.
+/// Target size of a Raft entry. An entry can be larger, because an execution unit is never split across
+/// entries.
 const ENTRY_BYTES: usize = 1 << 20;
 /// Maximum time for which clients are paused during a leadership transfer.
 const LEADER_TRANSFER_PAUSE_MS: u64 = 2_000;
@@ -127,9 +128,9 @@ impl Server {
         cluster.schedule_trim(migrated.collect());
     }
 
-    /// Handles a proposal result, and deletes the remaining keys of migrated slots if the trim barrier has
-    /// been applied. The trim barrier is a no-op proposal. Once it is applied, the local topology is known to
-    /// be current.
+    /// Handles a proposal result. If the proposal is the *trim barrier* and was applied, deletes the
+    /// remaining keys of migrated slots. The trim barrier is a no-op proposal. Once it is applied, the local
+    /// topology is known to be current, so the deletion is not based on stale slot owners.
     pub(super) fn trim_migrated_slots(&mut self, proposal_id: ProposalId, is_applied: bool) {
         let slots = self
             .cluster
@@ -222,10 +223,10 @@ impl Server {
         }
     }
 
-    /// Holds the client's replies from output offset `start` if they depend on data and the leader lease has
-    /// expired. Without a lease, another node may already be primary, and the replies could be stale. The
-    /// replies are released once a later entry commits. If there is no uncommitted entry, a PING is appended
-    /// to create one.
+    /// If the leader lease has expired, holds back the client's replies from output offset `start` onward,
+    /// provided that they depend on data. Without a lease, another node may already be primary, and the
+    /// replies could be stale. The replies are released once a later entry commits. If there is no
+    /// uncommitted entry, a PING is appended to create one.
     pub(crate) fn hold_reply_without_lease(
         &mut self,
         client: &mut Client,
@@ -252,8 +253,8 @@ impl Server {
         self.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });
     }
 
-    /// Ensures that the stream ends with an uncommitted command, by appending a PING if necessary. When that
-    /// command commits, it proves that this node was still the leader, as a lease would have.
+    /// Ensures that the stream ends with an uncommitted command, by appending a PING if necessary. The commit
+    /// of that command proves that this node was still the leader, and so takes the place of a valid lease.
     pub(super) fn append_lease_probe(&mut self) {
         if self.repl_stream.durable_offset() >= self.repl_stream.end_offset() {
             self.repl_stream.append_control_command(&[b"PING"]);
@@ -328,7 +329,7 @@ impl Server {
         self.run_apply_tasks();
     }
 
-    /// Publishes the size of the dataset, from which the Raft thread derives the snapshot interval.
+    /// Publishes the size of the latest snapshot, from which the Raft thread derives the snapshot interval.
     fn record_snapshot_size(&mut self, bytes: u64) {
         self.with_cluster(|cluster| cluster.raft_status.snapshot_bytes.store(bytes, Ordering::Relaxed));
     }

@@ -27,8 +27,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The default cluster port is the client port plus this offset, so 6379 maps to 50051. If the sum is too
-/// high, [`REDIS_BUS_PORT_OFFSET`] is used instead.
+/// The default cluster port is the client port plus this offset, so 6379 maps to 50051. If the sum exceeds
+/// 65535, [`REDIS_BUS_PORT_OFFSET`] is used instead.
 const CLUSTER_PORT_OFFSET: u32 = 43_672;
 /// The offset of the cluster bus port in Redis.
 const REDIS_BUS_PORT_OFFSET: u32 = 10_000;
@@ -176,8 +176,8 @@ impl Server {
         Ok(bootstrap)
     }
 
-    /// Reads the identity and the Raft members in `dir`. Returns either both the metadata member and the data
-    /// member, or no members.
+    /// Reads the identity and the Raft members in `dir`. The result has either two members (the metadata
+    /// member and the data member) or none.
     pub(super) fn load_node_dir(&self, dir: PathBuf) -> io::Result<(NodeBootstrap, DiskIntegrity)> {
         let new_credentials = || (random_hex(20).into(), random_hex(32));
         let (identity, integrity) = NodeIdentity::open(&dir, self.time.clock.wall_ms(), new_credentials)?;
@@ -292,8 +292,8 @@ impl Server {
     }
 
     /// Returns the cluster port for a client port. If `cluster-announce-bus-port` is set, the result is the
-    /// bus port that Redis would use. That option indicates a deployment that was set up for Redis, and such
-    /// a deployment forwards the announced port to Redis' bus port.
+    /// bus port that Redis would use, which is the client port plus 10000. That option indicates a deployment
+    /// that was set up for Redis, where traffic to the announced port is forwarded to that bus port.
     fn derive_cluster_port(&self, port: u16) -> u16 {
         let redis_port = u16::try_from(u32::from(port) + REDIS_BUS_PORT_OFFSET).ok();
         redis_port
@@ -314,8 +314,8 @@ impl Server {
 
     /// Keeps the cluster port of the previous run, provided that it derives from the current plaintext or TLS
     /// client port. Normally, `tls-cluster` decides which of those two ports the cluster port derives from.
-    /// Changing that option would then move every node to another cluster port at its next restart, and the
-    /// nodes could not find each other.
+    /// Without this function, changing that option would move every node to another cluster port at its next
+    /// restart, and the nodes could not find each other.
     fn restore_cluster_port(&mut self, dir: &Path, recorded: Option<&NodeAddress>) {
         // Older versions did not persist the port, so fall back to the topology. Skip the fallback if
         // `cluster-announce-bus-port` is set, because the announced port may differ from the listening port.
@@ -347,8 +347,8 @@ impl Server {
         self.announce_at(None);
     }
 
-    /// Like [`Server::announce`], but `observed_host` is the host at which other nodes have found this one.
-    /// `cluster-announce-ip` takes precedence.
+    /// Like [`Server::announce`], but announces `observed_host`, the host at which other nodes have reached
+    /// this node. If `cluster-announce-ip` is set, `observed_host` is ignored.
     pub(super) fn announce_at(&mut self, observed_host: Option<String>) {
         let (mut address, zone) = (self.my_address(), self.zone().to_owned());
         let Some(cluster) = &mut self.cluster else { return };
@@ -388,8 +388,8 @@ mod tests {
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 
-    /// `tls-cluster` was enabled at runtime on all nodes. After a restart, they must listen on the same
-    /// ports.
+    /// `tls-cluster` was enabled at runtime on all nodes. After a restart, each node must keep its cluster
+    /// port.
     #[test]
     fn cluster_port_survives_enabling_tls_cluster() {
         let name = NodeId::from("a".repeat(40));

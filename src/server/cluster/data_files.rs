@@ -1,6 +1,6 @@
-//! Startup checks for data that belongs to the other mode. A cluster node loads only its node directory, and
-//! a standalone server loads only an RDB file or an AOF. A server that finds data of the other mode must
-//! report it instead of silently starting empty.
+//! Startup checks for data that was written in the other mode, cluster or standalone. A cluster node loads
+//! only its node directory, and a standalone server loads only an RDB file or an AOF. A server that finds
+//! data of the other mode must report it instead of silently starting empty.
 
 use crate::aof::manifest::Manifest;
 use crate::persistence::aof_dir_in;
@@ -46,7 +46,8 @@ impl RdbVisitor for RejectData {
     }
 }
 
-/// Returns false only if the file is missing, is empty, or is an RDB without keys, functions and indexes.
+/// Returns true unless the file is known to hold no data. A file holds no data if it is missing or empty, or
+/// if it is an RDB file with no keys, functions or indexes.
 fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
     let file = match File::open(path) {
         Ok(file) if file.metadata().is_ok_and(|metadata| metadata.len() == 0) => return false,
@@ -84,8 +85,8 @@ impl Server {
     /// Checks the data directory before the server starts as a cluster node.
     ///
     /// # Errors
-    /// Fails if the node would be new and the directory has data that a node does not load. An existing node
-    /// logs a warning instead, because the file may come from the node's own SAVE.
+    /// Fails if this is the node's first start and the directory has an RDB file or an AOF with data. An
+    /// existing node logs a warning instead, because the file may come from the node's own SAVE.
     pub(crate) fn check_files_of_standalone_server(&self) -> Result<(), String> {
         let files = self.standalone_data_files();
         if files.is_empty() {

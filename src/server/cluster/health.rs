@@ -1,5 +1,5 @@
 //! The state of the cluster for CLUSTER INFO and the health checks, and the Raft statistics that the main
-//! thread collects. The Raft thread assesses the groups; see [`aikv_cluster::health`].
+//! thread collects. The Raft thread determines the health of each Raft group; see [`aikv_cluster::health`].
 
 use crate::propagation::ReplOffset;
 use crate::server::Server;
@@ -91,8 +91,8 @@ impl ClusterState {
         self.outages().iter().map(|outage| outage.slots).sum()
     }
 
-    /// Returns the number of nodes that have the `fail` flag. While the metadata group is down, no node can
-    /// be given that flag. The unreachable members of that group are then counted too.
+    /// Returns the number of nodes that have the `fail` flag. No node can be given that flag while the
+    /// metadata group is down, so the count then also includes the unreachable members of that group.
     pub(crate) fn failed_node_count(&self) -> usize {
         let health = self.raft_status.health();
         let down_meta = health.groups.iter().filter(|(id, group)| id.is_meta() && !group.is_up());
@@ -131,7 +131,8 @@ impl Server {
         (!self.is_cluster_up()).then(|| "not all slots are served".to_owned())
     }
 
-    /// Returns why this node cannot serve its own shard, or `None` if it can or is not a node.
+    /// Returns why this node cannot serve its own shard, or `None` if there is no failure or this server is
+    /// not a node.
     pub(crate) fn node_failure(&self) -> Option<String> {
         let cluster = self.cluster.as_ref()?;
         if self.is_waiting_for_cluster() {

@@ -1,5 +1,6 @@
-//! The module data `ft_index0`, in which RediSearch saves the definitions of its indexes before the keys.
-//! Indexes exist only in database 0 there. This file has the numbers that `read` and `write` share.
+//! The module data `ft_index0`, in which RediSearch saves its index definitions. This data precedes the keys
+//! in an RDB file, and can describe only indexes in database 0. The constants below are shared by the modules
+//! `read` and `write`.
 
 mod read;
 mod write;
@@ -18,7 +19,7 @@ const VERSION_SVS: u16 = 25;
 /// Adds one number to HNSW fields. This is the newest version that AiKv reads.
 const VERSION_RERANK: u16 = 27;
 
-/// The bits of an index.
+/// The flag bits of an index.
 mod index_bit {
     pub(super) const OFFSETS: u64 = 0x1;
     pub(super) const FIELDS: u64 = 0x2;
@@ -33,7 +34,7 @@ mod index_bit {
     pub(super) const HAS_VECTOR: u64 = 0x8000;
     pub(super) const HAS_SUFFIX_TRIE: u64 = 0x1_0000;
     pub(super) const HAS_SHAPE: u64 = 0x4_0000;
-    /// A text or tag field does not have INDEXEMPTY.
+    /// At least one text or tag field lacks INDEXEMPTY.
     pub(super) const HAS_NON_EMPTY: u64 = 0x8_0000;
 }
 
@@ -56,7 +57,7 @@ mod algorithm {
     pub(super) const SVS: u64 = 3;
 }
 
-/// An option of a field that has no argument.
+/// A field option that takes no argument, such as SORTABLE.
 struct FieldOption {
     bit: u64,
     flag: FieldFlags,
@@ -77,7 +78,7 @@ const TEXT_PHONETIC: u64 = 0x8;
 const TAG_CASE_SENSITIVE: u64 = 0x1;
 const DEFAULT_EF_RUNTIME: u64 = 10;
 
-// The file stores each of the following values as its position in the list.
+// An RDB file stores a value from one of the following lists as its position in that list.
 
 const COORDINATE_SYSTEMS: [CoordinateSystem; 2] = [CoordinateSystem::Flat, CoordinateSystem::Spherical];
 const METRICS: [DistanceMetric; 3] =

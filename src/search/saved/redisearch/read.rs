@@ -101,8 +101,8 @@ impl Reader<'_> {
         let score = self.input.double()?;
         self.push_pair("SCORE", score);
         let language = LANGUAGES.split(' ').nth(usize::try_from(self.input.unsigned()?).ok()?)?;
-        // The format does not record whether English, the default, was given explicitly. Assume that it was
-        // not, because an explicit `LANGUAGE english` would disable CJK segmentation.
+        // The format does not record whether English, the default, was given explicitly. Treat it as not
+        // given, because an explicit `LANGUAGE english` would disable CJK segmentation.
         if language != Language::English.name() {
             self.push_pair("LANGUAGE", language);
         }

@@ -26,7 +26,8 @@ const VECTOR_BLOCK: u64 = 1024;
 /// The timeout of an index that is not temporary.
 const NO_TIMEOUT_MS: i64 = -1000;
 
-/// Returns the fields of the module data, or `None` if the format can express none of the indexes.
+/// Returns the fields of the module data. Indexes that the format cannot express are left out. Returns `None`
+/// if no index remains.
 pub(crate) fn save(indexes: &[SavedIndex]) -> Option<Vec<ModuleField<'static>>> {
     let encoded: Vec<Vec<ModuleField<'static>>> = indexes.iter().filter_map(encode_index).collect();
     let count = ModuleField::Unsigned(encoded.len() as u64);

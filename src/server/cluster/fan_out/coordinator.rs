@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 const LEFT_CLUSTER: CmdError = CmdError::new("ERR The node has left its cluster");
 
-/// The command of a client that is blocked until other nodes have done their share.
+/// A command whose client is blocked until the other nodes have responded.
 pub(super) struct ClusterCall {
     pub client_id: ClientId,
     pub command: &'static Command,
@@ -121,7 +121,8 @@ impl Server {
         }
     }
 
-    /// Sends the requests that are due, and continues the calls whose requests have ended.
+    /// Sends the requests that are due, and continues each call for which all nodes have responded or an
+    /// error has occurred.
     pub(super) fn poll_coordinations(&mut self) {
         let (mut outgoing, mut ended) = (Vec::new(), Vec::new());
         for (id, Coordination { call, gather, continuation }) in &mut self.fan_out.coordinations {

@@ -1,11 +1,12 @@
 //! Index definitions in a sharded cluster. The topology holds the authoritative definitions, and each node
 //! updates its search catalog to match. A command that changes the definitions takes these steps:
 //!
-//! 1. The command's ordinary handler runs on a copy of the definitions, which yields the reply and the
+//! 1. The command's ordinary handler runs on a copy of the definitions. This run produces the reply and the
 //!    change.
 //! 2. The shards do any work that must precede the change, such as deleting documents.
-//! 3. The node proposes the change. If another change has come first, the handler runs again.
-//! 4. The node waits until the other nodes have the change, so that the client can use any of them next.
+//! 3. The node proposes the change. If a concurrent change was committed first, the handler runs again.
+//! 4. The node waits until the other nodes have the change, so that the client can send its next command to
+//!    any node.
 
 use super::coordinator::{ClusterCall, Completion, Continuation};
 use super::shard::step_job;
@@ -54,7 +55,8 @@ pub(crate) struct DefinitionState {
 }
 
 impl Server {
-    /// Starts a command that changes definitions. Returns its reply if it does not have to wait.
+    /// Starts a command that changes definitions. Returns the reply if it is known at once, or `None` if the
+    /// client must wait.
     pub(super) fn start_definition_change(&mut self, call: ClusterCall) -> Option<Completion> {
         match self.draft_change(&call) {
             Err(error) => return Some(Completion::Error(error)),
@@ -69,7 +71,8 @@ impl Server {
         None
     }
 
-    /// Proposes the change of a blocked client, based on the newest definitions.
+    /// Runs the command of a blocked client again on the newest definitions, and proposes the resulting
+    /// change.
     pub(super) fn resume_definition_change(&mut self, call: ClusterCall, conflicts: u32) {
         match self.draft_change(&call) {
             Err(error) => self.complete_call(&call, Completion::Error(error)),

@@ -2,10 +2,11 @@
 //!
 //! - `coordinator`: blocks the client, collects each shard's result (its *part*) and writes the reply.
 //! - `shard`: computes this primary's part.
-//! - `definitions`: changes the index definitions in the topology, and keeps the catalog equal to them.
+//! - `definitions`: changes the index definitions in the topology, and updates this node's search catalog to
+//!   match.
 //!
 //! All messages, including those to this node, pass through a queue that is processed before the event loop
-//! sleeps. No step therefore runs inside another client's command.
+//! sleeps. As a result, no message is handled in the middle of another client's command.
 
 mod coordinator;
 pub(super) mod definitions;
@@ -27,8 +28,8 @@ use coordinator::Coordination;
 use shard::ShardWork;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Capacity of the message queue. Further messages are dropped, as if the network had lost them. The queue
-/// grows only during a busy script.
+/// Capacity of the message queue. Further messages are dropped, as if the network had lost them. Messages
+/// accumulate only while a busy script keeps the queue from being processed.
 const MAX_QUEUED_MESSAGES: usize = 1 << 16;
 
 const UNSUPPORTED: CmdError = CmdError::new(

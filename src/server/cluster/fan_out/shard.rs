@@ -1,7 +1,7 @@
 //! A primary's share of a command that involves all shards. The result that the primary sends to the
-//! coordinator is called its *part*. A part is as consistent as any other read, because of two rules. The
-//! primary must serve the requested slots during the whole computation. It must also hold the part back until
-//! all writes that the part depends on are committed.
+//! coordinator is called its *part*. A part is as consistent as any other read, because of two rules. First,
+//! the primary must serve the requested slots during the whole computation. Second, the primary must not send
+//! the part until all writes that the part depends on are committed.
 
 use crate::budget::Exceeded;
 use crate::command::cluster_scope::KeyFilter;
@@ -191,8 +191,9 @@ impl Server {
         if writes && let Some(error) = self.write_rejection() {
             return self.fail_request(job.requester, &error);
         }
-        // Run a write in one step. Do the same if any slot is migrating key by key: the response lists the
-        // keys of such slots, and the lists must describe the same moment as the part.
+        // Run a write command to completion, without time slicing. Do the same for a read if any slot is
+        // migrating key by key. The response then lists the keys of each such slot, and these lists must
+        // describe the same moment as the part.
         let pacing = if writes || !open_slots.is_empty() { Pacing::Atomic } else { job.request.pacing };
         if pacing == Pacing::Atomic && self.search.iter().any(CatalogEntry::is_building) {
             // An index is still being built. Requeue the job and let the background task finish the index,
@@ -222,12 +223,12 @@ impl Server {
     fn run_job_steps(&mut self, job: &mut Job, pacing: Pacing) -> Result<Option<Bytes>, CmdError> {
         let (key_filter, dirty) = (self.key_filter(&job.request.scope), self.keyspace.changes.dirty);
         if job.run.is_none() || (key_filter.is_some() && !job.is_filtered) {
-            // Start the task. Also restart a task that began without a key filter and now needs one.
-            // Otherwise it could see keys that have been imported since it began.
+            // Start the task. Also restart a task that began without a key filter and now needs one. Without
+            // the filter, the task could see keys that have been imported since it began.
             (job.run, job.is_filtered) = (None, key_filter.is_some());
         }
-        // Always use RESP3, which permits all options. The part is the same in both protocols, and the
-        // coordinator checks the options against the client's protocol.
+        // Always use RESP3, because RESP3 permits all command options. The part is the same in RESP2 and
+        // RESP3, and the coordinator checks whether the client's protocol permits the options.
         let (args, mut reply) = (job.args.as_args(), Reply::new(Proto::Resp3));
         self.budget.set_exempt(false);
         let max_bytes = self.budget.memory_limit().min(MAX_PART_BYTES);
@@ -259,7 +260,7 @@ impl Server {
         }
     }
 
-    /// Returns the filter for the keys in `scope`, or `None` if this node has no other keys.
+    /// Returns the filter for the keys in `scope`, or `None` if all keys on this node are in `scope`.
     fn key_filter(&self, scope: &Scope) -> Option<KeyFilter> {
         let db = self.keyspace.db(0);
         let mut covered = match scope {
@@ -278,7 +279,7 @@ impl Server {
         }))
     }
 
-    /// Returns the offset that must be committed before the result of the read that just ended may be sent.
+    /// Called right after a read. Returns the offset that must be committed before the result may be sent.
     /// Waiting for that commit makes the read linearizable. The rules are the same as for a client's reply;
     /// see [`Server::hold_reply_without_lease`].
     fn offset_that_confirms_read(&mut self) -> ReplOffset {
@@ -315,7 +316,8 @@ impl Server {
     }
 }
 
-/// Runs the handler, or the next step of the task that it has returned.
+/// Runs the handler on the first call. If the handler returns a task, that call and each later call run one
+/// step of the task.
 pub(super) fn step_job(
     handler: DataFn,
     run: &mut Option<TaskRun>,

@@ -1,7 +1,7 @@
 //! Prepares the RDB file of an empty node as the first snapshot of a new single-mode cluster.
 //!
-//! The file is copied and verified before the node helps to create the cluster. A cluster whose first
-//! snapshot cannot be loaded would never elect a primary.
+//! The file is copied and verified before the node helps to create the cluster. This is necessary because a
+//! cluster whose first snapshot cannot be loaded would never elect a primary.
 
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
@@ -59,8 +59,8 @@ impl RdbVisitor for InitialDataCheck {
 }
 
 impl Server {
-    /// Copies the RDB file into the node directory, and leaves the original. Returns false if the data
-    /// directory has no data.
+    /// Copies the RDB file into the node directory, and leaves the original in place. Returns false if the
+    /// data directory has no data.
     ///
     /// # Errors
     /// Fails if the directory has data that this node cannot use.

@@ -1,9 +1,11 @@
 //! The server's side of declarative bootstrap (`cluster-seeds`). The decisions are made in
 //! [`aikv_cluster::formation`].
 //!
-//! An empty node has a [`ClusterState`](super::state::ClusterState) but no Raft thread, and serves no data.
+//! An *empty node* is a node that has no Raft members yet. Such a node has a
+//! [`ClusterState`](super::state::ClusterState) but no Raft thread, and serves no data.
 //!
-//! - This file schedules the rounds of probes and acts on their results.
+//! - This file schedules the probe rounds and acts on their results. In each round, the node sends a request
+//!   (a *probe*) to every seed address.
 //! - `startup`: opens the node directory, and starts the first Raft members.
 //! - `initial_data`: prepares an RDB file as the first snapshot of a new cluster.
 //! - `responder`: answers probes, and rejects commands while the node waits.
@@ -33,7 +35,8 @@ const WAITING_INTERVAL_MS: u64 = 400;
 /// Minimum interval between a cluster member's probe rounds while some node in the topology is not known to
 /// be running.
 const SEARCH_INTERVAL_MS: u64 = 500;
-/// The search interval is at least this long per seed address, because every member probes all addresses.
+/// While some node is not known to be running, the interval between rounds is also at least this long per
+/// seed address. The interval grows with the number of addresses because every member probes all of them.
 const SEARCH_INTERVAL_PER_ADDRESS_MS: u64 = 100;
 /// Interval between a cluster member's probe rounds while all nodes are running. These rounds only detect
 /// mistakes in `cluster-seeds`.
@@ -200,8 +203,9 @@ impl Server {
         match empty.node.on_round(&profile, &settings, round) {
             Decision::Wait(reason) => self.set_wait_reason(Some(reason)),
             Decision::Accept => {
-                // If the plan cannot be stored, the process will exit. Forget the accepted plans, so that
-                // probe replies sent in the meantime do not include one that is not on disk.
+                // If the plan cannot be stored, the process will exit, but this node may still answer probes
+                // until then. Forget the accepted plans in that case, so that those answers list only plans
+                // that are on disk.
                 let stored = plan_file::store(&empty.bootstrap.dir, empty.node.accepted_plans());
                 stored.inspect_err(|_| empty.node = EmptyNode::new(Vec::new(), 0))?;
                 self.set_wait_reason(Some(WaitReason::Acceptance));

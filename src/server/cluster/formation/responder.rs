@@ -15,8 +15,8 @@ use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_sys::process;
 use std::sync::atomic::Ordering;
 
-/// The admission check of a node that is waiting to create or join a cluster. As during a load, it rejects
-/// every command that needs the dataset.
+/// The admission check of a node that is waiting to create or join a cluster. Every command that needs the
+/// dataset is rejected, as it is while data is loading.
 pub(crate) fn check_membership(
     server: &mut Server,
     _: &Client,
@@ -59,7 +59,7 @@ impl Server {
         }
     }
 
-    /// Describes this node. Returns `None` for a standalone server or a forgotten node.
+    /// Describes this node. Returns `None` for a standalone server or a node that CLUSTER FORGET has removed.
     pub(super) fn node_profile(&self) -> Option<NodeProfile> {
         if let Some(empty) = &self.formation.empty {
             return Some(self.profile_of(&empty.bootstrap.identity, empty.has_data));

@@ -59,7 +59,8 @@ impl Server {
     }
 
     /// Creates and starts the first Raft members of an empty node. The members are written to disk before
-    /// they run. Otherwise, a restart could create a member again after it has voted.
+    /// they run. Otherwise, a member could vote and then be created anew after a restart, with no record of
+    /// its vote.
     pub(super) fn start_first_members(&mut self, members: Vec<RecoveredMember>) -> io::Result<()> {
         if let Some(EmptyState { bootstrap, .. }) = self.formation.empty.as_deref() {
             wal::create_members(&bootstrap.dir, &members)?;
@@ -73,8 +74,9 @@ impl Server {
 }
 
 /// Returns the plans that an empty node accepted before a restart. The node keeps its ID only if its plan
-/// file still exists. That file is deleted before the first Raft member runs, so it proves that the ID was
-/// never used in a Raft group. A plan file in a copied directory is no such proof.
+/// file still exists. That file is deleted before the first Raft member runs, so its presence proves that the
+/// ID was never used in a Raft group. In a copied directory, the file proves nothing, because the original
+/// node may have used the ID since the copy was made. A node in such a directory gets a new ID.
 fn resume_or_renew_identity(
     bootstrap: &mut NodeBootstrap,
     integrity: DiskIntegrity,

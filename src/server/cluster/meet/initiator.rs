@@ -33,7 +33,7 @@ pub(super) struct PendingMeet {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Neither server has changed.
+    /// Checking whether the two servers can form a cluster. Neither server has changed its state yet.
     Checking,
     Joining,
 }
@@ -44,7 +44,7 @@ enum Outcome {
     /// The initial check has shown that the two servers can form a cluster.
     Checked,
     /// Like `Checked`, and this server has also switched to cluster mode. The next request must wait until
-    /// the Raft thread has started, because the cluster port can change until that start.
+    /// the Raft thread has started, because the cluster port is not final until then.
     Converted,
     Waiting,
 }
@@ -144,8 +144,7 @@ impl Server {
             MeetResponse::Probed(_) => Err(MeetError::Rejected("unexpected response".to_owned())),
             MeetResponse::Ready { is_node, .. } => {
                 match self.introduction(host) {
-                    // Check first that this cluster can add the other server, before that server leaves
-                    // standalone mode.
+                    // Before the other server leaves standalone mode, check that this cluster can add it.
                     Some(mine) if !is_node => mine.check_can_add_standalone()?,
                     Some(_) => {}
                     None => return self.become_node_for(client).map(|()| Outcome::Converted),
