@@ -11,14 +11,15 @@
 //! - `meet`: `start_meet`, the `invite_` functions and `meet_cron` run the `CLUSTER MEET` handshake.
 //! - `formation`: `start_with_seeds` and `formation_cron` create or join a cluster through `cluster-seeds`.
 //! - `mode_switch`: `try_enable_cluster_mode` turns a standalone server into a node, and `begin_reset` resets
-//!   one.
+//!   a node.
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
 //! - `fan_out`: `call_cluster_wide` starts a command that involves all shards, such as a search.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
 //! - `service`: the service port of `cluster-mode single`. `replicated_acl`: ACL changes on that port.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
-//! - `data_files`: startup checks for the files of the other mode. `wal_fsync`: WAITAOF.
+//! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
+//! - `wal_fsync`: WAITAOF.
 //! - `stray_keys`: reports keys in slots that this node does not serve.
 //! - `transaction`: `exec_topology_transaction` runs an EXEC that may change the topology.
 

@@ -18,8 +18,8 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 /// The minimum time for which a node keeps running after `CLUSTER RESET` if its cluster has two nodes. The
-/// other node may need this node's vote, because this node may be about to become a voter, or may be one
-/// without knowing it yet.
+/// other node may need this node's vote: this node may be about to become a voter, or may already be a voter
+/// without knowing it.
 const LEAVE_GRACE_MS: u64 = 1_000;
 /// The maximum time for which `CLUSTER RESET` waits for the other nodes to take over this node's votes.
 const LEAVE_TIMEOUT_MS: u64 = 10_000;
@@ -88,7 +88,7 @@ impl Server {
 
     /// Disconnects the clients that use or watch a database other than 0, because cluster mode has only
     /// database 0. Those clients get an error if they reconnect and select another database. The calling
-    /// client is switched to database 0 instead.
+    /// client stays connected and is switched to database 0.
     fn disconnect_other_databases(&mut self, client: &mut Client) {
         let watches_others = |watching: &WatchedKeys| watching.databases().any(|db| db != 0);
         let uses_others =
@@ -162,9 +162,9 @@ impl Server {
         }
     }
 
-    /// Checks that `CLUSTER RESET` would not delete the keys of a primary. A hard reset is still allowed on a
-    /// forgotten node that accepts no writes. FLUSHALL cannot run there, so the reset is the only way to
-    /// delete the keys.
+    /// Checks that `CLUSTER RESET` would not delete the keys of a primary. As an exception, a hard reset is
+    /// allowed on a node that was removed with `CLUSTER FORGET` and accepts no writes. FLUSHALL cannot run on
+    /// such a node, so the reset is the only way to delete the keys.
     pub(crate) fn check_can_reset(&self, mode: ResetMode) -> Result<(), &'static str> {
         if !self.config.cluster_seeds.is_empty() && !self.standalone_data_files().is_empty() {
             return Err("ERR An empty node must not have data files; move the RDB file out of the data \
@@ -186,7 +186,7 @@ impl Server {
     }
 
     /// Returns true if this node has keys and was forgotten before it could become primary again. Such a node
-    /// will never accept a write, because a promotion needs the metadata group.
+    /// will never accept a write, because only the metadata group can promote it to primary.
     fn has_stranded_keys(&self) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         cluster.raft_status.is_forgotten.load(Ordering::Relaxed)
@@ -213,8 +213,8 @@ impl Server {
 
     /// Completes `CLUSTER RESET`: deletes this node's cluster state and restarts it as a single-node cluster,
     /// with a new node ID after a hard reset. As in Redis, a replica loses its data, and a primary keeps its
-    /// functions. With `cluster-seeds`, the node becomes an empty node with a new ID instead. The Raft thread
-    /// must have exited.
+    /// functions. With `cluster-seeds`, the node instead restarts empty, with a new ID and without a cluster.
+    /// The Raft thread must have exited.
     ///
     /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
     /// error.

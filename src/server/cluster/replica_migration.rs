@@ -1,6 +1,6 @@
-//! Replica migration (`cluster-allow-replica-migration`). The nodes of a shard that has lost its last slot
-//! become replicas of the shard that received it. A primary whose replicas have all failed is *orphaned*, and
-//! gets a replica from another shard.
+//! Replica migration (`cluster-allow-replica-migration`). A node moves to another shard in two cases. First,
+//! when a shard gives its last slot to another shard, its nodes become replicas in the receiving shard.
+//! Second, a primary whose replicas have all failed is *orphaned*, and gets a replica from another shard.
 
 use crate::server::Server;
 use aikv_cluster::ids::NodeId;

@@ -1,11 +1,12 @@
-//! Replicates the ACL changes that clients make on the service port, so that a revoked user does not return
-//! after a failover.
+//! Replicates the ACL changes that clients make on the service port, so that a revoked user does not regain
+//! access after a failover.
 //!
 //! The primary propagates the result of a change as `REPLCONF ACL-USER <name> <rules>`. As with any write,
 //! the reply to the client waits for the commit. Raft snapshots contain all such changes as aux fields.
 //!
-//! A node accepts clients on its own port before it has loaded its snapshot and applied its log. It therefore
-//! keeps a copy of the replicated users in its directory, and uses that copy until it has caught up.
+//! A node accepts clients on its own client port before it has loaded its snapshot and applied its log. The
+//! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
+//! copy until it has caught up with the log.
 
 use crate::acl::{DEFAULT_USER, ReplicatedUsers, StoredUsers, User, Users};
 use crate::client::{Client, CloseMode};
@@ -34,8 +35,8 @@ impl Server {
         self.repl_stream.also_propagate(client.db, args);
     }
 
-    /// Applies a user from the Raft log. A standalone server that replicates from a cluster node ignores the
-    /// user, because in Redis each replica has its own users.
+    /// Applies a change to the user `name` from the Raft log. A standalone server that replicates from a
+    /// cluster node ignores the change, because in Redis each replica has its own users.
     pub(crate) fn apply_replicated_user(&mut self, name: &[u8], rules: &[u8]) {
         if self.config.is_single_mode() {
             self.acl.replicated.insert(name, rules);
@@ -109,7 +110,7 @@ impl Server {
             return false;
         };
         // `has_caught_up` is true for a leader as soon as it is elected. However, a new leader may not have
-        // applied its whole log yet, so a leader must also have become primary.
+        // applied its whole log yet, so a leader counts as caught up only once it has become primary.
         let is_follower = || cluster.raft_status.leader_id() != Some(cluster.shard.member_id());
         cluster.is_primary() || (cluster.has_caught_up() && is_follower() && !self.is_loading())
     }
@@ -146,8 +147,8 @@ impl Server {
     /// Implements ACL LOAD. On the service port, the file replaces the users of the whole cluster. On the
     /// node's own port, the file replaces only the users that were never changed on the service port.
     pub(crate) fn load_users_from_file(&mut self, users: Users, client: &mut Client) {
-        // Keep the replicated default user if the file defines none. Rebuilding that user from this node's
-        // `requirepass` could bring back an old password, or remove the password.
+        // If the file does not define the default user, keep the replicated one. Rebuilding that user from
+        // this node's `requirepass` could bring back an old password, or remove the password.
         let keeps_default = client.conn.is_service
             && self.acl.is_default_user_replicated()
             && !users.contains_key(DEFAULT_USER);

@@ -12,7 +12,7 @@ pub enum RouteError<'a> {
     Ask(Redirect<'a>),
     /// The keys belong to several slots.
     CrossSlot,
-    /// A slot migration is in progress, and the request needs keys from both sides.
+    /// A slot migration is in progress, and the request needs keys from both the source and the target shard.
     TryAgain,
     ClusterDown,
     /// The slot is unassigned, or its shard has no known primary.

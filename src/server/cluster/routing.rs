@@ -34,7 +34,7 @@ const TOPOLOGY_WAIT_MS: u64 = 150;
 enum KeySlots {
     None,
     One(u16),
-    /// Several slots, starting with the given one.
+    /// Several slots. The value is the slot of the first key.
     Multiple(u16),
 }
 
@@ -47,11 +47,11 @@ enum SlotAccess {
     Channel,
 }
 
-/// The distinct keys of a request.
+/// Describes the distinct keys of a request for a slot that is migrating key by key.
 struct KeyCounts {
-    /// True if the request writes to a time series that a compaction rule links to a key that is missing
-    /// here. The linked key may already be on the other shard of the migration, where the rule could not
-    /// update it.
+    /// True if the request writes to a time series whose linked key is missing on this node. A linked key is
+    /// the other end of a compaction rule. That key may already be on the other shard of the migration, where
+    /// the rule could not update it.
     splits_rule: bool,
     /// Number of keys that do not exist on this node.
     missing: usize,
@@ -160,7 +160,7 @@ fn reject(error: RouteError<'_>) -> Rejection {
 }
 
 impl Server {
-    /// Returns true unless `cluster-require-full-coverage` is set and some slot has no working primary.
+    /// Returns true if every slot has a working primary, or if `cluster-require-full-coverage` is off.
     pub(crate) fn is_cluster_up(&self) -> bool {
         let has_full_coverage =
             self.cluster.as_ref().is_some_and(|cluster| cluster.routing.has_full_coverage());
@@ -230,8 +230,8 @@ impl Server {
         }
     }
 
-    /// Handles a write that affects all keys. The write is postponed during a cutover, and while it is
-    /// unclear which node is primary.
+    /// Handles a write that affects all keys. The write is postponed during the cutover (the final step) of a
+    /// slot migration, and while it is unclear which node is primary.
     fn route_keyless_write(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         let is_primary = cluster.is_primary();
@@ -381,8 +381,9 @@ impl Server {
         })
     }
 
-    /// Checks the clients that are blocked on keys or on a task with keys. A client whose slot has moved is
-    /// unblocked with a MOVED error. If the cluster is down, all of these clients get CLUSTERDOWN.
+    /// Checks the clients that are blocked on keys, or that wait for a task whose command has keys. A client
+    /// whose slot has moved is unblocked with a MOVED error. If the cluster is down, all of these clients get
+    /// CLUSTERDOWN.
     pub(super) fn redirect_blocked_clients(&mut self) {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_sharded()) else { return };
         let is_up = self.is_cluster_up();
@@ -433,8 +434,8 @@ impl Server {
             let series = entry.as_deref().and_then(timeseries::view);
             series.is_some_and(|series| series.linked_keys().any(|peer| is_missing(&&peer)))
         };
-        // RESTORE-ASKING is exempt. It carries the migration itself, so it must be able to replace a series
-        // whose linked key is missing.
+        // RESTORE-ASKING is exempt from the check for linked keys. MIGRATE moves keys with this command, so
+        // the command must be able to replace a series whose linked key is missing.
         let is_client_write =
             matches!(request.access(), SlotAccess::Write) && !request.command.has_flag(Flags::ASKING);
         KeyCounts {
@@ -468,8 +469,8 @@ impl Server {
         }
     }
 
-    /// Records the slot of a script that is starting. Also records the script's declared keys, unless this
-    /// shard owns the slot and the slot is not `MIGRATING`.
+    /// Records the slot of a script that is starting. If that slot is `MIGRATING` or is not owned by this
+    /// shard, also records the script's declared keys.
     pub(crate) fn record_script_keys(&mut self, command: &Command, args: &Args<'_>) {
         let (Some(cluster), Some(run)) = (&self.cluster, &mut self.scripting.scripts.run) else { return };
         run.slot = cluster.routing.script_slot();

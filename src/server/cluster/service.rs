@@ -1,5 +1,6 @@
 //! The server's side of `cluster-mode single`: which node serves the clients of the service port, and when
-//! they are disconnected. The sockets are in `net::relay`.
+//! those clients are disconnected. A follower relays the connections on its service port to the leader. The
+//! sockets are in `net::relay`.
 
 use crate::client::{Client, CloseMode};
 use crate::client_id::{ClientId, ClientIndex};
@@ -51,7 +52,8 @@ impl ServiceState {
         &self.relay_status
     }
 
-    /// Returns the number of connections of the relay thread, which count toward `maxclients`.
+    /// Returns the number of connections that the relay thread holds. These connections count toward
+    /// `maxclients`.
     pub(crate) fn relay_connections(&self) -> usize {
         self.relay_status.connections.load(Relaxed)
     }
@@ -108,9 +110,9 @@ impl Server {
         ))
     }
 
-    /// Disconnects the clients of the service port, after sending the replies that are not held. The clients
-    /// must reconnect, because their transactions, subscriptions and tracked keys do not exist on the next
-    /// leader.
+    /// Disconnects the clients of the service port. Their pending replies are sent first, except for replies
+    /// that are held back, for example until a write commits. The clients must reconnect, because their
+    /// transactions, subscriptions and tracked keys do not exist on the next leader.
     pub(super) fn close_service_clients(&mut self) {
         let is_open = |client: &&Client| client.conn.is_service && client.close.is_none();
         let indexes: Vec<ClientIndex> =
@@ -127,8 +129,8 @@ impl Server {
             self.close_service_clients();
         }
         // Disconnect the clients that were relayed by a follower that is no longer running. TCP would take
-        // minutes to notice the loss. In that time, a blocked client would consume elements that no
-        // application receives.
+        // minutes to notice the loss. In that time, a client blocked in a command such as BLPOP would pop
+        // elements that no application receives.
         let (mut unreachable, now) = (Vec::new(), self.time.now.mono());
         let is_old = |client: &Client| now.ms_since(client.info.created_at) >= FIRST_REPORT_MS;
         self.service.relayed.retain(|id, node_id| {

@@ -1,5 +1,5 @@
-//! Presents the data members of a shard as Redis replicas for INFO, ROLE and WAIT. The replication itself is
-//! done by Raft.
+//! Presents the shard members that store data as Redis replicas for INFO, ROLE and WAIT. The replication
+//! itself is done by Raft.
 
 use crate::propagation::ReplOffset;
 use crate::server::Server;

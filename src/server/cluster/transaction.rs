@@ -1,6 +1,6 @@
 //! Transactions that change the topology. EXEC collects the topology changes, and runs all other commands as
-//! usual. The changes are then proposed as one batch. When their results arrive, they are inserted into the
-//! EXEC reply, and the reply is sent.
+//! usual. The changes are then proposed as one batch. When the batch has been decided, the result of each
+//! change is inserted into the EXEC reply, and the reply is sent.
 
 use crate::client::multi::MultiQueue;
 use crate::client::{BlockReason, Client, CloseMode};
@@ -17,15 +17,16 @@ use aikv_cluster::topology::{TopologyChange, TopologyError};
 
 impl Server {
     /// Returns true if a transaction must run through [`Server::exec_topology_transaction`]. Always returns
-    /// false for a transaction with a script. If the script became busy, the first part of the EXEC reply
-    /// would be sent before the results could be inserted.
+    /// false for a transaction with a script. If the script ran long enough to become busy, the server would
+    /// send the first part of the EXEC reply, and the results of the topology changes could no longer be
+    /// inserted into it.
     #[inline]
     pub(crate) fn may_change_topology(&self, queue: &MultiQueue) -> bool {
         let has = |flag| queue.iter().any(|(command, _)| command.has_flag(flag));
         self.cluster.is_some() && has(Flags::ADMIN) && !has(Flags::SCRIPT_RUNNER)
     }
 
-    /// Runs a transaction, and blocks the client if it has changed the topology.
+    /// Runs a transaction, and blocks the client if the transaction has changed the topology.
     #[cold]
     pub(crate) fn exec_topology_transaction(&mut self, client: &mut Client, queue: MultiQueue) -> Outcome {
         let accesses_data = queue.iter().any(|(command, _)| reveals_data(command));
@@ -74,7 +75,8 @@ impl Server {
         cluster.proposals.take(proposal_id);
         if reply.data_access.is_some_and(|access| access.term != cluster.shard.term()) {
             // This node's role or term has changed since EXEC, so it is unknown whether the transaction's
-            // writes have committed. Disconnect the client, as for a held reply.
+            // writes have committed. Disconnect the client, like any other client whose reply still waits for
+            // a commit when the primary steps down.
             if let Some(index) = self.clients.index_of(reply.client_id) {
                 self.close_client(index, CloseMode::Now);
             }
@@ -114,7 +116,8 @@ impl Server {
         self.unblock_with_reply(client_id, |reason| matches!(reason, BlockReason::Cluster), write);
     }
 
-    /// `result_of` returns the result of the change with the given index.
+    /// Writes the deferred EXEC reply, and inserts the result of each topology change. `result_of` returns
+    /// the result of the change with the given index.
     fn write_exec_reply(
         &mut self,
         client: &mut Client,

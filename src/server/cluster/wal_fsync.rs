@@ -1,5 +1,6 @@
-//! WAITAOF on a cluster node, where the Raft WAL takes the place of the AOF. See
-//! [`aikv_cluster::raft_group::FSYNC_BARRIER`] for the mechanism.
+//! WAITAOF on a cluster node, where the Raft WAL takes the place of the AOF. The primary appends an *fsync
+//! barrier* to the Raft log, and each member fsyncs its WAL before it acknowledges the barrier. See
+//! [`aikv_cluster::raft_group::FSYNC_BARRIER`].
 
 use crate::propagation::ReplOffset;
 use crate::server::Server;
@@ -20,7 +21,8 @@ impl Server {
         has_aof || (self.cluster.is_some() && self.config.appendonly)
     }
 
-    /// Requests that all members of the shard fsync the writes so far. Does nothing outside cluster mode.
+    /// Requests that all members of the shard fsync all writes made so far. Does nothing outside cluster
+    /// mode.
     pub(crate) fn request_wal_fsync(&mut self) {
         self.with_cluster(|cluster| cluster.wal_fsyncs.needs_barrier = true);
     }

@@ -1,5 +1,4 @@
-//! The ACL command. Rules are implemented in the `acl` module, and their effect on clients in
-//! `server::exec::auth`.
+//! The ACL command. The `acl` module implements the rules, and `server::exec::auth` applies them to clients.
 
 use crate::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
 use crate::command::Outcome;

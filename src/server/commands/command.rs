@@ -320,7 +320,8 @@ fn write_arg(reply: &mut Reply, arg: &UsageArg) {
     let flags: Vec<&str> = flags.iter().filter(|(_, on)| *on).map(|(name, _)| *name).collect();
     let is_group = matches!(arg.kind, ArgKind::OneOf(_) | ArgKind::Block(_));
     let present = [arg.key_spec.is_some(), arg.token.is_some(), !flags.is_empty()];
-    // The third field is `arguments` for a group, and `display_text` for any other argument.
+    // Three fields are always present: `name`, `type`, and either `arguments` (for a group) or `display_text`
+    // (for any other argument).
     reply.map(3 + present.into_iter().filter(|on| *on).count());
     reply.bulk_str("name");
     reply.bulk_str(&arg.name);

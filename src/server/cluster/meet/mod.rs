@@ -23,15 +23,15 @@ use std::sync::atomic::Ordering;
 /// How long `CLUSTER MEET` tries before it fails.
 const MEET_TIMEOUT_MS: u64 = 10_000;
 
-/// The handshakes of this server. A standalone server can have handshakes too, because it switches to cluster
-/// mode after the other server has passed all checks.
+/// The handshakes of this server. A standalone server can have handshakes too, because it stays standalone
+/// until the other server has passed all checks.
 pub(crate) struct Meets {
     /// Random, and different for each process.
     process_id: String,
     pending: Vec<PendingMeet>,
     last_id: u64,
-    /// The port that this standalone server will use as its cluster port. It is kept open until the given
-    /// time, so that the server that received `CLUSTER MEET` can test whether it is reachable.
+    /// The port that this standalone server will use as its cluster port. The port is kept open until the
+    /// given time, so that the initiator of the handshake can test whether the port is reachable.
     reserved_port: Option<(PortReservation, MonoMs)>,
     /// When the next failed authentication may be logged. `None` before the first one.
     next_warning: Option<MonoMs>,
@@ -99,7 +99,8 @@ impl Server {
         }
         let Some(mut contact) = other.topology.contact(&other.node_id) else { return step };
         let announced_host = std::mem::replace(&mut contact.host, host.to_owned());
-        // The other node may have moved, or may be unable to dial this one.
+        // Connect to the other node, because its address may have changed, or it may be unable to connect to
+        // this node.
         self.env.request(NetOp::ConnectToNode(contact.clone()));
         if mine.topology.nodes.get(&mine.node_id).is_some_and(|myself| myself.address.host.is_empty()) {
             let bound = self.env.process.addresses.iter().map(SocketAddr::ip);

@@ -19,9 +19,11 @@ const WARNING_INTERVAL_MS: u64 = 5_000;
 impl Server {
     /// Returns the secrets that let another server form a cluster with this one: the hash of `masterauth`,
     /// and the password hashes of the administrators. For an administrator without a password, the user name
-    /// is the credential, because a client needs nothing else to log in. User names come last in the list.
-    /// They are not secret, so they would give no protection if used as encryption keys. If
-    /// `cluster-secret-file` is set, its secret is the only credential.
+    /// is the credential, because a client needs nothing else to log in. If `cluster-secret-file` is set, its
+    /// secret is the only credential.
+    ///
+    /// The handshake is encrypted with the first credential that both servers have. User names come last in
+    /// the list, because they are not secret and so give no protection.
     pub(in crate::server::cluster) fn meet_credentials(&self) -> Vec<Credential> {
         if !self.config.cluster_secret.is_empty() {
             return vec![Credential::new(format!("file {}", self.config.cluster_secret.reveal()))];
@@ -120,8 +122,8 @@ impl Server {
     fn handle_meet_check(&mut self, initiator_is_node: bool) -> Result<MeetResponse, MeetError> {
         self.check_can_become_node().map_err(|error| other_server_refuses(&error))?;
         let is_listening = match self.introduction("") {
-            // Check first that this cluster can add the initiator, before the initiator leaves standalone
-            // mode.
+            // Run this check now, while the initiator is still standalone, so that it does not switch to
+            // cluster mode for a cluster that cannot add it.
             Some(mine) if !initiator_is_node => mine.check_can_add_standalone().map(|()| true)?,
             Some(_) => true,
             None => self.reserve_cluster_port()?,
@@ -135,7 +137,8 @@ impl Server {
     }
 
     /// Temporarily opens the port that this standalone server will use as its cluster port. Returns false if
-    /// the port is in use but is not fixed, so that the server can choose another one.
+    /// the port is unavailable and the configuration does not require that exact port. The server can then
+    /// choose another one.
     fn reserve_cluster_port(&mut self) -> Result<bool, MeetError> {
         let port = self.cluster_port();
         let held = self.meets.reserved_port.take().map(|(reservation, _)| Ok(reservation));

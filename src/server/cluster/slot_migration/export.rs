@@ -28,8 +28,8 @@ const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const RESTORE_OVERHEAD_BYTES: usize = 4096;
 
 /// Returns the time series that compaction rules link to `key`. A write to `key` can change these series,
-/// although the command does not name them. The result also covers rules that were used earlier in this
-/// event-loop iteration and no longer exist.
+/// although the command does not name them. The result also includes series that were changed through a rule
+/// earlier in this event loop iteration, even if that rule has since been deleted.
 fn linked_series(keyspace: &Keyspace, key: &[u8]) -> Vec<Vec<u8>> {
     let entry = keyspace.peek(0, HashedKey::new(key));
     let linked = entry.as_deref().and_then(timeseries::view).into_iter().flat_map(Series::linked_keys);
@@ -66,9 +66,9 @@ impl Server {
             self.export_key(&mut export, &key);
         }
         if export.cursor.has_sent_all_keys() && export.window.has_space() {
-            // Resend all marked keys in one step. If a multi-key command writes to a marked key, its other
-            // keys are marked too. If the keys were resent gradually, the export might therefore never
-            // finish.
+            // Some keys are marked for resending, because a write to them could not be forwarded. Resend them
+            // all in one step. If they were resent gradually, the export might never finish, because a
+            // multi-key write to a marked key marks the other keys of that write again.
             for key in export.cursor.take_keys_to_resend() {
                 if !export.state.has_failed() {
                     self.export_key(&mut export, &key);
@@ -100,7 +100,7 @@ impl Server {
     }
 
     /// Starts exporting the next migration from this shard. A target imports one migration at a time, so a
-    /// migration is skipped if its target has an earlier one.
+    /// migration must wait while an earlier migration to the same target is active.
     fn start_slot_export(&mut self) {
         let now = self.time.now.mono();
         let Some(cluster) = &mut self.cluster else { return };
@@ -135,8 +135,8 @@ impl Server {
         export.window.push_key(args.into_iter());
     }
 
-    /// Passes newly propagated commands to the export. The export forwards a command to the target if the
-    /// command affects keys that were already sent.
+    /// Passes newly propagated commands to the export. The export forwards a command to the target if all
+    /// keys of the command were already sent and none is marked for resending.
     pub(crate) fn track_writes_for_export(&mut self, commands: &[u8]) {
         let Some(export) = &mut self.slot_migrations.export else { return };
         let mut input = QueryBuffer::new();

@@ -1,4 +1,4 @@
-//! The phases of a slot export: when a cutover starts, is aborted and is tried again.
+//! The phases of a slot export. Decides when to start, abort and retry a cutover.
 
 use super::key_cursor::KeyCursor;
 use super::send_window::{RETRANSMIT_INTERVAL_MS, SendWindow};
@@ -38,8 +38,9 @@ pub(super) enum CutoverStep {
 pub(super) struct ExportState {
     phase: Phase,
     attempt: u64,
-    /// Number of attempts that this stream has aborted. Aborts of earlier streams do not count toward the
-    /// backoff, because those streams may have gone to a different target primary.
+    /// Number of attempts that this stream has aborted. The count starts at zero when the export restarts
+    /// with a new stream. Earlier aborts do not count toward the backoff, because the earlier streams may
+    /// have gone to a different target primary.
     aborts: u64,
     needs_restart: bool,
     has_failed: bool,
@@ -148,7 +149,7 @@ impl ExportState {
         self.has_failed
     }
 
-    /// Returns true if cancellation must be proposed now, which is at most once per retry interval.
+    /// Returns true if cancellation must be proposed now. Returns true at most once per retry interval.
     pub(super) fn take_cancel_due(&mut self, now: MonoMs) -> bool {
         let is_due = self.cancel_proposed.is_none_or(|at| now >= at.plus_ms(CANCEL_RETRY_INTERVAL_MS));
         if is_due {

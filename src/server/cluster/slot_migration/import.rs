@@ -96,7 +96,7 @@ impl Server {
                 }
             }
             self.slot_migrations.reserve_import_headroom(alloc::used_memory().saturating_sub(used_before));
-            // Values arrive compressed, so their size in memory is known only now.
+            // Values arrive serialized, so their size in memory is known only now.
             if !chunk.bytes.is_empty() && !self.check_import_memory(chunk.migration_id, 0) {
                 return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
             }
@@ -139,10 +139,11 @@ impl Server {
         }
     }
 
-    /// Proposes `BeginImport`, and buffers the chunks until the proposal is applied. The topology must record
-    /// that the keys in these slots are copies before any key arrives, because the keys are deleted if the
-    /// migration fails or restarts. The migration is rejected if this node already has keys in `new_slots`.
-    /// Those keys would be deleted too, and they may exist nowhere else.
+    /// Proposes `BeginImport`, and buffers the chunks until the proposal is applied. `BeginImport` records in
+    /// the topology that this shard's keys in these slots are only copies. This record must exist before any
+    /// key is stored, because it allows the keys to be deleted if the migration fails or restarts. The
+    /// migration is rejected if this node already has keys in `new_slots`. Otherwise those keys would be
+    /// deleted with the copies, although they may exist nowhere else.
     fn propose_begin_import(&mut self, from: &NodeId, chunk: MigrationChunk, new_slots: &[u16]) {
         if chunk.offset == 0 {
             self.slot_migrations.early_chunks.clear();

@@ -1,12 +1,13 @@
 //! Atomic slot migration: the server moves whole slots to another shard, without ASK redirects.
 //!
 //! 1. The source primary streams each key as a RESTORE command, followed by later writes to the keys it has
-//!    sent. It keeps serving the slots.
+//!    sent. The source keeps serving the slots.
 //! 2. The target primary records `BeginImport` in the topology and applies the stream. Its shard commits
 //!    these writes like any others, but the keys are hidden from clients.
 //! 3. When little is left to send, the source postpones requests for the slots and sends a final chunk.
-//! 4. Once its shard has committed the whole stream, the target proposes the cutover. The topology accepts it
-//!    only if the attempt is still current and the source's primary has not changed.
+//! 4. Once its shard has committed the whole stream, the target proposes the *cutover*, the topology change
+//!    that gives it the slots. The topology accepts the cutover only if the source has not invalidated this
+//!    cutover attempt and still has the same primary.
 //!
 //! A failure before the cutover is applied leaves the slots with the source. If the cutover takes too long,
 //! the source invalidates the attempt in the topology before it resumes serving, so the two shards never
@@ -32,8 +33,8 @@ use state::SlotMigrationState;
 use std::sync::Arc;
 
 impl Server {
-    /// Reconciles the migration state with the topology: drops migrations that have ended, hides the slots
-    /// that are not served here and applies buffered chunks.
+    /// Reconciles the migration state with the topology: drops migrations that have ended, hides the keys
+    /// that are being imported or await deletion, and applies buffered chunks.
     pub(super) fn reconcile_slot_migrations(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = Arc::clone(cluster.topology());
@@ -53,8 +54,9 @@ impl Server {
         if let Some(migration) = self.slot_migrations.import.as_deref().and_then(migration_of)
             && migration.iter_slots().any(is_new)
         {
-            // Propose `BeginImport` again, because the topology has lost it. This happens if this cluster
-            // merged into another cluster that had copied the topology before `BeginImport` was applied.
+            // Propose `BeginImport` again, because the topology has lost it. This happens when this cluster
+            // merges into another one, and the other cluster copied this cluster's topology before
+            // `BeginImport` was applied.
             let change = TopologyChange::BeginImport(migration.id);
             cluster.propose(change);
         }

@@ -47,8 +47,8 @@ impl SendWindow {
         self.acked_offset + self.unacked.len() as u64
     }
 
-    /// Returns the unacknowledged bytes of forwarded commands after the last key. Key data is excluded, so
-    /// that one large value does not count as lag.
+    /// Returns the number of unacknowledged bytes after the last key's RESTORE or DEL command. These bytes
+    /// are forwarded writes. Key data is excluded, so that one large value does not count as lag.
     pub(super) fn lag_bytes(&self) -> u64 {
         self.end_offset() - self.last_key_offset.max(self.acked_offset)
     }
@@ -73,7 +73,8 @@ impl SendWindow {
         }
     }
 
-    /// Returns the offset and the bytes of the next chunk that the window allows, and marks it as sent.
+    /// Returns the offset and the bytes of the next chunk that the window allows, and marks the chunk as
+    /// sent.
     pub(super) fn next_chunk(&mut self) -> Option<(u64, Vec<u8>)> {
         let offset = self.sent_offset;
         let start = (offset - self.acked_offset) as usize;

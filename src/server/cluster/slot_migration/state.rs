@@ -96,7 +96,7 @@ impl SlotMigrationState {
         })
     }
 
-    /// Returns the ID of the current export and its unacknowledged bytes.
+    /// Returns the migration ID of the current export and the number of unacknowledged bytes.
     pub(crate) fn export_progress(&self) -> Option<(MigrationId, usize)> {
         self.export.as_ref().map(|export| (export.id, export.window.unacked().len()))
     }

@@ -130,7 +130,8 @@ fn import_waits_for_begin_import_in_topology() {
     assert!(server.keyspace.peek(0, HashedKey::new(b"b")).is_some());
 }
 
-/// The larger cluster copied the topology before the smaller one recorded `BeginImport`.
+/// Simulates a merge of two clusters. The larger cluster copied the smaller cluster's topology before
+/// `BeginImport` was recorded in it, so the merged topology lacks that record.
 #[test]
 fn begin_import_is_proposed_again_after_cluster_merge() {
     let mut server = node(Config::default());
@@ -255,7 +256,7 @@ fn aborted_cutover_backs_off_exponentially() {
     assert_eq!(pauses.collect::<Vec<_>>(), [2, 4, 8, 16, 32, 64, 64, 64]);
 }
 
-/// The server itself propagates DEL when a key expires, even if `rename-command` has disabled it.
+/// The server itself propagates DEL when a key expires, even if `rename-command` has disabled DEL.
 #[test]
 fn disabled_commands_are_still_applied_and_forwarded() {
     let renamed_commands = vec![("DEL".to_owned(), String::new())];

@@ -57,7 +57,8 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
-    /// Creates the state of a node that starts as a replica. `member_id` identifies its data group member.
+    /// Creates the state of a node that starts as a replica. `member_id` is the node's ID in its shard's Raft
+    /// group.
     pub fn new(
         identity: &NodeIdentity,
         member_id: MemberId,
@@ -139,13 +140,14 @@ impl ClusterState {
         self.recorded_primary().and_then(|id| self.topology.nodes.get(id)).is_some_and(|node| node.failed)
     }
 
-    /// Returns false if this node has lost contact with the metadata group.
+    /// Returns true if this node is in contact with the metadata group, the Raft group that stores the
+    /// topology.
     pub(crate) fn has_current_topology(&self) -> bool {
         !self.raft_status.is_topology_stale.load(Ordering::Relaxed)
     }
 
-    /// Installs a new topology and recomputes the routing cache and the slots to trim. Returns the slots that
-    /// this node's shard no longer owns.
+    /// Installs a new topology and recomputes the routing cache and the slots to trim (the slots whose
+    /// leftover keys must be deleted). Returns the slots that this node's shard no longer owns.
     pub(crate) fn set_topology(&mut self, topology: Arc<Topology>) -> Vec<u16> {
         let shard_id = topology.nodes.get(&self.my_id).map(|node| node.shard_id);
         let mut lost_slots = Vec::new();
@@ -170,8 +172,9 @@ impl ClusterState {
         lost_slots
     }
 
-    /// Installs the last persisted topology for clients that arrive before the Raft groups have started. The
-    /// shard ID and the routing cache do not change until [`ClusterState::set_topology`].
+    /// Installs the last persisted topology, so that it is available to clients that connect before the Raft
+    /// groups have started. The shard ID and the routing cache do not change until
+    /// [`ClusterState::set_topology`].
     pub(super) fn set_provisional_topology(&mut self, topology: Topology) {
         self.topology = Arc::new(topology);
     }
@@ -195,8 +198,8 @@ impl ClusterState {
         }
     }
 
-    /// Proposes this node's zone if it differs from the topology. Like [`ClusterState::announce`], updates
-    /// the local copy at once.
+    /// Proposes recording `zone` as this node's zone, if the topology has a different one. Like
+    /// [`ClusterState::announce`], updates the local copy at once.
     pub(super) fn announce_zone(&mut self, zone: &str) {
         if self.topology.nodes.get(&self.my_id).is_some_and(|myself| myself.zone != zone)
             && let Some(myself) = Arc::make_mut(&mut self.topology).nodes.get_mut(&self.my_id)
@@ -241,8 +244,8 @@ impl ClusterState {
         self.owns_or_imports(slot) || self.shard_id.is_some_and(|id| self.topology.is_migrating_to(slot, id))
     }
 
-    /// Returns the slots whose keys are stored here but hidden from clients: those in an atomic import and
-    /// those waiting to be trimmed.
+    /// Returns the slots whose keys are stored here but hidden from clients: the slots that an atomic
+    /// migration is importing, and the slots that wait to be trimmed.
     pub(crate) fn invisible_slots(&self) -> Vec<u16> {
         let imports = self
             .topology
@@ -254,12 +257,12 @@ impl ClusterState {
             .collect()
     }
 
-    /// Records the slots that have stray keys, and returns true if they have changed.
+    /// Records the slots that have stray keys, and returns true if that list has changed.
     pub(super) fn update_stray_slots(&mut self, slots: &[u16]) -> bool {
         std::mem::replace(&mut self.stray_slots, slots.to_vec()) != slots
     }
 
-    /// Replaces the slots to trim and proposes the barrier for them.
+    /// Replaces the slots to trim and proposes the read barrier that must precede their trimming.
     pub(super) fn schedule_trim(&mut self, slots: Vec<u16>) {
         self.trim.set_slots(slots);
         self.propose_trim_barrier();
@@ -359,8 +362,8 @@ impl ClusterState {
         self.outbox.push(request);
     }
 
-    /// Asks the replicas to report their progress if a client has started to wait for them. Call this after
-    /// the client's writes have been submitted.
+    /// Asks the replicas to report their progress if a client has just blocked in WAIT or WAITAOF. Call this
+    /// after the client's writes have been submitted.
     pub(super) fn request_replica_reports(&mut self) {
         if self.shard.take_new_replica_wait() {
             self.send(ClusterRequest::AwaitReplicas);

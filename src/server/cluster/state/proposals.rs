@@ -25,12 +25,12 @@ impl PendingProposals {
         id
     }
 
-    /// Removes a request and returns its client.
+    /// Removes and returns the client that waits for the given proposal.
     pub(crate) fn take(&mut self, proposal_id: ProposalId) -> Option<ClientId> {
         self.clients.remove(&proposal_id)
     }
 
-    /// Returns the proposal ID and the client of every request.
+    /// Returns each waiting client with the ID of its proposal.
     pub(crate) fn blocked_clients(&self) -> impl Iterator<Item = (ProposalId, ClientId)> {
         self.clients.iter().map(|(proposal_id, client)| (*proposal_id, *client))
     }

@@ -14,8 +14,8 @@ pub struct RoutingCache {
     /// Hash slot of the keys of the last routed request. A script started by that request is bound to this
     /// slot.
     script_slot: Option<u16>,
-    /// Indexed by hash slot: true if this shard owns the slot and it is not `MIGRATING`. A primary serves
-    /// such slots without further checks.
+    /// Indexed by hash slot: true if this shard owns the slot and the slot is not `MIGRATING`. A primary
+    /// serves such slots without further checks.
     stable_slots: Box<[bool]>,
     has_full_coverage: bool,
     /// Slots in the cutover phase of an export. Requests for them are postponed.
@@ -72,7 +72,7 @@ impl RoutingCache {
         self.script_slot
     }
 
-    /// Returns true if this shard owns `slot` and it is not `MIGRATING`.
+    /// Returns true if this shard owns `slot` and the slot is not `MIGRATING`.
     #[inline]
     pub(crate) fn is_slot_stable(&self, slot: u16) -> bool {
         self.stable_slots[usize::from(slot)]
@@ -110,7 +110,7 @@ impl RoutingCache {
         self.is_import_cutover_pending
     }
 
-    /// Returns true if a cutover is in progress in either direction. Writes that affect all keys, such as
+    /// Returns true during the cutover of an export or an import. Writes that affect all keys, such as
     /// `FLUSHALL`, must wait.
     #[inline]
     pub(crate) fn is_in_cutover(&self) -> bool {

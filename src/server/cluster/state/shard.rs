@@ -23,7 +23,7 @@ struct PendingPromotion {
     proposal_id: ProposalId,
 }
 
-/// The main thread's view of this node's member of the data group.
+/// The main thread's view of this node's membership in the data group, which is the shard's Raft group.
 pub struct ShardState {
     member_id: MemberId,
     role: ShardRole,
@@ -35,7 +35,7 @@ pub struct ShardState {
     leaderless_since: Option<MonoMs>,
     sink: Option<SinkId>,
     term_start_offset: ReplOffset,
-    /// Apply tasks from the Raft thread. They queue up while data is loading or a busy script is suspended.
+    /// Apply tasks from the Raft thread. Tasks queue up while data is loading or a busy script is suspended.
     apply_queue: VecDeque<ApplyTask>,
     /// Index of the last applied Raft entry. `None` if the data has changed by other means since then.
     applied_index: Option<LogIndex>,
@@ -66,7 +66,8 @@ impl ShardState {
         self.member_id
     }
 
-    /// Switches to the member of another shard. The queued tasks for the old member are obsolete.
+    /// Switches to a new member ID after this node has moved to another shard. Drops the queued apply tasks,
+    /// because they belong to the old shard.
     pub(crate) fn switch_member(&mut self, member_id: MemberId) {
         self.member_id = member_id;
         self.applied_index = None;
@@ -184,7 +185,8 @@ impl ShardState {
 
     // ---- elections ----
 
-    /// Records that a request found the shard without a primary. Returns when the first such request arrived.
+    /// Records that a request found the shard without a primary. Returns the time at which the first such
+    /// request arrived.
     pub(crate) fn mark_leaderless(&mut self, now: MonoMs) -> MonoMs {
         *self.leaderless_since.get_or_insert(now)
     }

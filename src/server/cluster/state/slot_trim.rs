@@ -4,7 +4,7 @@ use aikv_cluster::ids::{ProposalId, ShardId};
 use aikv_cluster::topology::Topology;
 
 /// The slots whose keys must be deleted ("trimmed"). The local topology may be stale, so the node first
-/// proposes a no-op as a read barrier. It deletes keys only after that no-op has been applied.
+/// proposes a no-op as a read barrier. The node deletes keys only after that no-op has been applied.
 #[derive(Default)]
 pub(super) struct SlotTrim {
     slots: Vec<u16>,

@@ -9,7 +9,7 @@ pub struct SnapshotState {
     requested: Option<u64>,
     /// Request ID and file of the snapshot that is being written.
     in_progress: Option<(u64, PathBuf)>,
-    /// Number of file names handed out. Makes them unique.
+    /// Number of file names handed out. Each name includes this count, so that the names are unique.
     file_count: u64,
 }
 

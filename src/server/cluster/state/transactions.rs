@@ -24,7 +24,7 @@ pub(crate) struct OpenTransaction {
     pub changes: Vec<TopologyChange>,
     /// Set if the transaction has run `CLUSTER RESET`. Such a transaction may make no other topology change.
     pub reset: Option<ResetMode>,
-    /// For each change, the offset in the EXEC reply at which its result belongs.
+    /// For each change, the offset in the EXEC reply at which the change's result must be inserted.
     pub result_offsets: Vec<usize>,
 }
 

@@ -35,7 +35,7 @@ enum Condition<'a> {
     Name(&'a [u8]),
     LibName(&'a [u8]),
     LibVersion(&'a [u8]),
-    /// Flag characters that must all be present in `flags`.
+    /// Flag characters that must all appear in the client's `flags` field in CLIENT LIST.
     Flags(&'a [u8]),
     Db(usize),
     /// Has announced the `redirect` capability.
@@ -101,7 +101,8 @@ impl<'a> ClientFilter<'a> {
         Ok(filter)
     }
 
-    /// Adds a condition. It replaces an earlier one of the same kind, except that IDs accumulate.
+    /// Adds a condition, which replaces an earlier condition of the same kind. As an exception, a list of IDs
+    /// is appended to the earlier list.
     fn add(&mut self, expected: bool, condition: Condition<'a>) {
         let is_same_kind = |(other_expected, other): &&mut (bool, Condition<'a>)| {
             *other_expected == expected && discriminant(other) == discriminant(&condition)
@@ -116,7 +117,7 @@ impl<'a> ClientFilter<'a> {
         }
     }
 
-    /// Returns the list of the ID filter, if there is one.
+    /// Returns the IDs that were passed to the `ID` option, or `None` if that option is absent.
     pub(crate) fn ids(&self) -> Option<&[i64]> {
         self.conditions.iter().find_map(|condition| match condition {
             (true, Condition::Ids(ids, _)) => Some(ids.as_slice()),

@@ -21,8 +21,8 @@ fn ensure_cluster_mode(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
     ctx.server.try_enable_cluster_mode(ctx.client).map_err(CmdError::text)
 }
 
-/// Proposes a topology change and blocks the client until the result is known. Inside a transaction, EXEC
-/// waits instead. A script cannot wait, so it gets an error.
+/// Proposes a topology change and blocks the client until the result is known. Inside a transaction, the
+/// change is only recorded, and EXEC proposes it and waits. A script cannot wait, so it gets an error.
 pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdResult {
     let Some(cluster) = &mut ctx.server.cluster else { return Err(DISABLED) };
     if ctx.server.unit.deny_blocking {
@@ -246,8 +246,8 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.args.len() == 3 && !is_forced && !is_takeover {
         return Err(error::SYNTAX);
     }
-    // TAKEOVER is also allowed on a primary, because the operator may need to run it there to restore the
-    // quorum of the metadata group.
+    // TAKEOVER is also allowed on a primary, because the operator may need TAKEOVER on that node to restore
+    // the quorum of the metadata group.
     if cluster.is_primary() && !is_takeover {
         return Err(TopologyError::AlreadyPrimary.into());
     }

@@ -182,7 +182,8 @@ fn node_line(
     let primary = if is_primary { None } else { topology.primary_of(node.shard_id) };
     let epoch = topology.shards.get(&node.shard_id).map_or(0, |shard| shard.epoch);
     let state = if node.failed { "disconnected" } else { "connected" };
-    // There is no per-node pong time, so report the current second. The `fail` flag marks unreachable nodes.
+    // AiKv does not record when each node last answered a ping, so report the current time, rounded down to a
+    // second. Unreachable nodes are marked by the `fail` flag instead.
     let pong_received_ms = if name == cluster.my_id() { 0 } else { now_ms / 1000 * 1000 };
     let primary = primary.map_or("-", |name| &name[..]);
     write!(line, " {} {primary} 0 {pong_received_ms} {epoch} {state}", flags.join(","))

@@ -256,8 +256,8 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let migration = new_migration(ctx, &owner, &my_id, slots)?;
     let name = format_id(migration.id);
     let change = TopologyChange::StartMigrations(vec![migration]);
-    // The reply is the migration ID, so it cannot report a rejected proposal. Validate the change on a copy
-    // of the topology first.
+    // The reply is the migration ID and is sent at once, so it cannot report that the proposal was rejected.
+    // Therefore validate the change on a copy of the topology first.
     topology.apply(topology.version + 1, &change)?;
     if let Some(cluster) = &mut ctx.server.cluster {
         cluster.propose(change);

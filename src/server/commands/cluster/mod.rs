@@ -579,7 +579,8 @@ fn readwrite(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
     // In standalone mode, READONLY and READWRITE are allowed only for clients with the `redirect` capability.
-    // A replica redirects such clients to its primary.
+    // A replica redirects such a client to the primary, and READONLY lets the client read from the replica
+    // instead.
     if !ctx.client.active_checks().contains(AdmissionFlags::REDIRECT) {
         cluster_state(ctx)?;
     }

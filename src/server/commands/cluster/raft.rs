@@ -54,8 +54,8 @@ fn member_line(topology: &Topology, member: &MemberHealth) -> String {
     format!("  {} {address} {kind} {state}{progress}\n", member.node_id)
 }
 
-/// Returns one line for each zone or host whose loss would stop a group. Adds another line if zones are
-/// unknown.
+/// Returns one line for each zone or host whose loss would stop a group. Adds another line if some nodes have
+/// no `cluster-zone`.
 fn risk_lines(topology: &Topology) -> Vec<String> {
     let line = |risk: FailureRisk| {
         let meta = risk.stops_meta_group.then_some(GroupId::INITIAL_META);
