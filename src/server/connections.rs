@@ -45,8 +45,8 @@ impl Server {
     }
 
     /// Makes room for a new connection by closing a lingering client: one that is marked for closing but
-    /// still has a held reply. Its peer may already have disconnected. Returns false if no client is
-    /// lingering.
+    /// whose reply is still held until a write becomes durable. The other end of that connection may already
+    /// have disconnected. Returns false if no client is lingering.
     fn close_lingering_client(&mut self) -> bool {
         let is_lingering =
             |client: &&Client| client.close == Some(CloseMode::AfterReply) && client.has_held_output();
@@ -79,8 +79,9 @@ impl Server {
         self.clients.check_in(client);
     }
 
-    /// Marks a client for closing. Does nothing if the client is checked out. A client with no reply left to
-    /// send is unblocked and unsubscribed immediately. Otherwise it could consume an element that another
+    /// Marks a client for closing. Does nothing if the client is checked out, for example while its own
+    /// command runs. If `mode` is `Now` or no reply is left to send, the client is unblocked and unsubscribed
+    /// immediately. A closing client that stayed blocked, as in BLPOP, could consume an element that another
     /// blocked client should get.
     pub fn close_client(&mut self, index: ClientIndex, mode: CloseMode) {
         let Some(mut client) = self.clients.check_out(index) else { return };

@@ -86,14 +86,14 @@ impl Server {
     }
 
     /// Does the work that precedes each poll: resumes a busy script, expires keys, times out blocked clients,
-    /// evicts, and flushes propagated commands to the AOF and replicas. Returns true if expired keys remain
-    /// for the next iteration.
+    /// evicts keys and clients, and flushes propagated commands to the AOF and replicas. Returns true if
+    /// expired keys remain for the next iteration.
     pub fn before_sleep(&mut self) -> bool {
         if self.scripting.is_suspended() {
             self.resume_suspended();
-            // Back-to-back busy scripts would otherwise starve the cron.
+            // Run the cron now, because back-to-back busy scripts would otherwise starve it.
             self.run_cron();
-            // Cluster apply tasks were deferred while the script ran.
+            // In a cluster, the tasks that apply the Raft log were deferred while the script ran.
             self.run_apply_tasks();
         }
         // The dataset must not change while a busy script is suspended.
@@ -185,7 +185,8 @@ impl Server {
         }
     }
 
-    /// Unblocks all postponed clients. Commands that another pause still covers are postponed again.
+    /// Unblocks all postponed clients. If another pause is still in effect, the commands that it affects are
+    /// postponed again.
     pub(super) fn unblock_postponed_clients(&mut self) {
         self.refresh_derived_state();
         let postponed = |client: &&Client| {

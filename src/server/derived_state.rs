@@ -72,7 +72,8 @@ impl Server {
         self.refresh_expire_policy();
     }
 
-    /// Recomputes only the expire policy. This is cheap enough for `set_applying`.
+    /// Recomputes only the expire policy. Unlike a full refresh, this is cheap enough to run on every call of
+    /// `set_applying`.
     fn refresh_expire_policy(&mut self) {
         self.keyspace.expire_policy = self.compute_expire_policy();
     }
@@ -84,15 +85,15 @@ impl Server {
         }
     }
 
-    /// Returns true if this server does not evict: in import mode, and on a replica that leaves eviction to
-    /// its primary. Cluster replicas always leave eviction to the primary.
+    /// Returns true if this server does not evict keys, either because `import-mode` is on or because it is a
+    /// replica that leaves eviction to its primary. Cluster replicas always leave eviction to the primary.
     fn ignores_maxmemory(&self) -> bool {
         let ignores = self.config.replica_ignore_maxmemory || self.cluster.is_some();
         self.config.import_mode || (self.lifecycle.is_replica() && ignores)
     }
 
-    /// Returns true if eviction is currently not allowed. Evictions are writes, so a client pause also stops
-    /// them.
+    /// Returns true if eviction is currently not allowed. Evictions are writes, so they also stop while
+    /// clients are paused.
     fn is_eviction_paused(&self) -> bool {
         let is_loading = self.lifecycle.is_loading() || self.lifecycle.is_async_loading();
         is_loading || self.ignores_maxmemory() || self.lifecycle.current_pause().is_some()
@@ -101,7 +102,8 @@ impl Server {
     /// Returns the slow threshold. Commands that take at least this long are passed to `record_slow_command`.
     pub(super) fn compute_slow_threshold_ns(&self) -> u64 {
         let c = &self.config;
-        // These features use the slow log's hook and must see every command.
+        // The large-request and large-reply logs, slot statistics and hot-key tracking are also fed by
+        // `record_slow_command`. These features must see every command, so they need a threshold of 0.
         let needs_all_commands = c.commandlog_request_larger_than >= 0
             || c.commandlog_reply_larger_than >= 0
             || (c.cluster_slot_stats_enabled.is_tracking() && self.cluster.is_some());
@@ -119,8 +121,8 @@ impl Server {
         slowlog_ns.min(latency_ns)
     }
 
-    /// Recomputes the mask of subsystems that observe the change log. This is part of
-    /// `refresh_derived_state`, and is called on its own when clients block, watch or subscribe.
+    /// Recomputes the mask of subsystems that observe the change log. `refresh_derived_state` calls this
+    /// function. It is also called directly when clients block, watch or subscribe.
     pub(super) fn refresh_change_observers(&mut self) {
         self.keyspace.changes.subscriptions = self.compute_change_observers();
     }
@@ -149,7 +151,8 @@ impl Server {
     /// Asserts that the cached state equals a fresh computation, to detect a missing refresh. Debug builds
     /// call this at the end of each event-loop iteration.
     pub(super) fn check_derived_state(&self) {
-        // A load that fails fatally keeps rejecting commands until the process exits.
+        // Skip the check after a fatal error. If a load fails fatally, the server keeps rejecting commands
+        // until the process exits, so the cached state may differ from a fresh computation.
         if self.env.has_failed() {
             return;
         }
@@ -173,8 +176,9 @@ impl Server {
         let limits = ClientLimits { now: self.clients.limits.now, ..self.compute_client_limits() };
         assert_eq!(self.clients.limits, limits, "stale client limits");
         // Two observers can stay enabled after they are no longer needed. The only effect is that extra
-        // changes are recorded. DURABILITY stays enabled if the server stops holding replies because of an
-        // acknowledgment. WATCH stays enabled if the AOF contains a WATCH command.
+        // changes are recorded. DURABILITY stays enabled if the server stops holding replies when an
+        // acknowledgment makes the last pending write durable. WATCH stays enabled if the AOF contains a
+        // WATCH command.
         let observers = self.keyspace.changes.subscriptions;
         let lingering = observers & (Subscribers::DURABILITY | Subscribers::WATCH);
         assert_eq!(observers, self.compute_change_observers() | lingering, "stale change observers");

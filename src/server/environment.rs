@@ -74,14 +74,14 @@ pub struct SeedRound {
     pub request: ProbeRequest,
 }
 
-/// Returns the source address, chosen from `bound`, for a connection to the loopback address `peer`. By
-/// default, the kernel gives every loopback connection the source address 127.0.0.1, even if the server
-/// listens on 127.0.0.2.
+/// Returns the source address for a connection to the loopback address `peer`, chosen from the listening
+/// addresses in `bound`. Without an explicit source address, the kernel uses 127.0.0.1 for every loopback
+/// connection, even if the server listens on 127.0.0.2.
 pub(crate) fn loopback_alias(mut bound: impl Iterator<Item = IpAddr>, peer: IpAddr) -> Option<IpAddr> {
     bound.find(|ip| ip.is_loopback() && peer.is_loopback() && ip.is_ipv4() == peer.is_ipv4())
 }
 
-/// Keeps a port open until it is dropped.
+/// A guard that keeps a port open. Dropping the guard closes the port.
 pub(crate) type PortReservation = Box<dyn Send>;
 
 /// The parameters for starting the Raft thread.
@@ -177,8 +177,9 @@ pub struct Environment {
     pub(crate) reserve_port: fn(&[SocketAddr], u16) -> std::io::Result<PortReservation>,
     /// `None` if clients have no real sockets, as in tests.
     pub open_blocking_socket: Option<OpenBlockingSocket>,
-    /// Shuts down a connection by descriptor, so that the other side notices before the iteration ends. The
-    /// descriptor stays valid as long as its client exists, even if an I/O thread owns the socket.
+    /// Shuts down a connection by descriptor, so that the other side notices before the current event-loop
+    /// iteration ends. The descriptor stays valid as long as the connection's `Client` exists, even if an I/O
+    /// thread owns the socket.
     pub shutdown_socket: fn(i32),
     /// Opens a blocking connection to another server.
     pub dial: Dial,

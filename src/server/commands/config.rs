@@ -126,8 +126,8 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (saved, saved_tls) = (ctx.server.config.clone(), ctx.server.env.tls.clone());
     let mut pending = ctx.server.config.set_for(&pairs, caller).map_err(|e| set_error(&e))?;
     // Run the hooks that can fail first. The other hooks have effects that cannot be undone, such as
-    // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last:
-    // if a later hook failed, a disabled AOF could not be re-enabled immediately.
+    // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last,
+    // because it is hard to roll back: once the AOF is disabled, it cannot be re-enabled immediately.
     pending.sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
     for (i, hook) in pending.iter().enumerate() {
         if let Err(reason) = ctx.server.apply_fallible(hook.apply) {
@@ -145,8 +145,9 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
     }
     pending.iter().for_each(|hook| ctx.server.apply_infallible(hook.apply));
-    // Apply `requirepass` even if its value is unchanged. An earlier leader may have replicated a different
-    // password for the default user.
+    // On the service port, apply `requirepass` even if its value is unchanged. An earlier Raft leader may
+    // have replicated another password for the default user, so this node's `requirepass` may not be the
+    // password in effect.
     let overrides_replicated = ctx.client.conn.is_service
         && ctx.server.acl.is_default_user_replicated()
         && pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"requirepass"));
@@ -154,7 +155,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ctx.server.apply_password(Some(ctx.client));
         ctx.server.replicate_user(ctx.client, crate::acl::DEFAULT_USER);
     }
-    // Covers options that have no hook, such as the lazy free and LFU settings.
+    // This call applies the options that have no hook, such as the lazy free and LFU settings.
     ctx.server.apply_all();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -313,13 +314,13 @@ impl Server {
     }
 }
 
-/// Formats the Redis error text, followed by the reason, which Redis only logs.
+/// Formats the Redis error text and appends `reason`. Redis writes the reason only to its log.
 fn tls_error(reason: String) -> String {
     format!("Unable to update TLS configuration: {reason}")
 }
 
 /// Returns the number of file descriptors reserved for data files, listeners and other internal use. Each
-/// additional I/O thread has a poll, a waker and an io_uring instance.
+/// additional I/O thread needs three descriptors: a poll instance, a waker and an io_uring instance.
 pub(crate) fn reserved_files(config: &Config) -> u64 {
     32 + 3 * u64::from(config.io_threads - 1)
 }

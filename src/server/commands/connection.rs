@@ -118,7 +118,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 
 fn ping(ctx: &mut ServerCtx<'_>) -> CmdResult {
     match ctx.args.len() {
-        // A subscribed RESP2 client expects every reply in the format of a message.
+        // A subscribed RESP2 client expects every reply in the format of a pub/sub message.
         argc @ 1..=2 if ctx.client.subscriptions.is_some() && ctx.client.reply.proto == Proto::Resp2 => {
             ctx.client.reply.push(2);
             ctx.client.reply.bulk(b"pong");
@@ -226,7 +226,7 @@ const HELLO_NO_AUTH: CmdError = CmdError::new(
      same time",
 );
 
-/// The reply to AUTH with only a password if the default user has none.
+/// The reply to `AUTH <password>` when the default user has no password.
 const AUTH_WITHOUT_PASSWORD: CmdError = CmdError::new(
     "ERR AUTH <password> called without any password configured for the default user. Are you sure your \
      configuration is correct?",

@@ -94,8 +94,8 @@ fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Checks that serializing a value fits in the budget. Only a module value can be much larger when serialized
-/// than in memory.
+/// Checks that the serialized value fits in the command's memory budget. Only values of module types are
+/// counted, because no other value can be much larger when serialized than in memory.
 pub(super) fn reserve_payload(budget: &Budget, entry: &Entry) -> Result<(), Exceeded> {
     // Reserve twice the size, because the value is serialized first and then copied into the payload.
     budget.reserve(module_value(entry).map_or(0, |value| 2 * value.saved_bytes()))
@@ -149,7 +149,8 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let old_kind = server.keyspace.type_before_overwrite(db, key);
     let replaced = options.replace && server.keyspace.remove(db, key, DeleteReason::Server);
     if expiry.is_some_and(|at| server.keyspace.should_expire_now(at)) {
-        // The key is already expired, so the only effect is to delete the value that it replaces.
+        // The requested expire time has already passed, so the only effect is to delete the key's old value,
+        // if any.
         if replaced {
             let removal = if server.config.lazyfree_lazy_server_del { "UNLINK" } else { "DEL" };
             ctx.propagate = Propagate::As(vec![OwnedArgs::from_slices(&[removal.as_bytes(), key.bytes])]);
@@ -182,8 +183,8 @@ fn read_payload(
     if !dump::verify(payload, checksum) {
         return Err(BAD_PAYLOAD);
     }
-    // Every payload is validated. The option and the user's flag only decide whether the validation is
-    // counted in INFO.
+    // Every payload is validated. `sanitize-dump-payload` and the user's `sanitize-payload` flag only decide
+    // whether the validation is counted in INFO.
     let sanitize = match server.config.sanitize_dump_payload {
         SanitizeDumpPayload::No => false,
         SanitizeDumpPayload::Yes => true,

@@ -1,5 +1,6 @@
-//! MIGRATE: moves or copies keys to another server. As in Redis, the command blocks the whole server. No key
-//! can therefore change between being sent and being deleted, and the reply describes what actually happened.
+//! MIGRATE: moves or copies keys to another server. As in Redis, the command blocks the whole server. As a
+//! result, a key cannot change after it is sent and before it is deleted, and the reply describes what
+//! actually happened.
 
 use crate::command::args::{self, ArgCursor};
 use crate::command::error::{self, CmdError, CmdResult};
@@ -103,7 +104,7 @@ fn parse<'a>(argv: &Args<'a>) -> Result<MigrateOptions<'a>, CmdError> {
 
 /// Finds the keys with the command's own parser, so that no key can bypass ACL checks. Searching for the KEYS
 /// keyword would not be enough, because a password may also be the string KEYS. After a syntax error, only
-/// the key argument is reported.
+/// the single-key argument (argument 3) is reported.
 fn find_keys(argv: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
     match parse(argv) {
         Ok(options) => out.extend(options.keys.map(|i| (i, KEY_ACCESS))),
@@ -145,7 +146,8 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let Err(MigrateError { retryable: true, .. }) = result {
         result = job.run(server);
     }
-    // Acknowledged keys were deleted, so propagate their deletion even if other keys failed.
+    // The keys that the target acknowledged were deleted locally, so propagate their deletion even if other
+    // keys failed.
     ctx.propagate = if removed.is_empty() || !server.is_propagating() {
         Propagate::Never
     } else {
@@ -262,7 +264,8 @@ impl MigrateJob<'_, '_> {
     fn send(&self, server: &Server, conn: &mut MigrateConn) -> Result<(), MigrateError> {
         let now_ms = server.keyspace.now_ms();
         let compression = Compression::from_enabled(server.config.rdbcompression);
-        // The target node does not own the slot yet.
+        // In a sharded cluster, the target node does not own the slot yet, so it would redirect a plain
+        // RESTORE.
         let restore: &[u8] = if server.is_sharded() { b"RESTORE-ASKING" } else { b"RESTORE" };
         let mut out = Vec::new();
         for (i, key) in self.keys.iter().enumerate() {
@@ -295,7 +298,8 @@ impl MigrateJob<'_, '_> {
                 }
             };
             if line != b"+OK" {
-                // Any other reply means that the target is not a Redis server, so the key was not stored.
+                // The key was not stored. If the reply is not an error either, the target is not a Redis
+                // server, so the connection must not be reused.
                 conn.broken |= !line.starts_with(b"-");
                 first_error = first_error.or_else(|| Some(MigrateError::from_reply(&line)));
             } else if !self.options.copy && server.keyspace.remove(self.local_db, *key, DeleteReason::Server)

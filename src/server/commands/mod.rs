@@ -66,8 +66,8 @@ pub(super) fn help(ctx: &mut super::ServerCtx<'_>, container: &str, lines: &[&st
     crate::command::help(&mut ctx.client.reply, container, lines);
 }
 
-/// Rejects the caller unless the `enable-<name>-command` option allows it. `name` is the command's name in
-/// lower case.
+/// Returns an error unless the `enable-<name>-command` option allows this client to run the command. `name`
+/// is the command's name in lower case.
 pub(super) fn check_protected(
     ctx: &super::ServerCtx<'_>,
     allowed: YesNoLocal,

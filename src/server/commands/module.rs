@@ -1,5 +1,6 @@
 //! The MODULE command. AiKv cannot load modules, so the loading subcommands always fail. MODULE LIST reports
-//! the modules whose data types are built in, because clients use it to detect them.
+//! the modules whose data types are built in, because clients check that list to find out which data types
+//! are available.
 
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};

@@ -291,12 +291,13 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     let receivers = ctx.server.publish_from_client(ctx.client, kind, ctx.args.get(1), ctx.args.get(2));
     ctx.client.reply.len_int(receivers);
     if ctx.server.cluster.is_some() {
-        // Forward the message directly. If it went through the Raft log, each shard member would publish it
-        // again.
+        // Forward the message directly to the other nodes. If it went through the Raft log, each shard member
+        // would publish it again.
         ctx.server.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
     } else if ctx.server.has_recent_replicas() && ctx.server.persistence.aof.failure().is_none() {
-        // Propagate the message for the subscribers on replicas. Skip this after an AOF failure: propagated
-        // messages also go to the AOF, so they would accumulate in memory.
+        // Propagate the message for the subscribers on replicas. Do not propagate it after an AOF failure:
+        // propagated messages also go to the AOF, and would accumulate in memory while the AOF cannot be
+        // written.
         ctx.propagate = Propagate::Always;
     }
     Ok(Outcome::Done)

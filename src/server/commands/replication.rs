@@ -203,7 +203,8 @@ fn failover_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, reply) = (&*ctx.server, &mut ctx.client.reply);
-    // A node that has stepped down is a replica, even while no successor is known.
+    // A cluster node that has stepped down as primary reports itself as a replica, even before a new primary
+    // is known.
     let unknown = || PrimaryAddress { host: "?".to_owned(), port: 0 };
     let has_no_primary = server.cluster.as_ref().is_some_and(|cluster| cluster.is_stale());
     if let Some(PrimaryAddress { host, port }) =

@@ -61,8 +61,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
 ];
 
-/// The old names that do not follow the usual pattern. Usually, the old name is the option name without
-/// `search-`, in upper case and with underscores.
+/// The RediSearch 2 names that cannot be derived from the option name. To derive the old name of any other
+/// option, remove `search-`, convert the rest to upper case and replace hyphens with underscores.
 const IRREGULAR_NAMES: &[(&str, &str)] = &[
     ("search-fork-gc-sleep-before-exit", "FORKGC_SLEEP_BEFORE_EXIT"),
     ("search-friso-ini", "FRISOINI"),

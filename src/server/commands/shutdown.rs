@@ -63,7 +63,7 @@ fn shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !flags.contains(ShutdownFlags::NOSAVE) && ctx.server.scripting.scripts.is_busy() {
         return Err(ctx.server.scripting.busy_error());
     }
-    // Do not wait for replicas, because the busy script may never finish.
+    // If a script is busy, do not wait for replicas, because the script may never finish.
     let is_busy = ctx.server.scripting.scripts.is_busy();
     let flags = if is_busy { flags.with(ShutdownFlags::NOW).without(ShutdownFlags::FAILOVER) } else { flags };
     match ctx.server.begin_shutdown(flags) {

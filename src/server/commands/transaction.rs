@@ -148,7 +148,8 @@ const CONDITIONS: &[(&str, usize)] = &[("ifeq", 2), ("ifne", 2), ("nx", 1), ("xx
 const BAD_CONDITION: CmdError =
     CmdError::new("EXECABORT Transaction discarded because of: invalid check condition syntax");
 
-/// The error for other arguments. It matches Redis, whose EXEC has no conditions.
+/// The error if EXEC's first argument is not a condition keyword. The text matches Redis, where EXEC takes no
+/// arguments.
 const WRONG_ARITY: CmdError =
     CmdError::new("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command");
 

@@ -1,5 +1,6 @@
-//! Admission checks, which decide whether a command may run, like the checks in Redis' `processCommand`. They
-//! form one ordered table. A bit mask selects the active checks, so there is no cost while none is active.
+//! Admission checks, which decide whether a command may run, like the checks in Redis' `processCommand`. The
+//! checks form one ordered table. A bit mask selects the active checks, so admission costs nothing while no
+//! check is active.
 
 use super::auth;
 use crate::client::multi::MultiQueue;
@@ -17,7 +18,7 @@ use crate::server::persistence::snapshot::check_snapshot;
 pub(crate) enum Rejection {
     /// Reply with this error.
     Error(CmdError),
-    /// Leave the request in the query buffer and block the client until it can be retried.
+    /// Leave the request in the query buffer and block the client until the request can be retried.
     Postpone,
     /// Like `Postpone`, but the request is retried when the snapshot's writer has made progress.
     WaitForSnapshot,
@@ -121,7 +122,8 @@ impl Server {
     }
 
     /// Runs the checks that apply to a command called from a script. Once the script has written (`wrote`),
-    /// the replica and disk checks no longer reject writes, which keeps the script atomic.
+    /// its further writes are not rejected because of a read-only replica, too few good replicas or a disk
+    /// error. Rejecting them would leave the script half done.
     pub(crate) fn admit_in_script(
         &mut self,
         client: &Client,
@@ -154,7 +156,8 @@ impl Server {
         if is_active(AdmissionFlags::DISK) { self.check_persistence_error() } else { Ok(()) }
     }
 
-    /// Returns true if this replica's data may be stale and `replica-serve-stale-data` forbids serving it.
+    /// Returns true if this replica's data may be stale and `replica-serve-stale-data` is off. Such data must
+    /// not be served.
     pub(crate) fn has_stale_data(&self) -> bool {
         self.active_checks.contains(AdmissionFlags::STALE) && !self.is_already_admitted()
     }
@@ -164,7 +167,8 @@ impl Server {
         self.has_stale_data() && !command.has_flag(Flags::STALE)
     }
 
-    /// Returns true while commands come from a primary or the AOF. They were admitted when they first ran.
+    /// Returns true while commands come from a primary or the AOF. Such commands were admitted when they
+    /// first ran.
     fn is_already_admitted(&self) -> bool {
         self.lifecycle.is_applying() || self.lifecycle.is_replaying()
     }
@@ -201,7 +205,7 @@ impl Server {
     }
 
     /// Runs the checks that apply when a blocked command is retried. The user's permissions or the server's
-    /// role may have changed while it was blocked.
+    /// role may have changed while the command was blocked.
     pub(crate) fn admit_again(
         &mut self,
         client: &Client,
@@ -241,8 +245,8 @@ fn check_auth(
     Err(Rejection::Error(error::NO_AUTH))
 }
 
-/// Redirects a client with the `redirect` capability from a replica to its primary. Reads are served locally
-/// after READONLY.
+/// Redirects a client with the `redirect` capability from a replica to its primary. If the client has sent
+/// READONLY, the replica serves the client's reads and redirects only writes.
 fn check_redirect(
     server: &mut Server,
     client: &Client,
@@ -253,8 +257,8 @@ fn check_redirect(
     let is_primary_only = |command: &Command| command.spec.flags.any(primary_only);
     let needs_primary = is_primary_only(command) || any_queued(client, command, is_primary_only);
     match &server.config.replicaof {
-        // Postpone the command instead of redirecting it, because the failover target may still reject the
-        // promotion.
+        // During a FAILOVER, postpone the command instead of redirecting it, because the failover target may
+        // still reject the promotion.
         Some(_)
             if needs_primary && server.lifecycle.is_replica() && server.replication.failover.is_some() =>
         {
@@ -267,7 +271,8 @@ fn check_redirect(
     }
 }
 
-/// Never rejects. In import mode, expired keys are not deleted; they are visible only to importing clients.
+/// Sets the expire policy for this client's command, and never rejects the command. With `import-mode` on,
+/// expired keys are not deleted. Only clients that sent CLIENT IMPORT-SOURCE ON can see those keys.
 fn apply_import_mode(
     server: &mut Server,
     client: &Client,
@@ -311,8 +316,8 @@ fn trim_tracking_table(server: &mut Server, _: &Client, _: &Command, _: &Args<'_
     Ok(())
 }
 
-/// Restricts a subscribed RESP2 client to pub/sub commands, because it cannot distinguish replies from
-/// messages.
+/// Restricts a subscribed RESP2 client to pub/sub commands, because such a client cannot distinguish replies
+/// from messages.
 fn check_subscribed(
     _: &mut Server,
     client: &Client,
@@ -379,8 +384,8 @@ fn check_loading(_: &mut Server, client: &Client, command: &Command, _: &Args<'_
     Ok(())
 }
 
-/// During async loading, rejects commands that would interfere with the load. Others are served from the old
-/// dataset.
+/// During async loading, rejects commands that would interfere with the load. Other commands are served from
+/// the old dataset.
 fn check_async_loading(
     _: &mut Server,
     client: &Client,

@@ -177,7 +177,7 @@ const WRONG_TYPE_NAME: CmdError = CmdError::new(
 );
 const NO_PUSH: CmdError = CmdError::new("ERR RESP2 is not supported by this command");
 
-/// The value that client test suites expect. Written as a division so that it is not mistaken for pi.
+/// The sample double that client test suites expect. Written as a division so that it is not mistaken for pi.
 const SAMPLE_DOUBLE: f64 = 3141.0 / 1000.0;
 /// The name of a reply type and a function that writes a sample of it.
 type Sample = (&'static str, fn(&mut Reply));
@@ -356,7 +356,7 @@ pub(crate) fn client_eviction(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// The jemalloc control does not exist or has another type.
+/// The error for a jemalloc control that does not exist or does not have the expected type.
 const NO_CONTROL: CmdError = CmdError::new("ERR No such file or directory");
 
 fn control_name(bytes: &[u8]) -> Result<CString, CmdError> {

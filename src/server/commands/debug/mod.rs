@@ -1,5 +1,5 @@
-//! The DEBUG command: introspection and switches for tests. Subcommands are declared in one table. The caller
-//! must be allowed by `enable-debug-command`.
+//! The DEBUG command: introspection and switches for tests. Subcommands are declared in one table. The
+//! `enable-debug-command` option decides which clients may run DEBUG.
 
 pub(crate) mod inspect;
 pub(crate) mod persistence;
@@ -190,7 +190,8 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 // ---- Switches ----
 
-/// Parses an integer like C's `atoi`: trailing characters are ignored, and no digits yield 0.
+/// Parses an integer like C's `atoi`: trailing characters are ignored, and input that does not start with a
+/// number yields 0.
 fn atoi(bytes: &[u8]) -> i64 {
     let sign = usize::from(matches!(bytes.first(), Some(b'-' | b'+')));
     let digits = bytes[sign..].iter().take_while(|byte| byte.is_ascii_digit()).count();

@@ -107,7 +107,8 @@ const BARRIERS: &[(&str, Option<Barrier>)] = &[
 ];
 
 /// `DEBUG SNAPSHOT <PAUSE | STEP | RESUME | SKIP-BARRIER name>`: lets tests advance the scan of a snapshot
-/// one bucket at a time. `SKIP-BARRIER` makes later snapshots incorrect.
+/// one bucket at a time. A barrier captures an unsaved entry for the snapshot before the entry is changed.
+/// `SKIP-BARRIER` disables one kind of barrier, which deliberately makes later snapshots incorrect.
 pub(crate) fn snapshot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (action, server) = (ctx.args.get(2), &mut *ctx.server);
     match ctx.args.try_get(3) {

@@ -74,7 +74,7 @@ const DUPLICATE_SLOT: CmdError = CmdError::new("ERR duplicate slot number");
 /// Default number of keys to report.
 const DEFAULT_COUNT: usize = 10;
 const MAX_DURATION_S: i64 = 1_000_000;
-/// Larger sampling ratios are clamped to this, which already samples almost nothing.
+/// Larger sampling ratios are clamped to this value, which samples only about one command in a million.
 const MAX_SAMPLE_RATIO: i64 = 1 << 20;
 
 fn start(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -117,7 +117,8 @@ fn parse_options(
     if has_metrics { Ok(options) } else { Err(NO_METRICS) }
 }
 
-/// Parses `count slot ...`. The slots must be distinct and owned by this node's shard.
+/// Parses `count slot ...`. The slots must be distinct, and this node's shard must own or be importing each
+/// slot.
 fn parse_slots(
     cursor: &mut ArgCursor<'_>,
     options: &mut HotkeysOptions,

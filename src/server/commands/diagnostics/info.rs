@@ -46,7 +46,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
 enum Inclusion {
     /// With `INFO` and `INFO default`.
     ByDefault,
-    /// Like `ByDefault` on a cluster node, and never on a standalone server.
+    /// On a cluster node, the same as `ByDefault`. On a standalone server, never.
     InCluster,
     /// Only with `all` and `everything`.
     WithAll,
@@ -114,7 +114,8 @@ impl Fields {
 fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut requested: Vec<String> = ctx.args.iter().skip(1).map(aikv_sys::util::text::lowercase).collect();
     if !ctx.client.can_read_all_keys() {
-        // Hide the sections with key names by blanking their names. An empty name selects no section.
+        // This user must not see key names. If one of `KEY_SECTIONS` was requested, replace that argument
+        // with an empty string, which selects no section.
         requested.iter_mut().filter(|name| KEY_SECTIONS.contains(&name.as_str())).for_each(String::clear);
     }
     ctx.server.stats.memory.sample();
@@ -288,8 +289,8 @@ pub(crate) fn backlog_bytes(s: &Server) -> u64 {
     (s.repl_stream.end_offset() - s.repl_stream.start_offset()).min(s.repl_stream.backlog_size())
 }
 
-/// Returns the memory of the replica connections, plus the part of the replication buffer that exceeds the
-/// backlog and is kept for replicas.
+/// Returns the memory of the replica connections, plus the bytes that the replication buffer keeps for
+/// replicas beyond the backlog size.
 pub(crate) fn replica_bytes(s: &Server) -> usize {
     let clients =
         s.replication.replicas.iter().filter_map(|(_, replica)| s.clients.get(replica.client_index));
@@ -332,7 +333,7 @@ fn persistence(s: &Server, f: &mut Fields) {
     loading(s, f);
 }
 
-/// Adds the fields of `snapshot-method thread`.
+/// Adds the statistics of snapshots taken with `snapshot-method thread`.
 fn snapshot(s: &Server, f: &mut Fields) {
     use std::sync::atomic::Ordering::Relaxed;
     let stats = s.keyspace.snapshot_stats();
@@ -517,14 +518,16 @@ fn big_keys(s: &Server, f: &mut Fields) {
     }
 }
 
-/// Quotes and escapes a key so that it fits in one subfield.
+/// Quotes a key and escapes `,` and `=`, so that the key stays one subfield in a line such as
+/// `hotkey0:db=0,percent=1.00,key=...`.
 fn quote_key(key: &[u8]) -> String {
     let mut out = Vec::new();
     aikv_sys::util::quote::push_quoted(&mut out, key);
     String::from_utf8_lossy(&out).replace(',', "\\x2c").replace('=', "\\x3d")
 }
 
-/// Replaces the characters that separate subfields, because a client can choose any host name.
+/// Replaces the subfield separators `,` and `=` in a host name. A client can choose any host name, and could
+/// otherwise inject subfields.
 fn subfield(host: &str) -> String {
     host.replace([',', '='], "_")
 }

@@ -175,8 +175,8 @@ fn log_named(name: &[u8]) -> Result<LogSelector, CmdError> {
     }
 }
 
-/// AiKv keeps the newest entries (RECENCY). Valkey's alternative, MAGNITUDE, keeps the largest ones and must
-/// examine every command.
+/// The history entry for the RECENCY option, which refers to a log of the newest entries. AiKv does not
+/// support Valkey's other option, MAGNITUDE, because a log of the largest entries must examine every command.
 const RECENCY_ADDED: &[(&str, &str)] = &[("valkey 9.2.0", "Added the `RECENCY` option.")];
 
 /// Checks the arguments after the log type. Only an optional RECENCY is allowed.

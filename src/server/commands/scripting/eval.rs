@@ -208,8 +208,8 @@ pub(crate) fn key_count(ctx: &ServerCtx<'_>, not_a_number: CmdError) -> Result<u
     }
 }
 
-/// Feeds the current command to MONITOR clients. This happens before the script runs, so that the command
-/// precedes the script's own commands and appears even if the script fails.
+/// Feeds the current command to MONITOR clients. Call this before the script runs, so that EVAL or FCALL
+/// appears ahead of the commands that the script calls, and appears even if the script fails.
 pub(crate) fn feed_monitors_early(ctx: &mut ServerCtx<'_>) {
     if ctx.server.clients.has_monitors() {
         ctx.server.show_to_monitors(ctx.client, ctx.command, ctx.args);
@@ -304,8 +304,8 @@ fn exists(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Returns whether a FLUSH subcommand is asynchronous, based on argument 2 or else
-/// `lazyfree-lazy-user-flush`. Returns `None` if the arguments are invalid.
+/// Returns whether a FLUSH subcommand is asynchronous. Argument 2 (SYNC or ASYNC) decides; without it,
+/// `lazyfree-lazy-user-flush` decides. Returns `None` if the arguments are invalid.
 pub(crate) fn flush_is_async(ctx: &ServerCtx<'_>) -> Option<bool> {
     match (ctx.args.len(), ctx.args.try_get(2)) {
         (2, _) => Some(ctx.server.config.lazyfree_lazy_user_flush),

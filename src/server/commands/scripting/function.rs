@@ -24,7 +24,8 @@ const LOAD_TIMEOUT_MS: u64 = 500;
 const SUBCOMMAND: Spec =
     Spec { flags: Flags::NOSCRIPT, acl: Acl::SCRIPTING, group: "scripting", since: "7.0.0", ..SPEC };
 
-/// Flags of the subcommands that return libraries. Their replies wait until those libraries are durable.
+/// Flags of the subcommands that return libraries. A reply to one of these subcommands is held until the
+/// writes that changed the libraries are durable.
 const READS_LIBRARIES: Flags = Flags::NOSCRIPT.with(Flags::REVEALS_DATA);
 
 /// Base spec for subcommands that modify libraries.
@@ -205,8 +206,9 @@ impl Server {
         self.keyspace.changes.dirty += 1;
     }
 
-    /// Calls `load` with the libraries and a function that starts the load timer for one library. Libraries
-    /// from the AOF or the primary were accepted before, so they load without a time or memory limit.
+    /// Calls `load` with two arguments: the libraries, and a function that starts the load timer for one
+    /// library. Libraries from the AOF or the primary were already accepted once, so they load without a time
+    /// or memory limit.
     fn load_libraries<T>(
         &mut self,
         client: &Client,
