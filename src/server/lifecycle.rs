@@ -26,7 +26,8 @@ pub enum PauseReason {
     Shutdown,
     /// FAILOVER is waiting for a replica to catch up.
     Failover,
-    /// Cluster write stall: too many writes are waiting for a slow disk or a quorum.
+    /// A cluster node stalls new writes, because too many earlier writes are waiting for a slow disk or for a
+    /// quorum.
     Backpressure,
     /// A promoted replica is waiting for the rewrite that completes its AOF.
     Promotion,
@@ -189,7 +190,8 @@ impl Lifecycle {
         self.pending_shutdown.take().is_some()
     }
 
-    /// Records that the files are in their final state. The process exits at the end of this iteration.
+    /// Records that the shutdown has finished writing the data files. The process exits at the end of this
+    /// iteration.
     pub(super) fn begin_exit(&mut self) {
         self.is_exiting = true;
     }

@@ -20,8 +20,8 @@ impl Server {
             self.memory.eviction.perform_evictions(&mut self.keyspace, &self.config, &self.time.clock);
         self.leave_unit();
         if self.lifecycle.is_replica() && self.keyspace.stats.evicted != evicted {
-            // Treat the evictions as local writes. The replica's AOF mirrors the primary's stream, so the AOF
-            // still contains the evicted keys.
+            // Record that this replica has local writes, because its dataset no longer matches its AOF. The
+            // AOF mirrors the primary's stream, so it still contains the evicted keys.
             self.replication.has_local_writes = true;
         }
         let ms = self.memory.eviction.finish_round(&self.keyspace, &self.config, &self.time.clock);
@@ -30,8 +30,8 @@ impl Server {
     }
 
     /// Returns the memory that does not count toward `maxmemory`: replica output, the replication buffer
-    /// beyond the backlog, unwritten AOF data and the Raft logs. Evicting keys would make these buffers grow,
-    /// because each eviction is propagated as a deletion.
+    /// beyond the backlog, unwritten AOF data and the Raft logs. If these buffers counted, they could trigger
+    /// evictions. Each eviction is propagated as a deletion, so the buffers would grow further.
     pub(crate) fn uncounted_bytes(&self) -> usize {
         let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
         let output: usize = clients.map(|client| client.reply.memory_bytes()).sum();

@@ -1,5 +1,5 @@
-//! Collects the [`MetricsSnapshot`] for the HTTP thread, in one cheap step between commands. Also holds the
-//! hooks that feed hot key, big key and per-slot statistics.
+//! Collects the [`MetricsSnapshot`] for the HTTP thread, in one cheap step between commands. This file also
+//! has the functions that record hot keys, big keys and per-slot statistics.
 
 use super::Server;
 use super::commands::cluster;
@@ -22,8 +22,8 @@ use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::key_slot;
 use std::sync::Arc;
 
-/// Maximum number of slow log entries in a metrics snapshot. Also the maximum number of keys per slow command
-/// that are checked for being big keys.
+/// Maximum number of slow log entries in a metrics snapshot. The same limit applies to the number of keys of
+/// one slow command that the big-key check examines.
 const SLOWLOG_ENTRIES_MAX: usize = 32;
 
 impl Server {
@@ -124,8 +124,8 @@ impl Server {
         mark: ReplyMark,
         ns: u64,
     ) {
-        // Avoid double counting: a script counts as one command, and the commands of a transaction count
-        // individually.
+        // Avoid double counting. For a script, count the script but not the commands that it calls. For a
+        // transaction, count the queued commands but not EXEC.
         if client.role != ClientRole::Script && !command.has_flag(Flags::EXEC) {
             let bytes: usize = args.iter().map(<[u8]>::len).sum();
             let bytes = (bytes + client.reply.bytes_since(mark)) as u64;
@@ -176,7 +176,8 @@ impl Server {
     }
 
     /// While a dashboard is open, selects one of every [`SAMPLE_INTERVAL_ITERATIONS`] iterations for
-    /// sampling. In that iteration the slow threshold is 0, so every command goes through the slow log hook.
+    /// sampling. In that iteration the slow threshold is 0, so every command reaches `record_slow_command`,
+    /// which records hot keys.
     #[inline]
     pub(super) fn update_hot_key_sampling(&mut self) {
         if self.stats.hot_keys.is_sampling() {

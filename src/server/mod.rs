@@ -88,8 +88,8 @@ pub struct Server {
     /// The search indexes.
     pub search: Catalog,
     /// The lazy-free and fsync threads, shared only with `keyspace`. Dropping this field waits for the queued
-    /// jobs. Those jobs rely on files and locks that `persistence` holds, so this field must be declared, and
-    /// thus dropped, before `persistence`.
+    /// jobs, which rely on files and locks that `persistence` holds. This field must therefore be declared
+    /// before `persistence`, so that it is dropped first.
     pub background: Arc<Background>,
     pub clients: Clients,
     /// The command table.
@@ -125,7 +125,8 @@ pub struct Server {
     pub replication: Replication,
     /// `None` unless the server is a cluster node.
     pub cluster: Option<Box<ClusterState>>,
-    /// The service port of `cluster-mode single`.
+    /// The state of the service port. With `cluster-mode single`, clients use that port as if the cluster
+    /// were a standalone server.
     pub(crate) service: cluster::service::ServiceState,
     /// The `CLUSTER MEET` handshakes in progress.
     meets: cluster::meet::Meets,

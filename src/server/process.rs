@@ -6,7 +6,8 @@ use crate::config::{OomClass, OomScoreAdj};
 use aikv_sys::log;
 use aikv_sys::{alloc, crash, process};
 
-/// Minimum watchdog period. An idle event loop sleeps for less than this.
+/// Minimum watchdog period. An idle event loop sleeps for less than this, so idle time cannot trigger the
+/// watchdog.
 const WATCHDOG_MIN_MS: u64 = 500;
 
 impl Server {
@@ -17,7 +18,8 @@ impl Server {
         }
     }
 
-    /// Returns the mode reported by INFO and HELLO, on the service port or on the server's own ports.
+    /// Returns the mode that INFO and HELLO report. `is_service` is true for a client of the service port
+    /// (`cluster-mode single`), where the server always reports `standalone`.
     pub(crate) fn mode(&self, is_service: bool) -> &'static str {
         if self.config.cluster_enabled && !is_service { "cluster" } else { "standalone" }
     }

@@ -103,7 +103,8 @@ pub(crate) fn check_acl_in_script(
     Err(Rejection::Error(CmdError::text([&b"ERR ACL failure in script: "[..], &text].concat())))
 }
 
-/// Maximum length of each string in an ACL log entry. Clients control their contents.
+/// Maximum length of each string in an ACL log entry. The limit is needed because clients control these
+/// strings.
 const LOG_FIELD_MAX_BYTES: usize = 1024;
 
 impl Server {
@@ -196,7 +197,8 @@ impl Server {
         self.acl.must_authenticate()
     }
 
-    /// Switches a client to the default user. It counts as authenticated if that user needs no password.
+    /// Switches a client to the default user. The client is then authenticated if that user needs no
+    /// password.
     pub(crate) fn set_default_user(&mut self, client: &mut Client) {
         self.clients.set_user(client, self.acl.default_user().clone());
         client.set_authenticated(!self.must_authenticate());
@@ -225,8 +227,8 @@ impl Server {
     // ---- Changing users ----
 
     /// Stores a modified user and applies it to its clients. A client is disconnected if the user no longer
-    /// allows the client's subscriptions, MONITOR feed or replication stream. `running` is the checked-out
-    /// client, if any.
+    /// allows the client's subscriptions, MONITOR feed or replication stream. `running` is the client whose
+    /// command is executing, if any.
     pub(crate) fn change_user(&mut self, user: User, running: Option<&mut Client>) {
         let old = self.acl.user(&user.name).cloned();
         let new = self.acl.replace(user);
@@ -286,8 +288,9 @@ impl Server {
         }
     }
 
-    /// Gives a client another user, or a new version of its user. The client must be closed if it has a
-    /// subscription, a MONITOR feed or a replication stream that this user does not allow.
+    /// Assigns `user` to a client. `user` is either a different user or a new version of the current one.
+    /// Returns `KeepClient::No` if the client has a subscription, a MONITOR feed or a replication stream that
+    /// `user` does not allow. The caller must then close the client.
     fn switch_user(&mut self, client: &mut Client, user: Arc<User>) -> KeepClient {
         let subscribed = client.user().zip(client.subscriptions.as_ref());
         let loses_channels = subscribed.is_some_and(|(old, names)| old.loses_channels(&user, names));

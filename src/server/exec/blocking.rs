@@ -1,7 +1,7 @@
 //! Blocking commands. A handler blocks by returning `Outcome::Block`. The command's arguments are stored, and
 //! the command runs again when one of its keys is ready. If the command blocks again, the client keeps its
-//! queue position and deadline. Timeouts and all other kinds of blocking end through
-//! `Server::unblock_with_reply`.
+//! queue position and deadline. `Server::unblock_with_reply` handles a timeout of such a command, and also
+//! ends other kinds of waits, such as WAIT.
 
 use super::admission::Rejection;
 use crate::client::blocked::{BlockSeq, DbKey};
@@ -97,7 +97,8 @@ impl Server {
         })
     }
 
-    /// Ends the task that a client is blocked on with `error`. Returns false if the client has no task.
+    /// Fails the task (a command that runs in time slices) on which a client is blocked. The client receives
+    /// `error`. Returns false if the client has no task.
     pub(crate) fn fail_task(&mut self, id: ClientId, error: &CmdError) -> bool {
         let has_task = |reason: &BlockReason| matches!(reason, BlockReason::Task(_));
         self.unblock_with_reply(id, has_task, |server, client, _| server.reply_error(client, error))
@@ -144,8 +145,8 @@ impl Server {
         if std::mem::replace(&mut self.unit.serving_blocked, true) {
             return;
         }
-        // The blocked clients' commands run as local commands, even if a write from the primary made their
-        // keys ready.
+        // A write from the primary may have made the keys ready. The blocked clients' commands are still
+        // local commands, so clear the `is_applying` flag while they run.
         let was_applying = self.lifecycle.is_applying();
         if was_applying {
             self.set_applying(false);
@@ -159,8 +160,9 @@ impl Server {
         self.unit.serving_blocked = false;
     }
 
-    /// Serves the clients blocked on one key while it holds a matching value. A client that blocks during
-    /// this call waits for the next change.
+    /// Serves the clients blocked on one key, as long as the key's current value wakes one of them. For
+    /// example, a list wakes a client in BLPOP. A client that blocks during this call waits for the next
+    /// change.
     fn serve_key(&mut self, key: &DbKey) {
         let (last, mut from) = (self.blocked.last_seq(), BlockSeq::default());
         loop {
@@ -232,8 +234,8 @@ impl Server {
     // ---- Lazy free ----
 
     /// Frees a value in the background and then replies OK. If CLIENT REPLY suppresses the reply, the value
-    /// is freed inline instead. A deferred reply might escape the suppression and be taken for the reply to a
-    /// later command.
+    /// is freed inline instead. A deferred OK might be sent despite the suppression, and the client would
+    /// mistake it for the reply to a later command.
     pub(super) fn free_then_reply(&mut self, client: &mut Client, garbage: Garbage) {
         if client.reply_mode != ReplyMode::On {
             drop(garbage);
@@ -261,10 +263,11 @@ impl Server {
 
     // ---- WAIT and WAITAOF ----
 
-    /// Replies to WAIT or WAITAOF immediately if it is satisfied or blocking is not allowed. Otherwise blocks
-    /// the client.
+    /// Replies to WAIT or WAITAOF immediately if enough acknowledgments have arrived, or if blocking is not
+    /// allowed. Otherwise blocks the client.
     pub(crate) fn wait_for_acks(&mut self, client: &mut Client, wait: AckWait) {
-        // Enable progress notifications before checking, so that no acknowledgment is missed.
+        // On a cluster node, ask the Raft thread to report the followers' progress. Do this before the check
+        // below, so that no acknowledgment is missed.
         if wait.replicas > 0 && !self.unit.deny_blocking {
             self.watch_followers(true);
         }

@@ -37,7 +37,7 @@ impl Server {
         self.call_within_budget(client, command, args, hash_hint, max_reply_bytes)
     }
 
-    /// Does the work of [`Server::call`], once the budget has been prepared.
+    /// Does the work of [`Server::call`], after the caller has prepared the request budget (see `limits`).
     #[inline]
     fn call_within_budget(
         &mut self,
@@ -226,8 +226,8 @@ impl Server {
                 self.count_call(client, command, args, client.reply.mark(), 0);
             }
             Outcome::FreeThenReply(garbage) => {
-                // The client cannot block here, and SYNC promises that the memory is freed. Free it inline,
-                // as Redis does.
+                // The client cannot block here, but a command such as FLUSHALL SYNC must free the memory
+                // before it replies. Free the memory inline, as Redis does.
                 drop(garbage);
                 client.reply.ok();
             }
@@ -249,8 +249,8 @@ impl Server {
         }
     }
 
-    /// Handles a command that reached the slow threshold: feeds hot-key tracking, slot statistics, the
-    /// latency monitor, the command logs and the server log.
+    /// Handles a command that took at least `slow_threshold_ns`. Reports the command to hot-key tracking, the
+    /// slot statistics, the latency monitor, the command logs and the server log.
     #[cold]
     fn record_slow_command(
         &mut self,

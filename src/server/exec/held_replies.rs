@@ -3,10 +3,11 @@
 //! and `ReplStream` tracks the durable offset.
 //!
 //! - The reply to a write depends on that write.
-//! - The reply to a read depends on the non-durable writes to the keys that it names.
+//! - The reply to a read depends on those writes to the command's keys that are not durable yet.
 //! - The replies to EXEC, scripts, SORT and data commands without key arguments (such as KEYS) depend on all
-//!   writes. The replies to other commands depend on no write.
-//! - A push depends on all writes up to the end of its execution unit, because it may reveal them.
+//!   writes. The replies to all remaining commands, such as PING, depend on no write.
+//! - A push, such as a keyspace event, may reveal the writes of the execution unit that caused it. The push
+//!   therefore depends on all writes up to the end of that unit.
 //! - A message from a top-level PUBLISH depends only on the publisher's own writes. The client composed the
 //!   message before the command arrived, so the message cannot reveal anything newer.
 
@@ -63,8 +64,9 @@ impl Server {
         }
     }
 
-    /// Holds a rejection while slots are migrating away. A redirect may reveal that a key has moved, so the
-    /// redirect must wait until this node's deletion of the key is durable.
+    /// Holds the error reply to a rejected command while slots are migrating away from this node. The error
+    /// may be a redirect, which can reveal that a key has moved. The error must therefore wait until this
+    /// node's deletion of the key is durable.
     #[cold]
     pub(super) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
         if self.cluster.as_ref().is_some_and(|cluster| !cluster.topology().migrating.is_empty()) {

@@ -9,14 +9,14 @@ use crate::command::{CmdError, CmdResult};
 use crate::resp::ReplyMark;
 use crate::server::Server;
 
-/// The error that a script gets if the reply to one of its writes is too large. A normal client is
-/// disconnected instead.
+/// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
+/// normal client is disconnected.
 const REPLY_DROPPED: CmdError =
     CmdError::new("ERR the command was executed, but its reply is larger than request-memory-limit allows");
 
 impl Server {
-    /// Returns true if the client's commands come from the AOF, a primary or an import source. They were
-    /// accepted when they first ran, so limits do not apply to them.
+    /// Returns true if the client's commands come from the AOF, a primary or an import source. Such commands
+    /// were already accepted when they first ran, so the limits do not apply again.
     #[inline]
     pub(crate) fn is_applying_for(&self, client: &Client) -> bool {
         self.active_checks.contains(AdmissionFlags::LOADING)
@@ -41,7 +41,7 @@ impl Server {
     /// [`Server::limit_reply`].
     ///
     /// # Errors
-    /// Fails if the earlier commands have used up the memory of the request.
+    /// Fails if the earlier commands of the transaction or script have used up its memory budget.
     #[inline(always)]
     pub(super) fn begin_nested_command(
         &mut self,
@@ -76,7 +76,7 @@ impl Server {
     #[inline(always)]
     fn limit_reply(&self, client: &mut Client, command: &Command, mut max_bytes: usize) -> usize {
         if command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER) {
-            // A transaction or script limits each reply that it contains.
+            // Set no limit here. Each command in the transaction or script gets its own reply limit.
             return usize::MAX;
         }
         if command.has_flag(Flags::WRITE) {
@@ -147,7 +147,8 @@ impl Server {
         }
         let has_effects = command.spec.flags.any(Flags::WRITE | Flags::PUSH_REPLY);
         // A shared string is a value that the reply refers to instead of copying it. For a script, all shared
-        // strings count toward the limit, because they are copied into the Lua heap.
+        // strings count toward the limit, because they are copied into the Lua heap. For other clients, the
+        // largest shared string is exempt, so that a client can read one value of any size.
         let shared_bytes = match client.role {
             ClientRole::Script => client.reply.shared_bytes(),
             _ => client.reply.repeated_shared_bytes(mark),
@@ -181,7 +182,8 @@ impl Server {
         }
     }
 
-    /// Limits the Lua heap to `lua-memory-limit` and to the budget, before a scripting command runs.
+    /// Sets the limit of the Lua heap before a scripting command runs. The limit is `lua-memory-limit` or a
+    /// value derived from the request budget, whichever is lower.
     pub(super) fn limit_lua_memory(&mut self) {
         let scripts = &mut self.scripting.scripts;
         if scripts.is_running() {
@@ -189,9 +191,9 @@ impl Server {
         }
         let (left, used) = (self.budget.bytes_left(), scripts.used_bytes());
         // `used` includes cached scripts and garbage. If each request could add its whole budget to `used`,
-        // the garbage of successive requests would add up. A request may therefore add only half of its
-        // remaining budget, or fill the heap up to that budget, whichever is more. The VM collects garbage
-        // when the heap reaches half of its limit.
+        // the garbage of successive requests would add up. The limit is therefore the larger of two values:
+        // the remaining budget (`left`), or `used` plus half of `left`. The VM collects garbage when the heap
+        // reaches half of its limit.
         let budget = left.max(used + left / 2);
         let configured = self.config.lua_memory_limit as usize;
         self.scripting.is_limited_by_budget = configured == 0 || budget < configured;

@@ -2,8 +2,9 @@
 //!
 //! Entry points:
 //! - From the event loop: `process_input` and `prefetch_for`.
-//! - Running a command: `enter_unit` and `leave_unit`, or `begin_command` and `finish_command`, around `call`
-//!   or `call_non_blocking`. Transactions use `exec_queue`, and scripts `admit_in_script`.
+//! - Running a command: `call` or `call_non_blocking`. The caller surrounds them with `enter_unit` and
+//!   `leave_unit`, or with `begin_command` and `finish_command`. Transactions use `exec_queue`, and scripts
+//!   use `admit_in_script`.
 //! - Blocking: `wait_for_acks`, `unblock`, `unblock_with_reply`, `serve_ready_keys` and
 //!   `handle_blocked_timeouts`.
 //! - Commands that run in time slices: `resume_next_task`.

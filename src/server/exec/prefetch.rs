@@ -15,7 +15,8 @@ use aikv_collections::hash::{hash_bytes, hash_key};
 pub(crate) const PREFETCH_CLIENTS: usize = PREFETCH_BATCH_SIZE;
 
 impl Server {
-    /// Prefetches the likely next key of each of up to `PREFETCH_CLIENTS` clients.
+    /// Prefetches the key that each client's next request is likely to access. Handles at most
+    /// `PREFETCH_CLIENTS` clients.
     pub(crate) fn prefetch_for(&self, indexes: &[ClientIndex]) {
         if indexes.len() < 2 {
             return;
@@ -28,8 +29,8 @@ impl Server {
         self.keyspace.prefetch(keys.iter().flatten().copied());
     }
 
-    /// Takes the next request, which has index `at` in `batch`, together with its resolved command. Extends
-    /// `batch` if needed.
+    /// Takes the next request from `input` and returns it with its resolved command, which is `batch[at]`. If
+    /// `batch` has no such element yet, resolves more requests first.
     #[inline(always)]
     pub(crate) fn next_resolved(
         &self,
@@ -73,8 +74,8 @@ impl Server {
     }
 }
 
-/// Prefetches the collection members that the next requests name. `entries` has one element for each request
-/// that has a key.
+/// Prefetches the collection members that the next requests will access, such as the field of an HGET.
+/// `entries` has one element for each request that has a key.
 fn prefetch_members(input: &QueryBuffer, next: &[ResolvedCommand], entries: &[Option<DictRef<'_, Entry>>]) {
     let mut found = [None::<(MemberTable<'_>, &[u8], u64)>; PREFETCH_BATCH_SIZE];
     let mut free = found.iter_mut();

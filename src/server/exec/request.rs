@@ -32,8 +32,9 @@ pub(crate) enum RequestResult {
     Postponed,
 }
 
-/// The time slice of a batch. Once it is used up, the batch ends after the next command with
-/// [`Flags::YIELDS`]. While a search index exists, the batch ends after any command.
+/// The time slice of a batch. Once the slice is used up, the batch ends after the next command that has
+/// [`Flags::YIELDS`]. While a search index exists, the batch ends after the next command even without that
+/// flag.
 const BATCH_TIME_SLICE_NS: u64 = super::tasks::DEFAULT_SLICE_NS;
 
 const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a transaction");
@@ -131,7 +132,7 @@ impl Server {
             Some(command) if self.is_runnable(command, &args) => command,
             _ => return self.reject_invalid_command(client, resolved.command, args),
         };
-        // Only admission checks and transactions need the flags that a script declares.
+        // A script can declare flags, such as `no-writes`. Only admission checks and transactions need them.
         let needs_flags = self.has_active_checks(client) || client.multi.is_some();
         let command = if command.has_flag(Flags::SCRIPT_RUNNER) && needs_flags {
             self.script_variant(command, &args)
@@ -221,8 +222,8 @@ impl Server {
 
     /// Finishes a client's command: leaves the execution unit, applies CLIENT REPLY, ends CLIENT CACHING,
     /// holds the reply if the writes that it depends on are not durable yet, and appends pending pushes. If
-    /// the client is blocked, the unit is left now, and the other steps run when the client is unblocked. If
-    /// `args` is `None`, the reply depends on the client's last write.
+    /// the client is blocked, this function still leaves the unit, but the reply is handled when the client
+    /// is unblocked. If `args` is `None`, the reply depends on the client's last write.
     #[inline(always)]
     pub(crate) fn finish_command(
         &mut self,

@@ -19,9 +19,10 @@ pub struct ExecutionUnit {
     pub commands: u64,
     /// True inside a transaction or script, where a command must produce exactly one reply without blocking.
     pub deny_blocking: bool,
-    /// Whether the propagated commands are wrapped in MULTI/EXEC. Any command with key arguments sets this
-    /// flag. If such a command finds expired keys or fields, their deletions are propagated atomically with
-    /// the command. Deletions by keyspace scans and by the server itself are propagated individually.
+    /// Whether the propagated commands are wrapped in MULTI/EXEC. Every command sets this flag, except SCAN
+    /// and RANDOMKEY. If a command that sets the flag finds expired keys or fields, their deletions are
+    /// propagated atomically with the command. Deletions by those two commands and by the server itself are
+    /// propagated individually.
     pub atomic: bool,
     /// Whether `redis.set_repl` has disabled propagation of the current command.
     pub(crate) propagation_disabled: bool,
@@ -51,7 +52,7 @@ impl ExecutionUnit {
 pub(crate) struct CallStart {
     /// Start of the reply in the client's output buffer.
     pub mark: ReplyMark,
-    /// Start of the reply, counted in all bytes ever written to the client.
+    /// Start of the reply, as a byte offset into all output that the client has had since it connected.
     pub output_offset: u64,
     /// End of the replication stream before the command.
     pub repl_offset: ReplOffset,

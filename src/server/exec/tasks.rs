@@ -1,6 +1,7 @@
-//! Runs commands that work in time slices; see [`crate::command::task`]. The task of a blocked client is
-//! stored in its [`BlockReason`], so it ends with the client. One task runs per event-loop iteration, in
-//! round-robin order, so the latency of other clients does not grow with the number of tasks.
+//! Runs commands that work in time slices; see [`crate::command::task`]. Such a command is called a task.
+//! Between slices, the client is blocked and the task is stored in the client's [`BlockReason`], so the task
+//! is dropped if the client disconnects. One task runs per event-loop iteration, in round-robin order, so the
+//! latency of other clients does not grow with the number of tasks.
 
 use crate::client::{BlockReason, BlockedTask, Client, ClientRole};
 use crate::client_id::ClientId;
@@ -60,13 +61,14 @@ fn readable_keys(client: &Client, command: &Command) -> Option<KeyFilter> {
 }
 
 impl Server {
-    /// Makes every time slice a single step of `step_work` units, so that tests can put writes between steps.
+    /// Makes every time slice run a single step, which does `step_work` units of work. Tests use this to run
+    /// writes between the steps of a task.
     pub fn use_single_step_slices(&mut self, step_work: usize) {
         self.tasks.slice_ns = 0;
         self.search.set_step_work(step_work);
     }
 
-    /// Runs the first slice of a top-level command, and blocks the client if the task needs more.
+    /// Runs the first slice of a top-level command, and blocks the client if the task needs more slices.
     #[inline(never)]
     pub(crate) fn start_task(
         &mut self,
@@ -85,7 +87,7 @@ impl Server {
         }
     }
 
-    /// Runs the task of a command inside a transaction or script to completion.
+    /// Runs a task to completion. Used inside a transaction or script, where the client cannot block.
     #[inline(never)]
     pub(super) fn complete_task(
         &mut self,
@@ -201,7 +203,8 @@ impl Server {
             match slice.duration_ns {
                 Some(ns) if self.time.now.mono_ns - start_ns >= ns => return Ok(Progress::Pending),
                 Some(_) => {}
-                // The effect of a write has already happened, so its reply must not become an error.
+                // Do not charge a write to the budget. The write has already taken effect, so exceeding the
+                // budget must not turn its reply into an error.
                 None if command.has_flag(Flags::WRITE) => {}
                 None => self.budget.charge(ctx.search.step_work())?,
             }

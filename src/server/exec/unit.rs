@@ -1,6 +1,6 @@
-//! Execution units. A unit is one command, transaction or script. When the outermost call ends, its commands
-//! are propagated and the change log is processed once: notifications are sent, watched keys are marked and
-//! blocked clients are served.
+//! Execution units. A unit is one command, transaction or script. When the outermost call ends, the unit's
+//! commands are propagated. The change log, which lists the unit's changes to the keyspace, is then processed
+//! once: notifications are sent, watched keys are marked and blocked clients are served.
 
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers};
 use crate::persistence::Persistence;
@@ -112,8 +112,9 @@ impl Server {
         }
     }
 
-    /// Sends the invalidations and keyspace events for the unit's changes so far. Called before a PUBLISH or
-    /// a tracked read, which must not overtake these notifications.
+    /// Sends the invalidations and keyspace events for the unit's changes so far. Called before a PUBLISH,
+    /// and before a read is recorded for client-side caching. The notifications for earlier changes must come
+    /// first in both cases.
     pub(crate) fn notify_pending_changes(&mut self) {
         let changes = self.take_changes();
         changes[self.unit.notified_changes..].iter().for_each(|change| self.notify_change(change));

@@ -23,7 +23,8 @@ impl Server {
         }
     }
 
-    /// Publishes an event for hash fields on the four kinds of subkey channels.
+    /// Publishes an event for hash fields (subkeys). There are four kinds of subkey channels, and
+    /// `notify-keyspace-events` enables each kind separately.
     pub(crate) fn notify_field_event(
         &mut self,
         db: usize,

@@ -24,16 +24,17 @@ use crate::client_id::ClientIndex;
 use crate::command::spec::Flags;
 use aikv_sys::log;
 
-/// How many receivers ahead to prefetch the client struct.
+/// The prefetch distance for client structs, in positions in the list of receivers.
 const PREFETCH_CLIENTS_AHEAD: usize = 8;
-/// How many receivers ahead to prefetch the output buffer.
+/// The prefetch distance for output buffers, in positions in the list of receivers.
 const PREFETCH_BUFFERS_AHEAD: usize = 4;
-/// Prefetching is skipped for up to this many receivers. So few receivers stay in the CPU cache anyway, and
-/// prefetching them would add 5% to the cost of a PUBLISH.
+/// Prefetching is skipped for up to this many receivers. Such a small number of clients stays in the CPU
+/// cache anyway, and prefetching them would add 5% to the cost of a PUBLISH.
 const NO_PREFETCH_MAX_RECEIVERS: usize = 256;
 
 impl Server {
-    /// Sends a push to a client. A checked-out client receives it after the reply to its current command.
+    /// Sends a push to a client. If the client is checked out because its own command is running, the push
+    /// follows the reply to that command.
     fn push_to(&mut self, index: ClientIndex, push: &mut EncodedPush<'_>) {
         let start = self.clients.push(index, push);
         if let Some(start) = start.filter(|_| self.repl_stream.is_holding_replies()) {

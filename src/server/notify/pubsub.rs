@@ -7,8 +7,8 @@ use crate::server::Server;
 use aikv_sys::util::hash_slot::key_slot;
 
 impl Server {
-    /// Publishes a message and returns the number of deliveries. A client with several matching subscriptions
-    /// gets one for each.
+    /// Publishes a message and returns the number of deliveries. A client gets one delivery for each of its
+    /// subscriptions that matches.
     pub(crate) fn publish(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) -> usize {
         // Delivering a push modifies clients but never subscriptions, so the subscriptions can be moved out
         // of the server meanwhile.
@@ -32,8 +32,8 @@ impl Server {
     }
 
     /// Publishes a client's message. Outside a transaction or script, delivery waits until that client's own
-    /// writes are durable. Inside one, delivery waits for all writes up to the end of the execution unit,
-    /// because the message may contain data that the unit has read.
+    /// writes are durable. Inside a transaction or script, delivery waits for all writes up to the end of the
+    /// execution unit, because the message may contain data that the unit has read.
     pub(crate) fn publish_from_client(
         &mut self,
         client: &Client,

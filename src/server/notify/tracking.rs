@@ -69,7 +69,7 @@ impl Server {
             KeyspaceChange::Key { key, kind, event, .. }
                 if !matches!(kind, ChangeKind::EventOnly | ChangeKind::MetadataOnly) =>
             {
-                // An expiry is not attributed to any client, so NOLOOP does not suppress it.
+                // An expiry is not attributed to any client, so NOLOOP does not suppress its invalidation.
                 let expired = *kind == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
                 let writer = (!expired).then_some(self.unit.client_id);
                 self.tracking.record_change(key, writer);
@@ -153,7 +153,8 @@ impl Server {
                 let keys: Vec<&[u8]> =
                     changed.map(|(key, _)| &**key).filter(|key| self.can_read_key(id, key)).collect();
                 if !keys.is_empty() {
-                    // A REDIRECT target with fewer permissions is told to flush its cache.
+                    // If the REDIRECT target is not allowed to read one of these keys, invalidate its whole
+                    // cache instead of naming the keys.
                     let is_visible = keys.iter().all(|key| self.may_see_key(id, key));
                     self.send_invalidation(id, &mut Invalidation::new(is_visible.then_some(&keys[..])));
                 }
@@ -165,7 +166,8 @@ impl Server {
     pub(crate) fn limit_tracking_table(&mut self) {
         let max = self.config.tracking_table_max_keys;
         if self.tracking.key_count() <= max {
-            // Evicts nothing here, but resets the effort counter.
+            // This call evicts nothing. The number of evictions per call grows while the table stays over the
+            // limit, and this call resets that number.
             self.tracking.shrink(max, &mut self.keyspace.rng);
             return;
         }

@@ -198,7 +198,8 @@ impl Server {
     }
 
     /// Restores the replication ID and offset stored with the loaded data, so that partial resyncs work
-    /// across a restart. Does nothing if no ID was stored or the stream already has a sink.
+    /// across a restart. Does nothing if no ID was stored, or if the replication stream already has a
+    /// consumer (a sink).
     fn restore_repl_ids(
         &mut self,
         position: StoredReplPosition,
@@ -231,7 +232,8 @@ impl Server {
         if expired_keys.is_empty() || is_replica {
             return;
         }
-        // Replicas still have the keys that were skipped as expired, so propagate their deletion.
+        // The load skipped the keys that had expired. Replicas still have those keys, so propagate their
+        // deletion.
         let command = self.keyspace.expire_command();
         for (db, key) in expired_keys {
             self.enter_unit();
@@ -302,7 +304,8 @@ impl Server {
         let Some(command) = found.filter(|command| self.is_runnable(command, &args)) else {
             let (name, (path, at)) = (String::from_utf8_lossy(args.get(0)), loader.command_location());
             if loader.forwarded {
-                // The command was also unknown when the primary sent it, so the file is not corrupt.
+                // This replica copied the command into its AOF from the primary's stream, although it did not
+                // know the command then either. The file is therefore not corrupt.
                 self.report_unknown_command(ClientRole::Internal, &name);
                 return Ok(());
             }
@@ -317,8 +320,8 @@ impl Server {
             ));
         }
         if command.has_flag(Flags::PUBSUB) {
-            // Messages are in the AOF only because they were propagated to replicas. Do not publish them
-            // again.
+            // Pub/sub messages are in the AOF only because they were propagated to replicas. Do not publish
+            // them again.
             return Ok(());
         }
         if let Some(multi) = &mut client.multi

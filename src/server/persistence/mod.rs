@@ -76,7 +76,8 @@ impl Server {
         }
         let after = self.repl_stream_status();
         if before.has_sinks && !after.has_sinks {
-            // Writes are no longer recorded in the stream, so its ID must not be used for a partial resync.
+            // The stream has lost its last consumer and no longer records writes. Change its ID, so that no
+            // replica can resume with a partial resync and miss those writes.
             self.change_repl_id();
         }
         let rejects_writes = self.persistence.should_reject_writes(&self.config);

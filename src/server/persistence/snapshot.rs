@@ -1,5 +1,6 @@
-//! The event loop's share of a threaded snapshot: it runs the scan in short slices, and postpones the
-//! commands that would otherwise block all clients.
+//! The event loop's part of a snapshot without fork (`snapshot-method thread`). The event loop scans the
+//! keyspace in short slices and passes the entries to a writer thread. A command that would have to wait for
+//! that writer is postponed, so that the command does not block all clients.
 
 use crate::client::{Client, ClientRole};
 use crate::command::key_specs::{KeyRef, find_keys};
@@ -19,7 +20,8 @@ const MAX_SLICE_NS: u64 = 1_000_000;
 const CLIENT_TIME_FACTOR: u64 = 3;
 /// Number of entries between clock reads.
 const ENTRIES_PER_STEP: usize = 16;
-/// Number of entries per iteration in a simulation, where many events should fall within one scan.
+/// Number of entries scanned per event-loop iteration in a simulation. The number is small, so that many
+/// simulated events occur during one scan.
 const SIMULATED_ENTRIES: usize = 2;
 /// The interval at which the event loop checks the writer while the scan is paused or clients are waiting.
 const POLL_INTERVAL_MS: u64 = 1;
@@ -30,7 +32,7 @@ pub(crate) struct ScanPacing {
     /// Monotonic time at which the last slice ended.
     last_end_ns: u64,
     last_duration_ns: u64,
-    /// The command counter in the previous iteration.
+    /// The server's total command count at the previous iteration. An unchanged count means an idle server.
     commands: u64,
 }
 
@@ -79,7 +81,8 @@ impl Server {
         self.keyspace.can_scan_for_snapshot() && !self.config.debug.pause_snapshot_scan
     }
 
-    /// Returns how long the event loop may sleep during a snapshot, or `None` if there is none.
+    /// Returns how long the event loop may sleep during a snapshot, or `None` if no snapshot limits the
+    /// sleep.
     pub(crate) fn snapshot_sleep_ms(&self) -> Option<u64> {
         if self.can_scan() {
             return Some(0);
@@ -106,8 +109,9 @@ impl Server {
     }
 }
 
-/// Classifies a key by its access flags. Two kinds of commands declare RW keys but do not modify the value in
-/// place: generic commands such as EXPIRE, and string commands that return the old value, such as GETSET.
+/// Determines from a key's access flags whether the command modifies the key's value in place. Two kinds of
+/// commands declare RW keys but do not modify the value in place: generic commands such as EXPIRE, and string
+/// commands that return the old value, such as GETSET.
 fn key_change(command: &Command, flags: u32) -> KeyChange {
     match command.spec.group {
         _ if flags & access::RW == 0 => KeyChange::Other,

@@ -1,5 +1,6 @@
-//! The checks and log lines that follow the load at startup. The server names every data file that it did not
-//! load, and refuses to start if it cannot know which of two files the operator wants.
+//! The checks and log lines that follow the load at startup. The server logs every data file that it did not
+//! load. If there are two datasets and the server cannot determine which one the operator wants, it refuses
+//! to start.
 
 use crate::aof::manifest::Manifest;
 use crate::config::{Appendfsync, Choice, Config, Engine};
@@ -16,8 +17,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// Limits the search for other data, because the data directory can be any directory, such as a home
-/// directory.
+/// Limits the search for data files that the server did not load. The limit is needed because the data
+/// directory can be large, for example if it is a home directory.
 const MAX_SEARCHED_ENTRIES: usize = 1000;
 const MAX_SEARCHED_DIRS: usize = 100;
 /// Maximum number of other data directories that the server log names.
@@ -38,7 +39,7 @@ impl Server {
         (0..self.keyspace.databases()).map(|db| self.keyspace.db(db).len()).sum()
     }
 
-    /// Returns true if there are neither keys nor function libraries.
+    /// Returns true if there are no keys, no function libraries and no search indexes or dictionaries.
     pub(crate) fn is_dataset_empty(&self) -> bool {
         self.total_keys() == 0
             && self.scripting.scripts.functions.is_empty()
@@ -83,8 +84,8 @@ impl Server {
     }
 
     /// Reports a data file that competes with the loaded AOF. With storage engine `aidb`, this is an error.
-    /// With `memory`, it is a warning and the AOF wins, as in Redis, so that the server can start in the
-    /// directory of a Redis server.
+    /// With `memory`, the server only logs a warning and uses the AOF, as Redis does. This lets the server
+    /// start in the directory of a Redis server.
     fn report_foreign_file(&self, name: &str) -> Result<(), LoadFailure> {
         let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
         let (file, aof, keys) = (path.display(), aof.display(), self.total_keys());
@@ -148,9 +149,9 @@ impl Server {
         }
     }
 
-    /// Warns an empty single-mode node about the data of a standalone server on another port. A server that
-    /// switches to this mode usually gets a new `port`. If `dir` contains `{port}`, its data directory then
-    /// changes too.
+    /// Logs a warning if this `cluster-mode single` node is empty while the directory of another port holds
+    /// the data of a standalone server. This can happen when a standalone server switches to that mode. The
+    /// server usually gets a new `port`, and if `dir` contains `{port}`, its data directory changes too.
     pub(crate) fn log_standalone_data_of_other_ports(&self) {
         let config = &self.config;
         let dirs = other_ports_with_data(config).into_iter().filter_map(|port| config.dir_for_port(port));

@@ -9,13 +9,13 @@ use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::sync::atomic::Ordering;
 
-/// Minimum time allowed for a handover. It applies even if the shutdown is configured not to wait for
-/// replicas.
+/// Minimum time allowed for a handover. This minimum applies even if the shutdown is configured not to wait
+/// for replicas.
 const MIN_HANDOVER_MS: u64 = 2_000;
 
 impl Server {
-    /// Starts the handover and defers the shutdown for up to `wait_ms`. Returns false if this server is not a
-    /// serving primary or has no replica that could take over.
+    /// Starts the handover and defers the shutdown for up to `wait_ms`. Returns false if this server is
+    /// loading, is not a primary, or has no replica that could take over.
     pub(in crate::server) fn begin_handover(&mut self, flags: ShutdownFlags, wait_ms: u64) -> bool {
         if self.is_loading() || !self.is_recorded_as_primary() {
             return false;
@@ -89,7 +89,8 @@ impl Server {
         is_forced
     }
 
-    /// Returns true if clients are directed to this server as a primary.
+    /// Returns true if this server is a primary. A cluster node checks the topology, which still names the
+    /// node for a short time after it has stepped down as Raft leader.
     fn is_recorded_as_primary(&self) -> bool {
         match &self.cluster {
             Some(cluster) => cluster.topology().is_primary(cluster.my_id()),

@@ -110,8 +110,8 @@ impl Server {
         self.log_replica_lag(id, now);
     }
 
-    /// Switches a replica that exceeded its output buffer limit to AOF catch-up, and releases the stream
-    /// bytes retained for it.
+    /// Switches a replica that exceeded its output buffer limit to AOF catch-up, in which the missing writes
+    /// are read from the AOF. Releases the in-memory stream bytes that were retained for the replica.
     fn switch_to_aof_catch_up(&mut self, id: ClientId, catch_up: AofCatchUp) {
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         log::warn!(
@@ -165,7 +165,8 @@ impl Server {
         }
         self.repl_stream.set_backlog_size(0);
         if !self.repl_stream.has_sinks() {
-            // Writes are no longer recorded in the stream, so its ID must not be used for a partial resync.
+            // Without a backlog or a consumer, the stream no longer records writes. Change its ID, so that no
+            // replica can resume with a partial resync and miss those writes.
             self.change_repl_id();
         }
         self.refresh_change_observers();

@@ -1,7 +1,8 @@
 //! Feeds the replicas and processes their acknowledgments.
 //!
-//! Replica output buffers are filled only here, at the end of each event-loop iteration, from the diskless
-//! pipe, the RDB file, the AOF or the in-memory stream. All replicas receive the same stream bytes.
+//! Replica output buffers are filled only here, at the end of each event-loop iteration. The data comes from
+//! the pipe of a diskless RDB transfer, the RDB file, the AOF or the in-memory stream. All replicas receive
+//! the same stream bytes.
 
 use super::full_resync::StreamStart;
 use crate::aof::catch_up::AofCatchUp;
@@ -185,8 +186,8 @@ impl Server {
         self.clients.check_in(client);
     }
 
-    /// Handles `REPLCONF ACK`, with the fsynced offset from `FACK` if present. Disconnects a replica that
-    /// acknowledges bytes that it was never sent.
+    /// Handles `REPLCONF ACK`. `fsynced` is the offset of the optional `FACK` argument. Disconnects the
+    /// replica if it acknowledges bytes that this server never sent to it.
     pub(crate) fn handle_replica_ack(
         &mut self,
         client: &mut Client,

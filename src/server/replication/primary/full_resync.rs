@@ -34,14 +34,15 @@ pub(super) enum PipeOutcome {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StreamStart {
     Now,
-    /// After the replica's first `REPLCONF ACK`, which shows that it has seen the EOF mark.
+    /// After the replica's first `REPLCONF ACK`. That ACK shows that the replica has seen the EOF mark, which
+    /// ends a diskless RDB.
     AfterFirstAck,
 }
 
 impl Server {
-    /// Lets a replica share a running `BGSAVE`, provided that the save was started for another replica with
-    /// the same filter. Returns true whenever a `BGSAVE` is running, even if this replica cannot share it and
-    /// must wait for the next one.
+    /// Lets a replica share a running `BGSAVE`, provided that the save was started for another replica that
+    /// requested the same data (the same `SyncFilter`). Returns true whenever a `BGSAVE` is running, even if
+    /// this replica cannot share it and must wait for the next one.
     pub(super) fn try_attach_to_bgsave(&mut self, id: ClientId) -> bool {
         if self.persistence.child.as_ref().is_none_or(|child| child.kind != ChildKind::Rdb) {
             return false;
@@ -73,7 +74,9 @@ impl Server {
         }
     }
 
-    /// Assigns a replica to the RDB being written at `offset`: registers its sink and queues `+FULLRESYNC`.
+    /// Makes a replica wait for the RDB that is being written. `offset` is the replication offset at which
+    /// that RDB was started. Registers the replica as a consumer of the stream from `offset` on, and queues
+    /// `+FULLRESYNC`.
     fn setup_full_resync(&mut self, id: ClientId, target: RdbTarget, offset: ReplOffset) {
         let replid = self.repl_stream.repl_ids().replid.clone();
         let header = self.replication.rdb_pipe.as_ref().filter(|_| target == RdbTarget::Sockets);

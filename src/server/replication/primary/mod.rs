@@ -63,7 +63,8 @@ impl Server {
         }
     }
 
-    /// Removes a replica and its sink. Kills an RDB child that was running only for this replica.
+    /// Removes a replica and its sink, which is its read position in the replication stream. Kills an RDB
+    /// child that was running only for this replica.
     pub(crate) fn remove_replica(&mut self, id: ClientId) {
         let Some(replica) = self.replication.replicas.remove(id) else { return };
         if let Some(sink) = replica.sink {
@@ -88,7 +89,7 @@ impl Server {
             self.persistence.kill_child(ChildKind::RdbToReplicas);
             self.finish_rdb_pipe(PipeOutcome::Aborted);
         }
-        // Without save points, the `BGSAVE` is useless once its last replica is gone.
+        // Without save points, the `BGSAVE` is useless once no replica is waiting for its file.
         let still_needed = self.persistence.has_save_points(&self.config) || !last_of_file;
         if replica.is_waiting_for_rdb(RdbTarget::File) && !still_needed {
             self.persistence.kill_child(ChildKind::Rdb);

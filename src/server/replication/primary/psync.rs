@@ -64,8 +64,9 @@ impl Server {
         Some((ReplicaState::AofCatchUp(Box::new(catch_up)), None))
     }
 
-    /// Creates the backlog if there is none. If the stream had no sink, earlier writes were not recorded, so
-    /// the replication ID changes as well.
+    /// Creates the backlog if there is none. If the stream had no consumer (sink) either, it has not recorded
+    /// the earlier writes. In that case the replication ID is also changed, to rule out a partial resync that
+    /// would miss them.
     fn ensure_backlog(&mut self) {
         if self.repl_stream.backlog_size() > 0 {
             return;
@@ -79,7 +80,8 @@ impl Server {
         self.refresh_change_observers();
     }
 
-    /// Assigns a new random replication ID and clears the previous one, which rules out partial resyncs.
+    /// Assigns a new random replication ID and clears the previous ID. No replica can then resume with a
+    /// partial resync from an earlier ID.
     pub(crate) fn change_repl_id(&mut self) {
         let replid = new_repl_id();
         self.repl_stream.set_repl_ids(ReplIds { replid, previous: None }, self.repl_stream.end_offset());

@@ -1,7 +1,8 @@
 //! Applies the primary's replication stream on a replica.
 //!
 //! Commands from the primary execute through the normal `call` path, with expiry ignored. Their bytes are
-//! then forwarded unchanged, so that every server in a replication chain has the same stream and offsets.
+//! then appended unchanged to this server's own replication stream, so that every server in a replication
+//! chain has the same stream and offsets.
 
 use super::input::LinkStep;
 use crate::client::{AdmissionFlags, Client, ClientRole};
@@ -97,8 +98,8 @@ impl Server {
         resolved: ResolvedCommand,
         args: Args<'_>,
     ) -> bool {
-        // Fall back to the original name of a renamed or disabled command. The primary generates such
-        // commands itself, for example `DEL` when a key expires.
+        // Fall back to the original name of a renamed or disabled command. The primary uses original names
+        // for the commands that it generates itself, such as `DEL` when a key expires.
         let command = resolved.command.or_else(|| self.table.resolve_original(&args));
         client.last_command = command;
         client.commands += 1;
@@ -127,7 +128,7 @@ impl Server {
         match self.call(client, command, args, resolved.hash_hint) {
             Outcome::FreeThenReply(garbage) => self.background.drop_later(garbage.value, garbage.free_effort),
             Outcome::Block(on) => drop(on),
-            // A task only produces the reply, which is discarded.
+            // The remaining work of a time-sliced command only builds the reply, which is discarded.
             Outcome::Continue(task) => drop(task),
             Outcome::Done | Outcome::Suspend => {}
         }
@@ -161,7 +162,7 @@ impl Server {
         self.delay_reconnect();
     }
 
-    /// Backs off, because the primary will send the same input again.
+    /// Delays the next reconnect, because the primary will send the same failing command again.
     fn delay_reconnect(&mut self) {
         if let Some(link) = &mut self.replication.link {
             link.back_off();
@@ -173,8 +174,8 @@ impl Server {
         self.report_divergence(role, &format!("ERR unknown command '{name}'"), name);
     }
 
-    /// Reports that a command from the primary or the AOF failed, so that the dataset may have diverged.
-    /// Exits if `propagation-error-behavior` requires it.
+    /// Reports that a command from the primary or the AOF failed, which means that the dataset may have
+    /// diverged. Exits if `propagation-error-behavior` requires it.
     #[cold]
     pub(crate) fn report_divergence(&mut self, role: ClientRole, error: &str, command: &str) {
         let (this_role, other) = match role {

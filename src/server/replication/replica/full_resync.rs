@@ -188,7 +188,8 @@ impl Server {
         LinkStep::Stop
     }
 
-    /// Keeps a copy of the dataset if it may have writes that no other server has.
+    /// Moves the data files aside if the dataset may contain writes that no other server has, as on a former
+    /// primary. The full resync would otherwise destroy those writes.
     fn keep_data_before_full_resync(&mut self) -> io::Result<()> {
         if self.is_dataset_empty() {
             return Ok(());
@@ -348,8 +349,8 @@ impl Server {
 
     /// Runs the last steps that can fail after an RDB has been loaded: checks that the database selected by
     /// the primary exists, and installs the function libraries of a diskless load. On an error, the old
-    /// libraries remain. Under `swapdb`, the old dataset is still intact at this point, and is copied first
-    /// if it may have writes that no other server has.
+    /// libraries remain. Under `swapdb`, the old dataset is still intact at this point. If it may contain
+    /// writes that no other server has, its data files are moved aside before the libraries are installed.
     pub(crate) fn accept_full_resync(&mut self, load: &mut LoadJob) -> Result<(), String> {
         let (stream_db, libraries) = match &mut load.input {
             LoadInput::Rdb(rdb_load) => (rdb_load.stream_db(), None),
