@@ -155,7 +155,8 @@ fn check_aof(path: &Path, mode: CheckMode) -> Result<u8, StartupError> {
     }
 }
 
-/// Prints the error in Redis' format, which test harnesses match, and returns AiKv's one-line message.
+/// Prints the error in Redis' format, because test harnesses search for that text. Returns AiKv's one-line
+/// message.
 fn config_failure(error: &ConfigError) -> StartupError {
     write_ignoring_errors(&mut io::stderr(), &error.redis_report());
     error.to_string()
@@ -251,8 +252,8 @@ fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
     }
 }
 
-/// Deletes the temporary files of a CONFIG REWRITE or ACL SAVE during which the server was killed. They may
-/// contain passwords.
+/// Deletes the temporary files that remain if the server was killed during CONFIG REWRITE or ACL SAVE. These
+/// files may contain passwords.
 fn remove_interrupted_rewrites(config: &Config) {
     let paths = config.config_file.as_deref().into_iter().chain([Path::new(&config.aclfile)]);
     for path in paths.filter_map(|path| path.canonicalize().ok()) {

@@ -10,16 +10,16 @@ use crate::resp::Args;
 use crate::search::{IndexId, definition};
 
 impl Server {
-    /// Returns true if an index has background work that can run now. Returns false during a load. Loaded
-    /// keys bypass the change log, so the indexes scan those keys after the load has finished.
+    /// Returns true if an index has background work that can run now. Returns false during a load, because
+    /// the indexes are not notified of each loaded key. They scan the keys after the load has finished.
     #[inline]
     pub(super) fn has_index_work(&self) -> bool {
         self.search.has_background_work() && !self.is_loading()
     }
 
-    /// Runs background index work: scans keys, links vectors into their graph and purges deleted documents.
-    /// This gets only half a time slice, because a query can use a whole slice in the same event-loop
-    /// iteration.
+    /// Runs the background work of the indexes, which scans keys, inserts vectors into the vector graph and
+    /// purges deleted documents. This work gets only half a time slice, because a query can use a whole slice
+    /// in the same event-loop iteration.
     #[inline(never)]
     pub(super) fn run_index_slice(&mut self) {
         self.enter_unit();
@@ -41,8 +41,9 @@ impl Server {
         }
         self.search.cursors.expire(self.keyspace.now_ms());
         self.search.schedule_maintenance();
-        // As with keys, only a primary that accepts writes may expire an index. In a sharded cluster, indexes
-        // never expire, because one shard does not know whether the other shards are using an index.
+        // Only a primary that accepts writes may expire an index. The same rule applies to keys. In a sharded
+        // cluster, indexes never expire, because one shard does not know whether the other shards are using
+        // an index.
         if self.keyspace.expire_policy.deletes_on_access() && !self.is_loading() && !self.is_sharded() {
             for id in self.search.idle_indexes(self.time.now.mono()) {
                 self.drop_idle_index(id);
@@ -88,9 +89,9 @@ impl Server {
         let allows_index = |id: Option<IndexId>| {
             id.and_then(|id| self.search.get(id)).is_none_or(|it| allows(&it.schema().prefixes, may_delete))
         };
-        // Check the name both as an index and as an alias, because one name can be both. The alias commands
-        // then act on the alias. Also, creating an index under the name of an alias redirects that alias's
-        // queries to the new index.
+        // Check the name both as an index and as an alias, because one name can be both. If it is both, the
+        // alias commands act on the alias. The alias also matters when an index is created under its name,
+        // because the new index then receives the queries that went to the alias.
         if !allows_index(self.search.find_name(db, name)) || !allows_index(self.search.find_alias(db, name)) {
             return denial(position);
         }

@@ -98,8 +98,8 @@ impl Server {
         }
     }
 
-    /// Cancels a pending shutdown and fails the clients blocked in SHUTDOWN. Returns false if none was
-    /// pending.
+    /// Cancels a pending shutdown and sends an error to the clients blocked in SHUTDOWN. Returns false if no
+    /// shutdown was pending.
     pub(super) fn cancel_shutdown(&mut self) -> bool {
         let wait = self.lifecycle.pending_shutdown().map(|pending| pending.wait);
         if !self.lifecycle.cancel_pending_shutdown() {
@@ -145,11 +145,12 @@ impl Server {
         let has_aof = self.config.writes_aof() && self.persistence.aof.state() == AofState::On;
         let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
             && (self.persistence.has_save_points(&self.config) || aof_incomplete);
-        // A node that is still waiting for its cluster must not save. It has not loaded the existing RDB
-        // file, and a save would overwrite that file.
+        // A node that is still waiting to create or join a cluster must not save. It has not loaded the
+        // existing RDB file, and a save would overwrite that file.
         let has_dataset = !self.is_loading() && !self.is_waiting_for_cluster();
         let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && has_dataset;
-        // If the shutdown is going to fail, the server keeps writing to the AOF, so do not archive it.
+        // Archiving an incomplete AOF makes the next start load the RDB file instead. Do not archive the AOF
+        // if the shutdown is going to fail, because the server then keeps writing to it.
         let archives_aof =
             aof_incomplete && (!has_aof || aof_flushed || flags.contains(ShutdownFlags::FORCE));
         let saved = !should_save
@@ -174,7 +175,8 @@ impl Server {
 
     /// Flushes and fsyncs the AOF. Returns true if the AOF contains every acknowledged write. The result can
     /// be true even after a write error, because such an error usually affects only writes that were never
-    /// acknowledged. The exception is a write that was acknowledged while its flush was postponed.
+    /// acknowledged. The result is false if the error affects a write that was acknowledged while its flush
+    /// was postponed.
     fn final_aof_flush(&mut self) -> bool {
         if self.persistence.aof.is_open() {
             log::info!("Calling fsync() on the AOF file.");
@@ -197,11 +199,11 @@ impl Server {
 
     /// Returns true if the shutdown may kill or skip an AOF rewrite.
     ///
-    /// The rewrite is needed if the AOF has no base file yet, or if it is missing writes that this server
-    /// made while it was a replica. The shutdown can usually save an RDB file instead of finishing the
-    /// rewrite. It does not do so if the first rewrite is already running, or under NOSAVE. NOSAVE must be
-    /// respected, because a script may be half done, or the operator may trust the AOF more than the dataset
-    /// in memory.
+    /// The rewrite is needed if the AOF has no base file yet, or if the AOF lacks writes that clients made
+    /// while this server was a replica. The shutdown can usually save an RDB file instead of finishing the
+    /// rewrite. There are two exceptions, in which a primary exits only with FORCE: the rewrite that creates
+    /// the first base file is already running, or NOSAVE is set. NOSAVE must be respected, because a script
+    /// may be half done, or the operator may trust the AOF more than the dataset in memory.
     fn can_abort_rewrite(&self, flags: ShutdownFlags) -> bool {
         let is_first = self.persistence.aof.state() == AofState::WaitRewrite;
         let is_needed = self.config.writes_aof() && self.persistence.aof.is_incomplete();

@@ -15,7 +15,8 @@ use tar::{Archive, EntryType};
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const TAR_MAGIC: &[u8] = b"ustar";
 const TAR_MAGIC_OFFSET: usize = 257;
-/// Deep enough for an archive of an absolute path, such as `var/lib/aikv/6379/appendonlydir`.
+/// Maximum directory depth to search. This is enough for an archive that stores a full path, such as
+/// `var/lib/aikv/6379/appendonlydir`.
 const MAX_DEPTH: usize = 8;
 
 /// The files from which a dataset can be loaded.
@@ -138,8 +139,8 @@ fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     Ok(datasets)
 }
 
-/// Returns the candidate if there is exactly one. If there are several, returns the preferred one, and fails
-/// unless exactly one is preferred.
+/// Returns the only candidate, or `None` if there is none. Among several candidates, exactly one must satisfy
+/// `is_preferred`, and that one is returned. Otherwise, the result is an error.
 fn choose(
     mut candidates: Vec<PathBuf>,
     root: &Path,
@@ -169,8 +170,8 @@ fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<
                 files.push(path);
             }
         } else if entry.file_type()?.is_dir() && depth > 0 {
-            // Skip a `kept-*` directory, unless it is the only entry here. In that case, it is the backup to
-            // restore.
+            // A `kept-*` directory holds data files that were set aside earlier, so it is normally skipped.
+            // If it is the only entry in `dir`, it is the backup to restore.
             let is_aside = name.starts_with(KEPT_DIR_PREFIX) && fs::read_dir(dir)?.count() > 1;
             if !is_aside && !name.starts_with("temp-restore-") && name != "lost+found" {
                 list_files(&path, depth - 1, files)?;

@@ -57,7 +57,8 @@ fn check_directory(dir: &Path) -> io::Result<()> {
     check_access(dir, Access::CreateFiles)
 }
 
-/// Checks that the file `path` can be written or created, after the server has created `data_dir`.
+/// Checks that the file `path` can be written or created. Assumes that the server first creates `data_dir`
+/// and its parents.
 fn check_output_file(path: &Path, data_dir: &Path) -> io::Result<()> {
     let parent = directory_of(path);
     if path.is_dir() {
@@ -71,8 +72,8 @@ fn check_output_file(path: &Path, data_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Checks the existing files that the server writes in place. They often belong to root after the server was
-/// once started with sudo.
+/// Checks the existing files that the server writes in place. If the server was ever started with sudo, these
+/// files often belong to root.
 fn check_server_files(dir: &Path, config: &Config) -> Option<String> {
     let is_own = |path: &Path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -1,4 +1,5 @@
-//! Enters the data directory and locks its files, for a server that starts and for `--restore`.
+//! Makes the data directory the working directory and locks the data files. Used at server startup and by
+//! `--restore`.
 
 use super::{StartupError, error_with_hint};
 use crate::config::{Config, Engine, LOCK_FILE};
@@ -38,14 +39,14 @@ pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupE
     let locked = lock_dir(&mut locks, config, config.storage_engine)
         .and_then(|()| if config.appendonly { lock_aof(&mut locks, config) } else { Ok(()) })
         .and_then(|()| lock_rdb(&mut locks, config));
-    // If the port is in use too, report that instead. The same server was probably started twice, and
-    // operators know the port error better than the lock error.
+    // If locking failed and the port is also in use, report the port error instead of the lock error. The
+    // same server was probably started twice, and operators know the port error better than the lock error.
     locked.map_err(|error| check_port(config).err().unwrap_or(error))?;
     if (config.appendonly || !config.save.is_empty())
         && let Err(error) = check_writable(Path::new("."))
     {
-        // If `dir` is the startup directory, log a warning instead of failing. Redis starts even in a
-        // read-only directory, and tools that never save rely on that.
+        // If `dir` is the directory from which the server was started, log a warning instead of failing.
+        // Redis starts even in a read-only directory, and tools that never save rely on that.
         if config.dir != config.start_dir {
             return Err(dir_error(config, &error));
         }

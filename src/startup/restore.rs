@@ -1,6 +1,7 @@
 //! Implements `aikv --restore`. A server without sockets loads a copy of the backup and saves the result as
 //! an RDB file. Loading verifies everything that a real start would verify. Only then are the existing data
-//! files moved aside and replaced by the new RDB file. Either engine can start from that file.
+//! files moved aside and replaced by the new RDB file. Both storage engines (`memory` and `aidb`) can start
+//! from that file.
 
 use super::backup_source::{self, Dataset};
 use super::{StartupError, data_dir, print};
@@ -121,8 +122,9 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
     Ok(Verified { rdb, keys: server.total_keys(), is_empty: server.is_dataset_empty() })
 }
 
-/// Copies `dataset` to `aof_dir`, because loading can truncate an AOF. A backup that is a single file becomes
-/// the base file of the AOF. A base file may contain RDB data, commands, or both.
+/// Copies `dataset` to `aof_dir`. The backup is not loaded in place, because loading can truncate an AOF. A
+/// backup that is a single file becomes the base file of the AOF. A base file may contain RDB data, commands,
+/// or both.
 fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
     fs::create_dir_all(aof_dir.path())?;
     let copy = |from: &Path, to: &Path| {
@@ -168,13 +170,13 @@ fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
     }
 }
 
-/// Moves the existing data aside and puts the verified RDB file in its place. The AOF is moved last. After an
-/// interrupted restore, the next start therefore loads the old AOF or the new RDB file, or reports that both
-/// exist.
+/// Moves the existing data aside and puts the verified RDB file in its place. The old AOF is moved aside
+/// last. After an interrupted restore, the next start therefore loads the old AOF or the new RDB file, or
+/// reports that both exist.
 fn install(config: &Config, verified: &Verified) -> io::Result<()> {
     let (aof_dir, target) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
-    // Give the file the owner of the data directory. If root runs the restore, the service user must still be
-    // able to read the file.
+    // Make the owner of the data directory the owner of the new RDB file. If root runs the restore, the
+    // service user must still be able to read the file.
     let dir = fs::metadata(&config.dir)?;
     let _ = chown(&verified.rdb, Some(dir.uid()), Some(dir.gid()));
     let mut kept = KeptDir::new(&config.dir, Clock::real().wall_ms() / 1000);

@@ -7,7 +7,7 @@ use super::histogram::Histogram;
 pub struct CommandCounters {
     /// Calls that were executed.
     pub calls: u64,
-    /// Their total duration.
+    /// Total duration of the executed calls.
     pub ns: u64,
     /// Calls rejected before execution.
     pub rejected: u64,

@@ -1,5 +1,5 @@
 //! Counts error replies by code (`ERR`, `WRONGTYPE`, ...) for INFO errorstats. Scripts can create arbitrary
-//! codes, so their number is limited.
+//! codes, so the number of distinct codes is limited.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +19,14 @@ pub struct ErrorStats {
 }
 
 impl ErrorStats {
-    /// Counts an error reply. If this exceeds the limit of codes, disables counting and returns the previous
-    /// counts.
+    /// Counts an error reply. If `code` is new and there are already `CODES_MAX` codes, disables counting and
+    /// returns the previous counts.
     pub fn count(&mut self, code: &[u8]) -> Option<BTreeMap<Vec<u8>, u64>> {
         if let Some(n) = self.codes.get_mut(code) {
             *n += 1;
         } else if !code.iter().all(is_safe) {
-            // Replace the unsafe bytes before counting. Otherwise two different codes could appear in INFO as
-            // two lines with the same name.
+            // Replace the unsafe bytes before counting. If they were replaced only for output, two different
+            // codes could appear in INFO as two lines with the same name.
             let safe: Vec<u8> = code.iter().map(|byte| if is_safe(byte) { *byte } else { b'_' }).collect();
             return self.count(&safe);
         } else if !self.disabled {

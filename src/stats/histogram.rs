@@ -1,7 +1,8 @@
-//! A log-linear histogram of durations, like HdrHistogram: each power of two is divided into equal buckets.
-//! The relative error is bounded, and recording a value is one array increment.
+//! A log-linear histogram of durations, like HdrHistogram: each range between two consecutive powers of two
+//! is divided into equal buckets. The relative error is bounded, and recording a value is one array
+//! increment.
 
-/// Precision within a power of two: 32 buckets, for an error of about 3%.
+/// Each range between two powers of two has `2^SUB_BITS` = 32 buckets, which gives an error of about 3%.
 const SUB_BITS: u32 = 5;
 const SUB: usize = 1 << SUB_BITS;
 /// Number of powers of two covered, up to 2^40 ns (about 18 minutes). Longer durations fall in the last

@@ -1,14 +1,14 @@
-//! Hot-key tracking. A HOTKEYS session examines all commands or a random sample. Separately, while the
-//! dashboard is open, the commands of a fraction of the event-loop iterations are sampled. Tracking costs
-//! nothing while it is off, because it needs no check of its own after each command. It runs behind the
-//! duration check that the slow log already makes.
+//! Hot-key tracking. A HOTKEYS session examines all commands or a random sample. Independently of any
+//! session, the server samples keys while the dashboard is open, by examining the commands in some of the
+//! event-loop iterations. Tracking costs nothing while it is off, because it shares the slow log's check of
+//! each command's duration. To see every command, tracking lowers the threshold of that check to 0.
 
 use super::top_k::{TopK, WeightedKey};
 use aikv_sys::clock::{MonoMs, Now, UnixMs};
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::rng::Rng;
 
-/// Sketch counters per reported key.
+/// Number of counters in a session's `TopK` sketch for each key that the session reports.
 const COUNTERS_PER_KEY: usize = 8;
 /// Number of counters in the dashboard's sketch.
 const SAMPLE_COUNTERS: usize = 128;
@@ -210,8 +210,8 @@ pub struct HotKeys {
 }
 
 impl HotKeys {
-    /// Returns true while a HOTKEYS session needs every command. The server caches this in its derived state,
-    /// which must be refreshed after a session is started or stopped.
+    /// Returns true while a HOTKEYS session needs every command. The server's slow-command threshold depends
+    /// on this value, so the threshold must be recomputed after a session is started or stopped.
     #[inline]
     pub(crate) fn is_tracking(&self) -> bool {
         self.tracking

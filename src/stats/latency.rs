@@ -1,4 +1,5 @@
-//! The latency monitor, which keeps the recent spikes of each event that reached `latency-monitor-threshold`.
+//! The latency monitor, which keeps the recent spikes of each event. A spike is a duration of at least
+//! `latency-monitor-threshold`.
 
 use crate::config::Config;
 use aikv_sys::clock::Now;

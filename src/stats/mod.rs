@@ -24,7 +24,8 @@ pub(crate) use slowlog::SlowLog;
 use crate::config::Config;
 use aikv_sys::log;
 
-/// The current clients of one thread, and its socket operations since startup or CONFIG RESETSTAT.
+/// Statistics of one I/O thread: its current number of clients, and its socket operations since startup or
+/// CONFIG RESETSTAT.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IoThreadStats {
     pub clients: usize,
@@ -92,7 +93,7 @@ pub struct Counters {
     pub latest_fork_us: u64,
 }
 
-/// Maximum values since the last metrics snapshot, which resets them.
+/// Maximum values since the last metrics snapshot. Taking a snapshot resets these values.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecentPeaks {
     /// Duration of the longest event-loop iteration.

@@ -1,5 +1,6 @@
 //! Translates `tls-protocols`, `tls-ciphers` and `tls-ciphersuites`, which use OpenSSL syntax as in Redis,
-//! into rustls settings. Unsupported entries are skipped with a warning as long as a supported one remains.
+//! into rustls settings. Unsupported entries are skipped with a warning. Loading fails if a list contains
+//! only unsupported entries.
 
 use aikv_sys::log;
 use rustls::crypto::ring::{self, cipher_suite as suite, kx_group};
@@ -58,8 +59,8 @@ static TLS12: LazyLock<[NamedSuite; 6]> = LazyLock::new(|| {
 });
 
 /// Returns a copy of `suite` without a record limit. TLS 1.2 cannot update keys, so rustls closes a
-/// connection after 2^24 records. A busy client reaches that number within hours. That limit assumes 16 KiB
-/// records, and other implementations do not enforce it.
+/// connection after 2^24 records. A busy client reaches that number within hours. The limit is calculated for
+/// full 16 KiB records, and other TLS implementations do not enforce it.
 fn without_record_limit(suite: &Tls12CipherSuite) -> Tls12CipherSuite {
     let CipherSuiteCommon { suite: name, hash_provider, .. } = suite.common;
     Tls12CipherSuite {
@@ -132,10 +133,10 @@ fn select_tls13_suites(names: &str) -> Result<Vec<SupportedCipherSuite>, String>
     Ok(chosen)
 }
 
-/// Parses an OpenSSL cipher list. Entries are separated by `:`, `,` or spaces, and each is a suite name or
-/// aliases joined by `+`. The prefix `-` removes the matching suites, `!` removes them permanently, and `+`
-/// moves them to the end. Commands such as `@SECLEVEL=2` are skipped, because every supported suite is
-/// strong.
+/// Parses an OpenSSL cipher list. Entries are separated by `:`, `,` or spaces. An entry is either a suite
+/// name or a list of aliases joined by `+`, such as `ECDHE+AESGCM`. The prefix `-` removes the matching
+/// suites, `!` removes them permanently, and `+` moves them to the end. Commands such as `@SECLEVEL=2` are
+/// skipped, because every supported suite is strong.
 fn select_tls12_suites(list: &str) -> Result<Vec<SupportedCipherSuite>, String> {
     let list = if list.is_empty() { "DEFAULT" } else { list };
     let mut chosen: Vec<usize> = Vec::new();

@@ -15,7 +15,8 @@ pub(crate) struct ClientFiles {
 }
 
 impl TlsContext {
-    /// Loads a context for outgoing connections. Its server role has no certificate and accepts no client.
+    /// Loads a context for outgoing connections. The context has no server certificate, so any incoming
+    /// handshake fails.
     ///
     /// # Errors
     /// Returns a one-line message for the operator that names the file at fault.

@@ -63,7 +63,7 @@ impl TlsContext {
     }
 }
 
-/// Identifies the contents of a file. The ctime also changes with the file's permissions.
+/// Identifies one version of a file. The ctime changes when either the contents or the permissions change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileVersion {
     ctime_s: i64,
@@ -106,8 +106,8 @@ impl CertWatcher {
         self.loaded = versions;
     }
 
-    /// Returns true if the files differ from those in use and from the previous check. Checks at most once
-    /// per `period_ms`; 0 disables checking.
+    /// Returns true if the current file versions differ both from the loaded versions and from the versions
+    /// that the previous check saw. Checks at most once per `period_ms`; 0 disables checking.
     pub(crate) fn poll_changed(&mut self, config: &Config, period_ms: u64, now: MonoMs) -> bool {
         if period_ms == 0 || now < self.last_check.plus_ms(period_ms) {
             return false;

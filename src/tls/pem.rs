@@ -36,7 +36,7 @@ impl PemFile<'_> {
         read(self.option, Path::new(self.path))
     }
 
-    /// Returns the certificates in the file. A file without any is an error.
+    /// Returns the certificates in the file. A file without certificates is an error.
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         match certificates(&self.read()?) {
             Ok(found) if found.is_empty() => Err(self.error("no certificate found", CERTIFICATE_ADVICE)),

@@ -1,7 +1,8 @@
 //! A TLS connection over any blocking or non-blocking stream. It is read and written like a socket, with one
 //! rule: after `write` returns `WouldBlock`, the caller must pass the same bytes again. Those bytes may
-//! already be encrypted, but they count as written only once their TLS record has been sent. Replies
-//! therefore stay in the client's output buffer, and a slow reader costs at most one extra record.
+//! already be encrypted, but they count as written only once their TLS record has been sent. Unsent replies
+//! therefore stay in the client's output buffer, and the stream buffers at most one extra record for a client
+//! that reads slowly.
 //!
 //! Records are encrypted and decrypted in buffers shared by all connections of a thread, so an idle
 //! connection holds no buffer.
@@ -24,7 +25,8 @@ use std::io::{self, ErrorKind, IoSlice, Read, Write};
 const RECORD_BYTES: usize = 16 * 1024;
 /// Upper bound on the bytes that encryption adds to a record.
 const RECORD_OVERHEAD_BYTES: usize = 320;
-/// Limit on buffered incomplete records and handshake messages. The limits of rustls are lower.
+/// Limit on buffered incomplete records and handshake messages. The limits that rustls applies to a record or
+/// a message are lower than this one.
 const INCOMING_BYTES_MAX: usize = 128 * 1024;
 /// The record type of a handshake, which is the first byte of every TLS connection.
 const HANDSHAKE: u8 = 22;
@@ -414,7 +416,8 @@ impl<S: Read + Write> TlsStream<S> {
             if filled > 0 || self.peer_closed {
                 return Ok(filled);
             }
-            // Read a full record however small the buffer is, because only complete records can be decrypted.
+            // Request a full record even if `buffer` is smaller, because only complete records can be
+            // decrypted.
             let wanted = buffer.len().max(RECORD_BYTES) + RECORD_OVERHEAD_BYTES;
             match self.receive(&mut buffers.input, wanted)? {
                 0 => self.peer_closed = true,
@@ -488,8 +491,8 @@ impl<S: Read + Write> TlsStream<S> {
         Err(ErrorKind::WouldBlock.into())
     }
 
-    /// Runs `work` with the thread's shared buffers, loading and saving this connection's unprocessed
-    /// ciphertext.
+    /// Runs `work` with the thread's shared buffers. This connection's unprocessed ciphertext is moved into
+    /// those buffers before the call, and whatever remains is moved back afterward.
     fn with_buffers<T>(
         &mut self,
         work: impl FnOnce(&mut Self, &mut SharedBuffers) -> io::Result<T>,

@@ -5,9 +5,9 @@
 //! connection, and the script's writes are discarded when the child exits. In a synchronous session, the
 //! server blocks all other clients, and the writes are kept.
 //!
-//! The child follows the rules of the `fork` module: it uses none of the server's locks, threads or AOF, and
-//! no descriptor except the connection and the server log. It never leaves its execution unit, so nothing is
-//! propagated.
+//! The child follows the rules of the `fork` module and does not use the server's locks, threads or AOF. The
+//! only file descriptors that the child uses are the connection and the server log. The child never ends the
+//! script's execution unit, so nothing is propagated.
 
 use super::state::DebugSession;
 use crate::client::{Client, CloseMode, DebugMode, ReplyMode};
@@ -27,9 +27,11 @@ use aikv_sys::{logging as logger, process};
 use std::mem;
 use std::sync::Arc;
 
-/// Maximum number of concurrent forked sessions. Their connections no longer count toward `maxclients`.
+/// Maximum number of concurrent forked sessions. A separate limit is needed because the connection of a
+/// forked session does not count toward `maxclients`.
 const FORKED_SESSIONS_MAX: usize = 64;
-/// Time after which the debugger interrupts a running script if `busy-reply-threshold` is 0.
+/// Time after which the debugger interrupts a running script. Used in place of `busy-reply-threshold` when
+/// that option is 0.
 const DEFAULT_TIMEOUT_MS: u64 = 5_000;
 
 const NO_CONNECTION: CmdError = CmdError::new("ERR The Lua debugger requires a client connection");
@@ -77,7 +79,7 @@ impl Server {
         self.scripting.session.is_some()
     }
 
-    /// Attaches the debugger to the script that is about to start, if there is a session.
+    /// If there is a debugging session, attaches its debugger to the script that is about to start.
     pub(super) fn attach_debugger(&mut self) {
         if let Some(session) = &mut self.scripting.session {
             session.debugger.attach(self.scripting.scripts.vm());
@@ -102,12 +104,14 @@ impl Server {
             }
         };
         self.scripting.session = Some(session);
-        // Refresh the clock so that time spent stopped is not charged to the script's next command.
+        // Refresh the clock, so that the time spent paused in the debugger is not charged to the script's
+        // next command.
         self.time.refresh();
         step
     }
 
-    /// Handles an interrupt of code run by the debugger's `eval` command and returns the next step.
+    /// Handles a VM interrupt that occurs while the debugger's `eval` command is running Lua code. Returns
+    /// the next step.
     pub(super) fn debug_interrupt(&mut self) -> ScriptStep {
         let session = self.scripting.session.as_mut().expect("only a debugged script evaluates");
         session.debugger.on_interrupt(self.scripting.scripts.vm(), &self.time.clock)
@@ -120,7 +124,7 @@ impl Server {
         session.debugger.should_log_calls().then_some((&mut session.debugger, vm))
     }
 
-    /// Reaps the children of forked sessions that have exited.
+    /// Reaps the child process of each forked session that has ended.
     pub(crate) fn reap_debug_sessions(&mut self) {
         self.scripting.forked_sessions.retain(|pid| match fork::try_wait(*pid) {
             Ok(end) => end.is_none(),
@@ -239,7 +243,7 @@ fn run_forked_session(
 /// dead connection.
 fn send_replies(client: &mut Client, conn: &mut dyn DebuggerConn) {
     let bytes = client.reply.take();
-    // Keep `bytes_out` in step, because output offsets count from the start of the connection.
+    // Add these bytes to `bytes_out`, because output offsets count from the start of the connection.
     client.bytes_out += bytes.len() as u64;
     let _ignored = conn.write_all(&bytes);
 }

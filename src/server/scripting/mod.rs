@@ -106,8 +106,9 @@ impl ReplyWriter for ClientReplyWriter<'_> {
 impl Server {
     // ---- Admission ----
 
-    /// Returns the variant of `command` that has the flags declared by the script in `args`. Admission checks
-    /// use those flags instead of the command's own.
+    /// Returns a variant of `command` whose flags match those that the script declares, such as `no-writes`.
+    /// `args` identifies the script. Admission checks use the variant's flags instead of the flags of
+    /// `command`.
     #[cold]
     pub(super) fn script_variant(&self, command: &'static Command, args: &Args<'_>) -> &'static Command {
         let Handler::Script(_, source) = command.handler else { return command };
@@ -178,8 +179,8 @@ impl Server {
         script_client.inherit_from(client);
         self.attach_debugger();
         let step = self.scripting.scripts.vm().start();
-        // A script from the primary or from an internal client is never suspended. The exception is a script
-        // that is replayed from the AOF.
+        // A script from the primary or from an internal client is never suspended. The exception is AOF
+        // replay: it uses an internal client, but its scripts can be suspended.
         let is_normal_client = client.index != ClientIndex::INTERNAL && client.role != ClientRole::Primary;
         let can_suspend = (is_normal_client || self.lifecycle.is_replaying()) && !self.is_debugging();
         if self.drive(step, can_suspend) {
@@ -307,9 +308,9 @@ impl Server {
 
     /// Runs a command for the script. Afterward, the output buffer of `client` contains only that reply.
     fn run_for_script(&mut self, client: &mut Client, args: Args<'_>) {
-        // The AOF and replicas share one stream. Only one of the two `redis.set_repl` flags can therefore
-        // take effect, and it controls propagation to both. The replica flag is used if there is a backlog,
-        // and the AOF flag otherwise.
+        // The AOF and replicas share one stream. Only one of the two `redis.set_repl` flags (`REPL_AOF` and
+        // `REPL_REPLICA`) can therefore take effect, and that flag controls propagation to both the AOF and
+        // the replicas. The replica flag is used if there is a backlog, and the AOF flag otherwise.
         let has_backlog = self.repl_stream.backlog_size() > 0;
         let vm = self.scripting.scripts.vm();
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
@@ -418,8 +419,8 @@ impl Server {
             let (reply, stats) = (&mut client.reply, &mut self.stats);
             let result =
                 scripts.finish(&mut ClientReplyWriter { reply, stats, has_error: reply_has_error }, too_long);
-            // The reply is written in chunks, and each small chunk fits the limit by itself. Compare the
-            // total size with the limit too.
+            // The reply is written in chunks. Each chunk may fit the limit even though the whole reply does
+            // not, so also compare the total size with the limit.
             let is_full =
                 client.reply.is_full() || (result.is_none() && client.reply.buffered_bytes() > max_bytes);
             client.reply.remove_limit();
@@ -487,8 +488,8 @@ impl Server {
         // contain half of its effects.
         let kill = run
             .and_then(|run| run.kill_reason.take().or((is_shutting_down && !run.wrote).then_some(SHUT_DOWN)));
-        // Set the exemption again, because other clients' commands may have changed it since the last time
-        // slice.
+        // Update the flag that exempts the script from the request budget. Other clients' commands may have
+        // changed that flag since the last time slice.
         self.budget.set_exempt(self.is_applying_for(&client));
         let vm = self.scripting.scripts.vm();
         let step = match kill {
@@ -497,9 +498,9 @@ impl Server {
         };
         let call_start = self.resume_command(&client);
         let ended = if self.drive(step, true) { self.finish_calls(&mut client) } else { None };
-        // The start of the reply was already sent or dropped under the initial reply mode, and the rest must
-        // be treated the same way. If a later command of the transaction is CLIENT REPLY, the new mode
-        // therefore takes effect after EXEC.
+        // The first part of the reply was already sent or dropped according to the CLIENT REPLY mode at the
+        // time of the first suspension. The rest of the reply must be treated the same way. If a later
+        // command of the transaction is CLIENT REPLY, the new mode therefore takes effect after EXEC.
         let initial_mode = self.scripting.suspended_reply_mode;
         let requested_mode = std::mem::replace(&mut client.reply_mode, initial_mode);
         match ended {

@@ -28,8 +28,8 @@ pub struct ScriptState {
     pub(crate) suspended: Option<Box<Client>>,
     /// The reply mode of the `suspended` client when its command was first suspended.
     pub(crate) suspended_reply_mode: ReplyMode,
-    /// The calls waiting for the suspended script, innermost first: the script command, then an enclosing
-    /// EXEC.
+    /// The command calls that are waiting for the suspended script. The first is the command that started the
+    /// script, such as EVAL. If that command is part of a transaction, the second is the EXEC.
     pub(crate) calls: Vec<SuspendedCall>,
     /// The commands that the enclosing EXEC must still run after the suspended script.
     pub(crate) queue: Option<MultiQueue>,
@@ -102,7 +102,8 @@ impl ScriptState {
         self.calls.first().map(|call| call.args.as_args())
     }
 
-    /// Makes the suspended script fail with `reason` when it is next resumed, even if it has written.
+    /// Makes the suspended script fail with `reason` when it is next resumed, even if the script has already
+    /// run a write command.
     pub(crate) fn kill_suspended(&mut self, reason: &'static str) {
         if let Some(run) = self.scripts.run.as_mut().filter(|_| self.suspended.is_some()) {
             run.kill_reason = Some(reason);

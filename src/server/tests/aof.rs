@@ -41,7 +41,8 @@ fn start(options: &[(&str, &str)], background: Background) -> Server {
     start_at(options, background, START_MS)
 }
 
-/// Creates a server at the given Unix time, without running the load of its files.
+/// Creates a server at the given Unix time. Loading its files is started, but makes no progress until the
+/// caller runs the event loop.
 pub(super) fn create_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> Server {
     let mut config = Config::default();
     if let Ok(method) = std::env::var("AIKV_SNAPSHOT_METHOD") {
@@ -276,7 +277,7 @@ fn relaxing_appendfsync_does_not_release_held_replies() {
         env.take_output(client);
         env.server.config.debug.aof_flush_sleep_us = 200_000;
         env.send(client, &["SET a 2"]);
-        // The fsync thread is busy with the first write, so the second has not even reached the kernel.
+        // The fsync thread is busy with `SET a 2`, so `SET a 3` does not even reach the kernel.
         env.send(client, &["SET a 3"]);
         let set = format!("CONFIG SET appendfsync {policy}");
         env.send(other, &[&set, "SET b 1", "GET a"]);
@@ -309,7 +310,8 @@ fn reply_is_held_while_earlier_batch_is_in_flight() {
         env.server.on_background_jobs_done();
     }
     env.take_output(client);
-    // No reply waits for the old incr file, but that file's final checksum is still being written.
+    // The rewrite has switched to a new incr file, and the final checksum of the old file is still being
+    // written. No earlier reply is waiting for that write, but the reply to the next `SET` must wait.
     env.send(client, &["CONFIG SET appendfsync no", "SET a 2"]);
     assert_eq!(text(env.take_output(client)), "+OK\r\n");
     env.drain_background();
@@ -367,7 +369,7 @@ fn loading_does_not_emit_new_key_events() {
     env.send(client, &["SET k 1", "DEBUG RELOAD"]);
     assert_eq!(text(env.take_output(client)), "+OK\r\n+OK\r\n");
     assert_eq!(text(env.take_output(subscriber)).matches("new\r\n$1\r\nk\r\n").count(), 1);
-    // A complete value inserted by a command does trigger the event.
+    // In contrast to loading, a command that inserts a complete value does trigger the `new` event.
     env.send(client, &["COPY k l"]);
     assert!(text(env.take_output(subscriber)).ends_with("new\r\n$1\r\nl\r\n"));
 }
@@ -492,7 +494,7 @@ fn bgrewriteaof_on_full_disk_does_not_delay_recovery() {
         let (writer, operator) = (env.client(), env.client());
         env.send(writer, &["SET k 1"]);
         env.advance_time(1100);
-        // There is space for a manifest, but not for the write or a new base.
+        // The disk has space for a manifest, but not for the next `SET` or for a new base file.
         DiskFault::inject(Some(DiskFault {
             operation: FileOperation::Write,
             errno: libc::ENOSPC,
@@ -775,7 +777,8 @@ fn bit_flip_in_aof_is_detected_or_harmless() {
         std::fs::write(path, &corrupt).unwrap();
         match load() {
             Ok(found) if found == digest => {}
-            // Only corruption at the very end can be mistaken for truncation, which is then logged.
+            // Corruption can be mistaken for truncation only at the very end of the file. The server then
+            // logs a truncation.
             Ok(_) => {
                 let kept = std::fs::metadata(path).unwrap().len() as usize;
                 assert!(kept < corrupt.len() && at > original.len() - 90, "byte {at}: undetected corruption");
@@ -893,7 +896,7 @@ fn group_commit_counts_clients_not_commands() {
 #[test]
 fn aof_load_does_not_republish_messages() {
     let mut env = TestEnv::new(&[]);
-    // Until `repl-timeout` has passed, replicas might still reconnect.
+    // Let `repl-timeout` pass. Until then, `PUBLISH` is propagated, because replicas might still reconnect.
     env.advance_time(61_000);
     query(&mut env.server, "SET a 1");
     query(&mut env.server, "PUBLISH news old");
@@ -902,7 +905,7 @@ fn aof_load_does_not_republish_messages() {
     let path = aof.files().dir().file(&aof.files().manifest().incrs.last().unwrap().name);
     let mut written = std::fs::read(&path).unwrap();
     assert!(!text(written.clone()).contains("PUBLISH"), "PUBLISH must not be propagated without replicas");
-    // With replicas, the AOF would contain the message.
+    // Append the message by hand, as a server with replicas would have done.
     let unit = "*1\r\n$5\r\nMULTI\r\n*3\r\n$7\r\nPUBLISH\r\n$4\r\nnews\r\n$3\r\nold\r\n*1\r\n$4\r\nEXEC\r\n";
     written.extend_from_slice(unit.as_bytes());
     std::fs::write(&path, written).unwrap();

@@ -28,7 +28,7 @@ fn debug_loadaof_succeeds_in_every_rewrite_phase() {
         range.map(|i| format!("SET key:{i} {}", "v".repeat(100))).collect()
     };
     for turns in 0..8 {
-        // Make loading the base take longer than the rewrite child.
+        // Make loading the base file take longer than the rewrite child needs to finish.
         let options = [
             ("rdb-key-save-delay", "100"),
             ("rdbcompression", "no"),
@@ -235,7 +235,8 @@ fn enabling_aof_fails_while_another_server_uses_it() {
         assert!(query(&mut other, request).starts_with("-ERR"), "{request}");
     }
     assert_eq!(std::fs::read(MANIFEST).unwrap(), manifest);
-    // A replica in AOF catch-up may keep the file open.
+    // Keep the AOF open, as the server does while it sends a lagging replica data from the AOF. The other
+    // server must still be able to take over the AOF.
     let catch_up = env
         .server
         .persistence
@@ -388,8 +389,8 @@ fn path_check_is_not_counted_as_fsync() {
     assert_eq!(env.server.persistence.aof.stats.fsync_durations.sum_ns, 0);
 }
 
-/// Runs a write, an AOF rewrite and another write. Meanwhile, `count` file operations fail, starting with the
-/// `nth`. Returns the last acknowledged value.
+/// Runs an AOF rewrite, with writes before, during and after it. After the first write, `count` file
+/// operations fail, starting with operation number `nth`. Returns the last acknowledged value.
 fn rewrite_under_faults(env: &mut TestEnv, nth: i64, count: i64) -> u64 {
     let (mut acknowledged, mut value) = (0, 0);
     let mut write = |env: &mut TestEnv| {

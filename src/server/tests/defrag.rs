@@ -75,8 +75,8 @@ fn output(server: &mut Server, index: ClientIndex) -> Vec<u8> {
     bytes
 }
 
-/// Generates a request from a template, in which `?` becomes a number below 40 and `*` a string of up to 300
-/// bytes.
+/// Generates a request from a template. Each `?` in the template becomes a number below 40, and each `*`
+/// becomes a string of up to 300 bytes.
 fn random_request(rng: &mut Rng) -> String {
     const REQUESTS: &[&str] = &[
         "SET s? *",

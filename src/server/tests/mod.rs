@@ -3,6 +3,7 @@
 //! - `aof`: normal AOF operation and disk errors. Also defines the shared `TestEnv`.
 //! - `aof_expiry`: loading an AOF after the TTLs in it have passed.
 //! - `aof_faults`: crashes, leftover files and deleted directories.
+//! - `defrag`: active defragmentation must not change any reply.
 //! - `options`: the effects of `CONFIG SET`.
 //! - `primary` and `replica`: the two sides of replication.
 //! - `routing`: request routing in cluster mode.

@@ -123,7 +123,8 @@ fn unresponsive_replica_times_out_during_aof_catch_up() {
     assert!(env.server.clients.get(replica).is_none_or(|client| client.close.is_some()));
 }
 
-/// Writes exceed the replica's output buffer limit while it waits for and receives the RDB.
+/// While the replica waits for the RDB and receives it, the new writes exceed the replica's output buffer
+/// limit.
 #[test]
 fn writes_during_full_resync_follow_rdb() {
     let limit = ("client-output-buffer-limit", "replica 100000 0 0");

@@ -50,8 +50,8 @@ fn encode(lines: &[&str]) -> Vec<u8> {
     stream
 }
 
-/// Returns a replica with an AOF, after a full resync from an empty primary whose stream has database 3
-/// selected.
+/// Returns a replica that has an AOF and has completed a full resync from an empty primary. Database 3 is
+/// selected in the replication stream.
 fn replica(options: &[(&str, &str)]) -> (TestEnv, ClientIndex) {
     let mut env = TestEnv::new(options);
     assert_eq!(query(&mut env.server, "REPLICAOF primary 1"), "+OK\r\n");
@@ -152,7 +152,8 @@ fn unknown_commands_from_primary_do_not_fail_aof_load() {
     let mut server = restarted(&[]);
     assert_eq!(server.env.take_net_requests(), []);
     assert!(has_key(&server, 3, "a") && has_key(&server, 0, "b"));
-    // An unknown command in the server's own part of the AOF is corruption.
+    // An unknown command counts as corruption if it is in the part of the AOF that was written after the
+    // promotion.
     let path = incr_path(&server);
     let own = [std::fs::read(&path).unwrap(), encode(&["OTHER.REM v x"])].concat();
     std::fs::write(&path, own).unwrap();
@@ -189,7 +190,7 @@ fn fsync_from_before_full_resync_does_not_ack_new_stream() {
     env.server.persistence.aof.request_fsync();
     feed_from_primary(&mut env.server, index, &encode(&[&format!("SET a {}", "v".repeat(5000))]));
     assert_eq!(env.server.persistence.aof.pending_fsyncs(), 1);
-    // The new primary's offset is lower than the pending fsync's.
+    // The new primary's offset is lower than the offset that the pending fsync covers.
     env.server.with_persistence(Persistence::stop_for_full_resync);
     env.server.reset_repl_stream(REPLID.to_owned(), ReplOffset(10));
     env.server.restart_aof_if_stopped();
@@ -213,7 +214,8 @@ fn local_replica_writes_reach_aof_after_promotion() {
     assert_eq!(query(&mut env.server, "INCR count"), "", "writes must wait for the rewrite");
     env.wait_for_rewrite();
     env.advance_time(100);
-    // The network layer resumes a postponed client, so repeat the request here.
+    // Only the network layer resumes a postponed client, and this test has no network layer. Send the request
+    // again instead.
     assert_eq!(query(&mut env.server, "INCR count"), ":101\r\n");
     assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
     assert_eq!(query(&mut restarted(&[]), "GET count"), "$3\r\n101\r\n");

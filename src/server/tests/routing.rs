@@ -1,6 +1,7 @@
 //! Routing tests for a cluster node without Raft groups; the tests set the cluster state directly. The tests
-//! also call `route` directly. They cannot use the normal request path, which takes the slot from the key's
-//! hash. That requires `enable_slot_hashes`, which this test process does not call.
+//! also call `route` directly, because they cannot use the normal request path. That path reads the slot from
+//! the key's hash, which works only after `enable_slot_hashes`. This test process does not call that
+//! function.
 
 use super::aof::{START_MS, query};
 use crate::client::multi::MultiQueue;

@@ -128,8 +128,8 @@ impl Server {
     }
 }
 
-/// Consumes one line of input and returns it without the line ending, or `None` if it is incomplete. Closes
-/// the connection if the line exceeds [`MAX_LINE_BYTES`].
+/// Consumes one line of input and returns it without the line ending. Returns `None` if the line is
+/// incomplete. Closes the connection if the line exceeds [`MAX_LINE_BYTES`].
 pub(super) fn take_line(client: &mut Client) -> Option<Vec<u8>> {
     let bytes = client.query_buf.unparsed();
     let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else {

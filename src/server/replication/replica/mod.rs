@@ -42,8 +42,8 @@ impl Server {
                 self.close_primary_link(link);
                 resume_from
             }
-            // This server was a primary. Writes made earlier in this execution unit have no offset yet, so a
-            // partial resync is possible only if there are no such writes.
+            // This server was a primary. A partial resync is possible only if the current execution unit has
+            // not written anything, because its writes would have no replication offset yet.
             None => {
                 let is_empty = self.repl_stream.is_pending_empty() && self.keyspace.changes.is_empty();
                 self.repl_stream.psync_point().filter(|_| is_empty)
@@ -118,7 +118,7 @@ impl Server {
             && !self.persistence.should_reject_writes(&self.config)
     }
 
-    /// Resumes writes and replies to `REPLICAOF NO ONE` once the AOF of a promoted replica is complete.
+    /// Resumes writes and answers `REPLICAOF NO ONE` once the AOF of a promoted replica is complete.
     pub(crate) fn promotion_cron(&mut self) {
         if !self.lifecycle.is_paused_for(PauseReason::Promotion) || self.is_waiting_for_aof() {
             return;
@@ -141,8 +141,8 @@ impl Server {
 
     /// Replies with `-UNBLOCKED` to the clients whose blocking command needs a primary, and disconnects them.
     pub(crate) fn unblock_clients_on_role_change(&mut self) {
-        // Leave a client that is blocked in SHUTDOWN alone. The shutdown continues in the new role, and may
-        // even have caused the role change.
+        // Do not unblock a client that is blocked in SHUTDOWN. The shutdown continues in the new role, and
+        // may even have caused the role change.
         let must_end =
             |reason: &BlockReason| reason.counts_as_blocked() && !matches!(reason, BlockReason::Shutdown);
         let is_blocked = |client: &&Client| client.blocked.as_deref().is_some_and(must_end);
@@ -208,7 +208,8 @@ impl Server {
         self.clients.check_in(client);
     }
 
-    /// Closes the primary's client. The network layer calls this when the connection attempt fails.
+    /// Closes the client that represents the primary. The network layer calls this when the connection
+    /// attempt fails.
     pub(crate) fn on_primary_connect_failed(&mut self, index: ClientIndex, error: &str) {
         log::warn!("Error condition on socket for SYNC: {error}");
         self.close_client(index, CloseMode::Now);
