@@ -130,8 +130,8 @@ fn stream_pair(seed: u64) -> (FlakyStream, FlakyStream, Rc<RefCell<Rng>>) {
     (near, FlakyStream { from: other, to: one, rng: rng.clone() }, rng)
 }
 
-/// Sends `bytes` the way the server sends replies: as slices that are offered again until they count as
-/// written.
+/// Sends `bytes` the way the server sends replies: with a vectored write. `sent` counts the bytes that the
+/// stream has reported as written. The next call passes the remaining bytes again.
 fn send(from: &mut TlsStream<FlakyStream>, bytes: &[u8], sent: &mut usize, cut: usize) {
     let rest = &bytes[*sent..];
     let (head, tail) = rest.split_at(cut.min(rest.len()));

@@ -70,7 +70,8 @@ impl TrustStore {
         RootCertStore { roots: valid.map(|authority| authority.anchor.clone()).collect() }
     }
 
-    /// Returns the subjects of all configured certificates, which are sent to clients as hints.
+    /// Returns the subjects of all configured certificates. The server sends these subjects to a client to
+    /// help it choose its certificate.
     fn subjects(&self) -> Vec<DistinguishedName> {
         let mut all = RootCertStore::empty();
         all.add_parsable_certificates(self.certificates.iter().cloned());
@@ -78,7 +79,8 @@ impl TrustStore {
     }
 
     /// Accepts two kinds of certificate that rustls rejects: one that is itself in the store, and a version 1
-    /// certificate signed by a CA. Returns `rejection` for all others.
+    /// certificate signed by a CA. Returns an error for all others. `rejection` is the error that rustls
+    /// reported.
     fn verify_fallback(
         &self,
         der: &CertificateDer<'_>,

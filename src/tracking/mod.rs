@@ -1,8 +1,8 @@
 //! The state of client-side caching (CLIENT TRACKING). Invalidations are sent by `server::notify::tracking`.
 //!
 //! Outside of BCAST mode, the tracking table maps each key that a tracking client has read to the clients
-//! that may have cached it. A change removes the key from the table. In BCAST mode, clients register prefixes
-//! instead, and changed keys are collected until the end of the event-loop iteration.
+//! that may have cached it. When a key changes, it is removed from the table. In BCAST mode, clients register
+//! prefixes instead, and changed keys are collected until the end of the event-loop iteration.
 
 use crate::client_id::ClientId;
 use aikv_sys::util::rng::Rng;
@@ -30,7 +30,7 @@ pub(crate) struct TrackingOptions {
     pub mode: TrackingMode,
     /// NOLOOP: do not send invalidations for the client's own writes.
     pub noloop: bool,
-    /// The client that receives the invalidations instead.
+    /// REDIRECT: the client that receives the invalidations in place of the tracking client.
     pub redirect: Option<ClientId>,
     /// Prefixes to add in BCAST mode. Empty means all keys.
     pub prefixes: Vec<Box<[u8]>>,
@@ -42,7 +42,7 @@ pub struct Tracker {
     pub mode: TrackingMode,
     /// NOLOOP: do not send invalidations for the client's own writes.
     pub noloop: bool,
-    /// The client that receives the invalidations instead.
+    /// REDIRECT: the client that receives the invalidations in place of the tracking client.
     pub redirect: Option<ClientId>,
     /// Set once the redirect target is found to be disconnected.
     pub redirect_broken: bool,
@@ -54,7 +54,7 @@ pub struct Tracker {
     bytes: usize,
 }
 
-/// Approximate overhead of a prefix: its entries in two sets.
+/// Approximate overhead of a prefix: its entries in `Tracker::prefixes` and in `Tracking::prefixes`.
 const PREFIX_BYTES: usize = 96;
 
 impl Tracker {
@@ -110,8 +110,8 @@ pub(crate) enum PrefixOverlap {
 #[derive(Default)]
 struct PrefixState {
     clients: BTreeSet<ClientId>,
-    /// Changed keys, each with the client that changed it. `None` if the change came from no client or from
-    /// several clients.
+    /// Changed keys, each with the client that changed it. The client is `None` if several clients changed
+    /// the key, or if no client caused the change.
     keys: BTreeMap<Box<[u8]>, Option<ClientId>>,
 }
 
@@ -145,7 +145,8 @@ pub struct Tracking {
     failed_shrinks: usize,
 }
 
-/// Base number of keys evicted per `shrink` call. The effort grows while the table stays too large.
+/// Base number of keys evicted per `shrink` call. Each consecutive call that leaves the table too large
+/// raises the number for the next call by this amount.
 const SHRINK_BATCH_KEYS: usize = 100;
 /// Clients that have stopped tracking are removed from a key's list lazily. A purge runs when the list is
 /// longer than `2 * tracking clients + STALE_CLIENTS_MAX`.
@@ -193,7 +194,8 @@ impl Tracking {
 
     // ---- Clients ----
 
-    /// Enables tracking or changes its options. Prefixes accumulate. On error, nothing is changed.
+    /// Enables tracking or changes its options. New prefixes are added to those that the client already has.
+    /// On error, nothing is changed.
     pub(crate) fn enable(&mut self, id: ClientId, options: TrackingOptions) -> Result<(), PrefixOverlap> {
         let TrackingOptions { mode, noloop, redirect, mut prefixes } = options;
         if mode == TrackingMode::Broadcast {
@@ -342,11 +344,11 @@ fn check_overlap(current: Option<&BTreeSet<Box<[u8]>>>, given: &[Box<[u8]>]) -> 
     Ok(())
 }
 
-/// Returns a member of `set` that overlaps `prefix`, meaning that one of the two starts with the other. The
-/// members must not overlap each other.
+/// Returns a member of `set` that overlaps `prefix`, meaning that one of the two starts with the other. Apart
+/// from the empty prefix, the members must not overlap each other.
 fn overlapping<'a>(set: &'a BTreeSet<Box<[u8]>>, prefix: &[u8]) -> Option<&'a [u8]> {
-    // Test the empty prefix separately. That prefix is added by default, without an overlap check, so it is
-    // the only member that can overlap other members.
+    // Test the empty prefix separately. `enable` adds it without an overlap check when a BCAST client gives
+    // no prefix, so it is the only member that can overlap other members.
     let before = set.first().filter(|first| first.is_empty());
     let below = || set.range::<[u8], _>((Unbounded, Excluded(prefix))).next_back();
     let from = || set.range::<[u8], _>((Included(prefix), Unbounded)).next();

@@ -1,6 +1,6 @@
 //! Value digests for `DEBUG DIGEST` and `DEBUG DIGEST-VALUE`. A digest depends on the type and contents, but
 //! not on the encoding. Digests match Redis 7.4 exactly, so datasets can be compared between servers. Redis
-//! 7.0 differs for non-integer scores.
+//! 7.0 computes a different digest for sorted sets with non-integer scores.
 
 use super::array::{self, ArrayView};
 use super::stream::{Stream, StreamId};
@@ -55,7 +55,8 @@ fn type_number(kind: ValueType) -> u32 {
     }
 }
 
-/// Returns the digest of an entry's value and of whether it has a TTL (`DEBUG DIGEST-VALUE`).
+/// Returns the digest of an entry's value (`DEBUG DIGEST-VALUE`). The digest also reflects whether the entry
+/// has a TTL.
 pub fn value_digest(entry: &Entry) -> Digest {
     let mut mix = DigestBuilder::default();
     mix_value(&mut mix, entry);

@@ -5,8 +5,9 @@
 //!   (little-endian `u64`, whose top bit marks it as stale).
 //! - 16384 registers. The dense encoding uses 6 bits each, starting at the lowest bit of the first byte. The
 //!   sparse encoding stores runs of equal registers; see [`SparseRun`].
-//! - The low 14 bits of an element's hash (MurmurHash64A, seed 0xadc83b19) select a register. The register
-//!   keeps the highest observed position of the first set bit in the other 50 bits.
+//! - The low 14 bits of an element's hash (MurmurHash64A, seed 0xadc83b19) select a register. The element's
+//!   *rank* is the position of the lowest set bit in the other 50 bits, counted from 1. Each register keeps
+//!   the highest rank among the elements that selected it.
 //! - The estimator is from Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
 
 use super::murmur::murmur64a;
@@ -147,7 +148,7 @@ pub(crate) enum SparseRun {
 const SHORT_ZEROS_MAX: usize = 64;
 const RUN_MAX: usize = 4;
 const SPARSE_VALUE_MAX: u8 = 32;
-/// Number of runs checked for merging after an update, starting with the run before it.
+/// Number of runs checked for merging after an update. The check starts at the run before the updated one.
 const MERGE_WINDOW: usize = 5;
 
 impl SparseRun {
@@ -166,8 +167,9 @@ impl SparseRun {
         }
     }
 
-    /// Decodes the run at offset `at` and returns it with its size. A truncated XZERO reads its second byte
-    /// as 0, which matches the NUL terminator of a string in Redis.
+    /// Decodes the run at offset `at` and returns it with its size. If the string ends after the first byte
+    /// of an XZERO run, the second byte is taken to be 0. Redis gets the same result, because it reads the
+    /// NUL terminator of the string.
     fn read(bytes: &[u8], at: usize) -> (SparseRun, usize) {
         let first = bytes[at];
         match first >> 6 {
@@ -297,7 +299,8 @@ fn raise_sparse(
     Ok(SparseUpdate::Updated)
 }
 
-/// Merges adjacent runs of the same value, starting at offset `at`, where they fit in one run.
+/// Starting at offset `at`, merges adjacent runs that have the same value if their combined length fits in
+/// one run.
 fn merge_runs(bytes: &mut Vec<u8>, mut at: usize) {
     for _ in 0..MERGE_WINDOW {
         if at >= bytes.len() {

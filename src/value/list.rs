@@ -1,6 +1,6 @@
-//! The list type. A list is a single listpack while it fits in one node, and a quicklist beyond that. It
-//! converts back when it shrinks to half the node limit. Read lists through [`view`]. The caller must delete
-//! a key whose list has become empty.
+//! The list type. A list is a single listpack as long as it fits in one quicklist node. A larger list is a
+//! quicklist, which converts back to a listpack when it shrinks to half the size limit of a node. Read lists
+//! through [`view`]. The caller must delete a key whose list has become empty.
 
 use super::packed::{self, PackedBuffer};
 use super::{CorruptValue, Direction, Entry, ListpackValue, NewKey, Object, ValueType};

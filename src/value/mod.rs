@@ -1,6 +1,6 @@
 //! The data types. Each type has its own module, which owns its encodings. Values are read through views such
-//! as `list::view(&entry)`. They are modified through functions that take the entry and the current limits,
-//! and that convert the value when it outgrows its encoding.
+//! as `list::view(&entry)`. The functions that modify a value take the entry and the current
+//! `EncodingLimits`. These functions convert the value when it outgrows its encoding.
 
 pub(crate) mod array;
 pub(crate) mod defrag;
@@ -143,7 +143,7 @@ pub enum Object {
     Hash(hash::HashObject),
     Stream(Box<stream::Stream>),
     Array(Box<array::SlicedArray>),
-    /// JSON is the most common module type. Its own variant saves an allocation per document.
+    /// JSON is the most common module type. Giving JSON its own variant saves an allocation per document.
     Json(json::Node),
     Module(Box<dyn ModuleValue>),
 }
@@ -217,8 +217,8 @@ pub fn encoding(entry: &Entry) -> &'static str {
     }
 }
 
-/// Returns the number of elements in a collection. Returns 1 for other types, including streams, because an
-/// empty stream is not deleted.
+/// Returns the number of elements in a collection. Returns 1 for other types. A stream also counts as 1,
+/// because an empty stream must not be deleted like an empty collection.
 pub(crate) fn len(entry: &Entry) -> usize {
     match entry_type(entry) {
         ValueType::List => list::view(entry).len(),
@@ -251,7 +251,7 @@ pub(crate) enum MemberTable<'a> {
     Short(&'a [u8]),
     /// A packed encoding stored inline in the entry.
     Inline(ValueType, &'a [u8]),
-    /// A packed encoding in a blob, whose length is not in the CPU cache yet.
+    /// A packed encoding in a blob. The blob's length is not in the CPU cache yet.
     Blob(ValueType, &'a Blob),
     Set(&'a set::SetTable),
     Hash(&'a Dict<HashField>),
@@ -298,7 +298,7 @@ impl MemberTable<'_> {
 /// slows `HSET` by 2%.
 const MEMBER_PREFETCH_BYTES: usize = 32;
 
-/// Number of bytes at the end of a shaped hash that can hold its value offsets and shape ID.
+/// Upper bound on the size of a shaped hash's trailer, which holds the value offsets and the shape ID.
 const HASH_TRAILER_BYTES: usize = 34;
 /// For inline values up to this size, prefetching the entry covers all but the last cache line.
 const SHORT_INLINE_MAX: usize = 104;
@@ -318,7 +318,8 @@ pub(crate) enum PrefetchStage {
     /// The directory entry that locates the bucket.
     Directory,
     Bucket,
-    /// Replaces `Bucket` for a new member: the bucket and the other memory that an insertion touches.
+    /// Used instead of `Bucket` for a new member. Prefetches the bucket and the other memory that an
+    /// insertion touches.
     Insertion,
     Member,
 }
@@ -378,7 +379,7 @@ pub fn empty_entry(kind: ValueType) -> Entry {
 }
 
 /// Returns the memory used by a key and its value, in bytes. For large collections, the element sizes are
-/// extrapolated from `samples` elements; 0 measures all of them.
+/// extrapolated from `samples` elements. If `samples` is 0, every element is measured.
 pub(crate) fn memory_bytes_sampled(entry: &Entry, samples: usize) -> usize {
     let external = match entry.payload() {
         Payload::Inline(_) | Payload::Int(_) => 0,

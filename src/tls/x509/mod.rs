@@ -3,9 +3,10 @@
 //! produces version 1 certificates, and many Redis deployments use them. All input is untrusted, and trust
 //! decisions are made in [`super::verify`].
 //!
-//! The `x509-cert` crate does the decoding, one field at a time. Its `Certificate` type is not used, because
-//! it does not keep the signed bytes, and because it rejects certificates in real use, such as those with a
-//! time before 1970. Fields that the server does not need are skipped without being interpreted.
+//! The `x509-cert` crate does the decoding, one field at a time. The crate's own `Certificate` type is not
+//! used, because that type does not keep the signed bytes. That type also rejects some certificates that are
+//! in real use, such as those with a time before 1970. Fields that the server does not need are skipped
+//! without being interpreted.
 
 #[cfg(test)]
 mod tests;
@@ -157,8 +158,8 @@ impl<'a> Certificate<'a> {
         if self.is_v1 { self.issuer == self.subject } else { self.has_ca_extensions().unwrap_or(false) }
     }
 
-    /// Returns true if the basic constraints mark a CA and the key usage, if present, allows signing
-    /// certificates.
+    /// Returns true if the basic constraints mark this certificate as a CA. If there is a key usage
+    /// extension, it must also allow certificate signing.
     fn has_ca_extensions(&self) -> der::Result<bool> {
         let mut extensions = self.extensions()?;
         let mut has_ca_flag = false;
@@ -259,7 +260,8 @@ fn read_time(reader: &mut SliceReader<'_>) -> der::Result<i64> {
     Ok(Time::from_der(encoded)?.to_unix_duration().as_secs() as i64)
 }
 
-/// Compares without decoding, because [`ObjectIdentifier`] cannot hold every valid identifier.
+/// Returns true if `value` encodes `oid`. Compares the raw bytes, because [`ObjectIdentifier`] cannot hold
+/// every valid identifier.
 fn is_oid(value: AnyRef<'_>, oid: ObjectIdentifier) -> bool {
     value.tag() == Tag::ObjectIdentifier && value.value() == oid.as_bytes()
 }

@@ -56,7 +56,7 @@ fn common_name_is_read_from_all_utf8_compatible_string_types() {
     let common_name = |name: DnValue| {
         let encoded = generate(|params| {
             params.distinguished_name = DistinguishedName::new();
-            // The type of another attribute must not matter.
+            // The string type of the organization name must not affect how the common name is read.
             let organization = DnValue::UniversalString("Test".try_into().unwrap());
             params.distinguished_name.push(DnType::OrganizationName, organization);
             params.distinguished_name.push(DnType::CommonName, name);

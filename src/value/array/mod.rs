@@ -2,7 +2,8 @@
 //! [`view`]. The caller must delete a key whose array has become empty.
 //!
 //! A small array is a listpack that holds the cursor, followed by the index and the value of each element in
-//! ascending order. Indexes are stored with the bits of an `i64`. A larger array is a [`SlicedArray`].
+//! ascending order. Listpack integers are signed, so each `u64` index is cast to `i64`. A larger array is a
+//! [`SlicedArray`].
 
 mod slice;
 mod sliced;
@@ -29,8 +30,8 @@ const PACKED_VALUE_BYTES_MAX: usize = 64;
 static WERE_USED: AtomicBool = AtomicBool::new(false);
 
 /// Returns true if this process has ever created an array. If so, a streamed RDB must use an RDB version that
-/// supports arrays. The version cannot depend on the keys that are actually saved, because the header is sent
-/// first.
+/// supports arrays. The version cannot depend on the keys that are actually saved, because the header that
+/// contains the version is sent before the keys.
 pub(crate) fn were_arrays_used() -> bool {
     WERE_USED.load(Ordering::Relaxed)
 }
@@ -184,7 +185,8 @@ impl<'a> ArrayView<'a> {
         });
     }
 
-    /// Returns the statistics for `ARINFO`. A packed array reports the slices that it would have.
+    /// Returns the statistics for `ARINFO`. A packed array has no slices, so it reports those that it would
+    /// have after conversion to a `SlicedArray`.
     pub(crate) fn slice_stats(self, limits: &ArrayLimits) -> SliceStats {
         match self {
             ArrayView::Packed(_) => self.to_sliced(limits).stats(),
@@ -332,7 +334,8 @@ fn renumber_ring(entry: &mut Entry, limits: &ArrayLimits, max_count: u64) {
     entry.set_payload(ValueType::Array.tag(), ring.take_payload().into_new_payload(&mut Vec::new()));
 }
 
-/// Returns the text of an element that Redis stores as a double. Unlike a score, a whole number ends in `.0`.
+/// Returns the text of an element that Redis stores as a double. A whole number ends in `.0`, unlike in the
+/// text of a sorted set score.
 pub(crate) fn double_text(number: f64) -> Vec<u8> {
     let mut text = Vec::new();
     num::push_f64(&mut text, number);

@@ -86,7 +86,7 @@ impl Window {
         self.start as usize..self.start as usize + self.cells.len()
     }
 
-    /// Returns the positions in `cells` of those offsets that the window covers.
+    /// Converts `offsets` to positions in `cells`, leaving out the offsets that lie outside the window.
     fn positions(&self, offsets: &Range<usize>) -> Range<usize> {
         let position = |offset: usize| offset.saturating_sub(self.start as usize).min(self.cells.len());
         position(offsets.start)..position(offsets.end)
@@ -97,8 +97,9 @@ impl Window {
         cells.filter(|(_, cell)| cell.is_used()).map(|(offset, cell)| Element { offset, cell }).collect()
     }
 
-    /// Extends the window to `offset`. Returns false if the window would then consist mostly of holes. The
-    /// allocation doubles in either direction, so that filling a slice takes linear time.
+    /// Extends the window to `offset`. Returns false and changes nothing if the window would then have too
+    /// many holes (see `WINDOW_SPREAD_MAX`). The allocation doubles whether the window grows at the front or
+    /// at the back, so filling a slice takes linear time.
     fn extend_to(&mut self, offset: usize, slice_size: usize) -> bool {
         let Range { start, end } = self.offsets();
         let width = end.max(offset + 1) - start.min(offset);
@@ -270,7 +271,7 @@ impl Slice {
         }
     }
 
-    /// Returns the size of the slice's allocation, without those of its values.
+    /// Returns the size of the slice's allocation, excluding the separate allocations of its values.
     pub(super) fn allocated_bytes(&self) -> usize {
         size_class(match self.capacity() {
             Capacity::Sparse(elements) => elements * size_of::<Element>(),

@@ -9,7 +9,8 @@ use aikv_sys::defrag::Defragger;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
-/// Approximate memory of one slice in the map, whose nodes are a little more than half full.
+/// Approximate memory that the `BTreeMap` uses per slice. The size is doubled because the map's nodes are
+/// only a little more than half full.
 const MAP_BYTES_PER_SLICE: usize = 2 * size_of::<(u64, Slice)>();
 
 /// The rule that splits an index into a slice number and an offset.
@@ -155,8 +156,8 @@ impl SlicedArray {
         stats
     }
 
-    /// Returns the memory used, in bytes. The size of the slices is extrapolated from `samples` of them; 0
-    /// measures all.
+    /// Returns the memory used, in bytes. Measures only `samples` slices and extrapolates to the rest. If
+    /// `samples` is 0, measures every slice.
     pub(crate) fn memory_bytes(&self, samples: usize) -> usize {
         let slices = self.slices.len();
         let samples = if samples == 0 { slices } else { samples.min(slices) };

@@ -1,4 +1,4 @@
-//! The `listpackex` encoding of Redis 7.4: a listpack of field, value and expire time triples, sorted by
+//! The `listpackex` encoding of Redis 7.4: a listpack of (field, value, expire time) triples, sorted by
 //! expire time. Fields without a TTL come last and store 0.
 
 use super::{EXPIRY_MAX, FieldEntry, FieldTtl};
@@ -46,7 +46,7 @@ pub(super) fn validate(bytes: &[u8]) -> Result<(), CorruptValue> {
     Ok(())
 }
 
-/// Converts a listpack of pairs. No field has a TTL afterwards.
+/// Converts a listpack of (field, value) pairs to triples in which no field has a TTL.
 pub(super) fn from_pairs(pairs: &[u8]) -> Box<[u8]> {
     let mut triples = Vec::with_capacity(listpack::len(pairs) / 2 * STRIDE);
     let mut values = listpack::iter(pairs);

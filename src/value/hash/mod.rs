@@ -1,10 +1,10 @@
-//! The hash type. A hash with few and short fields is a listpack, or a *shaped* hash that stores only its
-//! values and shares its field names with other hashes. Setting a TTL on a field converts such a hash to
-//! `listpackex`. A larger hash uses a hash table and never converts back.
+//! The hash type. A small hash with short fields is stored either as a listpack or as a *shaped* hash. A
+//! shaped hash stores only its values and shares its field names with other hashes. Setting a TTL on a field
+//! converts a small hash to `listpackex`. A larger hash uses a hash table and never converts back.
 //!
 //! Read hashes through [`view`], which hides fields that are expired at the given time; [`remove_expired`]
 //! deletes them. The functions that modify a hash treat expired fields like any other, so a write command
-//! must remove them first. The caller must delete a key whose hash has become empty.
+//! must remove the expired fields first. The caller must delete a key whose hash has become empty.
 //!
 //! - `table`: the hash table encoding. `listpack_ex`: the listpack with field TTLs.
 //! - `shape`: shared lists of field names. `shaped`: the encoding that uses them, which is reported and saved
@@ -48,8 +48,8 @@ pub struct HashLimits {
 
 /// The hash encodings that are allocated separately from the entry.
 pub enum HashObject {
-    /// A listpack of field, value and expire time (0 for none), sorted by expire time. Fields without a TTL
-    /// come last.
+    /// A listpack of (field, value, expire time) triples, sorted by expire time. Fields without a TTL store 0
+    /// and come last.
     ListpackEx(Box<[u8]>),
     Table(FieldTable),
 }
@@ -267,8 +267,8 @@ impl<'a> HashView<'a> {
         }
     }
 
-    /// Calls `each` for some fields from `cursor` and returns the next cursor; see `Dict::scan`. Packed
-    /// encodings are returned in one call.
+    /// Calls `each` for some fields from `cursor` and returns the next cursor; see `Dict::scan`. Unless the
+    /// hash is a hash table, one call visits all fields.
     pub(crate) fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(FieldEntry<'_>)) -> u64 {
         let HashRepr::Table(table) = self.repr else {
             self.iter().for_each(each);
@@ -334,8 +334,8 @@ pub(crate) fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
-/// Converts to a hash table in advance if the new fields would not fit in a listpack. `fields` is their
-/// number, and `strings` yields their names and values. Redis: `hashTypeTryConversion`.
+/// Converts to a hash table in advance if the new fields would not fit in a listpack. `fields` is the number
+/// of new fields, and `strings` yields their names and values. Redis: `hashTypeTryConversion`.
 pub(crate) fn prepare<'a>(
     entry: &mut Entry,
     limits: &HashLimits,
@@ -391,8 +391,8 @@ fn append(entry: &mut Entry, field: ListpackValue<'_>, value: ListpackValue<'_>)
     listpack::splice(&mut PackedBuffer(entry), end, 0, &[field, value]);
 }
 
-/// Adds a new field to a hash that has the shape `old` or is empty. Falls back to a listpack if the resulting
-/// field list has no shape.
+/// Adds a new field to a shaped or empty hash. `old` is the current shape, or `None` for an empty hash. Falls
+/// back to a listpack if the resulting field list has no shape.
 fn add_field_with_shape(
     entry: &mut Entry,
     old: Option<&Shape>,

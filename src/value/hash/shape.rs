@@ -1,5 +1,5 @@
 //! A *shape* is an ordered list of field names, stored once and shared by all hashes that have exactly those
-//! fields. This is common when hashes represent an application's objects.
+//! fields. Many hashes have the same fields when they represent an application's objects.
 //!
 //! Shapes are immutable and never freed, and a hash refers to its shape by ID. Any thread can therefore read
 //! or free a hash without reference counting. To bound memory, a field list becomes a shape only after it was
@@ -35,7 +35,7 @@ const EMPTY_SLOT: u8 = u8::MAX;
 /// An immutable list of field names that is shared between hashes.
 pub(super) struct Shape {
     id: u16,
-    /// Hash of all names, in order.
+    /// Hash code of all names, in order.
     hash: u64,
     /// The names, as consecutive headerless listpack elements.
     names: Box<[u8]>,
@@ -45,20 +45,21 @@ pub(super) struct Shape {
     index: Box<[(u8, u8)]>,
 }
 
-/// Extends the hash of a name list with one more name.
+/// Given the hash code of a name list, returns the hash code of that list with `name` appended.
 #[inline]
 fn chain_hash(hash: u64, name: ListpackValue<'_>) -> u64 {
     (hash.rotate_left(5) ^ hash_value(name)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Returns hash bits that are independent of the index slot.
+/// Returns the tag for a name's hash code: the top 8 bits, which play no part in selecting the index slot.
 #[inline]
 fn tag(hash: u64) -> u8 {
     (hash >> 56) as u8
 }
 
 impl Shape {
-    /// Returns `None` if the names are empty, too many, too long or not distinct.
+    /// Returns `None` if the list of names is empty, exceeds `NAMES_MAX` or `NAMES_BYTES_MAX`, or contains a
+    /// duplicate.
     fn new(id: u16, hash: u64, names: Vec<u8>) -> Option<Shape> {
         if names.len() > NAMES_BYTES_MAX {
             return None;
@@ -155,8 +156,8 @@ struct ShapeRegistry {
     shapes: [OnceLock<Box<Shape>>; SHAPES_MAX],
     count: AtomicUsize,
     bytes: AtomicUsize,
-    /// Open-addressing table from a shape's hash to its ID plus one, or 0 if empty. Entries are never
-    /// removed.
+    /// Open-addressing table that finds a shape by its hash code. A slot holds the shape's ID plus one, or 0
+    /// if the slot is empty. Entries are never removed.
     lookup: [AtomicU16; LOOKUP_SLOTS],
     /// Field lists that are not shapes yet. Each slot holds some hash bits and a request count.
     candidates: [AtomicU32; CANDIDATE_SLOTS],
@@ -194,8 +195,8 @@ impl ShapeRegistry {
         }
     }
 
-    /// Counts a request for a field list. Returns true if it has reached the threshold and the registry has
-    /// capacity.
+    /// Counts a request for a field list. Returns true if the count has reached `PROMOTION_THRESHOLD` and the
+    /// registry has capacity.
     fn should_create(&self, hash: u64) -> bool {
         let candidates = &self.candidates[(hash >> 20) as usize % CANDIDATE_SLOTS];
         let (old, this) = (candidates.load(Relaxed), (hash >> 32) as u32 & !REQUEST_COUNT_MASK);
@@ -244,8 +245,8 @@ pub(super) fn by_id(id: u16) -> &'static Shape {
     SHAPES.shapes[usize::from(id) % SHAPES_MAX].get().expect("shapes are never freed")
 }
 
-/// Returns the shape with these names in this order, creating it if the list is requested often enough.
-/// Returns `None` otherwise, and for a list with duplicates.
+/// Returns the shape with these names in this order, creating it if the list has been requested often enough.
+/// Returns `None` if the list still has no shape. A list with duplicates never gets one.
 pub(super) fn for_names<'n>(
     names: impl Iterator<Item = ListpackValue<'n>> + Clone,
 ) -> Option<&'static Shape> {
@@ -264,8 +265,8 @@ pub(super) fn record_recent_shape(key: u64, shape: &Shape) {
     SHAPES.recent[key as usize % RECENT_SLOTS].store(shape.id + 1, Relaxed);
 }
 
-/// Returns the shape that appends `name` to `shape`, or to the empty list for `None`. Creates it if it is
-/// requested often enough.
+/// Returns the shape that consists of the names of `shape` followed by `name`. If `shape` is `None`, `name`
+/// is the only name. Creates the resulting shape if it has been requested often enough.
 #[inline]
 pub(super) fn with_name(shape: Option<&Shape>, name: ListpackValue<'_>) -> Option<&'static Shape> {
     SHAPES.with_name(shape, name)

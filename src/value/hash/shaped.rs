@@ -2,8 +2,8 @@
 //!
 //! 1. The values, as headerless listpack elements.
 //! 2. The offset of every eighth value (*marks*), so that a lookup touches only one or two cache lines.
-//! 3. The shape ID as a little-endian `u16`. Its last byte is never 0xff, which distinguishes this encoding
-//!    from a listpack.
+//! 3. The shape ID as a little-endian `u16`. The ID's last byte is never 0xff, whereas a listpack always ends
+//!    with 0xff. The last byte therefore distinguishes the two encodings.
 
 use super::shape::{self, Shape};
 use crate::value::packed::{self, PackedBuffer};
@@ -186,7 +186,8 @@ impl ShapedBuilder {
         (0..self.count).map(|field_index| shape.name(field_index))
     }
 
-    /// Returns the encoded hash, or `None` if fields of the shape are missing or the values are too large.
+    /// Returns the encoded hash, or `None` if the hash has fewer fields than the guessed shape or the values
+    /// are too large.
     pub(super) fn finish(self) -> Option<Vec<u8>> {
         if self.count == self.shape.len() { append_trailer(self.shape, self.values) } else { None }
     }

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 #[derive(Default)]
 pub struct FieldTable {
     fields: Dict<HashField>,
-    /// Pairs of expire time (Unix time in ms) and field name hash. Fields with the same expire time and the
-    /// same hash share one pair.
+    /// One (expire time, hash code of the field name) pair for each field with a TTL. The time is Unix time
+    /// in ms. If two fields have the same expire time and their hash codes collide, they share one pair.
     expire_index: BTreeSet<(i64, u64)>,
 }
 
@@ -113,7 +113,8 @@ impl FieldTable {
     }
 
     /// Defragments one bucket of fields; see `Dict::defrag_step`. The first step also rebuilds the expire
-    /// index if it is small. The index refers to fields by hash, so moving a field does not affect it.
+    /// index if it is small. The index refers to a field by the hash code of its name, so the index stays
+    /// valid when a field moves.
     pub fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> u64 {
         if cursor == 0 {
             rebuild_set(&mut self.expire_index, defragger);
@@ -129,7 +130,7 @@ impl FieldTable {
         copy
     }
 
-    /// Updates the expire index. The field must already have its new expire time or be removed.
+    /// Updates the expire index. Call this after changing the field's expire time or removing the field.
     fn reindex_expiry(&mut self, hash: u64, old: Option<i64>, new: Option<i64>) {
         if let Some(old) = old
             && self.count_matching(old, hash) == 0

@@ -264,7 +264,8 @@ fn shaped_hashes_match_model() {
     assert!(cfg!(miri) || with_shape > 1000 && loaded_with_shape > 100, "{with_shape} {loaded_with_shape}");
 }
 
-/// The loader guesses that a hash has the same fields as the previous one, and must detect every difference.
+/// The loader guesses that a hash has the same fields as the previous hash. The loader must notice whenever
+/// that guess is wrong.
 #[test]
 fn load_detects_mismatch_with_guessed_shape() {
     let limits = HashLimits { max_listpack_entries: 512, max_listpack_value: 64 };

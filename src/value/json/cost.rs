@@ -1,5 +1,5 @@
-//! The costs of operations on documents, in steps and bytes of the request budget (`crate::budget`). Write
-//! commands add them up before their first change.
+//! The costs of operations on documents, in steps and bytes of the request budget (`crate::budget`). A write
+//! command adds up its costs before it changes anything.
 
 use super::{JsonView, Node, ObjectExt};
 use crate::budget::{BYTES_PER_STEP, Budget, Estimate, Exceeded};
@@ -54,7 +54,7 @@ pub(crate) fn text_bytes(node: &Node) -> usize {
 }
 
 /// Adds the cost of inserting or removing the member `key` of `node`. `added` is the number of members that
-/// earlier changes insert.
+/// will be inserted into `node` before this change.
 pub(crate) fn add_member_change(
     estimate: &mut Estimate<'_>,
     node: &Node,

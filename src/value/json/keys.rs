@@ -1,7 +1,7 @@
 //! Key lists of JSON objects. An application's documents usually have the same structure, so objects with the
-//! same keys in the same order share one list, and each member costs only its value. Lists are interned in a
-//! small direct-mapped cache; an evicted list stays valid, but new objects no longer share it. Long lists are
-//! not interned and are modified in place.
+//! same keys in the same order share one list, and an object needs memory only for its values. Lists are
+//! interned in a small direct-mapped cache; an evicted list stays valid, but new objects no longer share it.
+//! Long lists are not interned and are modified in place.
 
 use super::cost::CopyCost;
 use super::text::JsonString;
@@ -139,8 +139,9 @@ impl ObjectKeys {
 }
 
 /// Returns a key list for the names from index `first` on, reusing an interned list if one matches. If a new
-/// list is built, `on_position` receives each name's index relative to `first` and its position in the list.
-/// A duplicate name gets the position of its first occurrence.
+/// list is built, `on_position` is called for each name with two arguments: the name's index in `names`
+/// relative to `first`, and the name's position in the new list. A duplicate name gets the position of its
+/// first occurrence.
 pub(crate) fn intern(
     names: &KeyBuffer,
     first: usize,
@@ -209,8 +210,9 @@ pub(super) fn change_cost(keys: Option<&Arc<ObjectKeys>>, added: usize) -> CopyC
     CopyCost { steps, bytes: size_of::<JsonString>() + copy_bytes }
 }
 
-/// Returns the work of copying recently appended keys again, which [`change_cost`] does not include. `added`
-/// is their number, and `bytes` is their total size.
+/// Returns the extra work that `change` spends on copying the keys that earlier changes appended.
+/// [`change_cost`] does not include this work. `added` is the number of those keys, and `bytes` is their
+/// total size.
 pub(super) fn recopy_steps(added: usize, bytes: usize) -> usize {
     if added > SHARED_MAX { 0 } else { added * KEY_COPY_STEPS + PASSES_PER_CHANGE * bytes / BYTES_PER_STEP }
 }

@@ -61,7 +61,7 @@ impl From<Exceeded> for JsonError {
 pub(crate) type Node = json_node::JsonNode<Arc<ObjectKeys>>;
 /// A borrowed view of a JSON value, for matching on its type.
 pub(crate) type JsonView<'a> = json_node::JsonNodeView<'a, Arc<ObjectKeys>>;
-/// A borrowed view of a JSON object, with its values in key order.
+/// A borrowed view of a JSON object, whose values are in the same order as its key list.
 pub(crate) type JsonObject<'a> = json_node::JsonObjectView<'a, Arc<ObjectKeys>>;
 
 /// Access to the members of a JSON object by key.
@@ -124,7 +124,7 @@ pub(crate) trait NodeExt {
     /// Inserts or replaces an object member. Returns false if this is not an object.
     fn insert(&mut self, key: &[u8], value: Node) -> bool;
 
-    /// Removes an object member. As in RedisJSON, the last member takes its position, so no members are
+    /// Removes an object member. As in RedisJSON, the last member moves into the gap, so no other members are
     /// shifted.
     fn remove(&mut self, key: &[u8]) -> Option<Node>;
 
@@ -133,7 +133,7 @@ pub(crate) trait NodeExt {
     fn merge(&mut self, patch: &Node);
 
     /// Compares two values. Numbers are compared by value regardless of representation, and member order is
-    /// ignored. The work is subtracted from `budget`; if it reaches zero, the result is meaningless.
+    /// ignored. The work is subtracted from `budget`. If `budget` reaches zero, the result is meaningless.
     fn equals_within_budget(&self, other: &Node, budget: &mut usize) -> bool;
 }
 

@@ -99,7 +99,8 @@ fn measure(node: &Node, nodes: usize) -> usize {
 ///
 /// The cursor is the mixed-radix number `child_index + radix * child_cursor`. `radix` is the number of
 /// children plus one, and `child_cursor` is the cursor within that child. The cursor must stay below
-/// `cursor_limit`, so very deep subtrees are processed without pausing.
+/// `cursor_limit`. A position in a very deep subtree would exceed that limit, so such a subtree is processed
+/// without pausing.
 fn defrag_subtree(
     node: &mut Node,
     cursor: &mut u64,

@@ -48,8 +48,9 @@ impl ParseStack {
         Node::array(ThinVec::split_off((), &mut self.nodes, first))
     }
 
-    /// Pops the nodes from `first` and the names from `first_name` on and returns them as an object. For a
-    /// duplicate key, the last value wins and takes the position of the first.
+    /// Pops the nodes from index `first` on, and the names from index `first_name` on. Returns them as an
+    /// object. A duplicate key keeps the position of its first occurrence and the value of its last
+    /// occurrence.
     pub(crate) fn object(&mut self, first: usize, first_name: usize) -> Node {
         let ParseStack { nodes, names } = self;
         let keys = intern(names, first_name, &mut |number, pos| nodes.swap(first + number, first + pos));

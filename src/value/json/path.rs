@@ -13,7 +13,8 @@ use std::cmp::Ordering;
 
 /// The work of applying a selector or a condition to a node.
 const VISIT_STEPS: usize = 4;
-/// The work of recording a match for an update, apart from its segments.
+/// The fixed work of building the `NodeLocation` of a node that an update matches. The segments of the
+/// location are charged separately.
 const LOCATION_STEPS: usize = 16;
 /// Number of passes over each segment of a location: it is copied, resolved and freed.
 const PASSES_PER_SEGMENT: usize = 3;
@@ -181,7 +182,8 @@ impl NodeLocation {
     }
 }
 
-/// Returns the JSONPath for a path that may be in the legacy syntax, which has no leading `$`.
+/// Converts a path in the legacy syntax, which has no leading `$`, to JSONPath. A path that is already
+/// JSONPath is returned unchanged.
 pub(crate) fn from_any_syntax(path: &str) -> Cow<'_, str> {
     match path.as_bytes() {
         [b'$'] | [b'$', b'.' | b'[', ..] => Cow::Borrowed(path),

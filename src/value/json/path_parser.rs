@@ -370,7 +370,8 @@ impl<'t> PathParser<'t> {
         stride.map_or(1, |stride| stride as usize)
     }
 
-    /// Parses a quoted string. The forms without quotes or backslashes inside are tried first.
+    /// Parses a quoted string. First tries to read it as a plain string, which contains no quotes or
+    /// backslashes, and then as a string with escapes.
     fn string(&mut self) -> Option<JsonString> {
         for (quote, plain) in [("'", true), ("\"", true), ("\"", false), ("'", false)] {
             let found = self.attempt(|r| {

@@ -136,8 +136,8 @@ pub(crate) fn push_double(value: f64, out: &mut Vec<u8>) {
     out.extend_from_slice(text.get(plus + 1..).unwrap_or_default());
 }
 
-/// The character that follows the backslash in each byte's escape: 0 if no escape is needed, `u` for
-/// `\u00XX`.
+/// For each byte, the character that follows the backslash in its escape sequence. 0 means that the byte
+/// needs no escape, and `u` means that it is written as `\u00XX`.
 const ESCAPES: [u8; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;

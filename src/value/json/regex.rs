@@ -6,8 +6,8 @@ use ::regex::bytes::{Regex, RegexBuilder};
 
 /// Size limit of a compiled regular expression.
 const COMPILED_BYTES_MAX: usize = 1 << 18;
-/// The most positions that an expression within the size limit can have. A position is one byte of the
-/// pattern. Counted repetitions are expanded first, so `a{3}` counts as `aaa`.
+/// Maximum number of *positions* in an expression that fits in `COMPILED_BYTES_MAX`. A position is one byte
+/// of the pattern after counted repetitions are expanded, so `a{3}` counts as `aaa`.
 const POSITIONS_MAX: usize = COMPILED_BYTES_MAX / 16;
 /// The fixed work of compiling an expression, regardless of its length.
 const COMPILE_STEPS: usize = 4_000;
@@ -16,8 +16,9 @@ const COMPILE_STEPS_PER_BYTE: usize = 150;
 const AUTOMATON_STEPS_MAX: usize = 170_000;
 /// The work of case folding a class that contains nearly all code points.
 const FOLDING_STEPS: usize = 600_000;
-/// Maximum length of a simple pattern, which also has at most `SIMPLE_OPERATORS_MAX` operators. A simple
-/// pattern has so few DFA states that matching takes constant time per byte.
+/// Maximum length of a *simple* pattern. Such a pattern also has at most `SIMPLE_OPERATORS_MAX` operators;
+/// `is_simple` lists the other conditions. A simple pattern has so few DFA states that matching takes
+/// constant time per byte.
 const SIMPLE_BYTES_MAX: usize = 64;
 const SIMPLE_OPERATORS_MAX: usize = 4;
 
@@ -111,7 +112,8 @@ fn positions(pattern: &[u8]) -> usize {
     total
 }
 
-/// Returns the largest count of the repetition that starts with `text`, after its opening brace.
+/// Returns the largest count in a repetition, such as 5 for `{2,5}`. `text` is the rest of the pattern after
+/// the opening brace.
 fn repetitions(text: &[u8]) -> usize {
     let (mut largest, mut count) = (1, 0);
     for byte in text {

@@ -312,7 +312,8 @@ fn deepest_document_fits_in_1_mib_stack() {
 fn small_document_memory_is_compact() {
     let text = r#"{"id":1,"name":"Jane Doe","tags":["x","y"],"address":{"street":"Long Street 12b","no":5}}"#;
     let all: Vec<Node> = (0..100).map(|_| read(text)).collect();
-    // Root 16 + 4 * 8, tags 8 + 2 * 8, address 16 + 2 * 8, street 16, name 8, plus a share of the key lists.
+    // Expected bytes: 16 + 4 * 8 for the root, 8 + 2 * 8 for the tags, 16 + 2 * 8 for the address, 16 for the
+    // street and 8 for the name, plus a share of the key lists.
     let bytes = all[99].memory_bytes();
     assert!((120..135).contains(&bytes), "{bytes} bytes");
 }
