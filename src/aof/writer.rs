@@ -333,9 +333,9 @@ impl Annotator {
     }
 
     /// Accounts for an annotation built by the caller and returns it for appending.
-    pub(crate) fn custom_line(&mut self, custom_line: Vec<u8>) -> Option<Vec<u8>> {
-        self.update(&custom_line);
-        Some(custom_line)
+    pub(crate) fn custom_line(&mut self, line: Vec<u8>) -> Option<Vec<u8>> {
+        self.update(&line);
+        Some(line)
     }
 
     /// Returns a `#TS` line to append, or `None` if `unix_seconds` is not later than the last timestamp.

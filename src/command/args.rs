@@ -104,8 +104,8 @@ impl<'a> ArgCursor<'a> {
     }
 
     /// Consumes the next argument if it equals the keyword, and returns whether it did.
-    pub(crate) fn take_keyword(&mut self, take_keyword: &str) -> bool {
-        let matched = self.peek().is_some_and(|bytes| is_keyword(bytes, take_keyword));
+    pub(crate) fn take_keyword(&mut self, keyword: &str) -> bool {
+        let matched = self.peek().is_some_and(|bytes| is_keyword(bytes, keyword));
         self.pos += usize::from(matched);
         matched
     }

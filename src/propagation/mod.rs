@@ -469,8 +469,8 @@ impl ReplStream {
         self.set_policy(DurabilityPolicy { quorum, ..self.policies.current() });
     }
 
-    fn set_policy(&mut self, set_policy: DurabilityPolicy) {
-        self.policies.set(self.buffer.end(), set_policy);
+    fn set_policy(&mut self, policy: DurabilityPolicy) {
+        self.policies.set(self.buffer.end(), policy);
         self.update_durable_offset();
     }
 

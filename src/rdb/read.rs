@@ -45,7 +45,7 @@ pub trait RdbVisitor {
     fn on_key_start(&mut self, _rdb_type: RdbType, _key: &[u8]) {}
 
     /// Receives a decoded key, which may already be expired.
-    fn on_entry(&mut self, on_entry: Entry, access: AccessInfo) -> Result<(), RejectReason>;
+    fn on_entry(&mut self, entry: Entry, access: AccessInfo) -> Result<(), RejectReason>;
 
     /// Called for a key that is skipped because it holds an empty collection. Old Redis versions could write
     /// such keys.
@@ -236,7 +236,7 @@ impl<R: Read> RdbLoader<R> {
             return Ok(());
         }
         let (_, access) = self.take_attributes();
-        let entry = self.partial.take().expect("it was there").into_entry();
+        let entry = self.partial.take().expect("a partial value has just been completed").into_entry();
         if is_empty(&entry) {
             visitor.on_empty_key(entry.key());
             return Ok(());

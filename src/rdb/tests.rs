@@ -272,7 +272,7 @@ fn writes_lowest_version_that_represents_the_data() {
 }
 
 #[test]
-fn only_files_with_arrays_need_version_14() {
+fn an_array_raises_the_file_version_to_14() {
     let mut ks = keyspace();
     let mut entry = crate::value::empty_entry(ValueType::Array).renamed(b"a");
     crate::value::array::set(&mut entry, &limits().array, 7, crate::value::ListpackValue::Int(1));

@@ -429,8 +429,8 @@ impl QueryBuffer {
 
     /// Pauses or resumes reads from the connection, for example when buffered input cannot be used yet. While
     /// reads are paused, `has_more` returns true. [`QueryBuffer::parse`] ends the pause.
-    pub(crate) fn set_read_paused(&mut self, has_unparsed_requests: bool) {
-        self.has_unparsed_requests = has_unparsed_requests;
+    pub(crate) fn set_read_paused(&mut self, is_paused: bool) {
+        self.has_unparsed_requests = is_paused;
     }
 
     /// Reserves space for `bytes` more bytes, for a peer that sends in bulk.

@@ -176,8 +176,8 @@ impl ShapedBuilder {
 
     /// Appends the value of the last matched field.
     #[inline]
-    pub(super) fn push_value(&mut self, push_value: ListpackValue<'_>) {
-        headerless::push(&mut self.values, push_value);
+    pub(super) fn push_value(&mut self, value: ListpackValue<'_>) {
+        headerless::push(&mut self.values, value);
     }
 
     /// Returns the field names matched so far.
