@@ -1,7 +1,7 @@
 //! The interface of built-in types that Redis ships as modules, such as JSON. Generic code frees, copies,
 //! measures, defragments, saves and loads these values through [`ModuleValue`] and [`ModuleType`] without
-//! naming any type. A new type needs a module under `value`, one under `command`, and entries in
-//! `value/mod.rs` and `command/mod.rs`.
+//! naming any type. A new type needs one Rust module under `value` and another under `command`, and must be
+//! listed in `value/mod.rs` and `command/mod.rs`.
 
 use super::{Entry, Object, ValueType};
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
@@ -100,7 +100,8 @@ pub struct ModuleType {
     pub kind: ValueType,
     /// The name that `TYPE` reports. RDB files store it too, so it has exactly nine characters.
     pub name: &'static str,
-    /// Builds a value from an encoding version and all of its fields. Returns `None` if they are invalid.
+    /// Builds a value, given the encoding version and a reader of the value's fields. Returns `None` if the
+    /// version or the fields are invalid.
     pub load: fn(u16, &mut dyn FieldReader) -> Option<Object>,
 }
 

@@ -35,8 +35,8 @@ pub(super) fn murmur32(bytes: &[u8], seed: u32) -> u32 {
     hash ^ hash >> 15
 }
 
-/// Reads fewer than eight bytes as a little-endian number. Copying them to a buffer would call `memcpy`, and
-/// the following load would stall.
+/// Reads fewer than eight bytes as a little-endian number. Copying the bytes to a buffer instead would call
+/// `memcpy`, and the CPU would then stall when it loads the number from that buffer.
 #[inline]
 fn partial_word(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte))

@@ -62,7 +62,7 @@ const INLINE_FINGERPRINTS: usize = 32;
 pub(super) struct DuplicateChecker {
     /// A 64-bit Bloom filter of the hashes so far, which usually avoids scanning `fingerprints`.
     filter: u64,
-    /// The low 32 bits of the hashes of the first members.
+    /// The fingerprints of the first members. A fingerprint is the low 32 bits of a member's hash.
     fingerprints: [u32; INLINE_FINGERPRINTS],
     count: usize,
     /// The hashes of the remaining members.
@@ -100,8 +100,8 @@ impl DuplicateChecker {
         self.count += 1;
     }
 
-    /// Returns true if all added members are distinct. `members` must yield them again, and is used only
-    /// after a collision.
+    /// Returns true if all added members are distinct. `members` must yield the same members that were added.
+    /// The iterator is read only if two hashes collided.
     pub(super) fn are_all_distinct<'a>(mut self, members: impl Iterator<Item = ListpackValue<'a>>) -> bool {
         if !self.overflow.is_empty() {
             self.overflow.sort_unstable();

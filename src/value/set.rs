@@ -177,8 +177,8 @@ impl<'a> SetView<'a> {
         }
     }
 
-    /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan`. Packed
-    /// encodings are returned in one call.
+    /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan`. For an
+    /// intset or a listpack, one call visits all members.
     pub(crate) fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>)) -> u64 {
         match self {
             SetView::Table(table) => {
@@ -202,8 +202,8 @@ pub(crate) fn empty() -> NewPayload<'static, Object> {
 }
 
 /// Selects the encoding before members are inserted. `adding` is their number, and `first` is the first of
-/// them. This avoids filling an encoding that would be converted right away. Redis: `setTypeCreate` and
-/// `setTypeMaybeConvert`.
+/// them. Selecting in advance avoids filling an encoding that would be converted right away. Redis:
+/// `setTypeCreate` and `setTypeMaybeConvert`.
 pub(crate) fn prepare(entry: &mut Entry, limits: &SetLimits, first: &[u8], adding: usize) {
     let is_int = matches!(ListpackValue::new(first), ListpackValue::Int(_));
     match view(entry) {
@@ -269,7 +269,7 @@ pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
     true
 }
 
-/// Returns the length of the longest member in decimal.
+/// Returns the length of the longest member when the members are written as decimal text.
 fn intset_longest(bytes: &[u8]) -> usize {
     let mut ends = intset::iter(bytes);
     let (first, last) = (ends.next(), ends.next_back());

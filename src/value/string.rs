@@ -8,8 +8,8 @@ use aikv_collections::blob::Blob;
 use aikv_collections::entry::{EntryFlag, NewPayload, Payload, PayloadMut};
 use aikv_sys::util::num;
 
-/// Maximum length of a string stored inline in its entry. Inline storage saves an allocation, and a cache
-/// miss per access.
+/// Maximum length of a string stored inline in its entry. Inline storage saves one allocation per string and
+/// one cache miss per access.
 pub(crate) const INLINE_MAX: usize = 192;
 /// Maximum length reported as `embstr`.
 const EMBSTR_MAX: usize = 44;
@@ -115,7 +115,7 @@ pub(crate) fn clear_modified_flag(entry: &mut Entry) {
     }
 }
 
-/// Replaces the value with an integer, in place if it already is one.
+/// Replaces the value with an integer. If the old value has the integer encoding, overwrites it in place.
 #[inline]
 pub(crate) fn set_int(entry: &mut Entry, n: i64) {
     if let PayloadMut::Int(old) = entry.payload_mut() {

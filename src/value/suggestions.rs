@@ -1,7 +1,7 @@
 //! The suggestion dictionary of `FT.SUGADD`: weighted strings that are found by a prefix, ignoring case.
 //!
 //! The strings are sorted by their lowercase form, so the matches of a prefix are adjacent. A fuzzy lookup
-//! scans one such range for each variant of the prefix.
+//! scans one such range for each variant of the prefix that differs by at most one edit.
 
 use super::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue, read_terminated, terminated};
 use super::{Object, ValueType};
@@ -146,8 +146,8 @@ impl Suggestions {
         std::iter::successors(first_from('\0'), |last| first_from((*last..=char::MAX).nth(1)?)).collect()
     }
 
-    /// Returns the prefixes within one edit of `typed`. No result starts with another, so their ranges of
-    /// strings do not overlap.
+    /// Returns the prefixes within one edit of `typed`. No returned prefix starts with another returned
+    /// prefix, so no string matches more than one of them.
     fn variants(&self, typed: &str) -> Vec<String> {
         let mut variants = vec![typed.to_owned()];
         for (at, current) in typed.char_indices() {

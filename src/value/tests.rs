@@ -34,7 +34,7 @@ pub(super) fn random_member(random: &mut Random) -> Vec<u8> {
     }
 }
 
-/// Defragments all or part of a value in half of the calls.
+/// With a probability of 50%, defragments all or part of a value.
 pub(super) fn maybe_defrag(entry: &mut Entry, random: &mut Random) {
     let mut defragger = Defragger::new(DefragSelection::All);
     match random.below(4) {

@@ -1,5 +1,6 @@
 //! The scalable Bloom filter (Almeida et al., 2007). When the newest sub-filter has reached its capacity, a
-//! larger one with half the error rate is added, so that the error rates add up to the requested one.
+//! larger one with half the error rate is added, so that the sum of all error rates stays within the
+//! requested rate.
 //!
 //! The RDB type `MBbloom--` has the number of items and of sub-filters, the options and the expansion. Each
 //! sub-filter has the fields of [`Shape`], its bits and its number of items.
@@ -18,10 +19,10 @@ use aikv_sys::defrag::Defragger;
 pub(crate) static TYPE: ModuleType =
     ModuleType { kind: ValueType::BloomFilter, name: "MBbloom--", load: load::<BloomFilter> };
 
-/// Option bit: the number of bits is not rounded. In old filters, this bit is clear and the number of bits is
-/// a power of two.
+/// Option flag: the size of a sub-filter is not rounded up to a power of two. Old filters lack this flag, so
+/// their sizes are powers of two.
 const EXACT_SIZE: u32 = 1;
-/// Option bit: hashes have 64 bits. In old filters, this bit is clear and hashes have 32 bits.
+/// Option flag: hashes have 64 bits. Old filters lack this flag and use 32-bit hashes.
 const HASH_64: u32 = 4;
 const NON_SCALING: u32 = 8;
 
@@ -58,7 +59,8 @@ pub(crate) struct Shape {
     pub hashes: u32,
     bits_per_item: f64,
     pub bits: u64,
-    /// If not 0, positions are reduced modulo this power of two instead of the number of bits.
+    /// Bit positions are reduced modulo `2 ^ modulus_log2`. If this field is 0, they are reduced modulo
+    /// `bits` instead.
     modulus_log2: u8,
 }
 

@@ -1,5 +1,5 @@
-//! The count-min sketch (Cormode and Muthukrishnan, 2005). An item increments one counter in each row, and
-//! the smallest of those counters is an upper bound of its count.
+//! The count-min sketch (Cormode and Muthukrishnan, 2005). Adding an item increments one counter in each row.
+//! The smallest of those counters is an upper bound of the item's count.
 //!
 //! The RDB type `CMSk-TYPE` has the width, the depth, the total and the counters.
 

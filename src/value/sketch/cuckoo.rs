@@ -1,8 +1,9 @@
 //! The cuckoo filter (Fan et al., 2014), which stores a one-byte fingerprint of each item in one of two
 //! buckets. Unlike a Bloom filter, it can count and delete items.
 //!
-//! The RDB type `MBbloomCF` has the numbers of sub-filters, buckets, items and deletions, the bucket size,
-//! the maximum iterations and the expansion. Each sub-filter has its number of buckets and its slots.
+//! The RDB type `MBbloomCF` has four counts (sub-filters, buckets, items and deletions), followed by the
+//! bucket size, the maximum iterations and the expansion. Each sub-filter has its number of buckets and its
+//! slots.
 
 use super::filter::{Filter, check_total, emit_chunks};
 use super::{Failure, Limits, Sketch, emit_numbers, load, read_array, read_number, take, zeroed_array};
@@ -22,8 +23,8 @@ const FREE: u8 = 0;
 const MAX_SUB_FILTERS: usize = u16::MAX as usize;
 /// A filter is compacted when the deletions exceed this fraction of the items.
 const COMPACTION_THRESHOLD: f64 = 0.1;
-/// A deletion does not trigger a compaction if that could take more than this many probes. The limit must be
-/// the same on every replica.
+/// A deletion triggers a compaction only if the compaction needs at most this many probes in the worst case.
+/// The limit must be the same on every replica, because a compaction changes the filter's bytes.
 const MAX_AUTOMATIC_COMPACTION_PROBES: usize = 1 << 24;
 /// Number of slots that can be searched in the time of one probe.
 const SLOTS_PER_PROBE: usize = 16;
@@ -126,14 +127,15 @@ impl SubFilter {
         self.replace(placement, FREE, placement.fingerprint)
     }
 
-    /// Exchanges the fingerprint with the one that the given iteration of an insertion displaces.
+    /// Swaps the fingerprint in `placement` with one that is stored in the placement's bucket. `iteration`
+    /// selects the slot within the bucket.
     fn exchange(&mut self, placement: &mut Placement, iteration: usize) {
         let slot = self.bucket(*placement).start + iteration % self.bucket_size;
         swap(&mut self.slots[slot], &mut placement.fingerprint);
     }
 
-    /// Makes room by moving fingerprints to their other buckets. Returns the number of moves, or `None` after
-    /// undoing them if no free slot was reached.
+    /// Makes room by moving fingerprints to their other buckets. Returns the number of moves. If no free slot
+    /// is reached, undoes the moves and returns `None`.
     fn displace(&mut self, mut placement: Placement, max_iterations: usize) -> Option<usize> {
         for iteration in 0..max_iterations {
             self.exchange(&mut placement, iteration);
@@ -196,7 +198,7 @@ pub(crate) struct CuckooOptions {
 }
 
 impl CuckooOptions {
-    /// Returns true if the capacity fills the two buckets that every item needs.
+    /// Returns true if the capacity is enough for two buckets. Every item needs two buckets to choose from.
     pub(crate) fn has_two_buckets(&self) -> bool {
         self.capacity >= 2 * u64::from(self.bucket_size)
     }

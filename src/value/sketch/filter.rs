@@ -69,7 +69,8 @@ pub(super) fn emit_chunks<F: Filter>(filter: &F, key: &[u8], emit: &mut dyn FnMu
     }
 }
 
-/// Returns the array and the offset of the first byte after a cursor.
+/// Finds the first byte after a cursor. Returns the array that contains the byte, and the byte's offset in
+/// that array.
 fn locate<A: AsRef<[u8]>>(arrays: impl Iterator<Item = A>, cursor: i64) -> Option<(A, usize)> {
     let mut offset = usize::try_from(cursor.checked_sub(HEADER_CURSOR)?).ok()?;
     for array in arrays {

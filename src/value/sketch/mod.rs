@@ -33,7 +33,8 @@ pub(crate) trait Sketch: Clone + Send + Sync + 'static {
     fn encode(&self, emit: &mut dyn FnMut(ModuleField<'_>));
     /// Returns the size of all allocations that the sketch owns.
     fn heap_bytes(&self) -> usize;
-    /// Returns the number of parts, each of which has one or two allocations.
+    /// Returns the number of parts, such as the sub-filters of a filter. A part is the unit of
+    /// defragmentation and has one or two allocations.
     fn parts(&self) -> usize;
     fn defrag_part(&mut self, index: usize, defragger: &mut Defragger);
     /// See [`ModuleValue::rewrite`].
@@ -108,7 +109,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     Some(*first)
 }
 
-/// The resources of the command that creates or changes a sketch.
+/// The memory and work limits of the command that creates or changes a sketch.
 pub(crate) trait Limits {
     fn can_allocate(&self, bytes: usize) -> bool;
     /// Reports work whose amount was not known in advance. A probe is one visit to a bit, bucket or counter.

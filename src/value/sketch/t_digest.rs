@@ -3,12 +3,13 @@
 //! maximum are kept small.
 //!
 //! Redis merges the buffer in place whenever it reads or saves a digest. AiKv merges only in writes, so the
-//! contents depend on nothing but the sequence of writes. A read merges a copy, which is kept until the next
-//! write. A save does not merge. It writes all centroids in sorted order and labels them as merged. Redis
-//! accepts that form, and no precision is lost.
+//! contents depend on nothing but the sequence of writes. A read merges the centroids in a copy of the
+//! buffer, and that copy is cached until the next write. A save does not merge. It writes all centroids in
+//! sorted order and labels them as merged. Redis accepts that form, and no precision is lost.
 //!
-//! The RDB type `TDIS-TYPE` has the compression, the minimum, the maximum, the capacity, the numbers of
-//! merged and unmerged centroids and of merges, the merged and unmerged weight, the means and the weights.
+//! The RDB type `TDIS-TYPE` has these fields: compression, minimum, maximum, capacity, number of merged
+//! centroids, number of unmerged centroids, number of merges, merged weight and unmerged weight. The means of
+//! all centroids follow, and then their weights.
 
 use super::{Failure, Limits, Sketch, check_size, emit_numbers, load, read_number};
 use crate::value::ValueType;
@@ -25,7 +26,7 @@ pub(crate) static TYPE: ModuleType =
 const MAX_OBSERVATIONS: u64 = 1 << f64::MANTISSA_DIGITS;
 const MIN_BUFFER_GROWTH: usize = 4;
 
-/// The digest would have more than [`MAX_OBSERVATIONS`].
+/// The digest would have more than [`MAX_OBSERVATIONS`] observations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Overflow;
 
@@ -99,7 +100,8 @@ pub(crate) struct TDigest {
 }
 
 impl TDigest {
-    /// Checks the memory that the full digest will need. `compression` must be positive.
+    /// Creates an empty digest, after checking that `limits` allows the memory that the digest will need when
+    /// it is full. `compression` must be positive.
     pub(crate) fn new(compression: u64, limits: &dyn Limits) -> Result<TDigest, Failure> {
         let digest = TDigest::empty(compression.try_into().map_err(|_| Failure::OverLimit)?);
         check_size((digest.capacity() * size_of::<Centroid>()) as u64, limits)?;
@@ -152,7 +154,7 @@ impl TDigest {
         (self.observations > 0).then_some(self.max)
     }
 
-    /// Adds finite values. An overflow changes nothing.
+    /// Adds finite values. If the result is an error, the digest is unchanged.
     pub(crate) fn add(&mut self, values: &[f64]) -> Result<(), Overflow> {
         self.check_room(values.len() as u64)?;
         self.distribution.take();
@@ -160,7 +162,8 @@ impl TDigest {
         Ok(())
     }
 
-    /// Adds the observations of another digest to a digest that is being built by one command.
+    /// Adds the observations of another digest. `self` must have been created by the current command, because
+    /// the result depends on `self.merged`, which a reload changes.
     pub(crate) fn add_digest(&mut self, other: &TDigest) -> Result<(), Overflow> {
         self.check_room(other.observations)?;
         self.distribution.take();
@@ -185,8 +188,8 @@ impl TDigest {
         }
     }
 
-    /// Returns true if only one slot is free. That slot must stay free, because Redis needs it to add to a
-    /// digest that AiKv has saved.
+    /// Returns true if only one slot is free. That slot must stay free, because Redis needs a free slot to
+    /// add an observation to a digest that AiKv has saved.
     fn is_full(&self) -> bool {
         self.centroids.len() + 1 >= self.capacity()
     }
@@ -336,7 +339,8 @@ impl Distribution {
         if value > self.max { -1 } else { (self.total - (self.cdf(value) * self.total).round()) as i64 }
     }
 
-    /// Returns the observation at a rank that starts at 0, or infinity if there are too few observations.
+    /// Returns the estimated value of the observation at a zero-based rank, or infinity if there are too few
+    /// observations.
     pub(crate) fn value_at_rank(&self, rank: u64) -> f64 {
         let rank = rank as f64;
         if rank < self.total { self.quantile(rank / self.total) } else { f64::INFINITY }

@@ -208,8 +208,8 @@ fn top_k_finds_frequent_items_among_rare_ones() {
     assert_eq!(items, [b"0", b"1", b"2"]);
 }
 
-/// Most single additions in this test change no cell. The test therefore also shows that the next addition
-/// still draws a different random number.
+/// Most single additions in this test change no cell. The test therefore also shows that an addition draws
+/// new random numbers even if the previous addition changed no cell.
 #[test]
 fn large_increments_decay_a_cell_like_single_additions() {
     const OWNER_COUNT: u32 = 20;

@@ -4,8 +4,9 @@
 //! the k items with the highest counts.
 //!
 //! The RDB type `TopK-TYPE` has k, the width, the depth, the decay, the cells, the heap, and the k items as
-//! NUL-terminated strings. A saved heap entry has the fingerprint, the length, a pointer, the count and four
-//! bytes of padding. AiKv writes 0 as the pointer, and keeps [`TopK::sequence`] in the first padding.
+//! NUL-terminated strings. A saved heap entry has the item's fingerprint, the item's length, a pointer, the
+//! count and four bytes of padding. AiKv writes 0 as the pointer, and keeps [`TopK::sequence`] in the padding
+//! of the first heap entry.
 
 use super::{
     Failure, Grid, Limits, Sketch, check_size, emit_numbers, load, read_array, read_number, zeroed_array,
@@ -84,7 +85,7 @@ pub(crate) struct TopK {
     sequence: u32,
     /// The little-endian fingerprint and count of each cell, in row order.
     cells: Box<[u8]>,
-    /// Has k entries. As in RedisBloom, an entry whose count falls does not move up.
+    /// Has k entries. As in RedisBloom, an entry whose count decreases does not move toward the root.
     heap: Box<[HeapEntry]>,
 }
 
@@ -148,8 +149,8 @@ impl TopK {
         self.heap_position(item, murmur32(item, FINGERPRINT_SEED)).is_some()
     }
 
-    /// Returns the estimated count of any item. For an item of the top k, cells below the lowest count of the
-    /// heap are ignored.
+    /// Returns the estimated count of any item. If the item is in the top k, ignores cells whose count is
+    /// below the lowest count in the heap.
     pub(crate) fn count(&self, item: &[u8]) -> u32 {
         let fingerprint = murmur32(item, FINGERPRINT_SEED);
         let lowest = self.heap_position(item, fingerprint).map_or(0, |_| self.heap[0].counter.count);
@@ -168,7 +169,8 @@ impl TopK {
         list
     }
 
-    /// Counts `increment` occurrences of an item. Returns the item that this expels from the top k.
+    /// Counts `increment` occurrences of an item. If this pushes another item out of the top k, returns that
+    /// other item.
     pub(crate) fn add(&mut self, item: &[u8], increment: u32) -> Option<Box<[u8]>> {
         let fingerprint = murmur32(item, FINGERPRINT_SEED);
         let mut rng = Rng::from_seed(u64::from(self.sequence) << 32 | u64::from(fingerprint));
@@ -196,8 +198,9 @@ impl TopK {
     }
 
     /// Returns the content of a cell after `challenger.count` occurrences of another item. Each occurrence
-    /// may decrement the owner's count. If that count reaches 0, the challenger takes over the cell. Its
-    /// count is then the occurrence that caused the takeover plus the remaining ones.
+    /// may decrement the owner's count. If that count reaches 0, the challenger takes over the cell. The
+    /// cell's count is then 1 for the occurrence that caused the takeover, plus the number of occurrences
+    /// that remain.
     fn contest(&self, mut owner: Counter, mut challenger: Counter, rng: &mut Rng) -> Counter {
         if self.decay == 1.0 {
             let certain = challenger.count.min(owner.count - 1);

@@ -17,7 +17,8 @@ use std::ops::Bound;
 pub struct ConsumerId(u32);
 
 impl ConsumerId {
-    /// The owner of an entry that was nacked, or that was loaded but not yet assigned.
+    /// Marks an entry without an owner: one that was nacked, or that was loaded but not yet assigned to a
+    /// consumer.
     const NO_OWNER: ConsumerId = ConsumerId(u32::MAX);
 }
 
@@ -94,7 +95,8 @@ pub struct ConsumerGroup {
     name: Box<[u8]>,
     /// The last delivered ID.
     pub last_id: StreamId,
-    /// Number of entries ever added up to `last_id`, including deleted ones, or `None` if unknown.
+    /// Number of entries ever added to the stream with an ID of at most `last_id`, including deleted entries.
+    /// `None` if the number is unknown.
     pub entries_read: Option<u64>,
     pending: BTreeMap<StreamId, PendingEntry>,
     /// Pending IDs ordered by delivery time. Built on first use and maintained from then on.

@@ -83,8 +83,8 @@ impl IdmpState {
         self.producers.get(producer)?.entries.get(message).copied()
     }
 
-    /// Records the entry that a message created, and evicts the producer's oldest records if it exceeds the
-    /// limit.
+    /// Records the entry that a message created. If the producer then has more records than the retention
+    /// allows, evicts the producer's oldest records.
     pub(crate) fn record(&mut self, producer: &[u8], message: &[u8], id: StreamId) {
         let name = match self.producers.get_key_value(producer) {
             Some((name, _)) => name.clone(),
@@ -144,7 +144,8 @@ impl IdmpState {
             IdmpState { added: self.added, duplicates: self.duplicates, ..IdmpState::new(self.retention) };
     }
 
-    /// Returns the numbers of producers and of records within the retention period.
+    /// Returns the number of producers and the number of records. Ignores records that are older than the
+    /// retention period, and producers that have only such records.
     pub(crate) fn counts(&self, now_ms: i64) -> (usize, usize) {
         let cutoff = self.retention_cutoff(now_ms);
         let (mut producers, mut messages) = (self.producers.len(), self.messages);

@@ -81,7 +81,7 @@ pub(crate) struct StreamMeta {
     pub last_id: StreamId,
     /// The highest ID deleted by `XDEL`.
     pub max_deleted_id: StreamId,
-    /// Number of entries ever added. At least `len` and the `entries_read` of every group.
+    /// Number of entries ever added. Never less than `len`, or than the `entries_read` of any group.
     pub entries_added: u64,
 }
 
@@ -144,7 +144,8 @@ impl StreamMeta {
 /// The ID argument of `XADD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdSpec {
-    /// `*`: the current time, or the successor of the last ID if the time is not greater.
+    /// `*`: an ID made from the current time. If that ID would not exceed the last ID, the successor of the
+    /// last ID is used instead.
     Auto,
     /// `<ms>-*`: the next sequence number in this millisecond.
     AutoSeq(u64),
@@ -202,8 +203,8 @@ pub(crate) fn view_mut(entry: &mut Entry) -> &mut Stream {
 /// stream data that needs the RDB format of Redis 8.6 or later.
 static FEATURES_USED: [AtomicBool; 2] = [AtomicBool::new(false), AtomicBool::new(false)];
 
-/// Returns true if this process has ever stored a stream. If not, an RDB does not need a version with the
-/// newer stream types.
+/// Returns true if this process has ever stored a stream. An RDB file then needs a format version that has
+/// the newer stream types.
 pub(crate) fn were_streams_used() -> bool {
     FEATURES_USED[0].load(Ordering::Relaxed)
 }
@@ -363,8 +364,8 @@ impl Stream {
         deleted
     }
 
-    /// Sets the last ID and, optionally, the other two counters (`XSETID`). `last_id` must not be less than
-    /// the ID of the last live entry.
+    /// Sets the last ID and, if they are given, `entries_added` and `max_deleted_id` (`XSETID`). `last_id`
+    /// must not be less than the ID of the last live entry.
     pub(crate) fn set_id(
         &mut self,
         last_id: StreamId,
@@ -463,8 +464,9 @@ impl Stream {
         (idle, left_ms)
     }
 
-    /// Delivers up to `count` new entries (0 means all) to a group, calling `each` after the group has
-    /// advanced to each entry. If `consumer` is `None` (`NOACK`), the entries do not become pending.
+    /// Delivers up to `count` new entries (0 means all) to a group, and calls `each` for every entry, after
+    /// the group's last ID has advanced to that entry. If `consumer` is `None` (`NOACK`), the entries do not
+    /// become pending.
     pub fn deliver(
         &mut self,
         group: &[u8],
@@ -553,7 +555,8 @@ impl Stream {
     /// Redis versions could store a length that is too high.
     ///
     /// # Errors
-    /// Fails if the nodes are missing, have more entries than `meta.len`, or have an entry after the last ID.
+    /// Fails if the loaded nodes contradict `meta`: they have no entries although `meta.len` is positive,
+    /// they have more entries than `meta.len`, or they have an entry after `meta.last_id`.
     pub(crate) fn load_meta(&mut self, meta: StreamMeta) -> Result<(), CorruptValue> {
         let is_len_plausible = if self.is_empty() { meta.len == 0 } else { meta.len >= self.meta.len };
         let fits = is_len_plausible && self.last_entry_id().is_none_or(|id| id <= meta.last_id);

@@ -1,11 +1,12 @@
 //! The format of one stream node: a listpack of entries, byte for byte the same as in Redis. IDs are stored
 //! relative to the node's first ID, the *master* ID.
 //!
-//! - The header (Redis: master entry) has the live count, the deleted count, the number of fields of the
-//!   first entry, their names, and a 0.
-//! - Each entry has flags and the deltas of its ID from the master ID. If its fields match the header, only
-//!   the values follow; otherwise the field count and the field-value pairs follow. The entry ends with the
-//!   number of its preceding elements, which allows backward iteration.
+//! - The header (Redis: master entry) has the number of live entries, the number of deleted entries, the
+//!   number of fields in the first entry, the names of those fields, and a 0.
+//! - Each entry has flags and the deltas of its ID from the master ID. If the entry has the same field names
+//!   as the header, only the values follow; otherwise the field count and the field-value pairs follow. The
+//!   last element of the entry holds the number of the entry's other elements, which allows backward
+//!   iteration.
 //! - A deleted entry stays in place with a flag set.
 
 use super::id::StreamId;
@@ -60,7 +61,8 @@ pub struct StreamEntry<'a> {
     fields: usize,
     /// Offset of the first field name in the header. Used only with `SAME_FIELDS`.
     names_at: usize,
-    /// Offset of the first value, or of the first field-value pair without `SAME_FIELDS`.
+    /// With `SAME_FIELDS`, the offset of the first value. Otherwise, the offset of the first field-value
+    /// pair.
     data_at: usize,
 }
 

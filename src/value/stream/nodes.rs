@@ -1,5 +1,5 @@
-//! The nodes of a stream, ordered by master ID. Full nodes are trimmed to size and stored in a B-tree, and
-//! the growing last node is stored separately. A short stream therefore needs no tree, and an append needs no
+//! The nodes of a stream, ordered by master ID. Full nodes are shrunk to fit and stored in a B-tree, and the
+//! growing last node is stored separately. A short stream therefore needs no tree, and an append needs no
 //! lookup.
 
 use super::id::StreamId;

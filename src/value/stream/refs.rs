@@ -90,8 +90,8 @@ impl Stream {
         self.finish_trim(removed)
     }
 
-    /// Updates the metadata after a trim. A trim that left holes updates the maximum deleted ID like `XDEL`,
-    /// because the lag computation depends on it.
+    /// Updates the metadata after a trim. If the trim kept an entry and deleted a newer one, updates the
+    /// maximum deleted ID, as `XDEL` does. The computation of a group's lag depends on that ID.
     fn finish_trim(&mut self, removed: RemovedIds) -> RemovedIds {
         if let Some(last) = removed.entries.last() {
             if removed.has_holes {

@@ -8,7 +8,8 @@ use aikv_timeseries::file::{self, FieldSink, FieldSource};
 
 pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::TimeSeries, name: "TSDB-TYPE", load };
 
-/// Returns the series in an entry. For a core type, this compares only the tag.
+/// Returns the series in an entry. If the entry holds a core type such as a string, only the entry's type tag
+/// is read.
 #[inline]
 pub(crate) fn view(entry: &Entry) -> Option<&Series> {
     if entry.kind() == ValueType::TimeSeries.tag() { module_type::view(entry) } else { None }
@@ -75,8 +76,8 @@ impl ModuleValue for Series {
         file::version(self)
     }
 
-    /// Unlike in Redis, a `DUMP` payload includes the rules, because AOF rewrites, slot migrations and
-    /// imports consist of such payloads.
+    /// Unlike in Redis, a `DUMP` payload includes the compaction rules of the series. AOF rewrites, slot
+    /// migrations and imports consist of such payloads, and would otherwise lose the rules.
     fn save(&self, key: &[u8], emit: &mut dyn FnMut(ModuleField<'_>)) {
         file::save(self, key, &mut Sink(emit));
     }

@@ -150,7 +150,8 @@ impl<'a> Parser<'a> {
         taken
     }
 
-    /// Returns the error for the next token. Like Redis, it quotes the text after an unknown operator.
+    /// Returns the error for the next token. As in Redis, the error for an unknown operator quotes the text
+    /// that follows the operator.
     fn unexpected(&mut self) -> SyntaxError<'a> {
         let word = self.take_while(|byte| byte.is_ascii_alphabetic() || b"=&|".contains(&byte));
         SyntaxError { near: if word.is_empty() || self.rest.is_empty() { self.text } else { self.rest } }
@@ -261,7 +262,7 @@ impl<'a> Operand<'a> {
         }
     }
 
-    /// As in Redis, everything that is not a number or numeric text counts as 0.
+    /// Converts the operand to a number. As in Redis, null, lists and non-numeric text count as 0.
     fn number(self) -> f64 {
         match self {
             Operand::Number(number) => number,
@@ -288,7 +289,8 @@ impl<'a> Operand<'a> {
         }
     }
 
-    /// Returns the work of reading the operand once, without the items of a list.
+    /// Returns the cost of reading the operand once, in steps of the budget. The items of a list are not
+    /// counted.
     fn steps(self) -> usize {
         if let Operand::Text(text) = self { 1 + text.len() / BYTES_PER_STEP } else { 1 }
     }

@@ -1,7 +1,8 @@
 //! The vector set type of Redis 8: named vectors with optional JSON attributes, searchable by cosine
 //! similarity. The vectors and their graph are in a [`VectorIndex`].
 //!
-//! - `attributes`, `filter`: the attributes of an element, and the `FILTER` expressions that select by them.
+//! - `attributes`, `filter`: the attributes of an element, and the `FILTER` expressions that select elements
+//!   by their attributes.
 //! - `projection`: the matrix of `REDUCE`.
 //! - `search`: similarity searches in time slices.
 //! - `module_type`: RDB encoding, memory usage, copying and defragmentation.
@@ -203,7 +204,8 @@ impl VectorSet {
         }
     }
 
-    /// Removes an element, and returns true if it existed. The last element takes over its ID.
+    /// Removes an element, and returns true if it existed. The element with the highest ID takes over the ID
+    /// of the removed element.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         let Some(id) = self.ids.remove(name) else { return false };
         // `set_attributes` also adds `id` to `changes`, so that running searches notice the removal.

@@ -1,11 +1,13 @@
 //! Implements vector sets as a module type, with the RDB encoding of Redis 8.
 //!
 //! The header has the dimension, the number of elements, `quantization | M << 8`, the flags, and optionally
-//! the input dimension and matrix of a projection. Each element has its name, its attributes if the flag is
-//! set, its encoded vector (the *code*), and a counted list of integers:
+//! the input dimension and matrix of a projection. Each element has its name, its attributes if the flags
+//! include `HAS_ATTRIBUTES`, its encoded vector (the *code*), and a list of integers preceded by its length.
+//! The list has:
 //!
 //! 1. An ID, and `top level | version << 24`.
-//! 2. For each level: the number of links, their capacity and their IDs. Version 1 adds the longest link.
+//! 2. For each level: the number of links, the capacity of the link list, and the IDs of the linked elements.
+//!    If `version` is 1, one more integer describes the longest link.
 //! 3. The bits of two floats: `range << 32 | norm`.
 //!
 //! AiKv writes version 0, for which Redis computes the longest links itself.
@@ -87,7 +89,8 @@ fn load_params(input: &mut dyn FieldReader) -> Option<SavedParams> {
     (remaining == 0 && version <= 1).then_some(SavedParams { id, levels, range, norm })
 }
 
-/// Replaces the IDs in links with positions. Returns `None` if an ID is repeated or unknown.
+/// Replaces each saved ID in the links with the position of that element in `params`. Returns `None` if an ID
+/// is repeated or unknown.
 fn resolve_links(params: Vec<SavedParams>) -> Option<Vec<SavedNode>> {
     let positions: HashMap<u64, u32, foldhash::fast::RandomState> =
         params.iter().map(|node| node.id).zip(0..).collect();

@@ -3,7 +3,8 @@
 use crate::budget::{Budget, Exceeded};
 use aikv_sys::simd::dot_f32;
 
-/// Applying a matrix of this size costs about as much as linking an element, and is not charged.
+/// Applying a matrix is charged to the request budget only for the bytes beyond this size. A matrix of this
+/// size costs about as much as linking an element into the graph.
 const FREE_MATRIX_BYTES: usize = 4 << 20;
 /// The bytes of a matrix that can be applied in one step of the budget.
 const APPLIED_BYTES_PER_STEP: usize = 64;

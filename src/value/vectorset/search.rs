@@ -14,10 +14,11 @@ use std::collections::{BTreeSet, VecDeque};
 /// The list of recent changes holds one ID per this many elements of the set, up to [`MAX_RECENT_CHANGES`].
 const ELEMENTS_PER_RECENT_CHANGE: usize = 8;
 const MAX_RECENT_CHANGES: usize = 4_096;
-/// The steps of the request budget in one unit of work of a [`Search`].
+/// One unit of work of a [`Search`] equals this many steps of the request budget.
 const STEPS_PER_WORK_UNIT: usize = 2;
 
-/// The IDs whose element was most recently updated, removed or replaced by another one.
+/// The node IDs affected by the most recent changes. An ID is recorded when its element is updated or
+/// removed, or when another element takes over the ID.
 #[derive(Clone, Default)]
 pub(super) struct RecentChanges {
     ids: VecDeque<NodeId>,
@@ -98,8 +99,8 @@ impl SetSearch {
         SetSearch(Box::new(State { query, search, set_uid: set.uid, changes_at_start: set.changes.total }))
     }
 
-    /// Continues the search for about `steps` times 10 ns. If the filter exceeds the budget, results are
-    /// missing.
+    /// Continues the search for about `steps` times 10 ns. If evaluating the filter exceeds the budget, the
+    /// results are incomplete.
     pub(crate) fn step(mut self, set: &VectorSet, budget: &Budget, steps: usize) -> SearchStep {
         if set.uid != self.0.set_uid {
             return SearchStep::Outdated;

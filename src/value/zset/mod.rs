@@ -179,8 +179,8 @@ impl<'a> ZsetView<'a> {
         }
     }
 
-    /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan`. A listpack
-    /// is returned in one call.
+    /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan`. For a
+    /// listpack, one call visits all members.
     pub(crate) fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>, f64)) -> u64 {
         match self {
             ZsetView::Skiplist(set) => {
@@ -210,7 +210,7 @@ pub(crate) fn prepare(entry: &mut Entry, limits: &ZsetLimits, adding: usize, lon
 
 /// Adds a member or updates its score, which must not be NaN. Returns the previous score, if any.
 pub fn set(entry: &mut Entry, limits: &ZsetLimits, member: &[u8], score: f64) -> Option<f64> {
-    // A listpack stores -0 as 0. Adding 0 does the same for a tree, so that replies do not depend on the
+    // A listpack stores -0 as 0. Adding 0.0 turns -0 into 0 for a tree too. Replies then do not depend on the
     // encoding, which may differ on a replica or after a restart.
     let score = score + 0.0;
     if let ZsetView::Listpack(bytes) = view(entry) {
@@ -300,8 +300,8 @@ pub(super) fn load(new_key: NewKey<'_>, limits: &ZsetLimits, bytes: &[u8]) -> Re
     Ok(entry)
 }
 
-/// Returns true if a listpack is sorted by score and member. The loader sorts any other listpack by
-/// converting it to a tree.
+/// Returns true if a listpack is sorted by score and member. If a loaded listpack is unsorted, the loader
+/// sorts it by converting it to a tree.
 fn is_sorted(lp: &[u8]) -> bool {
     let mut before: Option<(ListpackValue<'_>, f64)> = None;
     ZsetIter::Listpack(listpack::iter(lp), Direction::Forward).all(|(member, score)| {

@@ -102,7 +102,7 @@ pub(super) fn insert(lp: &mut impl Buffer, old: Option<usize>, member: &[u8], sc
         if keeps_position(lp.bytes(), old, score) { old } else { insert_offset(lp.bytes(), member, score) };
     let (len, second) = (lp.bytes().len(), listpack::after(lp.bytes(), old));
     listpack::replace(lp, second, element);
-    // Rotate the pair past the pairs between its old and new positions.
+    // Move the pair to its new position by rotating the bytes between the old and the new position.
     let bytes = lp.bytes_mut();
     let end = listpack::after(bytes, second);
     if at <= old {
@@ -113,8 +113,9 @@ pub(super) fn insert(lp: &mut impl Buffer, old: Option<usize>, member: &[u8], sc
     }
 }
 
-/// Returns true if the member at `at` keeps its position with the score `new`. Conservatively returns false
-/// if a neighbor has the same score, because the members would then have to be compared.
+/// Returns true if the member at `at` would keep its position after its score changed to `new`.
+/// Conservatively returns false if a neighbor's score equals `new`, because the members would then have to be
+/// compared.
 fn keeps_position(bytes: &[u8], at: usize, new: f64) -> bool {
     let next_at = listpack::after(bytes, listpack::after(bytes, at));
     let after = (next_at < listpack::end(bytes)).then(|| get(bytes, next_at).1);
