@@ -77,8 +77,8 @@ impl Subscriptions {
         names.take(max).cloned().collect()
     }
 
-    /// Switches to the new allocation returned by `Pubsub::defrag_name`, if the client is subscribed to that
-    /// name.
+    /// If the client is subscribed to `name`, replaces the client's reference to the old allocation with
+    /// `name`, the new allocation from [`Pubsub::defrag_name`].
     pub(crate) fn replace_name(&mut self, kind: SubscriptionKind, name: &ChannelName) {
         let names = &mut self.names[kind as usize];
         if names.contains(name) {

@@ -1,6 +1,6 @@
 //! MurmurHash2, by Austin Appleby (public domain). The formats of HyperLogLogs and sketches depend on it.
 
-/// MurmurHash64A, with the result of a little-endian CPU.
+/// MurmurHash64A. Reads the input as little-endian words, so the hash is the same on every CPU.
 pub(super) fn murmur64a(bytes: &[u8], seed: u64) -> u64 {
     const M: u64 = 0xc6a4_a793_5bd1_e995;
     const R: u32 = 47;
@@ -19,7 +19,7 @@ pub(super) fn murmur64a(bytes: &[u8], seed: u64) -> u64 {
     hash ^ hash >> R
 }
 
-/// The 32-bit MurmurHash2, with the result of a little-endian CPU.
+/// The 32-bit MurmurHash2. Reads the input as little-endian words, so the hash is the same on every CPU.
 pub(super) fn murmur32(bytes: &[u8], seed: u32) -> u32 {
     const M: u32 = 0x5bd1_e995;
     let mut hash = seed ^ bytes.len() as u32;

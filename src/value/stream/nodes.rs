@@ -138,8 +138,8 @@ impl NodeTree {
         EntryRange { nodes, cursor: None, start, end, direction }
     }
 
-    /// Defragments some nodes, starting at master ID `from`. The first step also moves the last node and
-    /// rebuilds the tree if it is small. Returns the ID at which to resume, or `None` when done.
+    /// Defragments some nodes, starting at master ID `from`. The first step also defragments the last node
+    /// and, if the tree is small, rebuilds the tree. Returns the ID at which to resume, or `None` when done.
     pub(super) fn defrag_step(&mut self, from: StreamId, defragger: &mut Defragger) -> Option<StreamId> {
         if from == StreamId::MIN {
             rebuild_map(&mut self.full, defragger);

@@ -28,7 +28,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) const DEFAULT_M: usize = 16;
 pub(crate) const MAX_M: usize = 4_096;
-/// The number of candidates for the links of a new element, unless `VADD` has the option `EF`.
+/// The default for the `EF` option of `VADD`: how many candidates are considered when choosing the neighbors
+/// of a new element.
 pub(crate) const DEFAULT_BUILD_EF: usize = 200;
 /// The average size of an entry of [`VectorSet::ids`], including spare room in the nodes of the tree.
 const NAME_ENTRY_BYTES: usize = 36;

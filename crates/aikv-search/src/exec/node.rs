@@ -115,7 +115,7 @@ impl Node {
         std::mem::take(&mut self.matches)
     }
 
-    /// Returns the children of a union or an optional clause that match a document.
+    /// Returns the children that match document `id`. This node must be a union or an optional clause.
     pub(super) fn matching_children(&self, id: DocId) -> impl Iterator<Item = &Node> {
         self.children().iter().filter(move |child| child.matches.contains(id.0))
     }

@@ -194,7 +194,8 @@ impl<K: Key> ValueIndex<K> {
     }
 
     fn remove_from_set(&mut self, key: &K, id: DocId) {
-        // The set is already gone if the document had the value twice.
+        // If a document has the same value twice, this function is called twice for that value. The first
+        // call may already have removed the set.
         let Some(set) = self.sets.get_mut(key) else { return };
         self.heap_bytes -= set.heap_bytes();
         set.remove(id.0);
