@@ -65,8 +65,8 @@ enum State {
 }
 
 /// Collects the parts of one client request. The caller passes each response to [`Gather::on_message`]. The
-/// caller runs [`Gather::poll`] after each response and at the time that [`Gather::next_poll`] returns, and
-/// sends the messages from [`Gather::take_outgoing`].
+/// caller runs [`Gather::poll`] after each response, and also when the deadline from [`Gather::next_poll`] is
+/// reached. The caller sends the messages from [`Gather::take_outgoing`].
 pub struct Gather {
     id: GatherId,
     audience: Audience,
@@ -107,7 +107,8 @@ impl Gather {
         std::mem::take(&mut self.outgoing)
     }
 
-    /// Returns when [`Gather::poll`] is due if no message arrives and the topology stays the same.
+    /// Returns the deadline for the next call to [`Gather::poll`]. A response or a topology change may
+    /// require an earlier call.
     pub fn next_poll(&self) -> MonoMs {
         match self.state {
             State::Waiting(until) => until,
@@ -186,8 +187,9 @@ impl Gather {
         Ok(())
     }
 
-    /// Queries the targets of key-by-key migrations for the keys that the source no longer had. Keys move
-    /// only toward the target, which is queried after the source responds, so no key is missed.
+    /// Sends a follow-up request for each slot that is migrating key by key. The request asks the migration's
+    /// target for the keys that the source no longer had. Keys move only toward the target, which is queried
+    /// after the source responds, so no key is missed.
     fn follow_keys(
         &mut self,
         topology: &Topology,

@@ -38,7 +38,8 @@ pub struct JoinDecision {
     pub proposal: Option<TopologyChange>,
 }
 
-/// How closely a listed node resembles a new one with the same port, weakest first.
+/// How closely a node in the topology resembles a new node. Every variant also requires equal ports. The
+/// variants are ordered from the weakest match to the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Resemblance {
     Address,

@@ -197,9 +197,10 @@ impl EmptyNode {
     fn advance_founding(&mut self, view: View<'_>) -> Result<Decision, WaitReason> {
         let View { profile, settings, round } = view;
         // Wait unless every accepted plan has a majority of its founders among the responders. Another node
-        // may have started such a plan, and the resulting cluster needs a majority of its founders to accept
-        // writes. If a majority responded as empty, that cluster had accepted no writes, so its plan can be
-        // abandoned safely. Otherwise, the missing founders may have accepted writes.
+        // may already have started any of the accepted plans. The resulting cluster can accept writes only if
+        // a majority of its founders have started. If a majority responded as empty, that cluster had
+        // accepted no writes, so its plan can be abandoned safely. Otherwise, the missing founders may have
+        // accepted writes.
         if let Some(plan) = self.accepted.iter().find(|plan| !plan.has_majority_in(round)) {
             return Err(WaitReason::LostFounders(plan.cluster_id()));
         }

@@ -197,10 +197,10 @@ impl Round {
         Round { seed_count, ..self }
     }
 
-    /// Returns true if the seeds that did not respond could be a second set of `founders` nodes. That
-    /// requires enough entries in `cluster-seeds` for two such sets, and enough addresses without a response.
-    /// The second condition alone is not enough, because a name often also resolves to an IPv6 address on
-    /// which no node listens.
+    /// Returns true if the seeds that did not respond could be a second, complete set of founders. `founders`
+    /// is the number of nodes in such a set. A second set is possible only if `cluster-seeds` has enough
+    /// entries for two sets, and enough addresses did not respond. The second condition alone is not enough,
+    /// because a name often also resolves to an IPv6 address on which no node listens.
     pub(super) fn may_hide_founders(&self, founders: usize) -> bool {
         self.seed_count >= 2 * founders && self.strangers.len() + self.failures.len() >= founders
     }

@@ -5,8 +5,9 @@ use crate::ids::{GroupId, MemberId, NodeId};
 use crate::topology::Topology;
 use std::collections::BTreeMap;
 
-/// A report that is older than this no longer shows that its sender is alive. A group is down if no report
-/// has shown it serving for this long. The timeout is several times the duration of a failover.
+/// A report that is older than this no longer shows that its sender is alive. A group counts as down once
+/// this much time has passed since the last report that showed the group serving. The timeout is several
+/// times the duration of a failover.
 pub(super) const REPORT_TIMEOUT_US: u64 = 2_000_000;
 
 pub(super) struct ReceivedReport {

@@ -21,7 +21,7 @@ pub struct HealthLog {
 #[derive(Default)]
 struct GroupHistory {
     last_served_us: Option<u64>,
-    /// When the group was first seen or last up.
+    /// When the group was last up. If the group has never been up, this is when the monitor first saw it.
     last_up_us: u64,
     /// The last warning that the group is down. `None` if the group has been up since.
     outage: Option<Outage>,

@@ -36,7 +36,7 @@ const WRITE_INTERVAL_US: u64 = 400_000;
 struct Coverage {
     crashes: u64,
     wipes: u64,
-    /// Plans that a node accepted in place of another.
+    /// Number of times that a node replaced its accepted plan with a different plan.
     replaced_plans: u64,
     admissions: u64,
     /// Runs in which more disks were wiped than the layout tolerates.
