@@ -34,8 +34,9 @@ pub enum ClusterMessage {
     Raft { group_id: GroupId, envelope: RaftMessage },
     /// A topology proposal, forwarded to the metadata leader. The text becomes the log entry.
     Propose(String),
-    /// A liveness signal from `node_id`, which other nodes relay to the metadata leader. `proposal` is the
-    /// node's oldest pending proposal as in [`ClusterMessage::Propose`], or empty.
+    /// A liveness signal from `node_id`, which other nodes relay to the metadata leader. `proposal` is that
+    /// node's oldest pending proposal, in the same format as in [`ClusterMessage::Propose`]. The string is
+    /// empty if no proposal is pending.
     LeaderProbe { node_id: NodeId, proposal: String },
     /// The meaning depends on the receiver. For the shard's leader, the message is a request to transfer
     /// leadership to `member_id`. For `member_id` itself, this is an invitation to take over. A member that
@@ -68,7 +69,7 @@ pub enum ClusterMessage {
     MigrationChunk(MigrationChunk),
     /// The target primary's response to a chunk of migration data.
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
-    /// A request to all shards, or a response to one. Requires protocol version
+    /// A request to all shards, or a response to such a request. Requires protocol version
     /// [`crate::version::SEARCH_VERSION`].
     FanOut(FanOutMessage),
 }

@@ -84,8 +84,8 @@ impl SessionKey {
         LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("a tag is as long as a key"))
     }
 
-    /// Encrypts a message. The nonce is random, because a replayed request makes the responder use the same
-    /// key again.
+    /// Encrypts a message. A replayed request makes the responder encrypt with the same key again. The
+    /// cipher's nonce is therefore random, so that it does not repeat for that key.
     fn seal(&self, purpose: &str, message: &impl Serialize) -> String {
         let mut data = serde_json::to_vec(message).expect("all map keys are strings or integers");
         let mut nonce = [0; NONCE_LEN];
@@ -137,7 +137,7 @@ enum Awaiting {
 
 /// The result of one reply.
 pub enum Progress {
-    /// Send [`Initiator::command`] again.
+    /// The exchange is not finished. Get the next command from [`Initiator::command`] and send it.
     Continue,
     Finished(MeetResponse),
 }

@@ -26,7 +26,8 @@ pub enum MeetRequest {
         /// False for a standalone server.
         is_node: bool,
     },
-    /// A standalone receiver switches to cluster mode.
+    /// Carries the initiator's view of its cluster. If the receiver is a standalone server, this request
+    /// makes it switch to cluster mode.
     Join(Box<Introduction>),
     /// Not part of a `CLUSTER MEET`; see [`crate::formation`].
     Probe(Box<ProbeRequest>),
@@ -85,7 +86,7 @@ pub struct Introduction {
     pub has_quorum: bool,
     /// The nodes of the topology that have sent this node a health report in the last few seconds.
     pub running_nodes: Vec<NodeId>,
-    /// The IP address at which the node sees the receiver.
+    /// The IP address of the server that receives this introduction, as seen from the sending node.
     pub receiver_host: String,
 }
 
@@ -170,11 +171,11 @@ impl Introduction {
         )))
     }
 
-    /// Checks that the merge would not replace a node of this cluster that is still running. If `other` lists
-    /// the same node ID, the node was either reset or copied, and the health reports tell the two cases
-    /// apart. A node that was reset stops sending reports to this cluster within seconds. If a second server
-    /// was started from a copy of the node's directory and then reset, the original node keeps sending
-    /// reports.
+    /// Checks that the merge would not replace a node of this cluster that is still running. A node ID that
+    /// appears in both topologies belongs to a node that was either reset or copied. The health reports tell
+    /// the two cases apart. A node that was reset stops sending reports to this cluster within seconds. If a
+    /// second server was started from a copy of the node's directory and then reset, the original node keeps
+    /// sending reports.
     fn check_no_running_twin(&self, other: &Introduction) -> Result<(), MeetError> {
         let is_replaced = |node_id: &&NodeId| {
             let entries = self.topology.nodes.get(*node_id).zip(other.topology.nodes.get(*node_id));

@@ -18,9 +18,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 pub enum FailoverMode {
     /// No option or `FORCE`: requests a leadership transfer, or starts an election if there is no leader.
     Elect(FailoverWait),
-    /// `TAKEOVER`: first tries a regular failover. After that, the takeover replaces the shard's group or the
-    /// metadata group if that group has no quorum. The field is the proposal ID under which the result is
-    /// reported.
+    /// `TAKEOVER`: first tries a regular failover. After that, the takeover checks the shard's group and the
+    /// metadata group, and replaces each one that has no quorum. The field is the proposal ID under which the
+    /// result is reported.
     Takeover(ProposalId),
 }
 
@@ -73,9 +73,9 @@ pub enum ClusterEvent {
     Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },
     /// Data of a slot migration to this shard.
     MigrationChunk { from: NodeId, chunk: MigrationChunk },
-    /// The target's response to a chunk of a slot migration from this shard.
+    /// This shard is migrating slots, and the target has responded to a chunk of the data.
     MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
-    /// A request to all shards, or a response to one.
+    /// A request to all shards, or a response to such a request.
     FanOut { from: NodeId, message: FanOutMessage },
     /// [`SharedRaftStatus::followers`] changed while the main thread had set `watch_followers`.
     FollowersAdvanced,
@@ -137,7 +137,8 @@ pub struct SharedRaftStatus {
     pub is_voter: AtomicBool,
     /// Member ID of the shard's leader, or 0 if no leader is in contact.
     pub(super) leader_id: AtomicU64,
-    /// No node has been in contact for an election timeout, so the others may have elected a new primary.
+    /// This node has been out of contact with all other nodes for an election timeout, so the others may have
+    /// elected a new primary.
     pub is_partitioned: AtomicBool,
     /// The metadata group has had no reachable leader for seconds, so the topology may be outdated.
     pub is_topology_stale: AtomicBool,
@@ -156,7 +157,8 @@ pub struct SharedRaftStatus {
     pub watch_followers: AtomicBool,
     /// The replication offset, for the node's report. Written by the main thread.
     pub repl_offset: AtomicU64,
-    /// The node is loading its data, for the node's report. Written by the main thread.
+    /// True while the node is loading its data. The node's health report includes this flag. Written by the
+    /// main thread.
     pub is_loading: AtomicBool,
     /// The address of the metrics port, for the node's report. Set by the main thread if the port is open.
     pub metrics_address: OnceLock<SocketAddr>,

@@ -207,7 +207,7 @@ impl Groups {
         self.iter_mut().find(|(_, group)| group.id() == id)
     }
 
-    /// Returns the member `id` of a shard.
+    /// Returns the local shard member whose ID is `id`.
     pub(super) fn find_shard_member(&mut self, id: MemberId) -> Option<&mut RaftGroup> {
         let shards = [&mut self.data].into_iter().chain(&mut self.others);
         shards.map(|local| &mut local.group).find(|group| group.id() == id)

@@ -11,10 +11,10 @@ use crate::topology::{Topology, TopologyChange};
 const MERGE_RETRY_US: u64 = 250_000;
 
 impl MultiRaft {
-    /// Requests a pending merge by sending the frozen topology to the *contact node*, the node of the other
-    /// cluster with which the merge was arranged. Every node sends the request, because some nodes may be
-    /// unable to reach the contact node. A node without a metadata leader sends nothing, because its cluster
-    /// may have aborted the merge long ago.
+    /// Requests a pending merge by sending the frozen topology to the *contact node*. That node belongs to
+    /// the other cluster and was chosen when the merge was arranged. Every node sends the request, because
+    /// some nodes may be unable to reach the contact node. A node that has no metadata leader sends nothing.
+    /// Its topology may be outdated and still show a merge that the cluster aborted long ago.
     pub(super) fn send_merge_request(&mut self, ready: &mut MultiRaftReady) {
         let meta = self.groups.meta();
         if let Some(merge) = &meta.topology().merging_into
@@ -63,8 +63,8 @@ impl MultiRaft {
         }
     }
 
-    /// Records the nodes that have just joined as seen now, so that each gets a full `cluster-node-timeout`
-    /// to respond.
+    /// Sets the last-seen time of each newly joined node to the current time, so that the node gets a full
+    /// `cluster-node-timeout` to respond.
     pub(super) fn watch_joined_nodes(&mut self) {
         let meta = self.groups.meta();
         let topology = meta.topology();

@@ -169,9 +169,10 @@ pub fn recover_topology(members: &[RecoveredMember]) -> Option<Topology> {
     replay_topology(current_meta_member(members)?)
 }
 
-/// Returns the current metadata member. A crash during a merge or takeover can leave several. A member that
-/// has a topology takes precedence over one that has none yet. A member is skipped if a merge has replaced it
-/// and the replacement has a topology. Among the remaining members, the one with the highest group ID wins.
+/// Returns the current metadata member. A crash during a merge or takeover can leave several metadata members
+/// on disk. This function first excludes each member that a merge has replaced, provided that the replacement
+/// has a topology. Among the remaining members, those that have a topology take precedence, and the highest
+/// group ID breaks a tie.
 pub(super) fn current_meta_member(members: &[RecoveredMember]) -> Option<&RecoveredMember> {
     let metas = || members.iter().filter(|recovered| recovered.group_id.is_meta());
     let has_topology = |recovered: &RecoveredMember| !recovered.log.snapshot.data.is_empty();

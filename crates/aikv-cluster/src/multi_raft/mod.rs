@@ -61,8 +61,8 @@ use takeover::PendingTakeover;
 /// Time without a leader after which a group's local state is considered stale.
 const LEADERLESS_TIMEOUT_US: u64 = 3_000_000;
 
-/// A longer gap between ticks means that this thread was paused. Such a gap does not count toward the
-/// timeouts of other nodes.
+/// If the gap between two ticks is longer than this threshold, the Raft thread was paused. Such a gap does
+/// not count toward the timeouts of other nodes.
 const PAUSE_THRESHOLD_US: u64 = 100_000;
 
 /// Interval of the periodic cluster checks.
@@ -114,7 +114,7 @@ pub struct MultiRaft {
     /// The node from which each member last sent a message. Used to reach members that are not in the
     /// topology.
     routes: BTreeMap<MemberId, NodeId>,
-    /// RDB files that no log has adopted yet.
+    /// RDB files that no log has adopted as its snapshot yet.
     unclaimed_files: Vec<Bytes>,
     /// The highest term for which this node has proposed itself as primary.
     announced_term: Term,
