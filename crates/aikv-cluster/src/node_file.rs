@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 const DEFAULT_DIR: &str = "cluster";
 /// Lock file that keeps other processes out of the node directory.
 pub(crate) const LOCK_FILE: &str = "lock";
-/// Stored instead of the boot ID when unsynced WAL data may have been lost. The marker stays until every Raft
-/// member on this node has persisted its lost-tail flag, which records that the end of its log may be
-/// missing.
+/// Replaces the boot ID in the node file when unsynced WAL data may have been lost. The marker stays until
+/// every Raft member on this node has persisted its lost-tail flag. That flag records that the end of the
+/// member's log may be missing.
 const LOST_MARKER: &str = "lost";
 /// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
 const COPIED_MARKER: &str = "copied";
@@ -24,8 +24,8 @@ pub(crate) const PORT_FILE: &str = "port";
 const CLUSTER_PORT_FILE: &str = "link-port";
 /// See [`crate::formation::plan_file`].
 pub(crate) const PLAN_FILE: &str = "plans";
-/// Lists the RDB files that this server has saved. The RDB files are outside the node directory, so a reset
-/// of the node keeps this list.
+/// Lists the RDB files that this server has saved. A reset of the node does not delete the RDB files, because
+/// they are outside the node directory. The reset therefore keeps this list too.
 pub const RDB_LIST_FILE: &str = "rdb-files";
 /// File in which a node with `cluster-mode single` stores its latest copy of the replicated ACL users, one
 /// per line.
@@ -40,7 +40,8 @@ fn dir_for_port(port: u16) -> PathBuf {
 }
 
 /// Returns true if the port-specific directory has a node file. A server can become a cluster node at run
-/// time, without `cluster-enabled yes`. After a restart, this check shows that the server is a cluster node.
+/// time, without `cluster-enabled yes`. When such a server restarts, it uses this check to find out that it
+/// is a cluster node.
 pub fn has_node_file(port: u16) -> bool {
     dir_for_port(port).join("node").exists()
 }
@@ -54,9 +55,9 @@ pub struct FoundNodeDir {
     pub needs_cluster_enabled: bool,
 }
 
-/// Returns the directories in the data directory that have a node file and Raft members. Directories without
-/// members are omitted, because they hold no data. A server leaves such a directory behind if it fails to
-/// start or never reaches its cluster.
+/// Searches the data directory and returns each node directory that has both a node file and Raft members.
+/// Directories without members are omitted, because they hold no data. A server leaves such a directory
+/// behind if it fails to start or never reaches its cluster.
 pub fn find_node_dirs() -> Vec<FoundNodeDir> {
     let inspect = |entry: fs::DirEntry| {
         let path = PathBuf::from(entry.file_name());
@@ -168,7 +169,7 @@ pub struct NodeIdentity {
     pub boot_id: String,
 }
 
-/// How much of the node's acknowledged state the node directory is known to contain at startup.
+/// Describes how much of the node's acknowledged state is certain to be in the node directory at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskIntegrity {
     /// Everything: the node shut down cleanly, or the page cache survived because the host did not reboot.
@@ -259,7 +260,8 @@ impl NodeIdentity {
         self.boot_id.clear();
     }
 
-    /// Makes the next start treat the directory as a copy, once the node file is written.
+    /// Marks the directory as a copy for the next start. The mark takes effect only after the caller writes
+    /// the node file.
     pub fn mark_copied(&mut self) {
         COPIED_MARKER.clone_into(&mut self.boot_id);
     }

@@ -110,8 +110,8 @@ impl Proposals {
         proposal.sent_to = leader_id;
     }
 
-    /// Removes an applied proposal and reports its result. The proposal is deferred instead if a merge in
-    /// progress caused its rejection and the main thread awaits the result.
+    /// Removes an applied proposal and reports its result. If the proposal was rejected because a merge is in
+    /// progress, and the main thread awaits the result, defers the proposal instead.
     pub(super) fn complete(
         &mut self,
         seq: u64,
@@ -141,9 +141,9 @@ impl Proposals {
         self.expire(0, u64::MAX, ready);
     }
 
-    /// Removes the proposals that have timed out and reports that their outcome is unknown. Proposals up to
-    /// `applied_seq` are treated the same way. Their effects reached this node inside a snapshot, so this
-    /// node never saw their results.
+    /// Removes the proposals that have timed out and reports that their outcome is unknown. Also removes the
+    /// proposals up to `applied_seq`, and reports their outcome as unknown too. Their effects reached this
+    /// node inside a snapshot, so this node never saw their results.
     pub(super) fn expire(&mut self, applied_seq: u64, now_us: u64, ready: &mut MultiRaftReady) {
         let is_overdue = |proposal: &InFlightProposal| now_us > proposal.created_us + PROPOSAL_TIMEOUT_US;
         for proposal in

@@ -65,9 +65,9 @@ impl MultiRaft {
     /// Starts and drops local members to match the topology, and sets the desired membership of each group.
     pub(super) fn reconcile_with_topology(&mut self, ready: &mut MultiRaftReady) {
         let topology = Arc::clone(self.topology());
-        // Act on the topology entry with this node's ID only if the entry has the ID of the local metadata
-        // member. Otherwise the entry may describe a copy of this node that was reset and then joined the
-        // cluster. Acting on such an entry would delete this node's data.
+        // The topology may have an entry for this node's ID. Act on that entry only if its `meta_member_id`
+        // matches the local metadata member. Otherwise the entry may describe a copy of this node that was
+        // reset and then joined the cluster. Acting on such an entry would delete this node's data.
         let meta_member_id = self.groups.meta().group.id();
         let is_listed =
             topology.nodes.get(&self.node_id).is_some_and(|node| node.meta_member_id == meta_member_id);
@@ -94,9 +94,9 @@ impl MultiRaft {
             if group.is_leader() { group.is_serving() } else { group.has_caught_up() };
         let topology_is_current = self.topology_is_current;
         if topology_is_current && is_listed {
-            // A crash while joining can leave the data member of the node's provisional single-node cluster.
-            // This topology has never listed that member, so mark it as assigned, which allows it to be
-            // dropped.
+            // If the node crashed while joining, it may still have the data member of its provisional
+            // single-node cluster. This topology has never listed that member. Mark the member as assigned
+            // anyway, so that the code below can replace and drop it.
             self.groups.mark_assigned([provisional_member_id(&self.node_id)].into_iter());
         }
         if let Some((shard_id, member_id)) = data_member
@@ -153,9 +153,9 @@ impl MultiRaft {
         }
     }
 
-    /// Creates a member that the topology assigns to this node. On a node that was restored from a copy, the
-    /// member starts as recovering, because it may already have run and acknowledged entries after the copy
-    /// was taken.
+    /// Creates a member that the topology assigns to this node. If the node was restored from a copy, the
+    /// member starts in the recovering state. The reason is that the original node may have created the same
+    /// member after the copy was taken, and that member may have acknowledged entries.
     fn create_empty_member(
         &mut self,
         shard_id: ShardId,
@@ -178,7 +178,7 @@ impl MultiRaft {
     }
 
     /// Proposes replacing the metadata member if its committed log conflicts with the leader's. That happens
-    /// when the cluster was restored from an older topology than this node has.
+    /// when the cluster was restored from a topology that is older than this node's topology.
     pub(super) fn replace_conflicting_meta_member(&mut self, ready: &mut MultiRaftReady) {
         let group = &self.groups.meta().group;
         if group.has_log_conflict() && !self.is_replacing_meta_member() {

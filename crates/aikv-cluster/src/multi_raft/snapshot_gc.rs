@@ -1,4 +1,5 @@
-//! Garbage collection of RDB snapshot files that the main thread wrote or a leader sent.
+//! Garbage collection of RDB snapshot files. These files are written by the main thread or received from a
+//! leader.
 //!
 //! A member's log *adopts* a file by making it the log's snapshot. A file is tracked here until that happens,
 //! and is deleted if no log adopts it. After adoption, the WAL deletes the file together with the snapshot

@@ -6,10 +6,10 @@ use crate::raft_group::Follower;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
-/// Time without a message from any node after which this node assumes that it is partitioned. Equals the
-/// default election timeout, so the others may have elected a new leader by then.
+/// If no message arrives from any node for this long, this node assumes that it is partitioned. The value
+/// equals the default election timeout, so the other nodes may have elected a new leader by then.
 const PARTITION_TIMEOUT_US: u64 = 400_000;
-/// Time without a message from any node after which this node assumes that no group uses its votes.
+/// If no message arrives from any node for this long, this node assumes that no group uses its votes.
 const UNUSED_VOTE_TIMEOUT_US: u64 = 1_000_000;
 /// Interval at which the shared status is refreshed while the main thread is not watching the followers.
 const STATUS_INTERVAL_US: u64 = 10_000;
@@ -31,7 +31,8 @@ impl StatusTimes {
 }
 
 impl MultiRaft {
-    /// Returns the term and the node of the shard's leader, if that is another data member and is in contact.
+    /// Returns the shard's current term and the ID of the node that runs its leader. Returns `None` unless
+    /// the leader is another data member and is in contact with this node.
     pub fn remote_shard_leader(&self) -> Option<(Term, &NodeId)> {
         let group = self.groups.data();
         let leader = group.live_leader_id().filter(|leader| *leader != group.id())?;

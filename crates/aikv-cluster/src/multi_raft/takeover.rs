@@ -5,9 +5,9 @@
 //! operator's command, and proceeds only if the group still has no leader after a grace period.
 //!
 //! A takeover creates a new shard from a copy of this node's log. The new shard has a new group ID, and this
-//! node is its only voter. The other members get new member IDs and start with an empty log when they return,
-//! so messages of the old group cannot affect the new one. The metadata group is replaced in the same way,
-//! and every node follows the metadata group with the highest group ID.
+//! node is its only voter. When the other nodes of the shard return, they get new member IDs and start with
+//! an empty log. Messages of the old group therefore cannot affect the new group. The metadata group is
+//! replaced in the same way, and every node follows the metadata group with the highest group ID.
 //!
 //! During the grace period, this node collects the newest topology from the nodes that it can reach. An
 //! older topology would assign slots to shards that no longer have their keys.
@@ -48,8 +48,8 @@ struct OfferedTopology {
 }
 
 impl MultiRaft {
-    /// Schedules a forced takeover after the grace period, or reports the result at once if none is needed or
-    /// possible.
+    /// Schedules a forced takeover for the end of the grace period. If a takeover is unnecessary or
+    /// impossible, reports the result at once instead.
     pub(super) fn schedule_takeover(&mut self, proposal_id: ProposalId, ready: &mut MultiRaftReady) {
         let is_leader = self.groups.data().is_leader() && self.groups.meta().group.has_leader();
         let result = if is_leader {

@@ -257,7 +257,8 @@ fn stalled_disk_accumulates_no_batches() {
     assert!(node.raft.groups.data().is_serving());
 }
 
-/// One WAL thread writes for all groups in turn.
+/// A single WAL thread writes the batches of all groups in turn, so progress in any group shows that the disk
+/// works.
 #[test]
 fn progress_in_one_group_resets_stall_timer_of_all() {
     let mut node = TestNode::new();

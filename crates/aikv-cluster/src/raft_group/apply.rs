@@ -134,7 +134,8 @@ pub struct ApplyState {
     executed_index: LogIndex,
     /// Last index up to which the state machine is known to match the committed log.
     verified_index: LogIndex,
-    /// Term of the former primary's unverified entries after `verified_index`, if there are any.
+    /// Term of the former primary's tail, which consists of the entries after `verified_index`. `None` if no
+    /// tail remains to be verified.
     tail_term: Option<Term>,
     /// The state machine executed writes that never became a log entry, so it must be reloaded.
     diverged: bool,
@@ -142,8 +143,9 @@ pub struct ApplyState {
     uncommitted: VecDeque<EntryOffset>,
     /// This primary's most recent entries, committed or not.
     recent_offsets: VecDeque<EntryOffset>,
-    /// A snapshot that is still being written, or whose last entry is not committed yet. Holds the ID of that
-    /// last entry and the snapshot's data. The data is `None` until the snapshot is complete.
+    /// A snapshot that cannot be used yet, because it is still being written or its last entry is not
+    /// committed. Holds the ID of that last entry and the snapshot's data. The data is `None` until the
+    /// snapshot is complete.
     pending_snapshot: Option<(LogId, Option<Bytes>)>,
     /// Sequence number of the latest [`ApplyTask::SaveSnapshot`].
     snapshot_seq: u64,
@@ -196,7 +198,8 @@ impl ApplyState {
         self.verified_index >= index
     }
 
-    /// Returns the last index that the state machine has executed or has been sent.
+    /// Returns the last index that was sent to the state machine. On a primary, returns the index of the last
+    /// entry, which the state machine has already executed.
     pub fn sent_index(&self) -> LogIndex {
         self.applied_index
     }
@@ -491,10 +494,10 @@ impl RaftGroup {
                     self.apply_committed(out);
                 } else if had_tail && self.apply_state.tail_term.is_none() {
                     // The former primary's tail is now verified. Send an empty task, which gives the state
-                    // machine its position in the log. Without a position, it cannot take a snapshot. Waiting
-                    // for the next committed entry to supply the position could deadlock: committing that
-                    // entry may require a member that has lost its log and is waiting for a snapshot from
-                    // this member.
+                    // machine its position in the log. Without a position, it cannot take a snapshot. The
+                    // next committed entry would also supply the position, but waiting for that entry could
+                    // deadlock. Another member may have lost its log and be waiting for a snapshot from this
+                    // member, and the entry may be unable to commit without that other member.
                     let last_index = self.apply_state.applied_index;
                     out.apply_tasks.push(ApplyTask::Apply { payloads: Vec::new(), last_index });
                 }
@@ -615,8 +618,9 @@ impl RaftGroup {
         };
         let snapshot = Arc::new(GroupSnapshot { last_included, conf_state: conf_state.clone(), data });
         self.apply_state.bytes_since_snapshot = 0;
-        // Clear the flag that a follower needs a snapshot. The flag may have been set while this snapshot was
-        // being written. If the follower cannot use this snapshot, `raft` will request another one.
+        // Clear `snapshot_needed`, which indicates that a follower is waiting for a snapshot. The flag may
+        // have been set while this snapshot was being written. If the follower cannot use this snapshot,
+        // `raft` will request another one.
         self.raft.store().snapshot_needed.set(false);
         let compact_index = self.first_retained_index(last_included.index) - 1;
         self.compact(compact_index.min(self.apply_state.verified_index), snapshot, out);

@@ -4,8 +4,8 @@
 //!   follower also queues no new WAL writes, because the messages that wait for those writes would be
 //!   obsolete by the time they could be sent. A primary with a stalled disk invites replicas to take over.
 //! - The primary stalls writes so that a slow replica can keep up, as long as that replica makes progress. A
-//!   witness retains only a bounded log, so a replica that fell behind the start of that log could not take
-//!   over.
+//!   witness retains only a bounded log. If the replica fell so far behind that it needed entries that the
+//!   witness had discarded, the replica could not take over.
 //! - A replica drops append messages while its state machine is far behind its log. The primary then treats
 //!   that replica as slow too.
 //! - A replica whose data lags by several seconds stops serving reads.
@@ -41,7 +41,7 @@ pub struct StalenessProbe {
     last_index: LogIndex,
     /// The tick at which the sample was taken.
     sample_tick: u64,
-    /// The replica needed at most the stall timeout to apply the log up to the index of the previous sample.
+    /// True if the replica applied the log up to the previously sampled index within the stall timeout.
     was_on_time: bool,
 }
 
@@ -80,9 +80,9 @@ impl RaftGroup {
         }
     }
 
-    /// Returns the members to invite to take over if this primary's disk is slow. The disk is slow if it is
-    /// stalled, or if the persisted index is far behind the commit index. The result is empty if the disk
-    /// keeps up, or if an election would need this member's vote.
+    /// If this primary's disk is slow, returns the members that the primary should invite to take over. The
+    /// disk is slow if it is stalled, or if the persisted index is far behind the commit index. The result is
+    /// empty if the disk keeps up, or if an election would need this member's vote.
     pub fn faster_successors(&self) -> Vec<MemberId> {
         let bytes_after = |index| self.log().bytes_after(index);
         let disk_lag = bytes_after(self.persisted_index()).saturating_sub(bytes_after(self.commit_index()));
@@ -157,7 +157,7 @@ impl RaftGroup {
         !self.is_leader() && self.log().bytes_after(self.persisted_index()) > self.config.max_pending_bytes
     }
 
-    /// Returns the size of the committed entries that wait in the log for a follower's state machine.
+    /// Returns the size of the committed entries that this follower has not yet sent to its state machine.
     fn apply_backlog(&self) -> LogSize {
         let (log, committed) = (self.log(), self.commit_index());
         let sent = if self.kind == MemberKind::Data { self.apply_state.sent_index() } else { committed };

@@ -17,7 +17,7 @@ const MAX_IDLE_COMMITS_PER_TICK: u32 = 8;
 /// The leader's record of the notices in its term.
 #[derive(Default)]
 pub struct SentNotices {
-    /// The commit index when it was last checked.
+    /// The value of the commit index at the last check.
     seen_commit: LogIndex,
     /// The commit index that was last announced, either by a notice or by a heartbeat sent instead of a
     /// notice.

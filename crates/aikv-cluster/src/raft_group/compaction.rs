@@ -7,9 +7,9 @@ use raft::eraftpb::Entry;
 use raft::{Progress, ProgressState};
 use std::sync::Arc;
 
-/// The log grows to this multiple of the last snapshot's size before the next snapshot. This bounds the extra
-/// disk writes. If the dataset keeps its size, snapshots write 0.5 bytes for each byte of log. If every write
-/// enlarges the dataset, snapshots write 1.5 bytes for each byte of log.
+/// The next snapshot is taken when the log has grown to this multiple of the last snapshot's size. This
+/// bounds the extra disk writes. If the dataset keeps its size, snapshots write 0.5 bytes for each byte of
+/// log. If every write enlarges the dataset, snapshots write 1.5 bytes for each byte of log.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
 /// The size of a run of log entries.
@@ -24,8 +24,8 @@ impl RaftGroup {
     /// bytes or the number of entries is reached.
     ///
     /// Payloads move from the heap to memory-mapped WAL files, but every entry keeps a descriptor in memory.
-    /// The limit on entries bounds that memory to half of the snapshot's size, or to `max_pending_bytes` if
-    /// that is more.
+    /// The limit on entries bounds the memory for these descriptors. The bound is the larger of
+    /// `max_pending_bytes` and half of the snapshot's size.
     pub(super) fn snapshot_interval(&self) -> LogSize {
         let memory_bytes = (self.snapshot_bytes / 2).max(self.config.max_pending_bytes);
         LogSize {
@@ -100,7 +100,7 @@ impl RaftGroup {
             } else {
                 max_bytes
             };
-            // Keep the last entries even if one of them alone exceeds the limit.
+            // Always keep the newest entries, even if a single entry is larger than the limit.
             let too_old = self.log().first_index_within(applied, keep_bytes).saturating_sub(2);
             (self.first_retained_index(self.min_snapshot_index) - 1).max(too_old).min(applied)
         } else {
