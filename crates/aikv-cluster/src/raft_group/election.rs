@@ -4,8 +4,8 @@
 //! entries.
 //!
 //! If a majority is recovering, no such proof is possible. A candidate then wins only after **all** voters
-//! have responded, and only if it has the most up-to-date usable log. A witness's log is unusable if it
-//! starts after the logs of all data members end.
+//! have responded, and only if it has the most up-to-date usable log. A witness's log is unusable if every
+//! data member's log ends before the witness's log starts.
 
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, LogId, MemberKind, RaftGroup, SenderStatus};

@@ -8,8 +8,8 @@ use crate::ids::{LogIndex, MemberId, Term};
 use raft::eraftpb::Entry;
 use std::collections::VecDeque;
 
-/// The command `PING fsync`, which has no effect on the data. A write whose value happens to end with these
-/// bytes only causes an extra fsync.
+/// The command `PING fsync`, which has no effect on the data. If the value of a write happens to end with
+/// these bytes, the only consequence is an extra fsync.
 pub const FSYNC_BARRIER: &[u8] = b"*2\r\n$4\r\nPING\r\n$5\r\nfsync\r\n";
 
 /// Number of barriers that a leader remembers. A member that has not reached the oldest of these barriers is
@@ -20,7 +20,8 @@ pub(super) fn is_barrier(entry: &Entry) -> bool {
     entry.data.ends_with(FSYNC_BARRIER)
 }
 
-/// The replication offset up to which each data member has fsynced the writes of the primary of `term`.
+/// The replication offset up to which each data member has fsynced its WAL. The offsets refer to the writes
+/// that the primary executed in `term`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FsyncedOffsets {
     pub term: Term,

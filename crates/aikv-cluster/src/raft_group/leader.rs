@@ -165,7 +165,8 @@ impl RaftGroup {
         self.step_down_for(self.successors().first().map(|successor| successor.id), out);
     }
 
-    /// Steps down and makes `successor` campaign at once. The lease ends before the message is sent.
+    /// Steps down and sends `MsgTimeoutNow` to `successor`, which then campaigns at once. This leader's lease
+    /// ends before that message is sent.
     fn step_down_for(&mut self, successor: Option<MemberId>, out: &mut GroupReady) {
         if let Some(successor) = successor {
             let message = Message {
@@ -180,8 +181,9 @@ impl RaftGroup {
         self.step_down(out);
     }
 
-    /// If this member is the leader and `term` is later than its term, steps down and adopts `term`. A shard
-    /// that was restored from old copies uses this to catch up with the term in the topology.
+    /// If this member is the leader and `term` is later than its term, steps down and adopts `term`. The
+    /// caller passes the shard's term as recorded in the topology. That term can be later than the leader's
+    /// term if the shard was restored from old backups.
     pub fn observe_term(&mut self, term: Term, out: &mut GroupReady) {
         if self.is_leader() && term > self.term() {
             self.raft.raft.become_follower(term.0, raft::INVALID_ID);
@@ -268,8 +270,9 @@ impl RaftGroup {
             // A delayed `MsgTimeoutNow` could still start an election at any time, so no lease is safe in
             // this term. Step down to get a new term.
             if self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
-                // `MsgTimeoutNow` is sent only after the state machine has paused. If the state machine is
-                // stuck and never paused, send that message to the target now.
+                // Normally, `raft` sends `MsgTimeoutNow` once the state machine has paused. If the state
+                // machine is stuck and never paused, the target has not received that message, so send it
+                // now.
                 self.step_down_for((!transfer.paused).then_some(transfer.to), out)
             } else {
                 self.leader_state.as_mut().expect("this member is the leader").transfer = None;

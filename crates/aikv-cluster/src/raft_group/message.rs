@@ -46,7 +46,7 @@ pub enum MessageBody {
     NotVoter,
     /// The receiver was removed from the group and may delete its log.
     MemberRemoved,
-    /// The leader has committed this entry of its own term.
+    /// The leader has committed the entry `committed`, which is from the leader's current term.
     CommitNotice {
         committed: LogId,
         /// The receiver must send [`MessageBody::ApplyReport`] once it has applied the entry.

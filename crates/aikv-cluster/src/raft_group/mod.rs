@@ -195,7 +195,8 @@ pub struct RaftGroup {
     durable_snapshot_index: LogIndex,
     /// The WAL batch being waited for. While this is `Some`, the disk stall timer runs.
     pending_write: Option<PendingWrite>,
-    /// The tick at which the disk counts as stalled unless it completes a write.
+    /// The deadline, as a tick, for the disk to complete its next write. A disk that misses the deadline
+    /// counts as stalled.
     disk_stall_tick: u64,
     staleness: StalenessProbe,
     /// Size of the newest snapshot's data, or 0 if unknown.
@@ -364,7 +365,8 @@ impl RaftGroup {
         self.membership.current()
     }
 
-    /// Returns the log index as of which [`RaftGroup::conf_state`] describes the membership.
+    /// Returns the index of the last committed entry taken from `raft`. [`RaftGroup::conf_state`] reflects
+    /// all configuration changes up to this index.
     #[cfg(test)]
     pub fn applied_index(&self) -> LogIndex {
         self.applied_index
@@ -431,9 +433,9 @@ impl RaftGroup {
 
     /// Draws a new election timeout when the term or role has changed (Raft paper, section 5.2).
     ///
-    /// To avoid split votes, the timeout range is divided into thirds. The voters are ranked by member ID,
-    /// and each voter draws its timeout from the third with the number `rank % 3`. Members that cannot serve,
-    /// such as witnesses, time out after all others.
+    /// To avoid split votes, the timeout range is divided into three equal parts, numbered 0 to 2. The voters
+    /// are ranked by member ID, and each voter draws its timeout from part `rank % 3`. Members that cannot
+    /// serve, such as witnesses, time out after all others.
     fn randomize_election_timeout(&mut self) {
         let (term, role) = (self.term(), self.raft.raft.state);
         if (self.election_timeout.term, self.election_timeout.role) != (term, role) {
@@ -622,7 +624,7 @@ impl RaftGroup {
     }
 
     /// Reports whether a snapshot transfer succeeded. Must be called for every transfer, because the leader
-    /// sends no entries to the member `to` while it waits for the result.
+    /// sends no entries to the member `to` until the result is reported.
     pub fn report_snapshot(&mut self, to: MemberId, succeeded: bool) {
         use raft::SnapshotStatus::{Failure, Finish};
         self.raft.report_snapshot(to.0, if succeeded { Finish } else { Failure });

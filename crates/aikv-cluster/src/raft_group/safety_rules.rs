@@ -8,7 +8,8 @@ pub enum SafetyRule {
     Fence,
     /// A new leader serves only after it has applied all entries committed in earlier terms.
     ApplyBeforeServing,
-    /// Without a valid lease, the reply to a read waits until an entry appended after the read is committed.
+    /// Without a valid lease, the primary holds back the reply to a read until it has committed a new entry.
+    /// That entry must have been appended after the read was executed.
     Lease,
     /// The lease starts when the heartbeat was sent, not when the responses arrived.
     LeaseFromSendTime,
@@ -21,7 +22,8 @@ pub enum SafetyRule {
     UndoUncommitted,
     /// The commit index is never persisted before the entries that it covers.
     CommitIndexWithLog,
-    /// A snapshot replaces the log's previous snapshot only after its last entry is committed.
+    /// A new snapshot replaces the previous one only after all entries that the new snapshot covers are
+    /// committed.
     SnapshotAfterCommit,
     /// A snapshot records the membership as of its last entry, not the current membership.
     SnapshotMembership,
@@ -40,7 +42,8 @@ pub enum SafetyRule {
     RecoveringVotes,
 }
 
-/// The set of enabled [`SafetyRule`]s. Zero-sized outside tests, where all rules are enabled.
+/// The set of enabled [`SafetyRule`]s. In a non-test build, all rules are enabled and this type is
+/// zero-sized.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SafetyRules {
     /// The rule that a test has disabled.

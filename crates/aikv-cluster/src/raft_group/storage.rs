@@ -33,8 +33,8 @@ pub struct GroupSnapshot {
     pub last_included: LogId,
     /// The membership as of `last_included`.
     pub conf_state: ConfState,
-    /// Opaque to Raft: the encoded topology in the metadata group, or the path of an RDB file in a shard.
-    /// Empty for a witness and for a new shard.
+    /// Opaque to Raft. In the metadata group, this is the encoded topology. In a shard, this is the path of
+    /// an RDB file. Empty for a witness and for a new shard.
     pub data: Bytes,
 }
 
@@ -157,8 +157,7 @@ impl MemberLog {
         self.cumulative_bytes_at(self.entries.len()) - self.cumulative_bytes_at(count as usize)
     }
 
-    /// Returns the running total of entry sizes. The argument is the number of entries after `base` to
-    /// include.
+    /// Returns the running total of entry sizes at the index `base.index + entries`.
     fn cumulative_bytes_at(&self, entries: usize) -> u64 {
         entries.checked_sub(1).map_or(self.base_bytes, |last| self.cumulative_bytes[last])
     }
@@ -301,7 +300,7 @@ pub struct RaftStorage {
     pub kind: MemberKind,
     /// The file of the current snapshot cannot be read, so the snapshot must not be sent.
     pub is_snapshot_corrupt: bool,
-    /// A follower needs a snapshot, and the current one cannot be used for it.
+    /// A follower needs a snapshot, but the current snapshot cannot be sent to that follower.
     pub snapshot_needed: Cell<bool>,
 }
 
@@ -363,8 +362,9 @@ impl Storage for RaftStorage {
         let id_lists = [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing];
         let includes_receiver = id_lists.iter().any(|ids| ids.contains(&to));
         let is_old = index < LogIndex(request_index) || index < self.log.base.index;
-        // Never send a witness's snapshot, which has no data. Checking the kind is not enough, because a data
-        // member that was demoted to witness is loaded as a data member after a restart.
+        // Never send a witness's snapshot, which has no data. Check for empty data as well as the member's
+        // kind: after a restart, a member that was demoted to witness is loaded as a data member again, but
+        // its snapshot may have no data.
         let is_empty = self.kind == MemberKind::Witness || (snapshot.data.is_empty() && index > LogIndex(1));
         if is_empty || is_old || self.is_snapshot_corrupt || !includes_receiver {
             self.snapshot_needed.set(true);
