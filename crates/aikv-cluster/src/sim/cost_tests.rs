@@ -180,7 +180,8 @@ fn stuck_state_machine_has_a_bounded_queue_and_log() {
     assert_eq!((offer(&mut group), offer(&mut group), group.log().last_id().index), (1, 0, last + 1));
 }
 
-/// Returns the number of snapshots in three seconds, if each snapshot has `snapshot_bytes`.
+/// Runs a single-member group for three seconds and returns the number of snapshots that it takes. The group
+/// treats `snapshot_bytes` as the size of each snapshot.
 fn snapshot_count(snapshot_bytes: u64, max_pending_bytes: u64) -> u64 {
     let mut sim = single_member(1);
     sim.config.raft_config =

@@ -287,8 +287,8 @@ impl Sim {
             1 => {
                 match self.rng.below(4) {
                     0 => drop(self.network.cut_links.insert((leader, other))),
-                    // Also direct writes away from the leader, so that the partitioned follower stays up to
-                    // date and can be elected.
+                    // Cut the link, and also keep writes from reaching the leader. The partitioned follower
+                    // then stays up to date and can be elected.
                     1 => {
                         self.network.cut_links.insert((leader, other));
                         self.isolated_leader = Some(leader);

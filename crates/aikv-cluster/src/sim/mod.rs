@@ -34,8 +34,8 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
 const KEYS: u64 = 4;
 const CLIENTS: usize = 4;
-/// Number of read-only clients with `FaultProfile::SplitBrain`. Each reader keeps using the same machine as
-/// long as that machine responds.
+/// In a `FaultProfile::SplitBrain` run, this many clients are read-only. Each reader keeps using the same
+/// machine as long as that machine responds.
 const READERS: usize = 2;
 /// Time after which a client abandons a request.
 const CLIENT_TIMEOUT_US: u64 = 700_000;

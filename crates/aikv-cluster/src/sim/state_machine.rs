@@ -42,7 +42,7 @@ pub struct StepOutput {
 #[derive(Default)]
 pub struct TestStateMachine {
     pub lists: Lists,
-    /// Index of the last applied entry, or `None` if this member became primary after applying that entry.
+    /// Index of the last applied entry. Reset to `None` when this member becomes primary.
     pub applied: Option<LogIndex>,
     term: Option<Term>,
     paused: bool,

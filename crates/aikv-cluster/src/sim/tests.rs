@@ -421,7 +421,8 @@ fn restored_witness_does_not_help_a_former_leader_win_the_same_term_again() {
     assert_eq!([grants_vote_in(4), grants_vote_in(5)], [false, true]);
 }
 
-/// The witness retains only a bounded log, so the primary must not run too far ahead of the replica.
+/// If the primary dies, the replica gets its missing entries from the witness. The witness retains only a
+/// bounded log, so the primary must not run too far ahead of the replica.
 #[test]
 fn slow_replica_can_take_over_when_primary_dies() {
     for seed in 1..6 {
@@ -482,7 +483,8 @@ fn writes_stall_only_for_failover_candidate_that_makes_progress() {
     assert_eq!(stalls_writes(has_no_failover), (false, false));
 }
 
-/// The most up-to-date successor may still be loading its data, so the primary must invite all successors.
+/// A primary with a stalled disk invites replicas to take over. The primary must invite all suitable
+/// replicas, because the most up-to-date one may still be loading its data.
 #[test]
 fn primary_with_stalled_disk_invites_all_electable_successors() {
     let mut sim = Sim::new(
@@ -533,7 +535,8 @@ fn primary_keeps_serving_if_witness_shares_its_stalled_disk() {
     assert!(sim.machines[primary].lease_expiry_us > Some(sim.local_time_us(primary)));
 }
 
-/// No data member reports a snapshot, so the witness retains as much log as its limit allows.
+/// A witness normally removes an entry only after every data member has it in a snapshot. In this test, no
+/// data member reports a snapshot, so the witness retains as much log as its limit allows.
 #[test]
 fn witness_log_is_bounded() {
     const MAX_BYTES: u64 = 100_000;

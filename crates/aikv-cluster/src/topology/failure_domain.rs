@@ -88,8 +88,8 @@ impl Topology {
     }
 }
 
-/// Returns each domain whose loss would leave a group with these voters without a quorum or without a copy of
-/// its data.
+/// Takes the voters of one group, and returns the domains that are fatal to that group. A domain is fatal if
+/// the group would have no quorum or no copy of its data after losing the domain.
 fn fatal_domains(
     data_voters: &[&ClusterNode],
     witnesses: &[&ClusterNode],

@@ -42,7 +42,7 @@ pub struct NodeContact {
     pub secret: NodeSecret,
 }
 
-/// A merge into another cluster that this cluster has committed to.
+/// This cluster's commitment to merge into another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMerge {
     pub id: MergeId,
@@ -95,7 +95,8 @@ impl Topology {
         self.merged_with(other, self.version).map(drop)
     }
 
-    /// Commits this cluster to a merge into a cluster that had the rank `target_rank`.
+    /// Commits this cluster to merging into another cluster. `target_rank` is the other cluster's rank at the
+    /// time when the merge was proposed.
     pub(super) fn join_cluster(
         &mut self,
         merge: &PendingMerge,

@@ -55,7 +55,8 @@ impl NodeAddress {
         *self = NodeAddress { host: host.clone(), ..new.clone() };
     }
 
-    /// Returns the TLS or the plaintext client port, falling back to the other if that one is disabled.
+    /// Returns the TLS port if `tls` is true, and otherwise the plaintext port. If the requested port is
+    /// disabled, returns the other one.
     pub fn port_for(&self, tls: bool) -> u16 {
         let (preferred, other) = if tls { (self.tls_port, self.port) } else { (self.port, self.tls_port) };
         if preferred > 0 { preferred } else { other }
@@ -104,7 +105,8 @@ pub struct Shard {
     pub term: Term,
     /// The topology version at which `primary` or `term` last changed. Reported as the config epoch.
     pub epoch: u64,
-    /// After a forced takeover, the member of the old shard whose log seeded this shard.
+    /// Set if a forced takeover created this shard from the log of one member. Holds the ID that this member
+    /// had in the old shard.
     pub seeded_from: Option<MemberId>,
     /// Slots whose keys all exist on another shard, so that this shard may delete its leftover copies. If
     /// this shard has keys in a slot that it does not own and that is not listed here, the shard keeps those
@@ -144,7 +146,7 @@ pub struct Topology {
     pub forgotten: Vec<NodeId>,
     /// Set once this cluster has committed to merging into another one. The topology is then frozen.
     pub merging_into: Option<PendingMerge>,
-    /// The merges of other clusters into this one that were recently accepted or rejected, oldest first.
+    /// Recently accepted or rejected merges of other clusters into this one, oldest first.
     #[serde(default)]
     pub decided_merges: Vec<MergeId>,
     #[serde(default)]
