@@ -94,7 +94,8 @@ impl Deref for BlockView {
         if self.range.is_empty() {
             return &[];
         }
-        // SAFETY: the range was written before this view was made, and is not written while it lives.
+        // SAFETY: the range was written before this view was created, and is not written while the view
+        // exists.
         unsafe { std::slice::from_raw_parts(self.block.ptr_at(self.range.start), self.range.len()) }
     }
 }

@@ -162,8 +162,8 @@ impl Blob {
             n == 0 || (filled.as_ptr().addr() == start && n <= max_len),
             "read must return a prefix of the spare capacity"
         );
-        // SAFETY: `filled` is a `&mut [u8]` over the `n` bytes after the current contents, so they are
-        // initialized. They lie within the capacity, and `spare_mut` made the blob uniquely owned.
+        // SAFETY: `filled` is a `&mut [u8]` over the `n` bytes after the current contents, so those `n` bytes
+        // are initialized. They lie within the capacity, and `spare_mut` made the blob uniquely owned.
         unsafe { self.set_len(len + n) }
         Ok(n)
     }
@@ -185,7 +185,7 @@ impl Blob {
             return self.truncate(len);
         }
         self.reserve(len - old);
-        // SAFETY: `reserve` provided capacity for `len` bytes and made the blob uniquely owned, and it is
+        // SAFETY: `reserve` provided capacity for `len` bytes and made the blob uniquely owned. The blob is
         // mutably borrowed. The new bytes are initialized before the length is set.
         unsafe {
             self.bytes().add(old).write_bytes(0, len - old);
@@ -267,14 +267,15 @@ impl Blob {
     /// Sets the length.
     ///
     /// # Safety
-    /// The first `len` bytes must be initialized and within the capacity, and the blob must not be shared (as
-    /// after `spare_mut`).
+    /// The first `len` bytes must be initialized and within the capacity. The blob must not be shared;
+    /// calling `spare_mut` first ensures this.
     pub unsafe fn set_len(&mut self, len: usize) {
         assert!(len <= self.capacity() && !self.is_shared());
         if self.is_static() {
             return;
         }
-        // SAFETY: the header is not the static one, and this blob is its only owner and mutably borrowed.
+        // SAFETY: the header is not the static one. This blob is the header's only owner and is mutably
+        // borrowed.
         let header = unsafe { self.header.as_mut() };
         header.len_high = (len >> 32) as u16;
         header.len_low = len as u32;

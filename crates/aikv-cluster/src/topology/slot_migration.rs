@@ -111,8 +111,9 @@ impl SlotMigration {
         ranges_contain(&self.slots, slot)
     }
 
-    /// Returns true if the migration has failed and no end time is recorded yet. The change that makes a
-    /// migration fail carries no time, so a node must supply the end time in a later change.
+    /// Returns true if the migration has failed and no end time is recorded yet. A migration fails as a side
+    /// effect of a topology change that has no timestamp, so a node must supply the end time in a later
+    /// change.
     pub fn needs_end_time(&self) -> bool {
         self.state == MigrationState::Failed && self.end_time == self.start_time
     }

@@ -11,8 +11,9 @@ use crate::ids::{NodeId, ShardId, SlotRange};
 impl Topology {
     /// Applies the changes of one transaction. As in Redis, a rejected change does not stop the others.
     ///
-    /// A slot that the transaction has deleted may be added again, even if it belongs to another shard. This
-    /// is how `redis-cli` assigns a slot to a new owner.
+    /// `DELSLOTS` does not unassign the slots of another shard whose primary is working. However, a later
+    /// `ADDSLOTS` in the same transaction may take those slots from that shard. This is how `redis-cli`
+    /// assigns a slot to a new owner.
     pub(super) fn apply_batch(
         &mut self,
         version: u64,
@@ -47,9 +48,9 @@ impl Topology {
         Ok(())
     }
 
-    /// Assigns slots to `shard`. Each slot must either be unassigned, or belong to another shard and be
-    /// listed in `deleted` (the slots that the current transaction has deleted). A previous owner keeps its
-    /// keys.
+    /// Assigns slots to `shard`. Each slot must be unassigned, with one exception: a slot may be taken from
+    /// another shard if `deleted` lists the slot. `deleted` holds the slots that `DELSLOTS` has named earlier
+    /// in the current transaction. A previous owner keeps its keys.
     pub(super) fn add_slots(
         &mut self,
         shard: ShardId,
@@ -85,7 +86,7 @@ impl Topology {
         self.migrating.remove(&slot);
     }
 
-    /// Records whether another shard has all the keys that this shard may hold in `slot`.
+    /// Records whether the keys that `shard` may hold in `slot` are only copies of another shard's keys.
     pub(super) fn set_migrated(&mut self, slot: u16, shard: ShardId, is_migrated: bool) {
         let Some(shard) = self.shards.get_mut(&shard) else { return };
         let _known =
@@ -179,9 +180,9 @@ impl Topology {
     }
 
     /// Clears every shard's `migrated_slots`, so that no shard deletes keys. A forced takeover needs this,
-    /// because it may continue from a topology that is older than the data of some shard. Also marks the
-    /// atomic migrations in progress as failed. Such a migration may in fact have completed, and restarting
-    /// it would delete the migrated keys on its target.
+    /// because the takeover may continue from an outdated topology that does not show where the keys are now.
+    /// Also marks the atomic migrations in progress as failed. Such a migration may in fact have completed,
+    /// and restarting it would delete the migrated keys on its target.
     pub(crate) fn protect_all_keys(&mut self) {
         self.shards.values_mut().for_each(|shard| shard.migrated_slots.clear());
         for migration in &mut self.migrations {

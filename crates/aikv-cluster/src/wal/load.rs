@@ -53,7 +53,8 @@ pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<Reco
             Err(error) => return Err(error),
         }
     }
-    // Report the metadata member first, because the other checks need its topology.
+    // If the metadata member is corrupt, report that error first. The checks of the other members need the
+    // topology, which the metadata member stores.
     corrupt_members.sort_by_key(|corrupt| corrupt.state.kind != MemberKind::Meta);
     corrupt_members.iter().try_for_each(|corrupt| corrupt.check_repairable(&members))?;
     torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(tail, *state))?;

@@ -17,7 +17,7 @@ const RDB_CHUNK_BYTES: usize = 256 * 1024;
 /// The end of an RDB file that was written with `rdbchecksum no`: the EOF opcode and a checksum of 0.
 const UNCHECKED_RDB_END: [u8; 9] = [0xff, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// When a member fsyncs the entries that it acknowledges.
+/// Determines when a member fsyncs the entries that it acknowledges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FsyncPolicy {
     /// Before the acknowledgment (`appendfsync always`).
@@ -116,7 +116,7 @@ pub(super) fn corrupt(path: &Path, reason: impl Display) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("{}: {reason}", path.display()))
 }
 
-/// Ends a line with 32 bits of its checksum and CRLF.
+/// Appends the low 32 bits of the line's checksum, followed by CRLF.
 pub(super) fn add_checksum(line: String) -> String {
     let end = format!(" {:x}\r\n", crc64(line.as_bytes()) as u32);
     line + &end

@@ -53,8 +53,8 @@ use std::sync::Arc;
 const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Minimum number of WAL bytes to map at once when offloading entries. Offloading replaces the heap copy of a
-/// payload with a slice of the memory-mapped segment. Each batch uses one mapping, and the kernel limits the
-/// number of mappings per process.
+/// payload with a slice of the memory-mapped segment. Entries are offloaded in batches, with one mapping per
+/// batch, because the kernel limits the number of mappings per process.
 const OFFLOAD_BATCH_BYTES: u64 = 8 << 20;
 
 /// One WAL file. `prev` is the last log ID at the time the segment was created.
@@ -206,7 +206,8 @@ fn remove_member_dir(member_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the current path of a snapshot's RDB file: the recorded file name, in the node directory.
+/// Returns the current path of a snapshot's RDB file. The node directory may have been renamed, so only the
+/// file name is taken from the recorded path.
 fn resolve_rdb_path(member_dir: &Path, data: &[u8]) -> PathBuf {
     let path = snapshot_data_path(data);
     match (member_dir.parent(), path.file_name()) {
@@ -248,8 +249,8 @@ impl Wal {
     ) -> io::Result<Wal> {
         let member_dir = member_dir_path(dir, group, member);
         fs::create_dir_all(&member_dir)?;
-        // A member exists once its first batch has written the state file. Discard any partial earlier
-        // attempt.
+        // A member exists once its first batch has written the state file. If that file is missing, discard
+        // any files left by an interrupted attempt to create the member.
         let has_state_file = member_dir.join("state").exists();
         if !has_state_file {
             fs::remove_dir_all(&member_dir)?;

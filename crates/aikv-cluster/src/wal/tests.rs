@@ -62,7 +62,7 @@ fn replay_skips_superseded_segment_and_flags_truncated_tail() {
     fs::write(&last, &bytes[..bytes.len() - 3]).expect("truncate segment");
     let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
     assert_eq!((log.last_id().index.0, log.lost_tail), (1001, true));
-    // Once the member has recovered, the old truncation must not set the flag again.
+    // Once the member has recovered, the segment that was truncated above must not set `lost_tail` again.
     let mut wal =
         Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Witness, &log).expect("open WAL");
     wal.write(&entries(1002..1003)).expect("write");

@@ -31,13 +31,13 @@ struct WitnessPlanner<'a> {
     topology: &'a Topology,
     /// All nodes, ordered by node ID.
     sites: Vec<Site<'a>>,
-    /// The cluster is small, no node has a zone, and no two nodes share a host. Such a cluster is probably
-    /// spread over three unnamed zones with up to two nodes each. The planner must then assume that any two
-    /// nodes can fail together.
+    /// True if the cluster is small, no node has a configured zone, and no two nodes share a host. Such a
+    /// cluster is probably spread over three unnamed zones with up to two nodes each. The planner must then
+    /// assume that any two nodes can fail together.
     assumes_pairs: bool,
 }
 
-/// Returns the /24 network of an IPv4 address, or the address without its last group for IPv6.
+/// Returns the /24 network of an IPv4 address. For an IPv6 address, returns all but the last group.
 fn subnet_of(host: &str) -> &str {
     host.rsplit_once(['.', ':']).map_or(host, |(network, _)| network)
 }
@@ -58,8 +58,8 @@ impl Topology {
     ///
     /// The count is odd and at most [`MAX_META_VOTERS`]. Healthy nodes are preferred. Among the healthy
     /// nodes, every zone gets one voter before any zone gets a second, and likewise for hosts and subnets.
-    /// Remaining ties go to the oldest node. The result has fewer voters than the maximum if that prevents a
-    /// single zone from holding a majority.
+    /// Remaining ties go to the oldest node. If one zone would hold a majority of the voters, the count is
+    /// reduced, provided that a smaller count avoids such a majority.
     pub fn meta_voters(&self) -> Vec<MemberId> {
         let sites = self.sites();
         let mut ranked: Vec<(usize, &Site<'_>)> = sites.iter().map(|site| (0, site)).collect();
