@@ -1,7 +1,7 @@
 //! Active defragmentation of standard library containers. Boxes, vectors and deques have a single allocation,
 //! which is moved. B-tree nodes are not accessible, so small trees are rebuilt instead. This crate's own
-//! collections move their allocations in a `defrag` method. A collection for which that can take a long time
-//! has a `defrag_step` method with a cursor instead.
+//! collections move their allocations in a `defrag` method. If moving them can take a long time, the
+//! collection instead has a `defrag_step` method that takes a cursor.
 //!
 //! These functions are safe because the caller borrows the container mutably, so no other pointer into it
 //! exists.
@@ -80,9 +80,9 @@ pub fn defrag_deque<T>(owner: &mut VecDeque<T>, defragger: &mut Defragger) {
     }
 }
 
-/// Rebuilds a small set if at least half of the sampled nodes should move. The new nodes do not end up in the
-/// sparsely used jemalloc slabs that held the old nodes, because jemalloc's thread cache is off during a
-/// defrag time slice.
+/// Rebuilds a small set if at least half of the sampled nodes should move. During a defrag time slice,
+/// jemalloc's thread cache is off. Otherwise, the cache would hand out the blocks of the old nodes again, and
+/// the new nodes would end up in the same sparsely used slabs.
 pub fn rebuild_set<K: Ord>(owner: &mut BTreeSet<K>, defragger: &mut Defragger) {
     if should_rebuild(owner.len(), owner.iter().map(std::ptr::from_ref), defragger) {
         *owner = take(owner).into_iter().collect();

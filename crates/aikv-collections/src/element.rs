@@ -69,9 +69,9 @@ pub(super) unsafe fn read_prefixed<'a>(at: NonNull<u8>) -> &'a [u8] {
     }
 }
 
-/// Maximum length of a member whose length is stored in the low bits of the handle, which the alignment
-/// leaves free. Only lengths that are a multiple of 8 are stored there. A member of such a length exactly
-/// fills its allocation, so adding a length byte would make the allocation 8 bytes larger.
+/// Maximum member length that can be stored in the handle. The length goes into the handle's low bits, which
+/// the alignment leaves free. Only lengths that are a multiple of 8 are stored there. A member of such a
+/// length exactly fills its allocation, so adding a length byte would make the allocation 8 bytes larger.
 const MAX_TAGGED_LEN: usize = 7 * ALIGN;
 
 /// Returns the low bits of the handle for a member of `len` bytes: `len / 8`, or 0 if the length is stored in
@@ -203,8 +203,8 @@ impl fmt::Debug for SetMember {
 
 /// A field of a hash-table-encoded hash, with its value and optional expire time.
 ///
-/// Layout: a flag byte that is nonzero if there is an expire time, the expire time if present, the
-/// length-prefixed name and the length-prefixed value.
+/// The allocation starts with a flag byte. If the flag is nonzero, the expire time follows. The name and the
+/// value come next, each with a length prefix.
 #[repr(transparent)]
 pub struct HashField {
     block: NonNull<u8>,
@@ -295,8 +295,8 @@ impl HashField {
     }
 
     /// Moves the allocation for active defragmentation. The owning table records the new address when its
-    /// `DictMut` guard is dropped. The index of the fields' expire times needs no update, because it stores
-    /// hash values and not addresses.
+    /// `DictMut` guard is dropped. The hash's expire index needs no update, because the index identifies a
+    /// field by the hash code of its name, not by its address.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         // SAFETY: the block has this layout, and this handle is the only pointer to it.
         if let Some(block) = unsafe { defragger.maybe_move(self.block, layout_of(self.size())) } {

@@ -54,7 +54,8 @@ pub struct DictRef<'a, E: DictElement> {
 
 impl<E: DictElement> DictRef<'_, E> {
     /// # Safety
-    /// `word` must be an occupied slot word of a table of `E` that is borrowed for the guard's lifetime.
+    /// `word` must be the slot word of an occupied lane in a `Dict<E>`. The table must stay borrowed for the
+    /// guard's lifetime.
     #[inline(always)]
     pub(super) unsafe fn new(word: u64) -> Self {
         DictRef { address: slot_address(word), table: PhantomData }
@@ -98,8 +99,8 @@ impl<'a, E: DictElement> DictMut<'a, E> {
     }
 
     /// # Safety
-    /// `word` must point to an occupied slot word of a table of `E` that is mutably borrowed for the guard's
-    /// lifetime.
+    /// `word` must point to the slot word of an occupied lane in a `Dict<E>`. The table must stay mutably
+    /// borrowed for the guard's lifetime.
     #[inline(always)]
     pub(super) unsafe fn new(word: NonNull<u64>) -> Self {
         // SAFETY: the caller guarantees that `word` points to a live, initialized slot word.

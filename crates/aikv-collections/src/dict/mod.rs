@@ -431,7 +431,8 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
-    /// Moves all elements of `segment` to `new`, which has the same depth and replaces it in the directory.
+    /// Moves all elements of `segment` to `new` and replaces `segment` with `new` in the directory. Both
+    /// segments must have the same depth.
     fn replace(&mut self, seeded: u64, segment: Segment, mut new: Segment) {
         let mut distance = 0;
         if segment.is_salted() || new.is_salted() {
@@ -468,10 +469,11 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
-    /// Splits a segment in two by the hash bit that follows its top `depth` bits. The windows in the slot
-    /// words usually determine the new positions. The elements must be read and hashed in two cases. First,
-    /// if the new depth is a multiple of four, the window starts at a later hash bit. Second, if the segment
-    /// or one of its halves is salted, the old windows do not apply to the halves.
+    /// Splits a segment in two. All hashes in the segment share their top `depth` bits, and the next bit
+    /// selects the half. The windows in the slot words usually determine the new positions. The elements must
+    /// be read and hashed in two cases. First, if the new depth is a multiple of four, the window starts at a
+    /// later hash bit. Second, if the segment or one of its halves is salted, the old windows do not apply to
+    /// the halves.
     fn split(&mut self, seeded: u64, segment: Segment) {
         let depth = segment.depth;
         if depth == self.depth() {
@@ -603,7 +605,8 @@ impl<E: DictElement> Dict<E> {
         self.segment(seeded)
     }
 
-    /// Stores the segment in every directory word that has the segment's hash prefix.
+    /// Stores the segment in every directory word whose index starts with the top `segment.depth` bits of
+    /// `seeded`.
     fn update_directory(&mut self, seeded: u64, segment: Segment) {
         let words = 1usize << (self.depth() - segment.depth);
         let first = self.index(seeded) & !(words - 1);

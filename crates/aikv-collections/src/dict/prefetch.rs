@@ -16,8 +16,9 @@ type CacheLines = [*const u8; 2];
 
 impl<E: DictElement> Dict<E> {
     /// Prefetches buckets and elements for up to [`PREFETCH_BATCH_SIZE`] lookups and returns the likely
-    /// element for each lookup. That is the first element whose stored hash bits match; its key may differ.
-    /// See [`Dict::prefetch_entry`] for `span`.
+    /// element for each lookup. The likely element is the first one whose stored hash bits match the lookup's
+    /// hash. Keys are not compared, so this element may have a different key. See [`Dict::prefetch_entry`]
+    /// for `span`.
     #[inline(always)]
     pub fn prefetch_all<'a>(
         lookups: impl Iterator<Item = (&'a Self, u64)> + Clone,

@@ -129,8 +129,8 @@ impl<E: DictElement> Dict<E> {
         at
     }
 
-    /// Visits all elements of a salted segment whose hash is at or above the cursor `at`. Returns their
-    /// number.
+    /// Visits the elements of a salted segment. Skips elements whose hash is below the cursor `at`. Returns
+    /// the number of visited elements.
     fn scan_salted(&self, segment: Segment, at: u64, visit: &mut dyn FnMut(DictRef<'_, E>)) -> usize {
         let mut visited = 0;
         segment.for_each(|word| {

@@ -41,8 +41,8 @@ pub(super) const CACHE_LINE: usize = 64;
 const ADDRESS_MASK: u64 = (1 << 48) - 1;
 /// The slot word of an empty lane.
 const FREE: u64 = 0;
-/// Length value in a directory word that marks a salted segment. The real length and the salt are in the
-/// header.
+/// The directory word of a salted segment stores this marker instead of the length. The real length and the
+/// salt are in the header.
 const SALTED: u32 = 0xffff;
 /// A segment is clustered if its mean probe distance exceeds this many buckets. Good hashes almost never
 /// reach that: the mean in a full segment is below half a bucket.
@@ -199,7 +199,8 @@ pub(super) struct Header {
     /// Below this count, the segment should shrink.
     pub(super) shrink_below: u32,
     length: u32,
-    /// Additional total probe distance allowed before the segment counts as clustered.
+    /// The sum of the elements' probe distances may grow by this many buckets before the segment counts as
+    /// clustered.
     pub(super) slack: i64,
     /// Multiplier for salted hashes, or 0 if the segment is in hash order.
     salt: u64,
@@ -352,7 +353,8 @@ impl Segment {
         self.salt != 0
     }
 
-    /// Records added (positive) or removed (negative) elements and their total probe distance.
+    /// Records an insertion or a removal in the header. `elements` is the change in the element count, and
+    /// `distance` is the change in the sum of the probe distances.
     #[inline(always)]
     pub(super) fn update_counts(&mut self, elements: i32, distance: i64) {
         let header = self.header_mut();

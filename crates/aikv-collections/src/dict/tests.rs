@@ -365,7 +365,7 @@ fn random_elements_are_uniform() {
             hits[dict.random(&mut || random.next()).expect("not empty").0.0 as usize] += 1;
         }
         if !cfg!(miri) {
-            // 200 expected, standard deviation 14.
+            // Each element is expected to be drawn 200 times, with a standard deviation of 14.
             assert!(hits.iter().all(|&hits| (100..=300).contains(&hits)), "{hits:?}");
         }
         let mut sampled = HashSet::new();
