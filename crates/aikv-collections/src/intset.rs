@@ -22,7 +22,7 @@ pub fn len(set: &[u8]) -> usize {
     (set.len() - HEADER_BYTES) / width(set)
 }
 
-/// Returns the integer at `index` in ascending order.
+/// Returns the integer at `index`. Index 0 holds the smallest integer.
 #[inline]
 pub fn get(set: &[u8], index: usize) -> i64 {
     let item = |width: usize| &set[HEADER_BYTES + index * width..];

@@ -31,7 +31,8 @@ impl Epoch {
 /// Decides what happens when the owner modifies an object that is still borrowed.
 pub trait Borrower<V>: Send + Sync {
     /// Waits for the borrower to return the object. An implementation may block until `is_returned` is true,
-    /// or return earlier. If the object is still borrowed afterward, the owner gets a copy from `copy`.
+    /// or may stop waiting earlier. If the object is still borrowed afterward, the owner calls `copy` to get
+    /// its own object.
     fn wait(&self, is_returned: &dyn Fn() -> bool);
 
     /// Returns a deep copy of `object`. The owner modifies the copy, and the borrower keeps the original.

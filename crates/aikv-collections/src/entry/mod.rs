@@ -8,9 +8,9 @@
 //!
 //! `header | expire time? | payload word? | key length? | key bytes | inline value bytes`
 //!
-//! The header fields and their widths in bits, from the lowest: kind 4, class 2, has-expiry 1, long-key 1,
-//! flag 1, epoch 2, is-lent 1, clock 24, inline length 12, key length 16. A key of 65,536 bytes or more
-//! stores its length in a separate word.
+//! Starting at its lowest bit, the header has these fields, each listed with its width in bits: kind 4, class
+//! 2, has-expiry 1, long-key 1, flag 1, epoch 2, is-lent 1, clock 24, inline length 12, key length 16. A key
+//! of 65,536 bytes or more stores its length in a separate word.
 
 mod loan;
 
@@ -399,9 +399,9 @@ impl<V> Entry<V> {
     /// Moves the entry and its blob or box for active defragmentation. The caller must defragment any
     /// allocations that the boxed object owns.
     ///
-    /// The move is safe, because no other pointers to the moved allocations exist. The table records the new
-    /// address when its [`DictMut`] guard is dropped, and timing wheels and blocked clients store only hashes
-    /// and keys.
+    /// The move leaves no dangling pointers. Only the table stores the entry's address, and the table records
+    /// the new address when its [`DictMut`] guard is dropped. Timing wheels and blocked clients store only
+    /// hashes and keys.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         // SAFETY: this handle is the only owner of the block.
         if let Some(block) = unsafe { defragger.maybe_move(self.block, self.layout()) } {
@@ -603,7 +603,7 @@ impl<V> Entry<V> {
     }
 
     /// # Safety
-    /// The block must stay alive and be accessed only through the result for `'a`.
+    /// For the lifetime `'a`, the block must stay alive and must be accessed only through the returned view.
     #[inline(always)]
     unsafe fn payload_mut_unbounded<'a>(&mut self) -> PayloadMut<'a, V> {
         if self.is_lent() {

@@ -30,8 +30,8 @@ const MAX_INT_DIGITS: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ListpackValue<'a> {
     Int(i64),
-    /// Any other string. In a listpack that has not passed through `validate_and_normalize`, this can also be
-    /// the text of an integer.
+    /// A string that is not the canonical form of an integer. In a listpack that has not passed through
+    /// `validate_and_normalize`, this can also be the text of an integer.
     Str(&'a [u8]),
 }
 
@@ -200,8 +200,9 @@ pub(super) fn backlen_byte(length: usize, bytes: usize, i: usize) -> u8 {
     (length >> (7 * i) & 0x7f) as u8 | more
 }
 
-/// Decodes the backlen that ends at `end`. Returns the body length and the size of the backlen. The length is
-/// stored in 7-bit groups, lowest last, and all bytes but the first have the top bit set.
+/// Decodes the backlen that ends at `end`. Returns the body length and the size of the backlen. Each byte of
+/// the backlen holds 7 bits of the length, and the last byte holds the lowest bits. Every byte except the
+/// first has its top bit set.
 #[inline]
 pub(super) fn decode_backlen(lp: &[u8], end: usize) -> (usize, usize) {
     let last = lp[end - 1];

@@ -34,7 +34,8 @@ pub const MAX_BYTES: usize = 1 << 30;
 const HEADER_BYTES: usize = 6;
 /// The terminator after the last element.
 const END: u8 = 0xff;
-/// Header count meaning that the elements must be counted by traversal.
+/// A marker that the header stores in place of the element count. The elements must then be counted by
+/// traversal.
 const UNKNOWN_COUNT: u16 = u16::MAX;
 
 /// Returns the number of elements. Takes linear time if the header count is unknown, which happens above
@@ -178,8 +179,8 @@ fn find_short(lp: &[u8], mut at: usize, needle: &[u8], stride: usize) -> Option<
                 return Some(at);
             }
             // The next offset is computed from the needle's length and not from a byte loaded from the
-            // listpack. While consecutive elements have that length, the CPU can therefore start on the next
-            // element without waiting for a load.
+            // listpack. As long as consecutive elements have that length, the CPU can therefore start on the
+            // next element without waiting for a load.
             at = end + 1;
         } else if lp[at] == END {
             return None;
@@ -266,7 +267,7 @@ impl DoubleEndedIterator for ListpackIter<'_> {
     }
 }
 
-/// Replaces the `removed` elements that start at `at` by `values`.
+/// Deletes up to `removed` elements starting at offset `at`, and inserts `values` in their place.
 pub fn splice(lp: &mut impl Buffer, at: usize, removed: usize, values: &[ListpackValue<'_>]) {
     let bytes = lp.bytes();
     let (tail, removed) = advance(bytes, at, removed);
@@ -278,8 +279,8 @@ pub fn splice(lp: &mut impl Buffer, at: usize, removed: usize, values: &[Listpac
     }
 }
 
-/// Replaces the `removed` elements in the byte range `at..tail` with `raw`, which holds `count` encoded
-/// elements of another listpack.
+/// Replaces the byte range `at..tail` with `raw`, which holds encoded elements of another listpack. `removed`
+/// is the number of elements in the range, and `count` is the number of elements in `raw`.
 pub fn splice_raw(lp: &mut impl Buffer, at: usize, tail: usize, removed: usize, raw: &[u8], count: usize) {
     resize_range(lp, at, tail, raw.len(), removed, count)[at..at + raw.len()].copy_from_slice(raw);
 }

@@ -24,7 +24,8 @@ fn random_string(random: &mut Random) -> Vec<u8> {
 
 #[test]
 fn encoding_matches_redis() {
-    // RPUSH l 0 127 128 -1 ... from DUMP; every integer width, a string and the empty string.
+    // These bytes come from DUMP after `RPUSH l 0 127 128 -1 ...`. The list holds integers of every width, a
+    // short string and the empty string.
     let redis = hex(concat!(
         "4a4a000000100000017f01c08002dfff02cfff02d00002f1001003f1ff7f03f1008003f2ffff7f04f200008004",
         "f3ffffff7f05f30000008005f4ffffffffffffff7f0983616263048001ff"

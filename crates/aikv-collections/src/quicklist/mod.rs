@@ -442,7 +442,8 @@ impl Quicklist {
         self.len += 1;
     }
 
-    /// Moves the elements of a listpack node from index `at` onward to a new node after it.
+    /// Splits the listpack node at `pos`. The element at index `at` and all later elements move to a new
+    /// node, which directly follows the original node.
     fn split(&mut self, pos: NodePosition, at: usize) {
         let node = self.node_mut(pos);
         let moved = node.len() - at;
