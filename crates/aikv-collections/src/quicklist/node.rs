@@ -22,7 +22,7 @@ const ELEMENT_OVERHEAD: usize = 8;
 /// least `MIN_COMPRESS_GAIN` bytes.
 const MIN_COMPRESS_BYTES: usize = 48;
 const MIN_COMPRESS_GAIN: usize = 8;
-/// Size of the uncompressed length that precedes compressed data.
+/// Size of the header in front of compressed data. The header stores the uncompressed length.
 const RAW_LEN_BYTES: usize = size_of::<u32>();
 
 /// Settings that control the size and compression of quicklist nodes.
@@ -278,10 +278,10 @@ impl Buffer for QuicklistNode {
 const MIN_SHRINK_BYTES: usize = 512;
 
 impl QuicklistNode {
-    /// Copies the listpack of `old` bytes to a new allocation, and replaces the `removed` bytes at `at` with
-    /// a gap of `inserted` bytes. Returns the offset of the listpack in the new allocation. The allocation is
-    /// rounded up to a size class, and the spare space is placed before or after the listpack, on the side
-    /// that is nearer to the change.
+    /// Copies the listpack to a new allocation, and replaces the `removed` bytes at `at` with a gap of
+    /// `inserted` bytes. `old` is the size of the listpack before the change, in bytes. Returns the offset of
+    /// the listpack in the new allocation. The allocation is rounded up to a size class, and the spare space
+    /// is placed before or after the listpack, on the side that is nearer to the change.
     fn reallocate(&mut self, at: usize, removed: usize, inserted: usize, old: usize) -> usize {
         let new = old + inserted - removed;
         let mut block = vec![0; size_class(new)].into_boxed_slice();

@@ -273,8 +273,8 @@ impl BTree {
         Some(unsafe { self.locate_rank(0)?.leaf.as_ref() }.link(0))
     }
 
-    /// Adds members that sort before all existing ones. `run` holds them with their scores in descending
-    /// order.
+    /// Adds members that sort before all existing ones. `run` holds (member, score) pairs and must be in
+    /// descending order.
     pub(super) fn prepend(&mut self, mut run: &[(MemberPtr, f64)]) {
         while let Some(&(last, score)) = run.first() {
             let pos = self.locate_rank(0);
@@ -544,7 +544,8 @@ impl BTree {
         parent.set(right, self.child_entry(right_node, height));
     }
 
-    /// Removes roots that have a single child, and the last leaf of an empty tree.
+    /// Replaces the root with its child for as long as the root has only one child. If the tree is empty,
+    /// also frees the last leaf.
     fn collapse_root(&mut self) {
         while let Some(root) = self.root {
             if self.height > 0 {

@@ -19,8 +19,9 @@ impl SortedSet {
     /// Defragments one leaf with its members (up to 62), or one bucket of the table. Start with cursor 0.
     /// Returns the next cursor, or `None` when done. The set may change between calls.
     ///
-    /// This is safe because only the tree and the table hold the addresses of members and nodes, and every
-    /// copy is updated before the call returns. No iterator can exist while the set is mutably borrowed.
+    /// Moving members and nodes is safe because only the tree and the table hold their addresses, and every
+    /// stored address is updated before the call returns. No iterator can exist while the set is mutably
+    /// borrowed.
     pub fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64> {
         if cursor < TABLE_CURSOR_BASE {
             let members = &mut self.members;
@@ -113,8 +114,8 @@ impl BTree {
         }
     }
 
-    /// Stores the new address of a leaf's first member in each ancestor's entry for a subtree that starts
-    /// with that member.
+    /// Updates the ancestors of a leaf after the leaf's first member has moved to `new`. An ancestor needs
+    /// the update only if one of its children starts with that member.
     fn replace_first(&mut self, pos: &super::btree::TreePosition, new: MemberPtr) {
         for (mut node, at) in pos.path[..self.height].iter().rev().flatten().copied() {
             // SAFETY: the path consists of live inner nodes of this tree, which is mutably borrowed.

@@ -63,7 +63,8 @@ pub enum Direction {
 /// `hash_bytes` of the member.
 #[derive(Default)]
 pub struct SortedSet {
-    /// Dropped before `members`, although neither drop accesses the other field.
+    /// The tree is dropped before `members`. The order does not matter, because dropping one of these fields
+    /// never accesses the other.
     tree: BTree,
     members: Dict<ScoredMember>,
 }

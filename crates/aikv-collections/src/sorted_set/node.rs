@@ -56,7 +56,7 @@ fn open_gap<T: Copy>(items: &mut [T], len: usize, at: usize, n: usize) {
     items.copy_within(at..len, at + n);
 }
 
-/// Removes `n` items at `at` from the first `len` items.
+/// Removes `n` items, starting at `at`. Only the first `len` items of the slice are in use.
 fn close_gap<T: Copy>(items: &mut [T], len: usize, at: usize, n: usize) {
     items.copy_within(at + n..len, at);
 }

@@ -52,7 +52,8 @@ impl Chain {
         &chunk.items[..chunk.len]
     }
 
-    /// Defragments up to `max` chunks after the first `skip`. Returns true if more chunks follow.
+    /// Skips the first `skip` chunks and then defragments up to `max` chunks. Returns true if more chunks
+    /// follow.
     pub(super) fn defrag_step(&mut self, skip: usize, max: usize, defragger: &mut Defragger) -> bool {
         let mut link = &mut self.0;
         for index in 0..skip + max {

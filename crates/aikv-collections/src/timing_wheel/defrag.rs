@@ -8,8 +8,8 @@ use aikv_sys::defrag::Defragger;
 
 /// Number of 256-byte chunks examined per call.
 const CHUNKS_PER_STEP: usize = 256;
-/// Chunks deeper than this in a chain (beyond 245,000 items in one slot) are not moved, because every call
-/// must traverse the chain to reach its position.
+/// Chunks deeper than this in a chain (beyond 245,000 items in one slot) are not moved. Reaching them would
+/// be slow, because every call must walk from the start of the chain to the cursor.
 const MAX_CHAIN_DEPTH: usize = 1 << 13;
 
 /// The position of a defrag pass over a [`TimingWheel`].
@@ -18,7 +18,7 @@ pub struct WheelDefragCursor {
     /// The current slot, numbered consecutively across all levels. The number after the last slot stands for
     /// the overflow list.
     slot: usize,
-    /// Number of chunks of the slot that are done.
+    /// Number of chunks already processed in the current slot.
     chunk: usize,
 }
 

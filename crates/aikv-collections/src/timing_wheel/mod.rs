@@ -10,10 +10,10 @@
 //!   of the overflow list are stored in a *chain*, which is a linked list of fixed-size chunks.
 //! - An item is scheduled in the lowest level in which its deadline is fewer than 256 slots ahead.
 //! - The items of a higher-level slot *cascade*, which means that they move to a lower level. The cascade
-//!   runs during the time span of the preceding slot. Those two slots together span exactly the 256 slots of
-//!   the level below, so the items fit in the lower level as soon as the cascade starts. The work can be
-//!   spread over the whole time span of the preceding slot, so even a cascade of a million items finishes
-//!   long before the items are due.
+//!   runs during the time span of the preceding slot. Two adjacent slots span exactly as much time as all 256
+//!   slots of the level below, so the items fit in the lower level as soon as the cascade starts. The work
+//!   can be spread over the whole time span of the preceding slot, so even a cascade of a million items
+//!   finishes long before the items are due.
 //! - All work is counted in items and limited by the caller's budget.
 //!
 //! The owner must schedule an item when a key without an item gets a deadline. If a key's deadline changes to
@@ -229,9 +229,9 @@ impl TimingWheel {
         chains.flat_map(Chain::iter).find(|hash| is_match(*hash))
     }
 
-    /// Discards stale items in the same order as `find` visits them, and stops at the first live item. A
-    /// caller that deletes each key that `find` returns leaves stale items behind. Without this function,
-    /// each `find` would have to skip more stale items than the previous one.
+    /// Discards stale items in the same order as `find` visits them, and stops at the first live item. If a
+    /// caller repeatedly calls `find` and deletes the matching key, each deletion leaves a stale item in the
+    /// wheel. Without this function, each `find` would have to skip more stale items than the previous one.
     pub fn discard_leading_stale(&mut self, is_stale: &mut dyn FnMut(u64) -> bool) {
         let mut drain_stale = |chain: &mut Chain| {
             while chain.chunk_items(0).last().is_some_and(|hash| is_stale(*hash)) {
@@ -275,8 +275,8 @@ impl TimingWheel {
     }
 
     /// Returns the earliest time at which `advance` has work, or `None` if the wheel is empty. The result is
-    /// often before the earliest deadline. If that deadline had already passed at the last call to `advance`,
-    /// the result can be later than the deadline. Otherwise the result is never later.
+    /// often earlier than the first deadline in the wheel. The result can be later than that deadline only if
+    /// the deadline had already passed at the last call to `advance`.
     pub fn next_due_ms(&self) -> Option<i64> {
         let rescheduling = self.rescheduling.chains.front().map_or(i64::MAX, |&(event, _)| event);
         if self.is_empty() { None } else { Some(self.next_event.min(rescheduling)) }
@@ -351,8 +351,9 @@ impl TimingWheel {
         }
     }
 
-    /// Reschedules the items of all chains in the reschedule queue that must be processed at or before
-    /// `until`. No item is scheduled earlier than `earliest`. Returns false if the budget ran out first.
+    /// Takes each chain from the reschedule queue if its processing time is at or before `until`, and
+    /// reschedules the items of that chain. No item is scheduled earlier than `earliest`. Returns false if
+    /// the budget ran out first.
     fn reschedule_until(
         &mut self,
         until: i64,
