@@ -420,8 +420,8 @@ unsafe fn write_verbatim(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut Re
     is_string
 }
 
-/// Starts a `lua_next` traversal of `t` in a reply such as `{map = t}` or `{set = t}`. Removes the outer
-/// table from the stack and pushes nil above `t`.
+/// For a reply such as `{map = t}` or `{set = t}`, starts a `lua_next` traversal of the inner table `t`.
+/// Removes the outer table from the stack and pushes nil above `t`.
 unsafe fn start_pairs(l: LuaState, frame: Frame, count: usize, cursor: &mut ReplyCursor) {
     ffi::lua_remove(l, -2);
     ffi::lua_pushnil(l);

@@ -17,7 +17,7 @@ use std::ffi::{CStr, c_char, c_int};
 
 /// Maximum size of a [`DebugLog`].
 pub const DEBUG_LOG_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Each line of a [`DebugLog`] counts toward the size limit with its length plus this many bytes.
+/// Bytes added to the length of each line when a [`DebugLog`] checks its size limit.
 const LINE_OVERHEAD_BYTES: usize = 64;
 /// Maximum nesting depth shown for tables.
 const DEPTH_MAX: usize = 10;
@@ -93,7 +93,8 @@ pub struct StackFrame {
     pub line: i32,
 }
 
-/// Code for the debugger's `eval`, which is tried first as an expression and then as a statement.
+/// The code passed to the debugger's `eval` command. The VM first compiles the code as an expression. If that
+/// fails, the VM compiles it as a statement.
 pub(super) struct Evaluation {
     expression: Vec<u8>,
     statement: Vec<u8>,
@@ -519,7 +520,7 @@ unsafe fn push_keys_or_argv(l: LuaState, name: &[u8]) -> bool {
     true
 }
 
-/// Returns the message of the error on top of the stack, which is usually a string or an error object.
+/// Returns the message of the error on top of the stack. The error is usually a string or an error object.
 unsafe fn error_text(l: LuaState, max: usize) -> Vec<u8> {
     if ffi::lua_type(l, -1) == ffi::LUA_TTABLE {
         push(l, b"err");

@@ -149,8 +149,8 @@ unsafe extern "C-unwind" fn setmetatable(l: LuaState) -> c_int {
     1
 }
 
-/// Counts the elements of the table in argument 1, from index `from` onward, as work toward the script's next
-/// interrupt. Four elements cost about one Lua instruction.
+/// Charges the script for processing the table in argument 1, from index `from` onward. Charged work brings
+/// the script's next interrupt closer. Four elements cost about one Lua instruction.
 unsafe fn charge_for_elements(l: LuaState, from: f64) {
     if ffi::lua_type(l, 1) == ffi::LUA_TTABLE {
         charge(l, (ffi::lua_objlen(l, 1) as f64 - from) as usize / 4);

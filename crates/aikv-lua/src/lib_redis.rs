@@ -76,7 +76,8 @@ pub(super) unsafe fn push_table(l: LuaState, role: VmRole) {
     }
 }
 
-/// Adds the members that are also available during FUNCTION LOAD to the table on top of the stack.
+/// Adds the common members of `redis` to the table on top of the stack. These members are also available
+/// during FUNCTION LOAD.
 pub(super) unsafe fn add_common(l: LuaState) {
     set_function(l, b"log", log_line);
     for (level, (name, _)) in LOG_LEVELS.iter().enumerate() {
@@ -146,8 +147,8 @@ unsafe fn validate_call_args(l: LuaState) -> Option<&'static [u8]> {
     None
 }
 
-/// Yields so that the server runs the command on the stack, then replaces the arguments with the reply.
-/// Returns true if the reply is an error.
+/// Yields so that the server runs a command. The command name and arguments are on the Lua stack, and this
+/// function replaces them with the reply. Returns true if the reply is an error.
 unsafe fn run_command(l: LuaState) -> bool {
     if (*context(l)).killed.is_some() {
         // A killed script must not run commands. This point is reachable if the kill happened in another Lua

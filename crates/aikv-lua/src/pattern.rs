@@ -13,9 +13,10 @@ use std::mem::MaybeUninit;
 const CAPTURES_MAX: usize = 32;
 /// Maximum recursion depth. Each repetition, optional item and capture adds one level.
 const DEPTH_MAX: u32 = 10_000;
-/// The matcher counts its steps toward the script's next interrupt in batches of this size.
+/// Number of steps that the matcher accumulates before it charges them to the script. Charged work brings the
+/// script's next interrupt closer.
 const STEP_BATCH: usize = 1000;
-/// Number of bytes of a plain search that count as one step.
+/// In a plain search or a back reference, scanning this many bytes counts as one step.
 const BYTES_PER_STEP: usize = 32;
 /// Starts a character class or an escaped character.
 const ESCAPE: u8 = b'%';

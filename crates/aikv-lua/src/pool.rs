@@ -6,7 +6,8 @@ use std::alloc::Layout;
 
 /// Largest block size that is pooled.
 const SMALL_BYTES: usize = 256;
-/// Size class granularity, and also the alignment, which suffices for Lua's doubles and pointers.
+/// The step between size classes, and the alignment of every block. This alignment suffices for Lua's doubles
+/// and pointers.
 const CLASS_BYTES: usize = 8;
 /// Maximum total size of pooled blocks.
 const POOLED_BYTES_MAX: usize = 2 * 1024 * 1024;

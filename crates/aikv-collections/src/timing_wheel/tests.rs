@@ -255,8 +255,8 @@ fn repeated_sweeps_remove_colliding_duplicates() {
 
 #[test]
 fn scheduling_during_sweep_preserves_earlier_deadline() {
-    // The owner schedules a second item with a later deadline when a hash key with a TTL gets a field that
-    // expires after the key.
+    // Suppose that a hash key has a TTL and gets a field that expires later than the key. The wheel's owner
+    // then schedules a second item for that key, with the later deadline.
     let hashes: Vec<u64> = (1..=100).map(spread).collect();
     let mut wheel = TimingWheel::new(0);
     hashes.iter().for_each(|&hash| wheel.schedule(hash, 1000));

@@ -32,8 +32,8 @@ unsafe fn encode_error(l: LuaState, index: c_int, reason: &std::ffi::CStr) -> ! 
 /// Encodes the value on top of the stack.
 unsafe fn write(l: LuaState, s: &CjsonSettings, depth: c_int) {
     charge(l, 1);
-    // Check the memory limit before each value, even nil, because every hole in a sparse array is written as
-    // `null`.
+    // Check the memory limit before each value, even nil. Each hole in a sparse array is written as `null`,
+    // so a small table can produce a large output.
     check_buffer(l, VALUE_BYTES);
     match ffi::lua_type(l, -1) {
         ffi::LUA_TSTRING => write_string(l, bytes_at(l, -1)),
