@@ -84,8 +84,8 @@ pub(super) unsafe fn set_up(l: LuaState, role: VmRole) {
 }
 
 /// Drops the references to the original standard libraries so that their unused parts can be collected. The
-/// libraries are reachable from `_LOADED` and from the original globals table. That table is in turn
-/// reachable as the environment of every standard function.
+/// libraries are reachable from `_LOADED` and from the original globals table. The standard functions keep
+/// that table alive as their environment, so this function empties the table.
 unsafe fn release_standard_libraries(l: LuaState, globals: c_int) {
     ffi::lua_pushnil(l);
     ffi::lua_setfield(l, ffi::LUA_REGISTRYINDEX, c"_LOADED".as_ptr());

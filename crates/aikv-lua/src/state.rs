@@ -151,7 +151,7 @@ pub(super) unsafe fn clear_buffer(l: LuaState) {
     buffer(l).clear();
 }
 
-/// Pushes the buffer's contents as a string and clears it.
+/// Pushes the buffer's contents as a string and clears the buffer.
 pub(super) unsafe fn push_buffer(l: LuaState) {
     push(l, buffer(l));
     buffer(l).clear();
@@ -173,9 +173,9 @@ pub(super) unsafe fn check_buffer(l: LuaState, more: usize) {
     }
 }
 
-/// Counts `steps` units of work by a library function toward the next interrupt. One unit is comparable to
-/// one Lua instruction. This makes long native loops as interruptible as Lua code. Raises an error if the
-/// script is killed.
+/// Records that a library function has done `steps` units of work, which count toward the next interrupt. One
+/// unit is comparable to one Lua instruction. This makes long native loops as interruptible as Lua code.
+/// Raises an error if the script is killed.
 #[inline]
 pub(super) unsafe fn charge(l: LuaState, steps: usize) {
     let ctx = context(l);

@@ -205,7 +205,7 @@ impl Vm {
     ///
     /// # Errors
     ///
-    /// Returns Lua's error message, or an error if `code` is bytecode.
+    /// Fails with Lua's error message if `code` does not compile. Also fails if `code` is bytecode.
     pub fn compile(&mut self, name: &CStr, code: &[u8]) -> Result<FunctionRef, Vec<u8>> {
         if code.first() == Some(&0x1b) {
             return Err(b"precompiled code is not accepted".to_vec());
@@ -305,8 +305,8 @@ impl Vm {
         l
     }
 
-    /// Installs the hook and marks the VM as ready. Call this after pushing the arguments, because large
-    /// arguments make the hook fire more often.
+    /// Installs the hook and marks the VM as ready. Call this after pushing the arguments: the hook period is
+    /// computed here, and large arguments must shorten that period.
     fn set_ready(&mut self, arguments: c_int, results: c_int, handler: c_int) {
         // SAFETY: The state is live and idle, and a hook can be set at any time.
         unsafe {
@@ -390,8 +390,8 @@ impl Vm {
         unsafe { (*self.context).resp }
     }
 
-    /// Returns true if the current `redis.set_repl` flags propagate writes to one destination. The
-    /// destination is the replicas if `to_replicas` is set, and the AOF otherwise.
+    /// Returns true if the current `redis.set_repl` flags propagate writes to the replicas (if `to_replicas`
+    /// is true) or to the AOF (if `to_replicas` is false).
     pub fn propagates(&self, to_replicas: bool) -> bool {
         let wanted = if to_replicas { lib_redis::REPL_REPLICA } else { lib_redis::REPL_AOF };
         // SAFETY: The context lives as long as `self`.
@@ -428,7 +428,8 @@ impl Vm {
         }
     }
 
-    /// Writes the next chunk of the return value. The whole reply may be as large as the memory limit.
+    /// Writes the next chunk of the return value. The VM's memory limit also limits the size of the whole
+    /// reply.
     pub fn write_result(&mut self, out: &mut dyn ReplyWriter) -> WriteProgress {
         assert!(matches!(*self.phase, Phase::Done { status: ffi::LUA_OK }), "the script returned a value");
         // SAFETY: The finished run left its result above the stack base, and `cursor` describes that value.

@@ -1,7 +1,7 @@
 //! The format in which a shard sends input rows to the node that runs the pipeline.
 //!
-//! A value is encoded as a type byte followed by the content. A row, and the content of an array, a map or a
-//! string, starts with its length as a little-endian `u64`.
+//! A value is encoded as a type byte followed by the content. The content of an array, a map or a string
+//! starts with its length as a little-endian `u64`. A row also starts with its length, in the same format.
 
 use super::{MapEntry, Row, Value};
 

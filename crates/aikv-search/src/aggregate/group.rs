@@ -20,7 +20,7 @@ const MAX_GROUPS_PER_ROW: usize = 1 << 16;
 const MAX_BYTES_PER_ROW: usize = 64 << 20;
 /// The work of finding a row's group.
 const LOOKUP_WORK: usize = 4;
-/// The work of creating or freeing a group or a distinct value, which includes a cache miss.
+/// The work of creating or freeing a group or a distinct value. This estimate includes a cache miss.
 const ALLOCATION_WORK: usize = 16;
 
 #[derive(Clone, Debug)]
@@ -188,7 +188,7 @@ impl Grouper {
     }
 }
 
-/// Returns the values by which a row is grouped in one column. The result is never empty.
+/// Returns the row's values in `column`, for use as group keys. The result is never empty.
 fn key_values(row: &[Option<Value>], column: usize) -> &[Value] {
     match cell(row, column) {
         Some(Value::Array(items)) if !items.is_empty() => items,

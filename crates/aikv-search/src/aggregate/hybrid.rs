@@ -61,7 +61,7 @@ pub struct Hybrid {
     text: Vec<u8>,
     scorer: Option<Scorer>,
     vector_field: String,
-    /// `$name`, or the vector itself.
+    /// The query vector: either a parameter reference (`$name`) or the bytes of the vector.
     vector: Vec<u8>,
     neighbors: Neighbors,
     vector_options: Vec<VectorOption>,
@@ -75,7 +75,7 @@ pub struct Hybrid {
 }
 
 impl Hybrid {
-    /// Consumes the clauses, which start with SEARCH.
+    /// Consumes the SEARCH clause, the VSIM clause and the optional COMBINE clause, in that order.
     ///
     /// # Errors
     /// Fails if a clause is missing or malformed.

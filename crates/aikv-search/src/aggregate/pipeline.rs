@@ -57,8 +57,8 @@ pub enum Output {
     Done,
 }
 
-/// Tracks the memory of the values that the stages retain. A shared value is counted once for each use, so
-/// the limit also bounds the size of the results.
+/// Tracks the memory of the values that the stages retain. A shared value is counted once for each use, just
+/// as a reply repeats the value for each use. The memory limit therefore also bounds the size of the results.
 pub(super) struct Memory {
     available_bytes: usize,
 }
@@ -114,8 +114,9 @@ impl Pipeline {
         Ok(Pipeline { stages, draining: None, memory, max_rows: limits.max_rows, output_rows: 0 })
     }
 
-    /// Returns the number of results before the last SORTBY or LIMIT was applied. The number is final once
-    /// the pipeline is done.
+    /// Returns the total number of results, which comes from the last SORTBY, LIMIT or GROUPBY stage. SORTBY
+    /// and LIMIT count their input rows, and GROUPBY counts its groups. Without such a stage, the total is
+    /// the number of output rows. The number is final once the pipeline is done.
     pub fn total(&self) -> usize {
         let total = self.stages.iter().rev().find_map(|stage| match stage {
             Stage::Sort(sorter) => Some(sorter.input_rows()),

@@ -20,7 +20,7 @@ pub enum Source {
     Score,
     /// A number that the query yields under an alias: a vector distance, or a score of FT.HYBRID.
     Yielded(usize),
-    /// The words of the query that the document contains, as an array.
+    /// An array of the query words that occur in the document.
     MatchedTerms,
     /// A field of the schema, with the original value that is stored in the key.
     Field(FieldId),

@@ -273,8 +273,8 @@ impl Reducer<usize> {
         matches!(self.function, Function::CountDistinct | Function::CountDistinctish)
     }
 
-    /// Returns the reducer's result for one group. A set of distinct values that was only counted is moved to
-    /// `garbage`, so that the caller can free it incrementally.
+    /// Returns the reducer's result for one group. If the reducer only counts distinct values, the set of
+    /// those values is moved to `garbage`, so that the caller can free the set incrementally.
     pub(super) fn finish(
         &self,
         accumulator: Accumulator,
