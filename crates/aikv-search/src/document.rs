@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::schema::FieldId;
 
-/// The value of a hash field, which is always a string, or one match of a JSON path.
+/// The value of a hash field, or one match of a JSON path. The value of a hash field is always a string.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value<'a> {
     String(Cow<'a, [u8]>),

@@ -182,8 +182,9 @@ fn exceeding_a_limit_is_an_error() {
 
 #[test]
 fn large_row_in_many_groups_is_rejected() {
-    // All elements of the two arrays are equal, so there is only one group. The row is rejected because of
-    // the work that its combinations take, not because of the number of groups.
+    // All elements of the two arrays are equal, so there is only one group. GROUPBY still processes the row
+    // once for each pair of elements. The row is rejected because of that work, not because of the number of
+    // groups.
     let input = [document(&"a,".repeat(200), None)];
     let grouping = "APPLY split(@g) AS x APPLY split(@g) AS y GROUPBY 2 @x @y REDUCE COUNT 0 AS c";
     assert_eq!(run(grouping, &input), Err(AggregateError::TooComplex));

@@ -5,7 +5,7 @@ use crate::query::PatternKind;
 
 /// The largest supported edit distance. Queries allow 3 and FT.SPELLCHECK allows 4.
 const MAX_DISTANCE: usize = 4;
-/// A distance that exceeds every limit and leaves room for additions.
+/// Stands for an infinite distance. The value exceeds every limit, but adding to it does not overflow.
 const FAR: usize = usize::MAX / 2;
 
 /// Selects the terms or tags that match a pattern.
@@ -45,8 +45,8 @@ impl Matcher {
 /// proportional to the pattern's length times the text's length.
 pub fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
     let (mut pattern_at, mut text_at) = (0, 0);
-    // The positions in the pattern and the text just after the last `*`. After a mismatch, that `*` consumes
-    // one more character, and matching resumes from there.
+    // Holds the pattern position after the last `*`, and the text position after the characters that this `*`
+    // has consumed. After a mismatch, the `*` consumes one more character, and matching resumes from there.
     let mut retry: Option<(usize, usize)> = None;
     while let Some((_, char_len)) = first_char(&text[text_at..]) {
         let advance = match &pattern[pattern_at..] {

@@ -89,8 +89,8 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Adds the IDs for which `test` returns true to `out`. This function does not charge `work`, so `test`
-    /// must do that.
+    /// Adds an ID to `out` if `test` returns true for that ID. This function does not charge `work`, so
+    /// `test` must do that.
     pub(super) fn run(
         &mut self,
         ids: &RoaringBitmap,

@@ -162,9 +162,9 @@ impl Execution {
                 return Ok(Progress::Pending);
             }
         }
-        // A vector search never finds a document whose graph nodes have been removed, so the search can miss
-        // a changed document without setting `has_lost_hits`. A query with a vector search therefore catches
-        // up if any document of the snapshot has changed.
+        // A write can remove a document's nodes from the vector graph before the vector search reaches them.
+        // The document then never becomes a hit, so `has_lost_hits` is not set. A query with a vector search
+        // therefore catches up if any document of the snapshot has changed.
         let live = index.documents().live();
         if self.state.has_lost_hits
             || (self.state.plan.has_vector_search() && !self.snapshot.live.is_subset(live))
@@ -349,7 +349,8 @@ fn remove_expired(
     Progress::Done
 }
 
-/// The outcome of a query. While it exists, the index keeps its documents readable.
+/// The outcome of a query. While this value exists, the index keeps the documents of the hits readable, even
+/// if they are deleted.
 pub struct Results {
     snapshot: Snapshot,
     needs: Needs,
@@ -382,7 +383,8 @@ impl Results {
     }
 
     /// Returns the document's distance for the name at `name_index` in `distance_names`. Returns `None` if
-    /// the vector search with that name did not find the document, which then matched another clause.
+    /// the vector search with that name did not find the document. Such a document can still be a hit,
+    /// because it can match another clause.
     pub fn distance(&self, name_index: usize, id: DocId) -> Option<f64> {
         self.pass_of(id).plan.vector_leaf(name_index)?.distance(id)
     }

@@ -228,7 +228,9 @@ impl<'a> Planner<'a> {
         Ok(planned.unwrap_or_else(nothing))
     }
 
-    /// Finds a field of the `expected` type. Returns `None` if a clause on the field matches nothing.
+    /// Finds a field of the `expected` type. Returns `None` if the field is not indexed. In dialect 1, an
+    /// unknown field or a wrong type also gives `None` instead of an error. On `None`, the caller plans a
+    /// clause that matches nothing.
     fn resolve(
         &self,
         field: &FieldName,

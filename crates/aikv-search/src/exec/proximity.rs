@@ -51,8 +51,9 @@ fn has_span(lists: &mut [&[u32]], max_span: u64) -> bool {
     }
 }
 
-/// Returns the number by which TFIDF and BM25 divide a score: the Euclidean norm of the smallest distances
-/// between consecutive clauses. There must be at least two clauses.
+/// Returns the number by which TFIDF and BM25 divide a score. Each pair of consecutive clauses contributes
+/// the smallest distance between their word positions. The result is the Euclidean norm of those distances.
+/// There must be at least two clauses.
 pub(super) fn distance_penalty(lists: &[Vec<u32>]) -> u64 {
     let with_positions = lists.iter().filter(|list| !list.is_empty());
     let gaps = with_positions.clone().zip(with_positions.skip(1)).map(|(a, b)| smallest_gap(a, b));

@@ -169,7 +169,7 @@ impl Ranked {
         self.hits.retain(|hit| is_kept(hit.id));
     }
 
-    /// Adds the hits of another ranking by the same criterion.
+    /// Adds the hits of another ranking. Both rankings must be sorted by `criterion`.
     pub(super) fn merge(&mut self, other: Ranked, criterion: Criterion) {
         self.max_score = self.max_score.max(other.max_score);
         self.hits.extend(other.hits);

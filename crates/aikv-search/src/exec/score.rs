@@ -1,8 +1,8 @@
 //! The scorers, and the explanations of EXPLAINSCORE. The formulas and texts are those of Redis 8.
 //!
-//! The clauses are scored for a batch of documents at a time, so a union spends no time on the children that
-//! a document does not match. To explain a score, the same code scores a batch of one document and records
-//! each step.
+//! Each clause is scored for a batch of documents at a time. A union passes each child only the documents
+//! that match that child, so the union does not have to visit every child for every document. To explain a
+//! score, the same code scores a batch of one document and records each step.
 
 use roaring::RoaringBitmap;
 
@@ -183,8 +183,9 @@ impl Evaluation<'_> {
         self.node(self.root, &documents)
     }
 
-    /// Returns the final score of a match. `words` is the combined score of its clauses. If the final score
-    /// is at most `threshold`, the result may be inexact, but is also at most `threshold`.
+    /// Returns the final score of a match. `words` is the combined score of its clauses. As a shortcut, a
+    /// score that cannot exceed `threshold` may be returned without its word distance penalty. The returned
+    /// value is then still at most `threshold`.
     #[inline]
     pub(super) fn total(&mut self, id: DocId, words: f64, threshold: Option<f64>, work: &mut Work) -> f64 {
         let document = self.index.document_score(id);

@@ -39,7 +39,7 @@ impl Term {
     }
 }
 
-/// The record that a document contains a term. One record covers all positions of the term in that document.
+/// Records that a document contains a term. One record covers all positions of the term in that document.
 pub(super) struct Occurrence {
     id: u32,
     term: u32,
@@ -198,8 +198,8 @@ impl TermsLeaf {
     }
 
     /// Reads the posting list of the current term. If scoring needs a count of the term's live documents,
-    /// reads every block that can contain one. Otherwise, reads only the blocks that can contain a document
-    /// in `within`.
+    /// reads every block that can contain a live document. Otherwise, reads only the blocks that can contain
+    /// a document in `within`.
     fn read_list(
         &mut self,
         cx: &mut Context<'_>,
@@ -248,8 +248,8 @@ impl TermsLeaf {
         Ok(Progress::Done)
     }
 
-    /// Records the entries that are in the fields of the current term. Returns the memory used for them, in
-    /// bytes.
+    /// Records each entry in which the current term occurs in one of the searched fields. Returns the memory
+    /// used for the records, in bytes.
     fn add_entries(&mut self, entries: &[Entry<'_>], needs: Needs, out: &mut RoaringBitmap) -> usize {
         let (term, fields) = (self.finished_terms as u32, self.terms[self.finished_terms].fields);
         if !needs.any() {
@@ -293,8 +293,9 @@ enum Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Replaces `out` with the selected entries of a block whose IDs are at least `from`. The set must
-    /// contain `from`. Returns the last ID of the block, or `None` if that ID is below `from`.
+    /// Replaces the contents of `out` with the selected entries of `block`. Skips entries with an ID below
+    /// `from`. The set must contain `from`. Returns the last ID of the block, or `None` if that ID is below
+    /// `from`.
     fn read_block<'a>(self, block: Entries<'a>, from: u32, out: &mut Vec<Entry<'a>>) -> Option<u32> {
         out.clear();
         let mut last_id = None;

@@ -51,8 +51,8 @@ impl TagsLeaf {
         self.found.len()
     }
 
-    /// Calls `visit` for each tag of the document that matches this clause. The document must be a match of
-    /// this clause.
+    /// Calls `visit` for each tag that is in the document and matches this clause. The document must be a
+    /// match of this clause.
     #[inline]
     pub(super) fn for_each_tag(&self, index: &Index, id: DocId, mut visit: impl FnMut(&[u8], Idf)) {
         if let (1, Some((tag, idf))) = (self.found.len(), self.found.first_key_value()) {
@@ -153,8 +153,8 @@ pub(super) struct RangeLeaf {
 
 impl RangeLeaf {
     pub(super) fn numeric(field: FieldId, range: NumericRange) -> RangeLeaf {
-        // Adding or subtracting 1 cannot overflow. Even an infinity is not encoded as 0 or `u64::MAX`,
-        // because the outermost values encode NaNs.
+        // Adding or subtracting 1 cannot overflow. Only NaNs are encoded as 0 or `u64::MAX`. All other
+        // numbers, including the infinities, are encoded as values in between.
         let min = encode_number(range.min) + u64::from(range.excludes_min);
         let max = encode_number(range.max) - u64::from(range.excludes_max);
         RangeLeaf::new(field, KeyTest::Number { min, max }, std::iter::once(min..=max))
