@@ -11,7 +11,7 @@ use crate::index::{DocId, Index, record};
 use crate::schema::{FieldId, FieldKind};
 use crate::work::Progress;
 
-/// The work units that correspond to one unit of the vector index's own allowance.
+/// The vector index counts work in its own units. Each of those units costs this many search work units.
 const WORK_PER_COMPARISON: usize = 3;
 /// A search of a FLAT field may first list the vector nodes of its candidate documents, and then scan only
 /// that list. This is the maximum number of candidates for such a list, because building the list cannot be
@@ -29,7 +29,8 @@ pub(super) struct VectorLeaf {
     query: Vec<f32>,
     target: Target,
     ef: usize,
-    /// The position of this search's distance name among the distance names of the query.
+    /// The query can yield the distances from this search under a name. This field is the position of that
+    /// name in `Plan::distance_names`.
     pub(super) name_index: Option<usize>,
     /// The number of nodes to find in addition to k. Some nodes yield no new hit, because their document is
     /// dead or has several vectors.

@@ -18,7 +18,8 @@ use functions::Function;
 /// The property from which `matched_terms()` takes its result. No query can spell this name.
 pub const MATCHED_TERMS: &str = "\0matched_terms";
 
-/// Returns the value of the property at a position of [`Expr::properties`], if the row has one.
+/// Takes a position in [`Expr::properties`] and returns the value of that property in the current row.
+/// Returns `None` if the row has no such value.
 pub type Lookup<'a> = &'a dyn Fn(usize) -> Option<Value>;
 
 /// A parsed expression.

@@ -53,7 +53,7 @@ impl Operator {
 }
 
 impl Precedence {
-    /// Returns the loosest precedence that the right operand may contain.
+    /// Returns the loosest precedence that an operator in the right operand may have without parentheses.
     fn of_right_operand(self) -> Precedence {
         match self {
             Precedence::Or => Precedence::And,

@@ -197,7 +197,7 @@ impl Scanner<'_> {
             b'p' => self.seconds += self.name(&["AM", "PM"])? * 12 * 3600,
             b's' => self.unix_time = Some(self.number(0, MAX_SECONDS as i64)?),
             b'S' => self.seconds += self.number(0, 61)?,
-            // POSIX places two-digit years from 1969 to 2068.
+            // As in POSIX, a two-digit year means a year between 1969 and 2068.
             b'y' => self.year = 1969 + (self.number(0, 99)? + 31) % 100,
             b'Y' => self.year = self.number(0, 9999)?,
             b'z' => self.seconds -= self.zone_offset()?,

@@ -1,5 +1,6 @@
 //! Builds highlighted text and summaries from the matches in a text. A summary fragment starts and ends at
-//! the same places as in Redis, because applications lay out their result lists for fragments of that length.
+//! the same places as in Redis, because applications design their result lists for the fragment lengths that
+//! Redis produces.
 
 use super::matcher::Match;
 use super::{Summary, Tags};
@@ -7,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::ops::Range;
 
-/// Matches at most this many words apart belong to one fragment.
+/// Two consecutive matches belong to the same fragment if they are at most this many words apart.
 const MAX_GAP_WORDS: usize = 8;
 /// Converts the LEN option from words to bytes.
 const BYTES_PER_WORD: usize = 6;

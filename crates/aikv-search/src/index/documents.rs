@@ -51,8 +51,8 @@ pub(crate) struct Snapshot {
     pub(crate) average_length: f64,
 }
 
-/// One version of the live set: tracks the snapshots that share this version, and lists the IDs that were
-/// retired between this generation and the next.
+/// A generation is one version of the live set. It tracks the snapshots of that version, and lists the IDs
+/// that were retired between this generation and the next.
 struct Generation {
     snapshots: Weak<RoaringBitmap>,
     retired: Vec<DocId>,

@@ -49,7 +49,8 @@ pub(super) struct FieldRecord<'a> {
 
 pub(crate) struct FieldIndex {
     pub(super) store: Store,
-    /// The strings to sort by. A tag field has an entry only where the string differs from the first tag.
+    /// The strings to sort by. In a TAG field, a document has no entry here if its sort string equals its
+    /// first tag. That tag is then used for sorting.
     sort_keys: Column<Option<SmallBytes>>,
     sort_key_heap_bytes: usize,
     missing: RoaringBitmap,

@@ -170,7 +170,7 @@ impl Index {
         self.documents.key(id)
     }
 
-    /// Returns false if the key has been deleted or has changed since it had this ID.
+    /// Returns false if the document was removed, or if an update gave its key a new ID.
     pub fn is_live(&self, id: DocId) -> bool {
         self.documents.live().contains(id.0)
     }

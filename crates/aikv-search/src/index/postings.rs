@@ -324,8 +324,8 @@ impl Postings {
         }
     }
 
-    /// Returns all entries of the first block that can contain `id` or a higher ID. An ID remains a valid
-    /// cursor when the list changes.
+    /// Returns all entries of the first block that can contain `id` or a higher ID. The lookup is by ID
+    /// because block positions shift when the list changes, while an ID remains a valid cursor.
     pub(crate) fn block_at(&self, id: u32) -> Entries<'_> {
         let bytes: &[u8] = match self {
             Postings::Short(bytes) => bytes,

@@ -160,7 +160,8 @@ impl PendingGraph {
         self.positions[node.index()] = Some(position);
     }
 
-    /// Forgets a vector that has been removed, because another vector will get its ID.
+    /// Drops the claim of a removed vector. The claim must not remain, because the vector's node ID will be
+    /// reused.
     pub(super) fn release(&mut self, node: NodeId) {
         if let Some(position) = self.positions.get_mut(node.index()).and_then(Option::take) {
             self.nodes[position as usize] = None;

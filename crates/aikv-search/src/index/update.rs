@@ -21,8 +21,9 @@ use crate::work::{Progress, Work};
 /// A sweep reads all postings, so a sweep starts only when the number of purged IDs reaches the number of
 /// live IDs divided by this constant.
 const LIVE_PER_PURGED: u64 = 4;
-/// The minimum number of purged IDs for a sweep while the index has live documents. Until a sweep runs, those
-/// IDs are not reused, so documents with equal scores in a small index stay in insertion order.
+/// The minimum number of purged IDs for a sweep while the index has live documents. Purged IDs are not reused
+/// before a sweep, so a small index assigns IDs in ascending order. Documents with equal scores therefore
+/// stay in insertion order.
 const MIN_PURGED: u64 = 256;
 /// The work of linking one vector.
 const LINK_WORK: usize = 20_000;
@@ -86,8 +87,8 @@ impl Index {
     /// Returns false if the key is not in the index.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         let Some(id) = self.documents.find(key) else { return false };
-        // Remove the vectors now, even if a running query can still see the document. That query would drop a
-        // retired document from its neighbors anyway.
+        // Remove the vectors now, even if a running query can still see the document. That query would leave
+        // a retired document out of its vector search results anyway.
         self.vector_fields_mut().for_each(|field| field.set(id, &[]));
         if let Some(id) = self.documents.retire(id) {
             self.purge(id);
