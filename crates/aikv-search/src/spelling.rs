@@ -12,7 +12,8 @@ use std::ops::Bound;
 /// The work units charged for comparing a misspelled word with a candidate, per byte of the misspelled word.
 const COMPARISON_WORK_PER_BYTE: usize = 2;
 
-/// The named word lists that FT.SPELLCHECK can include or exclude. No dictionary is empty.
+/// The custom dictionaries, by name. Each dictionary is a set of words that FT.SPELLCHECK can include or
+/// exclude. No dictionary is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dictionaries {
     by_name: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,

@@ -1,5 +1,5 @@
-//! The global allocator: jemalloc behind a custom `GlobalAlloc`, with the counters behind `maxmemory` and
-//! `INFO memory`.
+//! The global allocator, which wraps jemalloc in a custom `GlobalAlloc`. This module also provides the memory
+//! counters for `maxmemory` and `INFO memory`.
 //!
 //! Used memory is the total size of live allocations, rounded up to their size classes. jemalloc counts
 //! allocated and freed bytes per thread. The main thread reads its own two counters, which takes about a
@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 static GLOBAL: Jemalloc = Jemalloc;
 
 /// jemalloc built with 8-byte size classes (`JEMALLOC_SYS_WITH_LG_QUANTUM=3` in `.cargo/config.toml`). The
-/// usual Rust wrapper for jemalloc assumes 16-byte classes and would return misaligned blocks. This wrapper
-/// passes every alignment above 8 explicitly. Without the 8-byte build setting, the allocator is still
-/// correct but uses more memory.
+/// usual Rust wrapper for jemalloc assumes 16-byte classes and would return misaligned blocks. `Jemalloc`
+/// avoids that problem: if a block needs an alignment above 8, it requests that alignment explicitly. Without
+/// the 8-byte build setting, the allocator is still correct but uses more memory.
 pub struct Jemalloc;
 
 /// Options that jemalloc reads on first use:
@@ -162,8 +162,9 @@ pub fn used_memory() -> usize {
     usize::try_from(total).unwrap_or(0)
 }
 
-/// Adds the calling thread's net allocations since its last call to the shared total. Background threads call
-/// this after each job. A thread that has called it once also publishes on exit.
+/// Updates the shared total with the net bytes that the calling thread has allocated since it last published.
+/// Background threads call this after each job. A thread that has called this function once also publishes on
+/// exit.
 pub fn publish() {
     let mut local = counters();
     let net_allocated = local.net_allocated();
@@ -440,7 +441,8 @@ pub fn set_background_thread(on: bool) -> bool {
     // priority, the purge thread would stall the event loop for milliseconds if the two shared a core.
     let set = move || {
         crate::process::lower_thread_priority();
-        // Register the exit hook, so that memory allocated by the spawning thread and freed here is counted.
+        // This thread frees memory that the spawning thread allocated. Register the exit hook, so that those
+        // frees are subtracted from the used memory.
         publish();
         write_ctl(c"background_thread", on)
     };

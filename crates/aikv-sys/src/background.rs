@@ -170,7 +170,8 @@ fn next_job(queue: &Receiver<Job>) -> Option<Job> {
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let run = move || {
         block_signals();
-        // Register the exit hook, so that memory allocated by other threads and freed here is counted.
+        // This thread frees memory that other threads allocated. Register the exit hook, so that those frees
+        // are subtracted from the used memory.
         alloc::publish();
         work();
     };
@@ -196,7 +197,8 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.queue = None;
         if let Some(thread) = self.thread.take() {
-            // A panic in the worker has already aborted the process, except in tests.
+            // `join` fails only if the worker panicked. Outside of tests, a panic aborts the process, so the
+            // error can be ignored.
             let _ = thread.join();
         }
     }
@@ -247,8 +249,8 @@ impl Background {
         self.submit_or_run(|workers| &workers.free, Job::Notify(token));
     }
 
-    /// Returns, in order, the tokens passed to [`Background::notify_when_freed`] that have become ready since
-    /// the last call.
+    /// Returns the tokens that have become ready since the last call, in order. The tokens come from
+    /// [`Background::notify_when_freed`].
     pub fn take_freed_tokens(&self) -> Vec<u64> {
         std::mem::take(&mut *self.shared.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner))
     }

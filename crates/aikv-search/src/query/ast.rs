@@ -101,8 +101,8 @@ pub enum NodeKind {
     Not(Box<Node>),
     /// `~child`
     Optional(Box<Node>),
-    /// `@a|b:child` restricts the text nodes in `child` to some fields. If restrictions are nested, only the
-    /// fields that all of them name are searched.
+    /// `@a|b:child` restricts the text nodes in `child` to some fields. If restrictions are nested, a field
+    /// is searched only if every restriction names it.
     InFields {
         fields: Vec<FieldName>,
         child: Box<Node>,
@@ -112,7 +112,8 @@ pub enum NodeKind {
         field: FieldName,
         values: Vec<TagValue>,
     },
-    /// `@field:[min max]` or a comparison. `!=` is the negation of a range.
+    /// `@field:[min max]`, or a comparison such as `@field > 5`. The parser represents `@field != 5` as a
+    /// `Not` node around the range `[5 5]`.
     Numeric {
         field: FieldName,
         range: NumericRange,

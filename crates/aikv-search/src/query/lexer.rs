@@ -117,7 +117,8 @@ impl<'a> Lexer<'a> {
         Ok(true)
     }
 
-    /// The characters of a comparison have a meaning only directly after a field name.
+    /// Scans a comparison operator such as `<=`. An operator is recognized only if the previous token is a
+    /// field name.
     fn scan_comparison(&mut self, rest: &[u8]) -> bool {
         if self.dialect == Dialect::V1 || self.tokens.last().is_none_or(|last| last.kind != TokenKind::Field)
         {

@@ -118,7 +118,8 @@ impl<'a> Parser<'a> {
         ParseError::Syntax { offset: self.ahead(0).offset, near }
     }
 
-    /// Consumes the next token, and returns its text or the value of the parameter that it names.
+    /// Consumes the next token and returns its text. If the token names a parameter, returns the parameter's
+    /// value instead.
     pub(super) fn take_text(&mut self) -> Result<&'a [u8], ParseError> {
         if !matches!(self.peek(), TokenKind::Parameter | TokenKind::ParameterPattern(_)) {
             return Ok(self.advance().text);
