@@ -3,12 +3,12 @@
 //! pointers.
 //!
 //! jemalloc serves blocks of up to 14 KiB from slabs, which are runs of pages with blocks of one size class
-//! (a *bin*). A slab is released only when all its blocks are free. As in Redis, each block's slab is
-//! compared with the average of the bin's non-full slabs. The block is moved if its slab is at most one
-//! eighth fuller than that average. Blocks are never moved out of the *current* slab, which serves new
-//! allocations. The block counts come from jemalloc's `experimental.utilization.query`, at about 70 ns per
-//! query. The query does not report the number of full slabs, so that number is read from the bin statistics
-//! once per time slice and then tracked incrementally.
+//! (a *bin*). A slab is released only when all its blocks are free. As in Redis, the utilization of a block's
+//! slab is compared with the average utilization of the non-full slabs in the same bin. The block is moved if
+//! its slab is at most one eighth fuller than that average. Blocks are never moved out of the *current* slab,
+//! which serves new allocations. The block counts come from jemalloc's `experimental.utilization.query`, at
+//! about 70 ns per query. The query does not report the number of full slabs, so that number is read from the
+//! bin statistics once per time slice and then tracked incrementally.
 
 use crate::alloc;
 use std::alloc::{Layout, handle_alloc_error};

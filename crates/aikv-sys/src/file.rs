@@ -142,7 +142,7 @@ pub fn append_vectored(
     (written, Ok(()))
 }
 
-/// Creates a file for reading and writing at any offset, and removes its name.
+/// Creates a file and unlinks it immediately. The returned handle can read and write at any offset.
 pub fn create_unlinked(path: &Path) -> io::Result<File> {
     DiskFault::maybe_fail(FileOperation::Create)?;
     let file = File::options().create(true).truncate(true).read(true).write(true).open(path)?;
@@ -242,7 +242,8 @@ pub enum Access {
 /// Checks that the current user has `access` to `path`, without opening it.
 ///
 /// # Errors
-/// Returns the error that the access itself would cause, including a read-only file system.
+/// Returns the error that an actual access would cause, such as `EROFS` for a write to a read-only file
+/// system.
 pub fn check_access(path: &Path, access: Access) -> io::Result<()> {
     let mode = match access {
         Access::Read => libc::R_OK,

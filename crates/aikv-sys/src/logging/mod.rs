@@ -88,7 +88,7 @@ static REOPEN: AtomicBool = AtomicBool::new(false);
 /// The encoded [`LogFormat`], which a fork child must be able to read without a lock.
 static FORMAT: AtomicU8 = AtomicU8::new(LogFormat::DEFAULT.encode());
 /// The descriptor for crash reports and fork children: the log file, or standard output if there is no log
-/// file. The value is -1 before `init`, and if both destinations are disabled.
+/// file. The value is -1 if `init` has not run yet, or if both the log file and standard output are disabled.
 static RAW_FD: AtomicI32 = AtomicI32::new(-1);
 /// Standard output if it is enabled in addition to the file, otherwise -1.
 static RAW_CONSOLE: AtomicI32 = AtomicI32::new(-1);

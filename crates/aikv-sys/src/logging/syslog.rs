@@ -33,7 +33,7 @@ struct Syslog {
     options: SyslogOptions,
     /// The socket is not connected, so it keeps working after the daemon restarts.
     socket: UnixDatagram,
-    /// Set while sending fails. Messages are then dropped without waiting for the daemon.
+    /// True if the last send failed. Messages are then dropped without waiting for the daemon.
     is_failing: AtomicBool,
 }
 
