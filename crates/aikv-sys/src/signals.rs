@@ -51,7 +51,7 @@ pub fn set_mode(mode: SignalMode) {
     MODE.store(mode as u8, Ordering::Relaxed);
 }
 
-/// The temporary file to delete if a second SIGINT interrupts a shutdown, or null.
+/// The temporary file to delete if a second SIGINT interrupts a shutdown. Null if no file has been set.
 static TEMP_FILE_TO_UNLINK: AtomicPtr<libc::c_char> = AtomicPtr::new(std::ptr::null_mut());
 
 /// Sets the temporary file to delete if a second SIGINT interrupts a shutdown.

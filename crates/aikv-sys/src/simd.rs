@@ -3,8 +3,9 @@
 //! NEON.
 //!
 //! The result of a kernel is bit-identical on every CPU, so that a replica builds the same HNSW graph as its
-//! primary. The kernels are `#[inline]` so that a debug build optimizes them together with their caller. Both
-//! arguments of a kernel must have the same length.
+//! primary. The kernels are `#[inline]` so that they are compiled as part of the calling crate. `aikv-vector`
+//! is optimized even in a debug build, whereas this crate is not. Both arguments of a kernel must have the
+//! same length.
 
 /// Number of independent sums in a floating-point kernel. It determines the order of the additions, and
 /// therefore their rounding.

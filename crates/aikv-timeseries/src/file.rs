@@ -289,9 +289,9 @@ impl Chunk {
     }
 }
 
-/// Writes the number of chunks, followed by the chunks. A chunk is closed after a fixed number of samples
-/// rather than bytes, which works because Redis accepts chunks of any size. The number of chunks is therefore
-/// known in advance, and only one chunk needs to be in memory at a time.
+/// Writes the number of chunks, followed by the chunks. Each chunk except the last holds a fixed number of
+/// samples, so the number of chunks is known in advance and only one chunk needs to be in memory at a time.
+/// The chunks can differ in their size in bytes, which Redis accepts.
 fn save_chunks(series: &Series, out: &mut dyn FieldSink) {
     let (encoding, samples_per_chunk) = (series.settings().encoding, samples_per_chunk(series.settings()));
     out.unsigned(series.sample_count().div_ceil(samples_per_chunk).max(1) as u64);

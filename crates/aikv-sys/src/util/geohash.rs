@@ -90,7 +90,8 @@ fn compact(bits: u64) -> u32 {
 }
 
 impl Interval {
-    /// Returns the index of the division, out of `2^steps`, that contains a coordinate.
+    /// Splits the interval into `2^steps` equal divisions, and returns the index of the division that
+    /// contains `degrees`.
     fn division_index(self, degrees: f64, steps: u32) -> u32 {
         let offset = (degrees - self.min) / (self.max - self.min);
         (offset * (1u64 << steps) as f64) as u32

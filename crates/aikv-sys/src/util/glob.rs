@@ -102,8 +102,8 @@ fn match_one(pattern: &[u8], byte: u8, case: Case) -> (bool, usize) {
     }
 }
 
-/// Matches a byte against a character class, starting after the `[`. Also returns the length including the
-/// `]`.
+/// Matches a byte against a character class. `class` is the part of the pattern after the `[`. Also returns
+/// the number of bytes consumed from `class`, including the closing `]`.
 fn match_class(class: &[u8], byte: u8, case: Case) -> (bool, usize) {
     let negated = class.first() == Some(&b'^');
     let (mut at, mut found) = (usize::from(negated), false);

@@ -3,7 +3,8 @@
 /// Number of hash slots in Redis Cluster.
 pub const SLOTS: u16 = 16384;
 
-/// Slicing-by-4 tables for CRC-16/XMODEM. Table `n` holds the CRC of each byte followed by `n` zero bytes.
+/// Slicing-by-4 tables for CRC-16/XMODEM. Entry `b` of table `n` is the CRC of a message that consists of the
+/// byte `b` and then `n` zero bytes.
 static CRC16_TABLES: [[u16; 256]; 4] = crc16_tables();
 
 const fn crc16_tables() -> [[u16; 256]; 4] {

@@ -59,8 +59,9 @@ impl Compressor {
         while let Some(word) = word_at(input, at) {
             let slot = (word.wrapping_mul(0x9e37_79b1) >> (32 - bits)) as usize;
             let before = std::mem::replace(&mut seen[slot], base + at as u32);
-            // An entry from an earlier input is clamped to `at`, which means "no candidate". The `if` below
-            // combines its three conditions into one branch, because each condition is hard to predict.
+            // For an entry from an earlier input, the subtraction wraps around, so `start` is clamped to
+            // `at`. That value means "no candidate". The `if` below combines its three conditions into one
+            // branch, because each condition is hard to predict.
             let start = (before.wrapping_sub(base) as usize).min(at);
             let is_same = word_at(input, start) == Some(word);
             if !(is_same & (start < at) & (at - start <= MAX_DISTANCE)) {
@@ -82,8 +83,8 @@ impl Compressor {
         to <= max
     }
 
-    /// Grows the hash table to `slots` entries, and resets it if the positions of `len` more bytes would
-    /// overflow.
+    /// Prepares the hash table for an input of `len` bytes. Grows the table to at least `slots` entries, and
+    /// resets the table if `base + len` would overflow.
     fn prepare_table(&mut self, slots: usize, len: u32) {
         if self.seen.len() < slots {
             self.seen = vec![0; slots].into_boxed_slice();

@@ -168,7 +168,8 @@ fn scale_to_f64(mantissa: u64, sticky: bool, scale: i64) -> Option<f64> {
     let half = 1u128 << (drop - 1);
     let up = rest > half || (rest == half && (sticky || kept & 1 == 1));
     let rounded = kept + u64::from(up);
-    // Adding the fields instead of ORing them lets a rounding carry propagate into the exponent.
+    // The exponent and the mantissa are added instead of ORed, so that a carry from rounding the mantissa
+    // increments the exponent.
     let biased = if exponent >= -1022 { (exponent + 1022) as u64 } else { 0 };
     let value = f64::from_bits((biased << 52) + rounded);
     (value != 0.0 && value.is_finite()).then_some(value)

@@ -23,7 +23,7 @@ pub fn split_args(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// Parses one argument at the start of `rest`, which must not be whitespace. Returns the remaining input.
+/// Parses the first argument in `rest`, which must not start with whitespace. Returns the remaining input.
 fn take_arg<'a>(mut rest: &'a [u8], arg: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         match rest {

@@ -12,7 +12,8 @@ pub fn lowercase(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).to_ascii_lowercase()
 }
 
-/// Returns the Levenshtein distance between two names in bytes, ignoring ASCII case.
+/// Returns the Levenshtein distance between two names. The names are compared byte by byte, ignoring ASCII
+/// case.
 pub fn levenshtein(left: &str, right: &str) -> usize {
     let mut row: Vec<usize> = (0..=right.len()).collect();
     for (i, a) in left.bytes().enumerate() {
