@@ -77,13 +77,15 @@ impl RangeQuery {
     }
 
     /// Appends the result to `out`, and returns the number of samples that were read. `latest` implements the
-    /// `LATEST` option: it is the current value of the open bucket of the rule that writes to this series.
+    /// `LATEST` option. If this series is the destination of a compaction rule, `latest` is the current value
+    /// of that rule's open bucket.
     ///
     /// # Errors
     /// Stops and returns the error if `admit` fails. That callback is called regularly, because a result can
     /// be a hundred times larger than its series. Its argument is the number of rows that the caller should
-    /// count as extra work. The number is normally 0, because the size of the series bounds the cost of the
-    /// rows. That bound does not hold if empty buckets are reported or if each row has several values.
+    /// count as extra work. The number is normally 0, because the result has at most one row per sample, so
+    /// the size of the series already bounds the cost. That bound does not hold if empty buckets are reported
+    /// or if each row has several values.
     pub fn run<E>(
         &self,
         series: &Series,

@@ -154,7 +154,8 @@ impl<'a> Reader<'a> {
         *self.gap.insert(Neighbors { before, after })
     }
 
-    /// Applies an aggregator to the samples in `span`. A time-weighted average extends to `end`.
+    /// Applies an aggregator to the samples in `span`. Only a time-weighted average uses `end`, which is the
+    /// timestamp at which the averaged interval ends.
     pub fn aggregate(
         &mut self,
         aggregator: Aggregator,

@@ -116,8 +116,8 @@ impl Rule {
         }
     }
 
-    /// Handles the deletion of the samples in `deleted`. That span must not extend past the sample that was
-    /// newest before the deletion. `newest` is the timestamp of the newest remaining sample.
+    /// Handles the deletion of the samples in `deleted`. `deleted.to` must be at most the newest timestamp
+    /// that the source had before the deletion. `newest` is the timestamp of the newest remaining sample.
     pub(crate) fn on_delete(
         &mut self,
         reader: &mut Reader<'_>,

@@ -96,9 +96,9 @@ pub enum AddError {
     Duplicate,
 }
 
-/// The names of the other keys that take part in compaction. Such a key can be deleted or replaced at any
-/// time, which leaves a stale name here. A rule therefore takes effect only if its destination also names
-/// this series as its source.
+/// The key names of this series' compaction source and destinations. Such a key can be deleted or replaced at
+/// any time, which leaves a stale name here. A rule therefore takes effect only if both sides agree: the
+/// `source` field of the destination must name this series.
 #[derive(Clone, Default)]
 struct Links {
     source: Option<Box<[u8]>>,

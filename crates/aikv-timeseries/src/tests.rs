@@ -341,7 +341,8 @@ fn destination_and_open_bucket_equal_the_aggregated_source() {
             let (newest, mut compaction) =
                 (source.last().map_or(0, |last| last.timestamp), Compaction::default());
             // As in Redis, an out-of-order change does not update the time-weighted averages of the adjacent
-            // buckets. The result would differ from the model, so only append for that aggregator.
+            // buckets. The result would then differ from the model, so the test makes no out-of-order changes
+            // for `Twa`.
             let kind = if aggregator == Aggregator::Twa { 9 } else { rng.below(20) };
             let timestamp = if kind < 4 { rng.below(newest + 1) } else { newest + 1 + rng.below(20) };
             let value = if aggregator.is_count() && kind > 15 { f64::NAN } else { decimal(&mut rng) };

@@ -152,7 +152,7 @@ impl VectorIndex {
         self.free.push(id);
     }
 
-    /// Removes a vector and moves the last vector to its ID, like [`Vec::swap_remove`]. Unlike
+    /// Removes the vector `id` and reassigns that ID to the last vector, like [`Vec::swap_remove`]. Unlike
     /// [`VectorIndex::remove`], this releases memory.
     ///
     /// # Panics

@@ -143,7 +143,8 @@ fn can_connect(graph: &Graph, id: NodeId, other: NodeId, level: usize) -> bool {
         && !graph.links(id, level).contains(&other)
 }
 
-/// Returns true if every link leads to a different node on the same level, and that node links back.
+/// Returns true if every link is valid: its target is not the node itself, exists on the link's level, and
+/// links back.
 ///
 /// The symmetry is tested with a checksum, in which the two directions of a link cancel out. Crafted input
 /// could pass that test, so [`restore`] also removes one-way links.

@@ -21,15 +21,15 @@ const RESCORE_COST: usize = 20;
 /// therefore replaced by a scan if its filter is expected to reject more than `index.len() / EXPANSION_COST`
 /// nodes.
 const EXPANSION_COST: usize = 64;
-/// While one node is scanned, the code of the node this many positions later is prefetched.
+/// How many nodes ahead of the current node a scan prefetches codes.
 const PREFETCH_DISTANCE: u8 = 6;
 /// A scan collects this many contenders and then examines the most promising ones first. Their exact
 /// distances rule out most of the other contenders. Examining the contenders in scan order would need many
 /// more exact distances.
 const CONTENDER_BATCH: usize = 256;
-/// A traversal is replaced by a scan if the error of an estimate exceeds this fraction of the distance to the
-/// farthest candidate. Such errors occur if the differences between the vectors are too small for the codes
-/// to represent.
+/// The largest acceptable error of an estimated distance, as a fraction of the distance to the farthest
+/// candidate. If an error is larger, the search replaces the traversal with a scan. Such errors occur if the
+/// differences between the vectors are too small for the codes to represent.
 const MAX_RELATIVE_ERROR: f32 = 0.25;
 /// A range search also follows nodes that lie beyond the radius by up to this fraction of the radius.
 const RADIUS_MARGIN: f32 = 0.05;
@@ -107,7 +107,8 @@ pub struct Search {
     radius: f32,
     is_range: bool,
     phase: Phase,
-    /// The nodes to scan after a traversal, because they were not in the graph.
+    /// The nodes that were not in the graph when the traversal started. The search scans them after the
+    /// traversal.
     unlinked: Vec<NodeId>,
     /// The number of nodes that a traversal may still visit, if the caller has limited it.
     visits_left: Option<usize>,

@@ -162,9 +162,9 @@ impl Graph {
         self.remove_node(id);
     }
 
-    /// Adds the shortest links that connect the group again (Kruskal's algorithm). Also links any two members
-    /// that have not received a new link yet, even if a path already connects them. This makes up for the
-    /// link that each member had to the removed node.
+    /// Adds the shortest links that connect the group again (Kruskal's algorithm). Also links two members if
+    /// neither has received a new link yet, even if a path already connects them. This makes up for the link
+    /// that each member had to the removed node.
     fn repair(&mut self, codes: &Codes, group: &[NodeId], level: usize) {
         let mut components: Vec<usize> = (0..group.len()).collect();
         let mut pairs = Vec::with_capacity(group.len() * group.len() / 2);

@@ -18,7 +18,7 @@ impl Key {
     }
 }
 
-/// The place of the links of one node on one level.
+/// Locates the links that one node has on one level.
 #[derive(Clone, Copy)]
 struct Slot {
     row: NodeId,
