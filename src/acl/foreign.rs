@@ -1,4 +1,4 @@
-//! The commands of Redis 8.8, its bundled modules and Valkey 9.1 that AiKv does not have.
+//! The commands that AiKv lacks but that exist in Redis 8.8, its bundled modules or Valkey 9.1.
 //!
 //! ACL files from those servers can contain rules for these commands. No client can run the commands on AiKv,
 //! so such a rule changes no permission. The rule is still kept, so that a file saved by AiKv works on the

@@ -17,9 +17,9 @@ pub(crate) struct ReplicatedUsers(BTreeMap<Vec<u8>, Vec<u8>>);
 /// Each node keeps a copy of the replicated users in a file in its directory. This enum describes how that
 /// copy compares with the user changes that the node has applied.
 pub(crate) enum StoredUsers {
-    /// The node has started and not yet caught up with its cluster. The users in the copy take precedence,
-    /// because older versions of the users would otherwise take effect while the node loads the snapshot and
-    /// replays the log.
+    /// The node has started and not yet caught up with its cluster. The users in the copy take precedence
+    /// over the users in the replicated state. Otherwise, older versions of the users would take effect while
+    /// the node loads the snapshot and replays the log.
     Recovering(ReplicatedUsers),
     Outdated,
     Current,
@@ -59,9 +59,9 @@ impl Acl {
         }
     }
 
-    /// Returns true if the default user was changed on the service port. After such a change, `requirepass`
-    /// can differ from the default user's password on every node except the one that was the leader during
-    /// the change.
+    /// Returns true if the default user was changed on the service port. This node's `requirepass` may then
+    /// differ from the default user's password, because the change may have been made while another node was
+    /// the leader.
     pub(crate) fn is_default_user_replicated(&self) -> bool {
         self.replicated.0.contains_key(DEFAULT_USER)
     }
@@ -77,8 +77,8 @@ impl Acl {
         self.configured = users;
     }
 
-    /// Returns the user `name` as the replicated changes and the configuration define it, or `None` if it
-    /// must not exist.
+    /// Returns the user `name`, built from its replicated rules or, if it has not been changed, taken from
+    /// the configuration. Returns `None` if the user was deleted or is not defined.
     pub(crate) fn resolve_user(&self, name: &[u8]) -> Option<Arc<User>> {
         let stored = match &self.stored {
             StoredUsers::Recovering(users) => users.0.get(name),

@@ -26,8 +26,8 @@ impl Acl {
     }
 
     /// Returns the `user` directives for CONFIG REWRITE. A user is omitted if `requirepass` or an included
-    /// file already produces the same user. A directive would override later edits to `requirepass` or to
-    /// that file.
+    /// file already produces the same user. If such a user had a directive, the directive would override
+    /// later edits to `requirepass` or to the included file.
     pub(crate) fn directives(&self, config: &Config) -> Vec<String> {
         let implied = self.implied_users(config);
         let is_needed =

@@ -222,7 +222,8 @@ impl Selector {
         }
         if !self.all_keys && (!spec.keys.is_empty() || spec.get_keys.is_some()) {
             let mut found = Vec::new();
-            // The command itself reports an invalid `numkeys`. Any keys found so far are still checked.
+            // If `numkeys` is invalid, `find_keys` stops early, and the command reports the error when it
+            // runs. The keys found up to that point are still checked.
             find_keys(spec, args, &mut found);
             let keys = found.into_iter().filter(|(_, flags)| flags & access::NOT_KEY == 0);
             for (index, flags) in keys {

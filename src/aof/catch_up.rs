@@ -191,8 +191,9 @@ mod tests {
     use crate::aof::writer::{Annotator, AofBuffer};
     use aikv_sys::file::exclusive;
 
-    /// Writes two files that contain the stream from offset 1000 on, with annotations and with a leading
-    /// `SELECT` that is not part of the stream. Returns the index and the stream.
+    /// Writes a replication stream that starts at offset 1000 to two files. Each file also contains
+    /// annotations and a leading `SELECT`, which are not part of the stream. Returns the index and the
+    /// stream.
     fn write_test_files(dir: &std::path::Path) -> (AofOffsetIndex, Vec<u8>) {
         let (mut index, mut stream) = (AofOffsetIndex::default(), Vec::new());
         for name in ["a", "b"] {

@@ -407,12 +407,12 @@ impl AofDir {
         names.filter(|name| is_aof_file_name(&self.aof_name, name) && !manifest.contains(name)).collect()
     }
 
-    /// Returns true if a base or incr file that `manifest` lists does not exist.
+    /// Returns true if `manifest` lists a base or incr file that does not exist.
     pub(crate) fn has_lost_file(&self, manifest: &Manifest) -> bool {
         manifest.files().any(|entry| matches!(self.file(&entry.name).try_exists(), Ok(false)))
     }
 
-    /// Deletes the temporary files that crashed servers left in the AOF directory.
+    /// Deletes the temporary files left in the AOF directory by servers that crashed.
     pub(crate) fn remove_temp_files(&self) {
         for path in [self.manifest_path(), self.rdb_list_path()] {
             file::remove_stale_temp_files(&self.path(), |pid| file::temp_path_for_pid(&path, pid));
@@ -441,8 +441,8 @@ impl AofDir {
     }
 
     /// Renames the AOF files in a directory that has no manifest. These files may be the only copy of the
-    /// data. Under their old names, they would be overwritten or deleted as orphans. Files that an archived
-    /// manifest lists get the prefix `old-`, and all others get `lost-<now_s>-`.
+    /// data. Under their old names, they would be overwritten or deleted as orphans. A file gets the prefix
+    /// `old-` if it is listed in the archived manifest, and `lost-<now_s>-` otherwise.
     pub(crate) fn archive_orphans(&self, now_s: i64) -> io::Result<()> {
         let old = Manifest::load(&self.archived_manifest()).ok().flatten().unwrap_or_default();
         // If `old-<name>` exists, the original file is already archived. The file now called `name` is then a

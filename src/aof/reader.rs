@@ -306,8 +306,9 @@ impl<R: Read> AofReader<R> {
         }
     }
 
-    /// Returns to the file offset at which the last line started, so that an error points at that line. An
-    /// index into `buffer` would not work, because reading the line may have shifted the buffer.
+    /// Moves the read position back to `offset`, the start of the line just read, so that an error points at
+    /// that line. An index into `buffer` would not work, because reading the line may have shifted the
+    /// buffer.
     fn rewind_to(&mut self, offset: u64) {
         self.next = (offset - self.buffer_offset) as usize;
     }

@@ -11,7 +11,7 @@ struct Model {
     index: VectorIndex,
     vectors: BTreeMap<NodeId, Vec<f32>>,
     rng: Rng,
-    /// Added to every component.
+    /// The value that `random_vector` adds to every component of a vector.
     offset: f32,
 }
 
@@ -104,8 +104,8 @@ impl Model {
     }
 }
 
-/// Checks the links, and returns the number of linked nodes that cannot be reached from the entry node on
-/// level 0.
+/// Checks the links. Then follows the level 0 links from the entry node, and returns the number of linked
+/// nodes that were not reached.
 fn check_graph(index: &VectorIndex) -> usize {
     let graph = index.graph().unwrap();
     for id in index.ids() {

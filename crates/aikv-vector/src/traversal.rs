@@ -1,4 +1,4 @@
-//! Best-first traversal of one level of the graph, which both linking and searching use.
+//! Best-first traversal of one level of the graph. Both linking and searching use this traversal.
 
 use crate::code::{Code, Codes};
 use crate::graph::Graph;
