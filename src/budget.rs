@@ -22,8 +22,8 @@ use std::cell::Cell;
 use std::sync::LazyLock;
 
 /// The automatic memory limit is this multiple of `maxmemory`. The multiple is above 1 because a reply is
-/// larger than the compact encoding of its data. Buffers that are growing can temporarily use address space
-/// of five times the limit.
+/// larger than the compact encoding of its data. While a request's buffers grow, they can temporarily occupy
+/// five times as much address space as the limit.
 const MAXMEMORY_MULTIPLE: u64 = 3;
 /// Lower bound of the automatic memory limit.
 const AUTOMATIC_MIN_BYTES: u64 = 256 << 20;
@@ -93,7 +93,8 @@ impl BudgetLimits {
 #[derive(Debug)]
 pub struct Budget {
     limits: BudgetLimits,
-    /// Set while a command from the AOF or a primary runs. Such a command must not fail.
+    /// Set while the server runs a command that came from the AOF or from a primary. Such a command must not
+    /// fail.
     is_exempt: bool,
     steps_left: Cell<usize>,
     /// The used memory at the request's first memory check. Stays `None` for an ordinary command, which makes
@@ -295,7 +296,8 @@ impl<'b> Estimate<'b> {
         Estimate { budget, bytes: 0 }
     }
 
-    /// Adds a change that takes `steps` and allocates `bytes`. Filling those bytes is charged as well.
+    /// Adds a change that takes `steps` and allocates `bytes`. Also charges the steps needed to fill the
+    /// allocated memory.
     ///
     /// # Errors
     /// Fails if the changes so far do not fit in the budget.

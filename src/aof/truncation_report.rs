@@ -1,7 +1,7 @@
-//! Helpers for the report that `--check-aof` prints before it truncates a file: estimates of the data kept
-//! and lost, and a search for an RDB file with more keys. The estimates inform the operator and do not affect
-//! the repair. This module also saves a copy of the bytes that truncation removes. Existing files are never
-//! modified here.
+//! Helpers for the report that `--check-aof` prints before it truncates a file. The helpers estimate how much
+//! data would be kept and lost, and search for an RDB file that has more keys than the valid part of the AOF.
+//! The estimates inform the operator and do not affect the repair. This module also saves a copy of the bytes
+//! that truncation removes. Existing files are never modified here.
 
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use crate::rdb::read::ChecksumMode;
@@ -109,7 +109,8 @@ fn count_keys(path: &Path) -> Option<usize> {
     Some(counter.count())
 }
 
-/// Copies the bytes from `offset` on to a new file `<path>.cut-<n>` and returns its path.
+/// Copies the tail of the file, starting at `offset`, to a new file `<path>.cut-<n>`. Returns the path of the
+/// new file.
 pub(super) fn save_tail(path: &Path, offset: u64) -> io::Result<PathBuf> {
     let mut source = File::open(path)?;
     source.seek(SeekFrom::Start(offset))?;

@@ -332,7 +332,8 @@ impl Annotator {
         self.bytes_since_checksum += bytes.len() as u64;
     }
 
-    /// Accounts for an annotation built by the caller and returns it for appending.
+    /// Adds `line`, an annotation that the caller built, to the length and the checksum. Returns `line` for
+    /// the caller to append.
     pub(crate) fn custom_line(&mut self, line: Vec<u8>) -> Option<Vec<u8>> {
         self.update(&line);
         Some(line)

@@ -107,7 +107,8 @@ impl WatchedKeys {
 /// Counts of blocked clients and keys, for INFO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockedStats {
-    /// `blocked_clients`. Excludes clients waiting for a pause, a script or a load to end.
+    /// `blocked_clients`. Excludes clients that are waiting for the end of a pause, a script or a dataset
+    /// load.
     pub clients: usize,
     /// `total_blocking_keys`.
     pub keys: usize,

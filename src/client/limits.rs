@@ -32,8 +32,8 @@ pub struct BufferStats {
     pub(super) saved_query_len: usize,
     /// Capacity of the query buffer, saved likewise.
     pub(super) saved_query_capacity: usize,
-    /// Recent capacity of the query buffer that the client used, whether its own buffer or the shared one.
-    /// CLIENT LIST reports this capacity as `qbuf` + `qbuf-free`.
+    /// Capacity of the query buffer that the client used recently. That buffer can be the client's own or the
+    /// shared one. CLIENT LIST reports this capacity as `qbuf` + `qbuf-free`.
     pub(super) query_capacity: usize,
     /// Peak query buffer capacity since the last cron visit.
     query_capacity_peak: usize,
@@ -247,7 +247,8 @@ impl Clients {
         }
     }
 
-    /// Resets the soft limit timer if a write has brought the output below the limit.
+    /// Called after a socket write. Resets the soft limit timer if the pending output is now below the soft
+    /// limit.
     pub(crate) fn on_output_written(&mut self, index: ClientIndex) {
         let output = self.limits.output;
         if let Some(client) = self.get_mut(index)

@@ -158,13 +158,14 @@ pub enum BlockReason {
     Snapshot,
     /// The values that the command deleted are being freed in the background. The reply will be OK.
     LazyFree,
-    /// The client's own script is busy and suspended.
+    /// The client's own script has exceeded `busy-reply-threshold` and is suspended.
     Script,
     /// The dataset is being reloaded (DEBUG LOADAOF).
     Loading,
     /// BGREWRITEAOF is waiting for the rewrite to start.
     AofRewrite,
-    /// REPLICAOF NO ONE is waiting for the rewrite that completes the AOF.
+    /// REPLICAOF NO ONE has promoted this server, but the server's AOF is incomplete. The reply waits until a
+    /// rewrite has produced a complete AOF.
     Promotion,
     /// A topology change is pending.
     Cluster,
@@ -252,7 +253,7 @@ pub struct AckWait {
 /// Distinguishes WAIT from WAITAOF.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckWaitKind {
-    /// Counts fsyncs, and replies with a local and a replica count.
+    /// Replies with two counts: local fsyncs (0 or 1), and replicas that have fsynced the writes.
     WaitAof,
     /// Replies with the number of replicas that have received the writes.
     Wait,
@@ -439,7 +440,7 @@ impl Client {
         self.multi.take()
     }
 
-    /// Marks the client for immediate closing, overriding a close after the reply.
+    /// Marks the client for immediate closing, even if it is already marked with `CloseMode::AfterReply`.
     pub(crate) fn close_now(&mut self) {
         self.close = Some(CloseMode::Now);
     }
@@ -480,8 +481,8 @@ impl Client {
         self.set_check(AdmissionFlags::AUTH, !authenticated);
     }
 
-    /// Prepares this internal client to run the commands of a script. Copies the state that those commands
-    /// depend on from `caller`, the client that started the script.
+    /// Prepares this internal client to run the commands of a script. Those commands depend on some of the
+    /// state of `caller`, the client that started the script, so that state is copied.
     #[inline]
     pub(crate) fn inherit_from(&mut self, caller: &Client) {
         self.db = caller.db;
@@ -525,7 +526,7 @@ impl Client {
     pub(crate) fn output_limit(&self, limits: &BufferLimits) -> BufferLimit {
         match self.subscriptions {
             // A replica's unsent data is in the replication buffer, not in its output buffer. The replication
-            // code therefore enforces its limit.
+            // code therefore enforces the replica's output limit.
             _ if matches!(self.role, ClientRole::Replica | ClientRole::Primary) => BufferLimit::NONE,
             Some(_) => limits.pubsub,
             None => limits.normal,
