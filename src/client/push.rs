@@ -20,13 +20,14 @@ pub enum Push<'a> {
         channel: &'a [u8],
         text: &'a [u8],
     },
-    /// The slot of a shard channel has moved to another shard, which ends the subscription.
+    /// The client's subscription to a shard channel has ended, because the channel's slot has moved to
+    /// another shard.
     Moved {
         channel: &'a [u8],
         /// Number of shard channels to which the client is still subscribed.
         remaining: usize,
     },
-    /// Keys that the client may have cached have changed.
+    /// Some keys have changed, and the client may have cached their old values.
     Invalidate {
         /// `None` invalidates all keys.
         keys: Option<&'a [&'a [u8]]>,
@@ -38,7 +39,7 @@ pub enum Push<'a> {
 }
 
 impl Push<'_> {
-    /// Returns true if a RESP2 client receives this push only while it is subscribed.
+    /// Returns true if a RESP2 client needs a subscription to receive this push.
     fn needs_subscription(&self) -> bool {
         matches!(self, Push::Invalidate { .. })
     }
@@ -141,7 +142,7 @@ pub(crate) struct PendingPush {
     pub(super) index: ClientIndex,
     resp2: Bytes,
     resp3: Bytes,
-    /// Whether a RESP2 client receives this push only while it is subscribed.
+    /// Whether a RESP2 client needs a subscription to receive this push.
     pub(super) needs_subscription: bool,
 }
 

@@ -52,9 +52,9 @@ pub struct Clients {
     /// Clients with held output.
     held: BTreeSet<ClientIndex>,
     monitors: BTreeSet<ClientIndex>,
-    /// The ACL user of each client that may not read every key. Before a client-side caching invalidation is
-    /// sent, its keys are checked against the user in this map. The map is separate from `Client`, so that
-    /// the user can be found while the client is checked out.
+    /// The ACL user of each client whose read access is restricted to certain keys. Before a client-side
+    /// caching invalidation is sent, its keys are checked against the user in this map. The map is separate
+    /// from `Client`, so that the user can be found while the client is checked out.
     key_restrictions: HashMap<ClientId, Arc<User>>,
     pub limits: ClientLimits,
     pub limit_stats: ClientLimitStats,
@@ -342,7 +342,7 @@ impl Clients {
 
     // ---- Held replies ----
 
-    /// Holds a range of a client's output until its replication offset is durable. Does nothing for internal
+    /// Holds back a range of a client's output until `held.repl_offset` is durable. Does nothing for internal
     /// clients.
     pub(crate) fn hold(&mut self, client: &mut Client, held: HeldReply) {
         if client.index == ClientIndex::INTERNAL {
@@ -383,9 +383,10 @@ impl Clients {
         self.held.iter().copied().collect()
     }
 
-    /// Returns the clients with an unacknowledged write. A client is included in two cases. Either the reply
-    /// to one of its writes is held for an offset past `durable`, or the client has unsent output and the
-    /// offset of its last write is past `written`.
+    /// Returns the clients with an unacknowledged write. `durable` is the replication offset up to which
+    /// writes are durable, and `written` is the offset up to which the AOF has been written. A client is
+    /// included if the reply to one of its writes waits for an offset past `durable`. A client with unsent
+    /// output is also included if its last write is past `written`.
     pub(crate) fn unacknowledged_writers(
         &self,
         durable: ReplOffset,

@@ -132,7 +132,7 @@ const RANDOM_COUNT: CmdError = CmdError::new(
     "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
 );
 
-/// The request budget steps that are charged for picking one random element.
+/// The cost of picking one random element, in steps of the request budget.
 pub(crate) const PICK_STEPS: usize = 2;
 
 /// Returns the number of elements to pick for a negative count, which allows duplicates.

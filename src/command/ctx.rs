@@ -1,7 +1,7 @@
 //! [`Ctx`], the execution context of a data command.
 //!
-//! A handler has no access to clients, sockets or the AOF. The handler reports its changes to the keyspace,
-//! and sets [`Propagate`] to control what the AOF and replicas receive.
+//! A handler has no access to clients, sockets or the AOF. The handler records each write in the change log
+//! of the keyspace, and sets [`Propagate`] to control what the AOF and replicas receive.
 
 use super::cluster_scope::KeyFilter;
 use super::error::CmdError;

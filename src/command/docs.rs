@@ -30,7 +30,7 @@ pub fn commands_markdown<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
     out
 }
 
-/// The table of newer features lists the features from this major version of Redis and later versions.
+/// The oldest major version of Redis that appears in the table of newer features.
 const FIRST_NEWER_MAJOR: u32 = 8;
 
 /// Renders the table of commands and options that come from Valkey or from a Redis version after 7.4.

@@ -1,4 +1,4 @@
-//! Error replies. Texts that also exist in Redis match it exactly.
+//! Error replies. If Redis has the same error, AiKv uses the exact text of Redis.
 //!
 //! A handler returns a [`CmdError`] with `?`. The server then discards any partial reply and writes the
 //! error.
@@ -144,7 +144,7 @@ pub(crate) fn invalid_expire(name: &str) -> CmdError {
 /// Maximum number of bytes of client input that an error message quotes.
 pub(crate) const MAX_QUOTED_BYTES: usize = 128;
 
-/// Truncates `bytes` to at most `max` bytes and at the first NUL, as `%.*s` does in C.
+/// Returns the bytes before the first NUL, but no more than `max` bytes, as `%.*s` does in C.
 pub(crate) fn clip(bytes: &[u8], max: usize) -> &[u8] {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
     &bytes[..end.min(max)]

@@ -126,7 +126,8 @@ impl<'a> Translator<'a> {
         self.positions += 1;
     }
 
-    /// Appends text after which a new sequence of atoms starts.
+    /// Appends a separator, such as `|` or the opening of a group. A new sequence of atoms starts after the
+    /// separator.
     fn push_separator(&mut self, text: &str) {
         self.output.push_str(text);
         self.atom = self.mark();

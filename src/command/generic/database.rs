@@ -69,8 +69,8 @@ fn swapdb(ctx: &mut Ctx<'_>) -> CmdResult {
     let a = db_index(ctx.args.get(1), ctx.ks.databases())?;
     let b = db_index(ctx.args.get(2), ctx.ks.databases())?;
     if a != b {
-        // Update the search indexes before the swap. Changes that the indexes have not processed yet refer to
-        // keys by their database numbers from before the swap.
+        // Update the search indexes before the swap. The change log may have entries that are not indexed
+        // yet. Those entries contain database numbers, which would be wrong after the swap.
         ctx.search.sync(ctx.ks);
         ctx.ks.swap(a, b);
     }
