@@ -343,7 +343,8 @@ fn test_estimates(rng: &mut Rng, sparse_max: usize) -> Result<(), CmdError> {
             return Err(test_failed("dense/sparse disagree"));
         }
         let off = estimate.abs_diff(n);
-        // With few elements, a single register collision would exceed the bound.
+        // With 10 elements, a single register collision would exceed six standard errors, so allow the
+        // estimate to be off by 1.
         let allowed = if n == 10 { 1 } else { (STANDARD_ERROR * 6.0 * n as f64).ceil() as u64 };
         if off > allowed {
             return Err(test_failed(&format!("Too big error. card:{n} abserr:{off}")));

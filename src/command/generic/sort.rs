@@ -105,7 +105,8 @@ fn find_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
 
 /// The work of one BY or GET lookup, in steps of the request budget.
 const LOOKUP_STEPS: usize = 5;
-/// Steps per element that are not charged to the request budget. Ordinary options stay within this allowance.
+/// Each element may use this many steps before SORT charges the request budget. A SORT with ordinary options
+/// stays within this allowance.
 const FREE_STEPS_PER_ELEMENT: usize = 64;
 /// Bytes of overhead for each element of a propagated RPUSH, in addition to the element's own bytes.
 const ELEMENT_OVERHEAD_BYTES: usize = 8;
@@ -392,8 +393,8 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
         if plan.by.is_some() && exists {
             // Charge for the size of the BY value, because many elements can refer to the same large value.
             ctx.budget.charge((found.len() / BYTES_PER_STEP).saturating_sub(FREE_STEPS_PER_ELEMENT))?;
-            // The buffer that holds the sort keys doubles whenever it grows. Check that the budget has room
-            // for that.
+            // With ALPHA, appending this sort key can double the size of the element buffer. Check that the
+            // budget has room for the larger buffer.
             ctx.budget.reserve(if plan.alpha { elements.bytes.len() + found.len() } else { 0 })?;
         }
         let text = match (&collation, plan.by) {
@@ -528,8 +529,9 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) -> Resu
             });
         }
     }
-    // Return the error for an oversized reply here. If the server detected the oversized reply instead, it
-    // would disconnect the client, because SORT counts as a write.
+    // Return the error for an oversized reply here. Otherwise the server would detect the oversized reply
+    // after the command returns. The server would then disconnect the client, because SORT counts as a write
+    // command even without STORE.
     if ctx.reply.is_full() { Err(Exceeded::Memory.into()) } else { Ok(()) }
 }
 

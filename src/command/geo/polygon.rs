@@ -5,8 +5,8 @@ use aikv_sys::util::geohash::{Point, Shape, distance};
 
 /// Maximum number of vertices, which bounds the cost of a search.
 pub(crate) const MAX_VERTICES: usize = 10_000;
-/// When a point is tested against the polygon, only the vertices beyond this number are charged to the
-/// request budget. Testing this many vertices costs about as much as finding the point in the sorted set.
+/// Number of vertices that are exempt from the request budget each time a point is tested against the
+/// polygon. Testing this many vertices costs about as much as finding the point in the sorted set.
 const FREE_VERTICES: usize = 64;
 /// Vertices that are tested in one step of the request budget.
 const VERTICES_PER_STEP: usize = 4;

@@ -211,7 +211,8 @@ struct SearchVariant {
     target: Target,
     /// The keyspace event that is emitted when the result is stored.
     event: KeyspaceEvent,
-    /// The error for WITHDIST, WITHHASH or WITHCOORD in a command that stores its result.
+    /// The error to return if the command stores its result and also has the WITHDIST, WITHHASH or WITHCOORD
+    /// option.
     with_option_error: CmdError,
 }
 
@@ -297,7 +298,8 @@ impl<'a> Query<'a> {
                 6
             }
             CenterSyntax::Member => {
-                // For a missing key, parse only the options, which determine the type of the empty reply.
+                // If the key is missing, skip the member and the radius. The options are still parsed,
+                // because STORE and STOREDIST change the reply from an empty array to 0.
                 if source.is_some() {
                     query.center = member_point(source, args.get(2))?;
                     query.take_radius(args.get(3), args.get(4))?;

@@ -237,8 +237,8 @@ fn parse_fields(args: Args<'_>, at: usize, bad_count: CmdError) -> Result<usize,
     Ok(at + 2)
 }
 
-/// Runs a handler that expects its options before FIELDS. Options that follow the fields are moved in front
-/// of FIELDS. Redis 8.4 and later accept options after the fields, and propagate such a command without
+/// Moves any options that follow the fields in front of FIELDS, where `handler` expects them, and then runs
+/// `handler`. Redis 8.4 and later accept options after the fields, and propagate such a command without
 /// reordering its arguments. `width` is the number of arguments per field.
 fn with_options_first(ctx: &mut Ctx<'_>, width: usize, handler: DataFn) -> CmdResult {
     let Some(args) = move_trailing_options(ctx.args, width) else { return handler(ctx) };
@@ -674,8 +674,9 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Emits the expiration event of HSETEX. Propagates HSETEX as commands that older servers support: HSET and
-/// HPEXPIREAT, or HDEL if the expire time is in the past.
+/// Emits the expiration event of HSETEX. Propagates HSETEX as commands that older servers support. If the
+/// expire time is in the past, propagates HDEL. Otherwise propagates HSET, followed by HPEXPIREAT for the
+/// fields that have a TTL.
 fn report_set(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,

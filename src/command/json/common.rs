@@ -154,8 +154,9 @@ pub(super) enum VisitOrder {
     InnermostFirst,
 }
 
-/// Adds the cost of modifying a node to the estimate. A path can match the same node several times. The last
-/// argument is the number of earlier matches of this node, each of which will modify the node first.
+/// Adds the cost of modifying a node to the estimate. A path can match the same node several times. The
+/// command modifies the node once per match, so the last argument is the number of modifications that will
+/// precede this one on the same node.
 pub(super) type CostFn<'c> = &'c dyn Fn(&mut Estimate<'_>, &Node, usize) -> Result<(), Exceeded>;
 
 /// Describes which matches of a path a command modifies, and at what cost.
@@ -168,8 +169,8 @@ pub(super) struct Update<'u> {
     pub cost: Option<CostFn<'u>>,
 }
 
-/// Applies a closure to each match of the path that passes the filter. Returns one result per match, with
-/// `None` for those that were skipped.
+/// Finds the matches of the path and applies a closure to each match that passes the filter. Returns one
+/// result per match, with `None` for those that were skipped.
 ///
 /// # Errors
 /// Fails before the first change if the budget is exceeded. If the closure fails, scalar values that were

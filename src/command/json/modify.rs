@@ -240,9 +240,9 @@ fn add_pop(estimate: &mut Estimate<'_>, array: &Node, index: i64, earlier: usize
     let Some(len @ 1..) = elements.len().checked_sub(earlier) else { return Ok(()) };
     let at = pop_position(index, len);
     estimate.add((len - at) / ELEMENTS_PER_STEP, 0)?;
-    // The array has not been changed yet, so the earlier pops must be accounted for. If they remove elements
-    // that precede the result of this pop, that result is now at `at + earlier`. If they remove elements that
-    // follow it, the result is now at `at`. Charge for both elements.
+    // The cost is estimated before any pop runs, so `elements` still includes the elements that the earlier
+    // pops will remove. This pop will return `elements[at + earlier]` if the earlier pops remove elements
+    // before it, or `elements[at]` if they remove elements after it. Charge for both candidates.
     for element in elements[at..=at + earlier].iter().step_by(earlier.max(1)) {
         let steps = NODE_STEPS * CopyCost::of(std::slice::from_ref(element)).steps;
         // The text is printed first and then copied into the reply.

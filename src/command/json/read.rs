@@ -42,8 +42,9 @@ fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node, budget: &Budget) -> Res
     select(path_arg, document, budget)?.first().copied().ok_or_else(|| path_arg.missing())
 }
 
-/// Calls `pass` to process the matches of a path. If there is only one match, no value is read twice, so
-/// `pass` runs through `Budget::free_pass`, which can exempt its work from the budget.
+/// Calls `pass` to process the matches of a path. If the path has only one match, `pass` reads each value at
+/// most once. In that case, `pass` runs through `Budget::free_pass`, which can exempt the work from the
+/// budget.
 fn read_matches<T>(found: &[&Node], budget: &Budget, pass: impl FnOnce() -> T) -> T {
     if found.len() == 1 { budget.free_pass(pass) } else { pass() }
 }
@@ -376,8 +377,9 @@ pub(super) fn parse_index(bytes: &[u8]) -> Result<i64, CmdError> {
     aikv_sys::util::num::parse_i64(bytes).ok_or(CmdError::new("Couldn't parse as integer"))
 }
 
-/// Returns the index of `value` within the range, -1 if it is not found, or `None` if `node` is not an array.
-/// An `end` of 0 means the end of the array.
+/// Searches the array `node` for `value` between the indexes `start` and `end`. Returns the index of the
+/// value, or -1 if the value is not found. Returns `None` if `node` is not an array. An `end` of 0 means the
+/// end of the array.
 fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) -> Option<i64> {
     let JsonView::Array(elements) = node.view() else { return None };
     let len = elements.len() as i64;
@@ -389,9 +391,9 @@ fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) ->
     };
     let mut range = (from.max(0)..to).take_while(|_| budget.status().is_ok());
     let mut find = || range.find(|at| is_strictly_equal(&elements[*at as usize], value, budget));
-    // `Budget::free_pass` can exempt a search for a scalar from the budget, but a search for an array or
-    // object is always charged. Objects share their key lists in memory, so comparing objects can take far
-    // more work than their memory usage suggests.
+    // If `value` is a scalar, `Budget::free_pass` can exempt the search from the budget. If `value` is an
+    // array or an object, the search is always charged. Objects share their key lists in memory, so comparing
+    // objects can take far more work than their memory usage suggests.
     Some(if value.is_container() { find() } else { budget.free_pass(find) }.unwrap_or(-1))
 }
 
