@@ -77,7 +77,8 @@ pub struct BlockOn {
     /// Timeout in milliseconds. 0 blocks indefinitely.
     pub timeout_ms: i64,
     /// Replacement arguments for the next run of the command, or `None` to reuse the original arguments. For
-    /// example, XREAD replaces `$` with an explicit ID, because `$` would mean a later ID by then.
+    /// example, XREAD replaces `$` with an explicit ID. Otherwise, the next run would resolve `$` to a later
+    /// ID and miss the new entries.
     pub args: Option<Box<OwnedArgs>>,
     /// Delay in milliseconds after which the command runs again even if no key has changed.
     pub retry_after_ms: Option<i64>,

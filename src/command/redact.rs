@@ -26,7 +26,7 @@ pub(crate) fn redact(command: &Command, args: Args<'_>) -> Vec<Vec<u8>> {
     let secrets_after = |arg: &[u8]| {
         let word = ["AUTH2", "AUTH"].into_iter().find(|word| arg.eq_ignore_ascii_case(word.as_bytes()))?;
         let (_, rest) = usage.split_once(&format!("{word} "))?;
-        // Count the tokens up to the end of the optional block or alternative.
+        // Count the arguments of the option. In the usage line, they end at the next `]` or `|`.
         Some(rest.split([']', '|']).next()?.split_whitespace().count())
     };
     let first = 1 + usize::from(command.spec.container().is_some());

@@ -1,6 +1,6 @@
-//! FT.SEARCH in a sharded cluster. Each shard sends its rows from the first match to the end of the requested
-//! page. The coordinator, which is the node that received the command, sorts the rows of all shards and
-//! extracts the page.
+//! FT.SEARCH in a sharded cluster. A shard cannot know which of its matches belong on the requested page, so
+//! each shard normally sends its first `offset + limit` rows. The coordinator, which is the node that
+//! received the command, sorts the rows of all shards and extracts the page.
 
 use super::index_entry;
 use super::merge::merge_rows;
@@ -62,7 +62,8 @@ fn merge(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
     })
 }
 
-/// The sorts are stable, so ties keep the order of the shards and consecutive pages do not overlap.
+/// The sorts are stable, so rows that compare equal stay in shard order. This prevents consecutive pages from
+/// overlapping.
 fn sort_rows(rows: &mut Vec<SearchRow>, request: &SearchRequest, knn: Option<&Knn>) {
     if let Some(knn) = knn {
         rows.sort_by(|a, b| a.knn_distance.total_cmp(&b.knn_distance));

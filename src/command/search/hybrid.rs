@@ -168,7 +168,8 @@ struct HybridTask {
 }
 
 impl HybridTask {
-    /// Does one step of the pipeline. If `warnings` is not empty, writes the reply even if it is incomplete.
+    /// Does one step of the pipeline. `warnings` is non-empty only after a timeout. In that case, the reply
+    /// is written even if the pipeline has not finished.
     fn finish(&mut self, ctx: &mut Ctx<'_>, warnings: &[String]) -> Result<Progress, CmdError> {
         let HybridCall { id, clauses, request, plan, .. } = &self.call;
         // The fusion cannot be interrupted, so charge for it in advance. The fusion empties `candidates`, so

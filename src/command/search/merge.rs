@@ -27,7 +27,7 @@ pub(super) fn merge_rows<T: 'static>(
 }
 
 struct Merge<T> {
-    /// The rows that remain to be decoded. No part is empty.
+    /// The parts that still have rows to decode. A part is removed as soon as it is empty.
     parts: VecDeque<Bytes>,
     decode: RowDecoder<T>,
     rows: Vec<T>,

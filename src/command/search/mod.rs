@@ -62,7 +62,7 @@ impl From<SearchError> for CmdError {
 /// Finds an index of the selected database by its name or an alias, and counts the use.
 ///
 /// # Errors
-/// Returns the error of FT.SEARCH if there is no such index.
+/// Fails if there is no such index. The error text is the one that FT.SEARCH uses.
 pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdError> {
     ctx.search.sync(ctx.ks);
     let Some(entry) = ctx.search.find(ctx.db, name).and_then(|id| ctx.search.get_mut(id)) else {
@@ -87,8 +87,8 @@ pub(crate) fn index_entry<'c>(ctx: &'c Ctx<'_>, id: IndexId) -> Result<&'c Catal
     ctx.search.get(id).ok_or(INDEX_DROPPED)
 }
 
-/// Returns the time limit of a query: its TIMEOUT argument `explicit`, or else the configured default.
-/// Returns `None`, meaning no limit, if that value is 0.
+/// Returns the time limit of a query. `explicit` is the TIMEOUT argument, which overrides the configured
+/// default. A value of 0 means no limit and is returned as `None`.
 pub(crate) fn timeout_ms(config: &Config, explicit: Option<u64>) -> Option<u64> {
     Some(explicit.unwrap_or(config.search_timeout)).filter(|ms| *ms > 0)
 }

@@ -180,7 +180,7 @@ impl LocalQuery {
 pub(super) struct Page {
     pub aggregation: Aggregation,
     pub rows: EncodedRows,
-    /// `None` if the reply has the entire result.
+    /// The WITHCURSOR options. `None` if there is no cursor, in which case this page holds the entire result.
     cursor: Option<CursorOptions>,
     /// The ID of the cursor that is being read, or `None` for the first page.
     cursor_id: Option<CursorId>,

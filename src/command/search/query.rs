@@ -1,6 +1,6 @@
 //! FT.SEARCH on the local index. A search has three phases: it finds the hits, reads their documents and
-//! writes the reply. Each phase takes as many steps as it needs. A document is read only if it has not
-//! changed since it matched.
+//! writes the reply. Each phase takes as many steps as it needs. A document that has changed since it matched
+//! is not read.
 
 use super::options::{ValueFormat, engine_error};
 use super::reply::{FOR_CLIENT, PageFormat, PageWriter};

@@ -54,7 +54,8 @@ impl RowPart {
     }
 }
 
-/// The encoding of a page, which is either for the client or for the coordinator of a cluster.
+/// The functions that encode a page. There is one format for clients and another for the coordinator of a
+/// cluster.
 pub(super) struct PageFormat {
     pub write_row: fn(&mut Reply, &SearchRequest, &SearchRow),
     /// Writes the entire reply. The rows are in the `EncodedRows` argument, and `SearchPage::rows` is empty.

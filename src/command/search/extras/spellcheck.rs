@@ -1,4 +1,4 @@
-//! FT.SPELLCHECK, which proposes corrections for the words of a query that occur in no document.
+//! FT.SPELLCHECK, which proposes corrections for each query word that occurs in no document.
 
 use super::vocabulary::UNKNOWN_INDEX_CAPITALIZED;
 use crate::command::args::{ArgCursor, is_keyword};
