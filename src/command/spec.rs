@@ -244,7 +244,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     /// With `NAMES_INDEX`: the first argument is an alias, and the second is the index that the alias will
     /// refer to.
     NAMES_TARGET_INDEX = 53, "";
-    /// Provided by a module in Redis, and therefore in neither `@fast` nor `@slow`.
+    /// In Redis, a module provides this command. As for all module commands, the flags imply neither the ACL
+    /// category `@fast` nor `@slow`.
     MODULE = 45, "module";
 }
 

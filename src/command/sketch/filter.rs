@@ -69,7 +69,8 @@ pub(super) fn insert<I: Insertion>(
     Ok(results)
 }
 
-/// The first item is not charged to the request budget, so that a new filter always receives an item.
+/// Adds the items to the filter, and returns one result per item. The budget check is skipped for the first
+/// item, so that the request budget cannot reject all items and leave a new filter empty.
 fn add_items<I: Insertion>(
     insertion: &I,
     filter: &mut I::Filter,

@@ -39,8 +39,8 @@ const fn fast(spec: Spec) -> Spec {
 }
 
 /// Number of probes per item that are not charged to the request budget. A probe is one visit to a bit,
-/// bucket or counter. A sketch with ordinary parameters needs fewer probes, so the probes do not limit the
-/// number of items in a command on such a sketch.
+/// bucket or counter. With ordinary sketch parameters, an item needs fewer probes than this, so a command is
+/// not charged for probes however many items it has.
 const FREE_PROBES: usize = 64;
 /// Number of bytes of an item that can be hashed in the time of one probe.
 const BYTES_PER_PROBE: usize = 64;

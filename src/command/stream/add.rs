@@ -316,7 +316,7 @@ impl Trim {
     }
 }
 
-/// Appends argument `at`, replacing the ID argument with the generated ID.
+/// Appends argument `at` to `out`. If that argument is the entry ID, appends the generated ID instead.
 fn push_arg(out: &mut OwnedArgs, args: Args<'_>, at: usize, id: Option<(usize, StreamId)>) {
     match id {
         Some((id_at, id)) if id_at == at => out.push(&id.text()),

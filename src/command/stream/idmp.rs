@@ -133,16 +133,16 @@ pub(crate) fn idmp<'a>(stream: &'a mut Stream, config: &Config) -> &'a mut IdmpS
     stream.idmp.get_or_insert_with(|| Box::new(IdmpState::new(default_retention(config))))
 }
 
-/// Returns how long and how many idempotent IDs a stream retains. A stream without IDMP state uses the
-/// configured default.
+/// Returns the retention of a stream: how many idempotent IDs the stream keeps per producer, and for how
+/// long. A stream without IDMP state uses the configured default.
 pub(crate) fn retention_of(stream: &Stream, config: &Config) -> IdmpRetention {
     stream.idmp.as_ref().map_or_else(|| default_retention(config), |idmp| idmp.retention)
 }
 
 /// Stores the configured retention in a stream without IDMP state, and returns the XCFGSET that replicates
-/// the change. XNACK needs this, because the RDB format always includes a retention for a stream with entries
-/// that XNACK has released. Without IDMP state, the RDB would store the built-in default, which would
-/// override the configured retention after a reload.
+/// the change. XNACK calls this function. If a stream has entries that XNACK has released, the RDB format
+/// must include a retention for that stream. Without IDMP state, the RDB would store the built-in default,
+/// which would override the configured retention after a reload.
 pub(super) fn pin_configured_retention(
     stream: &mut Stream,
     key: &[u8],
