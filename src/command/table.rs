@@ -165,8 +165,9 @@ impl CommandTable {
         Some(subcommand(command, sub).unwrap_or(command))
     }
 
-    /// Like [`CommandTable::resolve`], but ignores `rename-command`. This is needed because an AOF can
-    /// contain a renamed command under both its original name and its new name.
+    /// Like [`CommandTable::resolve`], but ignores `rename-command`. An AOF or a replication stream can
+    /// contain the original name of a renamed command, because a server uses original names for the commands
+    /// that it generates itself.
     pub(crate) fn resolve_original(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
         let command = *self.originals.get(lowercase(args.get(0)).as_str())?;
         let sub = args.try_get(1).and_then(|sub| subcommand(command, sub));

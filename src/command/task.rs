@@ -41,7 +41,7 @@ pub trait Task {
 
 pub(crate) const TIMED_OUT: CmdError = CmdError::new("Timeout limit was reached");
 
-/// Returns the result with which a handler passes the rest of its work to the server.
+/// Wraps a task in a command result. A handler returns this result so that the server runs the task.
 pub(crate) fn continue_with(task: impl Task + 'static) -> CmdResult {
     // Every command returns an `Outcome`, so that type must stay small. A `Box<dyn Task>` takes two machine
     // words. Boxing it again leaves a one-word pointer, which keeps `Outcome` at two words.

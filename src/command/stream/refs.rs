@@ -1,6 +1,6 @@
-//! XDELEX, XACKDEL and XNACK. The first two delete entries, and have options for the case that a consumer
-//! group still references an entry. XNACK releases pending entries, so that other consumers can claim them.
-//! Deletions are propagated as XDEL and XACK, which older servers support.
+//! XDELEX, XACKDEL and XNACK. XDELEX and XACKDEL delete entries. Their options decide what happens if a
+//! consumer group still references an entry. XNACK releases pending entries, so that other consumers can
+//! claim them. Deletions are propagated as XDEL and XACK, which older servers support.
 
 use super::group::no_group;
 use super::{STREAM, XDEL};
@@ -71,8 +71,8 @@ const IDS_MISSING: CmdError = CmdError::new("ERR IDS option is required");
 const BAD_NUMBER: CmdError = CmdError::new("ERR Number of IDs must be a positive integer");
 const MISMATCH: CmdError = CmdError::new("ERR The `numids` parameter must match the number of arguments");
 
-/// Parses `[KEEPREF | DELREF | ACKED] IDS numids id ...` and returns the index range of the IDs. The IDs are
-/// parsed later, because they are not validated if the stream does not exist.
+/// Parses `[KEEPREF | DELREF | ACKED] IDS numids id ...` and returns the index range of the IDs. The caller
+/// parses the IDs later, because an invalid ID is not an error if the stream does not exist.
 fn parse(args: Args<'_>, first: usize) -> Result<(RefPolicy, std::ops::Range<usize>), CmdError> {
     let (mut mode, mut ids) = (None, None);
     let mut cursor = ArgCursor::new(args, first);
@@ -139,7 +139,7 @@ pub(crate) fn removal_commands(key: &[u8], stream: &Stream, removed: &RemovedIds
 
 /// Deletes entries and writes the per-ID replies. `take` is called for each ID before the deletion. If `take`
 /// returns `None`, the ID is skipped and gets the reply [`MISSING`]. If `take` returns `Some(reply)`, the
-/// deletion is attempted, and the ID gets `reply` if the stream has no such entry.
+/// deletion is attempted. The ID then gets the result of `delete`, except that `reply` replaces `MISSING`.
 fn delete_all(
     ctx: &mut Ctx<'_>,
     refs: RefPolicy,

@@ -88,7 +88,7 @@ fn decrby(ctx: &mut Ctx<'_>) -> CmdResult {
     add(ctx, delta)
 }
 
-/// Adds `delta` to the integer at argument 1, in place.
+/// Adds `delta` to the integer stored at the command's key, in place.
 fn add(ctx: &mut Ctx<'_>, delta: i64) -> CmdResult {
     let key = ctx.key(1);
     let sum = if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::String)? {

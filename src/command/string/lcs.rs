@@ -76,8 +76,8 @@ fn lcs(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Returns a copy of the string at argument `i`, or `None` if the key has another type. A missing key counts
-/// as an empty string.
+/// Returns a copy of the string value of the key in argument `i`. Returns `None` if the key has another type.
+/// A missing key counts as an empty string.
 fn operand(ctx: &mut Ctx<'_>, i: usize) -> Option<Vec<u8>> {
     match ctx.ks.read(ctx.db, ctx.key(i)) {
         Some(entry) if entry_type(&entry) != ValueType::String => None,

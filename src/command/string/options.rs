@@ -1,6 +1,6 @@
-//! The condition and expiration options of SET, GETEX, MSETEX and INCREX. Also builds the SET command that is
-//! propagated in place of SET, MSETEX or INCREX where needed. The propagated SET uses only options that older
-//! servers support.
+//! The condition and expiration options of SET, GETEX, MSETEX and INCREX. When SET, MSETEX or INCREX cannot
+//! be propagated verbatim, this module builds a SET command to propagate instead. The propagated SET uses
+//! only options that older servers support.
 
 use super::condition::ValueCondition;
 use crate::command::args::{ArgCursor, int, is_keyword};

@@ -24,8 +24,8 @@ use crate::value::{Entry, module_type};
 use aikv_timeseries::Series;
 
 const UPDATES: u32 = access::RW | access::UPDATE;
-/// The source and the destination of a compaction rule. The source also needs read access, because the rule
-/// passes its data to the destination.
+/// The source and the destination of a compaction rule. The user also needs read access to the source,
+/// because the rule passes data from the source to the destination.
 const RULE_KEYS: &[KeySpec] = &[key(1, UPDATES | access::ACCESS), key(2, UPDATES)];
 
 const READ: Spec = Spec {

@@ -87,7 +87,7 @@ impl<'a> Words<'a> {
 pub(super) struct RangeOptions {
     /// The query to run. Its aggregators are those of the first key.
     pub query: RangeQuery,
-    /// The aggregators of each key, or an empty list without `AGGREGATION`.
+    /// One list of aggregators per key. Empty if the query has no `AGGREGATION` option.
     pub aggregators: Vec<Vec<Aggregator>>,
     pub includes_latest: bool,
 }

@@ -16,8 +16,9 @@ const BYTES_PER_CELL: usize = 24;
 /// Number of blocking arguments at the end of a blocked TS.READ: `BLOCK milliseconds min-count`.
 pub(super) const BLOCKING_ARGS: usize = 3;
 
-/// Records a read access to a series. The query can then use `peek`, which borrows the keyspace immutably,
-/// and so can hold this series and the other series of a compaction rule at the same time.
+/// Records a read access to a series. The query can then fetch the series with `peek`, which borrows the
+/// keyspace immutably. An immutable borrow lets the query hold both series of a compaction rule at the same
+/// time.
 pub(super) fn touch(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<(), CmdError> {
     series_of(ctx.ks.read(ctx.db, key).as_deref()).map(drop)
 }

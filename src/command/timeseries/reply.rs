@@ -9,7 +9,7 @@ pub(super) fn nested_map(reply: &mut Reply, len: usize) {
     if reply.proto == Proto::Resp3 { reply.map(len) } else { reply.array(len) }
 }
 
-/// Starts an entry of a [`nested_map`] whose value is a list of `len` elements.
+/// Starts an entry of a [`nested_map`]. The value of the entry is a list of `len` elements.
 pub(super) fn list_entry(reply: &mut Reply, key: &[u8], len: usize) {
     if reply.proto == Proto::Resp3 {
         reply.bulk(key);

@@ -171,8 +171,8 @@ fn has_links(ctx: &Ctx<'_>, db: usize, key: HashedKey<'_>) -> bool {
     })
 }
 
-/// Called after a key has been renamed. If the key holds a series, updates the links in its source and its
-/// destinations to the new name.
+/// Called after a key has been renamed. If the key holds a series, updates the source and the destinations of
+/// that series, so that they link to the new name.
 pub(in crate::command) fn follow_rename(ctx: &mut Ctx<'_>, from: &[u8], to: HashedKey<'_>) {
     if has_links(ctx, ctx.db, to)
         && let Ok(peers) = Peers::find(ctx, to.bytes, from)
