@@ -54,8 +54,8 @@ impl Config {
     }
 
     /// Replaces `{port}` in `dir`, and remembers the original value for CONFIG REWRITE. If `dir` has that
-    /// placeholder, the server creates the directory itself. In that case, relative paths such as `logfile`
-    /// are resolved against the startup directory instead of `dir`.
+    /// placeholder, also resolves relative paths such as `logfile` against the startup directory instead of
+    /// `dir`. The server creates the data directory itself when the placeholder is used.
     pub(super) fn expand_dir(&mut self) {
         if self.has_port_placeholder() {
             self.dir_template = Some(self.dir.clone());
@@ -87,8 +87,9 @@ impl Config {
     }
 
     /// Returns the configuration that CONFIG REWRITE must write, so that the next start finds the same data.
-    /// `dir` keeps its `{port}` placeholder only if the current port yields the directory in use. After
-    /// `CONFIG SET port`, the new port may yield another directory, so the expanded path is written instead.
+    /// `dir` keeps its `{port}` placeholder only if expanding it with the current port gives the data
+    /// directory that is in use. After `CONFIG SET port`, the two may differ, and the path of the directory
+    /// in use is written instead.
     pub(super) fn for_next_start(&self) -> Config {
         let mut config = self.clone();
         if let Some(template) = &self.dir_template
@@ -96,8 +97,8 @@ impl Config {
         {
             config.dir.clone_from(template);
         }
-        // A cluster node turns the AOF off while it runs. Save `appendonly yes` anyway, because `appendonly
-        // no` would conflict with the `aidb` engine at startup.
+        // A running cluster node has `appendonly` turned off. Save `appendonly yes` anyway, because
+        // `appendonly no` would conflict with the `aidb` engine at startup.
         config.appendonly |= self.storage_engine == Engine::Aidb;
         config
     }

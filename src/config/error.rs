@@ -111,7 +111,8 @@ impl std::error::Error for ConfigError {}
 /// A configuration setting that is valid but may not have the intended effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigWarning {
-    /// The file path as given, or `None` for the command line or a combination of options.
+    /// The file path as given. `None` if the setting comes from the command line, or if the warning is about
+    /// a combination of options.
     pub file: Option<PathBuf>,
     /// The 1-based line number.
     pub line: Option<usize>,

@@ -155,7 +155,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Human-readable name of this node in log messages.
         "cluster-announce-human-nodename" cluster_announce_human_nodename: String = String::new(),
             checked("a name", node_name), MODIFIABLE, note: Some("log messages identify nodes by ID");
-        /// Maximum age of a replica's data for a failover, in node timeouts. 0 means no limit.
+        /// A replica cannot be promoted if its data is older than this many node timeouts. 0 means no limit.
         "cluster-replica-validity-factor" cluster_replica_validity_factor: u32 = 10, int(0, INT_MAX),
             MODIFIABLE,
             aliases: &["cluster-slave-validity-factor"],
@@ -193,7 +193,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// TLS port announced to clients, if it differs from `cluster-announce-tls-port`.
         "cluster-announce-client-tls-port" cluster_announce_client_tls_port: u16 = 0, int(0, 65_535),
             MODIFIABLE, note: SINGLE_ADDRESS;
-        /// Maximum size of the send buffer for each other node. 0 means no limit.
+        /// Maximum size of the send buffer of a link to another node. 0 means no limit.
         "cluster-link-sendbuf-limit" cluster_link_sendbuf_limit: u64 = 0, Memory { min: 0, max: u64::MAX },
             MODIFIABLE, note: Some("the limit is fixed at about 64 MiB");
         /// Maximum lag in bytes at which a slot migration pauses writes to switch ownership.
@@ -227,7 +227,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "search-threads" search_threads: u32 = 20, int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
         /// Number of threads for the connections between shards.
         "search-io-threads" search_io_threads: u32 = 1, int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
-        /// Number of connections to each other shard.
+        /// Number of connections per remote shard.
         "search-conn-per-shard" search_conn_per_shard: u32 = 0, int(0, UINT_MAX), MODIFIABLE,
             note: NO_SEARCH_THREADS;
         /// Number of pending shard replies below which a cursor requests more rows.
@@ -247,7 +247,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Number of index blocks in one garbage collection step.
         "search-gc-scan-size" search_gc_scan_size: u32 = 100, int(0, UINT_MAX), MODIFIABLE,
             note: NO_SEARCH_GC;
-        /// Number of deleted documents that starts a garbage collection.
+        /// Start a garbage collection after this many documents have been deleted.
         "search-fork-gc-clean-threshold" search_fork_gc_clean_threshold: u32 = 100, int(0, UINT_MAX),
             MODIFIABLE, note: NO_SEARCH_GC;
         /// Interval between garbage collections, in seconds.

@@ -25,7 +25,7 @@ const INVALID_COUNT: CmdError = CmdError::new("ERR invalid COUNT");
 const INVALID_EPSILON: CmdError = CmdError::new("ERR invalid EPSILON");
 const INVALID_FILTER_EF: CmdError = CmdError::new("ERR invalid FILTER-EF");
 
-/// The values that the reply has for each element, in addition to its name.
+/// Selects the details that follow the name of each element in the reply.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Details {
     pub with_scores: bool,

@@ -16,7 +16,7 @@ use crate::value::{ValueType, module_type};
 use aikv_vector::{MAX_DIMENSIONS, Quantization};
 
 const MIN_M: usize = 4;
-/// An upper bound for the memory that parsing attributes needs, per byte of their text.
+/// Parsing attributes needs at most this many bytes of memory per byte of attribute text.
 const BYTES_PER_ATTRIBUTE_BYTE: usize = 32;
 
 const INVALID_OPTION: CmdError = CmdError::new("ERR invalid option after element");

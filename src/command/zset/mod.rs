@@ -613,7 +613,8 @@ fn rank(ctx: &mut Ctx<'_>, order: RankOrder) -> CmdResult {
 
 fn zrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.args.len() == 2 {
-        // Clone the generator, because the entry borrows the keyspace that owns it.
+        // Clone the random number generator, because it is part of the keyspace, which stays borrowed while
+        // the entry is in use.
         let mut rng = ctx.ks.rng.clone();
         match check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? {
             Some(entry) => {

@@ -164,7 +164,8 @@ impl Aggregate {
     }
 }
 
-/// The use of the result, which determines the options that a command accepts.
+/// Whether a command replies with the result, stores it or counts its members. The purpose determines which
+/// options the command accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Reply,

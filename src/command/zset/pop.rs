@@ -237,7 +237,8 @@ fn pop_first(
     Ok(false)
 }
 
-/// Blocks the client until one of the keys at the given argument indexes holds a sorted set.
+/// Blocks the client until one of the keys holds a sorted set. `keys` gives the positions of the keys in the
+/// arguments.
 pub(crate) fn block_on_zsets(ctx: &Ctx<'_>, keys: std::ops::Range<usize>, timeout_ms: i64) -> Outcome {
     let keys = keys.map(|i| ctx.args.get(i).to_vec()).collect();
     Outcome::Block(Box::new(BlockOn {

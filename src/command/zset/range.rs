@@ -246,8 +246,9 @@ impl<'a> RangeSpec<'a> {
         })
     }
 
-    /// Resolves the range to ranks that count from the lowest member. If `direction` is `Backward`, the
-    /// arguments of a rank range count from the highest member instead, and are converted.
+    /// Returns the ranks of the members in this range. In the result, rank 0 is always the lowest member.
+    /// `direction` affects only the interpretation of `Ranks(start, stop)`: with `Backward`, `start` and
+    /// `stop` count from the highest member.
     pub(crate) fn ranks(self, view: zset::ZsetView<'_>, direction: Direction) -> Range<usize> {
         match self {
             RangeSpec::Ranks(start, stop) => {
@@ -373,8 +374,9 @@ fn range(ctx: &mut Ctx<'_>, by: Option<RangeType>, direction: Option<Direction>)
 }
 
 /// Returns the `start` and `stop` arguments that select `ranks`. A write with a lexicographic range is
-/// propagated with these arguments instead of its own bounds. Given the original bounds, a replica could
-/// select different members, because the result of a lexicographic range is unspecified if the scores differ.
+/// propagated with these arguments instead of its own bounds. The result of a lexicographic range is
+/// unspecified unless all members have the same score, so the original bounds could select different members
+/// on a replica.
 fn rank_arguments(ranks: &Range<usize>) -> [String; 2] {
     let bounds = if ranks.is_empty() { [1, 0] } else { [ranks.start, ranks.end - 1] };
     bounds.map(|rank| rank.to_string())
