@@ -174,8 +174,8 @@ impl Config {
     }
 
     /// Returns the name and value of every option that matches the glob `pattern`. An option with the
-    /// `HIDDEN` flag is returned only if `pattern` is its exact name. A matching alias is returned under the
-    /// alias name.
+    /// `HIDDEN` flag is returned only if `pattern` is its exact name. If `pattern` matches an alias, the
+    /// result lists the option under that alias.
     pub fn get(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
         self.get_all(&[pattern])
     }

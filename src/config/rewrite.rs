@@ -1,8 +1,8 @@
 //! CONFIG REWRITE: produces the new contents of the configuration file, in the file's existing syntax.
 //! Loading those contents yields the current configuration. Comments, ordering and unchanged lines are
-//! preserved. An option that the file does not mention is added only if it differs from the value that it
-//! would otherwise get: its default, or the value from an included file. Values from the environment are
-//! never written. The caller writes the file.
+//! preserved. If the file does not mention an option, a line is added only if the current value differs from
+//! the value that loading the file would produce: the default, or the value from an included file. Values
+//! from the environment are never written. The caller writes the file.
 
 use super::error::{ConfigError, Location};
 use super::load::{ConfigSyntax, Loader};
@@ -116,8 +116,9 @@ impl ConfFile {
 
     /// Applies and classifies a line. Returns `None` if the line is an invalid directive that would prevent a
     /// start. Two errors are tolerated: an invalid value for an option, and an `include` of an unreadable
-    /// file. Such a line sets nothing in `self.loaded`. An option that the line should have set is therefore
-    /// rewritten if its current value differs from its value in `self.loaded`.
+    /// file. Such a line sets nothing in `self.loaded`. The rewrite compares each current value with the
+    /// value in `self.loaded`, and writes the option if the two differ. This comparison also covers the
+    /// options that such a line failed to set.
     fn apply(&mut self, line: &[u8]) -> Option<LineKind> {
         if line.is_empty() || line.starts_with(b"#") {
             return Some(LineKind::Other);

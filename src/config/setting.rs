@@ -440,7 +440,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Like [`Secret`], for the passwords of the Redis protocol, which can contain any bytes.
+/// A password of the Redis protocol. Like [`Secret`], but a password can contain any bytes.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Password(Vec<u8>);
 

@@ -1,5 +1,5 @@
-//! [`OptionSpec`], the metadata of one option, and the `options!` macro that generates the `Config` field,
-//! default and spec from each entry of the option table.
+//! Defines [`OptionSpec`] (the metadata of one option) and the `options!` macro. For each entry of the option
+//! table, the macro generates a `Config` field, a default value and an `OptionSpec`.
 
 use super::{Config, Occurrence, TomlValue, ValueError};
 

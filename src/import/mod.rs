@@ -33,7 +33,8 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use target::Target;
 
-/// The error is a message for the operator that names the server or file, the reason and the next step.
+/// The error is a message for the operator. The message names the server or file, the reason and the next
+/// step.
 type ImportResult<T> = Result<T, String>;
 
 /// Prints a line. A closed pipe must not end a migration, so errors are ignored.

@@ -7,8 +7,8 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
 
-/// How the import treats keys that already exist on the target, and writes that the source receives after its
-/// snapshot.
+/// Determines whether the import overwrites existing keys on the target, and whether it applies the source's
+/// replication stream after the snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImportMode {
     /// A key or function library that exists on the target is an error.

@@ -100,9 +100,9 @@ pub(super) fn read_file(path: &Path, consume: Consumer<'_>) -> ImportResult<()> 
     }
 }
 
-/// Makes the RDB loader accept short reads. Every other read returns `WouldBlock`, which makes the loader
-/// parse the bytes that it has received so far. Otherwise the loader would keep reading until its buffer is
-/// full, and would hang at the end of the RDB.
+/// Makes the RDB loader accept short reads. Calls to `read` alternate between reading from `input` and
+/// returning `WouldBlock`. On `WouldBlock`, the loader parses the bytes that it has received so far.
+/// Otherwise the loader would keep reading until its buffer is full, and would hang at the end of the RDB.
 struct ShortReads<R> {
     input: R,
     has_read: bool,

@@ -19,10 +19,10 @@ use std::time::Duration;
 const EXPIRY_BUCKET_MS: i64 = 10_000;
 /// Maximum number of buckets. Beyond this limit, the buckets with the latest expire times are dropped.
 const EXPIRY_BUCKETS_MAX: usize = 100_000;
-/// Limit for one wait for the replication stream. After each wait, the thread acknowledges its offset to the
-/// source.
+/// Maximum time that a source's thread blocks while waiting for data on the replication stream. After each
+/// wait, the thread acknowledges its offset to the source.
 const IDLE_WAIT: Duration = Duration::from_millis(100);
-/// A thread normally reports its applied offset to the main thread when it runs out of input. Under
+/// When a source's thread runs out of input, it reports its applied offset to the main thread. Under
 /// continuous input, it reports the offset after this many bytes of the stream.
 const PUBLISH_INTERVAL_BYTES: u64 = 1 << 20;
 
