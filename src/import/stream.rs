@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 /// The prefix of the temporary copies on which a cross-slot command runs. The hash tag puts them in one slot.
 const SCRATCH_PREFIX: &str = "{aikv-import}scratch:";
-/// The command tip of commands that a proxy may split by key, such as MSET and DEL.
+/// The tip (as in COMMAND INFO) that marks a command that a proxy may split by key, such as MSET or DEL.
 const SPLITTABLE_TIP: &str = "request_policy:multi_shard";
 
 /// The meaning of a stream command for the import.
@@ -154,7 +154,8 @@ impl<'a> StreamApplier<'a> {
         Ok(command)
     }
 
-    /// Returns the slot whose owner can run all of `commands` as they are, if there is one.
+    /// Returns the slot to which all of `commands` can be forwarded unchanged, or `None` if there is no such
+    /// slot.
     fn common_slot(&self, commands: &[StreamCommand]) -> Option<u16> {
         if !commands.iter().all(|command| matches!(command.kind, Kind::Write | Kind::Deletion)) {
             return None;

@@ -9,7 +9,7 @@ use super::layout::{Info, KeyCounts, Layout};
 use crate::resp::push_request;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
-/// The queued commands are sent when their total size for all nodes reaches this many bytes.
+/// The queued commands are sent when their size, summed over all nodes, reaches this many bytes.
 const BATCH_BYTES: usize = 256 << 10;
 /// Number of bytes of a key that an error message shows.
 const SHOWN_KEY_BYTES: usize = 100;
@@ -204,10 +204,10 @@ impl Target {
         Ok(self.infos()?.iter().map(Info::key_counts).fold(KeyCounts::default(), add))
     }
 
-    /// Stops the target from expiring keys. Otherwise a key could be lost: if a client extends a TTL on the
-    /// source just before the key expires, that command can reach the target after the old expire time, when
-    /// the target would already have deleted the key. Keys that really expire are still removed, because the
-    /// source propagates their deletion.
+    /// Stops the target from expiring keys. Otherwise a key could be lost. Suppose that a client extends a
+    /// TTL on the source just before the key expires. The client's command may reach the target after the old
+    /// expire time, and by then the target would have deleted the key. Keys that really expire are still
+    /// removed, because the source propagates their deletion.
     pub(super) fn enter_import_mode(&mut self) -> ImportResult<()> {
         for node in &mut self.nodes {
             node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"]).map_err(|error| {
@@ -218,7 +218,7 @@ impl Target {
         Ok(())
     }
 
-    /// Lets the target expire keys again. Uses new connections, because the import may have lost the others.
+    /// Lets the target expire keys again. Opens new connections, because the existing ones may be broken.
     pub(super) fn leave_import_mode(&mut self) -> ImportResult<()> {
         let leave = |node: &TargetNode| {
             let mut connection = Connection::open(node.connection.address(), &self.access)?;

@@ -50,7 +50,8 @@ bitflags::bitflags! {
 }
 
 impl EventClass {
-    /// Returns the classes that `flags` publishes. The set is empty if no channel type is enabled.
+    /// Returns the event classes that are published under `flags`. The set is empty if `flags` enables no
+    /// channel type, such as `K` or `E`.
     #[inline]
     pub const fn published(flags: NotifyFlags) -> Self {
         Self::from_bits_retain(flags.published())
@@ -100,7 +101,7 @@ bitflags::bitflags! {
         const BLOCKED_CLIENTS = 1 << 22;
         /// Writes are propagated to the AOF or to replicas.
         const PROPAGATION = 1 << 23;
-        /// Replies are held until the writes that they reveal are durable.
+        /// A reply is held until the writes that it would reveal to the client are durable.
         const DURABILITY = 1 << 24;
         /// A writable replica must expire the keys that its own clients write.
         const WRITABLE_REPLICA = 1 << 25;
@@ -189,7 +190,7 @@ impl ChangeLog {
         self.entries.len()
     }
 
-    /// Records a change to a key if it has a subscriber.
+    /// Records a change to a key, unless the change has no subscriber.
     #[inline]
     pub(crate) fn record(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, kind: ChangeKind) {
         let subscribers = match kind {

@@ -2,7 +2,7 @@
 //! access to the hash tables goes through [`Db`], which keeps the key counts and the wheel consistent with
 //! the tables.
 //!
-//! Every method that modifies or removes an entry must first pass it to the write barrier of `snapshot`.
+//! Before a method modifies or removes an entry, it must pass the entry to the write barrier of `snapshot`.
 
 use super::expire_window::{ExpireWindow, REFILL_STEP_ENTRIES};
 use super::field_expire::{earliest_expiry, has_any_ttl};
@@ -366,9 +366,9 @@ impl Db {
         }
     }
 
-    /// Runs a refill step immediately if volatile keys have become rare. Eviction then takes its candidates
-    /// from the wheel, and could empty the wheel faster than the periodic refill steps fill it. Returns false
-    /// if there was nothing to do.
+    /// Runs a refill step immediately if volatile keys have become rare. When they are rare, eviction takes
+    /// its candidates from the wheel and could empty it faster than the periodic refill steps fill it.
+    /// Returns false if there was nothing to do.
     pub(super) fn refill_if_volatile_rare(&mut self, now_ms: i64) -> bool {
         let is_due = self.volatile() > 0 && self.expire_window.should_become_unbounded(self.totals);
         if is_due {

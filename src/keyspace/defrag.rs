@@ -97,7 +97,8 @@ impl Keyspace {
         true
     }
 
-    /// Moves one segment of a database's tables and returns the next cursor; 0 is both the start and the end.
+    /// Defragments one segment of a database's tables and returns the next cursor. A traversal starts with
+    /// cursor 0 and is complete when 0 is returned.
     pub(crate) fn defrag_segment(&mut self, db: usize, cursor: u64, defragger: &mut Defragger) -> u64 {
         self.dbs[db].step_with(cursor, |table, at| table.defrag_segment(at, defragger))
     }
@@ -154,7 +155,7 @@ mod tests {
 
     const START_MS: i64 = 1_767_225_600_000;
 
-    /// For each key, the number that its value was generated from and its expire time.
+    /// Maps each key to a pair: the number used to generate the key's value, and the key's expire time.
     type Model = HashMap<(usize, String), (u64, Option<i64>)>;
 
     /// Stores a value derived from `number`: an integer, a long string, a set or a sorted set.

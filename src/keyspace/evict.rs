@@ -17,9 +17,9 @@ const POOL_SIZE: usize = 16;
 /// some items are stale: their key was deleted or no longer has a TTL.
 const STALE_FACTOR: usize = 4;
 
-/// If more than this many bytes await lazy free, eviction frees values on the main thread, except for very
-/// large ones. This slows down clients whose writes outpace the lazy-free thread, so memory stays near
-/// `maxmemory`.
+/// If more than this many bytes are waiting to be freed in the background, eviction frees values on the main
+/// thread instead. Very large values still go to the lazy-free thread. Freeing on the main thread slows down
+/// clients whose writes outpace the lazy-free thread, so memory stays near `maxmemory`.
 const MAX_LAZY_FREE_BACKLOG: usize = 64 << 20;
 /// Volatile keys count as rare if there are more than this many entries per volatile key.
 const RARE_VOLATILE_RATIO: usize = 16;
@@ -75,8 +75,9 @@ pub(crate) struct EvictionPool {
 impl Keyspace {
     /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.
     ///
-    /// The memory that an eviction allocates for propagation and for tracking invalidations is not subtracted
-    /// from the result. Otherwise each eviction would cause more evictions.
+    /// An eviction also allocates memory, for propagation and for the invalidation messages of client
+    /// tracking. That memory is not subtracted from the result, because each eviction would then cause more
+    /// evictions.
     pub fn evict_one(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> Option<usize> {
         if scope == EvictionScope::Volatile {
             for database in &mut self.dbs {
@@ -198,7 +199,7 @@ impl Keyspace {
 }
 
 /// Returns true if an entry may be evicted. Keys in a slot that is being imported must not be evicted,
-/// because the slot's owner is still sending changes to them.
+/// because the slot's owner is still sending updates for those keys.
 fn is_evictable(
     invisible_slots: &Option<Box<[bool]>>,
     scope: EvictionScope,

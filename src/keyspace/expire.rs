@@ -6,7 +6,8 @@ use super::field_expire::{FIELD_EXPIRE_BUDGET, INVISIBLE_RECHECK_MS, earliest_ex
 use super::{Db, ExpirePolicy, Keyspace};
 use aikv_collections::timing_wheel::WheelProgress;
 
-/// Keys deleted or rescheduled per database in one event loop iteration, which keeps iterations short.
+/// Maximum number of keys that one event loop iteration deletes or reschedules per database. The limit keeps
+/// iterations short.
 const EXPIRE_BUDGET: usize = 400;
 /// Wheel items swept per iteration when active expiry is off. This exceeds `EXPIRE_BUDGET`, because a replica
 /// can receive many writes from its primary in one iteration.
@@ -84,8 +85,8 @@ impl Keyspace {
         let stale = wheel.len() > sweep_threshold(&self.dbs[db]);
         let mut field_budget = FIELD_EXPIRE_BUDGET;
         // If the deletion of an expired key is postponed, the key must stay in the wheel, even if its retry
-        // time is outside the window. A refill scan would not add the key again, because it looks only for
-        // expire times beyond the previous window.
+        // time is outside the window. A refill scan would not add the key again, because the scan adds only
+        // expire times that lie beyond the previous end of the window.
         let window = self.dbs[db].expire_window();
         let should_keep = |at: &i64| window.covers(*at) || *at <= now_ms + INVISIBLE_RECHECK_MS;
         let mut resolve = |hash| self.resolve_due(db, hash, &mut field_budget).filter(should_keep);

@@ -16,9 +16,9 @@ const REFILL_LEAD_MS: i64 = 5 * 60_000;
 pub(super) const REFILL_STEP_ENTRIES: usize = 2000;
 /// Minimum number of volatile keys for which a bounded window is worthwhile.
 pub(super) const MIN_VOLATILE_KEYS: usize = 4096;
-/// The window becomes bounded when at least `1 / VOLATILE_RATIO` of the keys are volatile. It becomes
-/// unbounded again when their share drops to half of that threshold. Eviction samples the wheel only at an
-/// even lower share, so the wheel normally holds all volatile keys by then.
+/// The window becomes bounded when at least `1 / VOLATILE_RATIO` of the keys are volatile. The window becomes
+/// unbounded again when the share of volatile keys drops to half of that threshold. Eviction starts to sample
+/// the wheel only when the share is lower still. By then, the wheel normally holds all volatile keys.
 const VOLATILE_RATIO: usize = 4;
 /// End time of an unbounded window.
 const UNBOUNDED: i64 = i64::MAX;
@@ -94,8 +94,8 @@ impl ExpireWindow {
         !self.is_unbounded() && is_volatile_rare(totals)
     }
 
-    /// Returns the scan in progress, or advances the window and starts one. Restarts the scan with an
-    /// unbounded window if volatile keys have become rare.
+    /// Returns the scan in progress. If there is none, advances the window and starts a scan. If volatile
+    /// keys have become rare, extends the window to all expire times and restarts the scan.
     pub(crate) fn start_step(&mut self, totals: KeyCounts, now_ms: i64) -> RefillScan {
         if let Some(scan) = &mut self.scan
             && self.end_ms != UNBOUNDED

@@ -16,8 +16,8 @@ pub(super) const INVISIBLE_RECHECK_MS: i64 = 1_000;
 /// Interval at which a hash is checked again while a snapshot is writing it.
 const SNAPSHOT_RECHECK_MS: i64 = 10;
 
-/// Fields deleted per database in one event loop iteration, which keeps iterations short even for huge
-/// hashes.
+/// Maximum number of fields that one event loop iteration deletes per database. The limit keeps iterations
+/// short even for huge hashes.
 pub(super) const FIELD_EXPIRE_BUDGET: usize = 1000;
 
 /// Returns the earliest expire time of an entry or any of its fields.
@@ -48,8 +48,8 @@ impl Keyspace {
         self.dbs[db].update_field_expiry(key.hash, old, new, self.now_ms);
     }
 
-    /// Lazily deletes those of `fields` that have expired. Does nothing under `ExpirePolicy::Hide`. Returns
-    /// false if the hash no longer exists.
+    /// Deletes each field in `fields` that has expired (lazy expiry). Does nothing under
+    /// `ExpirePolicy::Hide`. Returns false if the hash no longer exists.
     pub(crate) fn expire_fields<'f>(
         &mut self,
         db: usize,

@@ -9,8 +9,8 @@ use aikv_collections::hash::slot_of_hash;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
 /// Number of random draws before giving up on finding a visible, unexpired key. If RANDOMKEY reaches this
-/// limit under [`ExpirePolicy::Hide`], it returns an expired key, as in Redis. That policy deletes no keys,
-/// so without the limit RANDOMKEY would loop forever once all keys have expired.
+/// limit under [`ExpirePolicy::Hide`], it returns an expired key, as in Redis. The limit is needed because
+/// that policy deletes no keys: if all keys had expired, RANDOMKEY would loop forever.
 pub(super) const MAX_RANDOM_TRIES: usize = 100;
 
 /// Returns true if the key's hash slot is set in `slots`.

@@ -5,7 +5,7 @@ use crate::value::Entry;
 use aikv_collections::hash::hash_key;
 
 impl Keyspace {
-    /// Inserts an entry with its own expire time and LRU or LFU field, and records a `new` event.
+    /// Inserts an entry and records a `new` event. The entry keeps its expire time and its LRU or LFU field.
     ///
     /// # Errors
     /// Returns the entry if its key already exists.

@@ -63,8 +63,8 @@ pub enum ExpirePolicy {
     Active,
     /// Delete them only on access.
     LazyOnly,
-    /// Treat them as missing, but do not delete them. Used while writes are paused, and on a replica, whose
-    /// primary decides when to delete.
+    /// Treat them as missing, but do not delete them. Used while writes are paused. Also used on a replica,
+    /// because the primary decides when to delete them.
     Hide,
     /// Treat them as live. Used when applying an AOF or a replication stream, which contains the deletions.
     Ignore,
@@ -200,9 +200,9 @@ impl Keyspace {
         self.now_ms
     }
 
-    /// Returns the time at or before which keys and hash fields count as expired. Under
-    /// [`ExpirePolicy::Ignore`] this is `i64::MIN`, so no key expires during an AOF replay, no matter how old
-    /// the AOF is.
+    /// Returns the cutoff for expiry: a key or hash field has expired if its expire time is at or before the
+    /// cutoff. Under [`ExpirePolicy::Ignore`] this is `i64::MIN`, so no key expires during an AOF replay, no
+    /// matter how old the AOF is.
     #[inline]
     pub(crate) fn expiry_cutoff_ms(&self) -> i64 {
         if self.expire_policy == ExpirePolicy::Ignore { i64::MIN } else { self.now_ms }
@@ -528,7 +528,8 @@ impl Keyspace {
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
-    /// Records that an already counted write also modified this key, such as the destination of RENAME.
+    /// Records an additional key that a write modified, such as the destination of RENAME. Does not increment
+    /// the dirty counter, because the write was already counted.
     pub(crate) fn record_related_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
@@ -648,8 +649,8 @@ fn set_clock(entry: &mut Entry, old: u32, new: u32) {
     }
 }
 
-/// Frees an entry. Uses the background thread if `lazy` is set and the value is large enough to benefit. A
-/// value that is so large that freeing it would block clients always goes to that thread.
+/// Frees an entry. Uses the background thread if `lazy` is set and the value is large enough to benefit. Even
+/// without `lazy`, uses that thread if freeing the value would take long enough to block clients.
 fn free_entry(free_thread: &LazyFreeHandle, entry: Entry, lazy: bool) {
     if free_effort_exceeds(&entry, if lazy { LAZY_FREE_THRESHOLD } else { MAX_SYNC_FREE_EFFORT }) {
         let bytes = memory_bytes(&entry);
