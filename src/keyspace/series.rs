@@ -1,9 +1,10 @@
 //! Finds time series by their labels, and logs the writes that compaction rules make to other keys.
 //!
 //! Each [`Db`](super::Db) owns its label index and updates it whenever a series enters or leaves its tables.
-//! The index therefore stays correct through loading, flushes, SWAPDB and slot migration, although the change
-//! log does not list the keys that they affect. Because the index does not subscribe to the change log, it
-//! adds no cost to writing a sample. Without series, the cost is one comparison per new or deleted key.
+//! The index therefore stays correct during loading, flushes, SWAPDB and slot migration, even though the
+//! change log does not list the keys that these operations affect. Because the index does not subscribe to
+//! the change log, it adds no cost to writing a sample. Without series, the cost is one comparison per new or
+//! deleted key.
 
 use super::{HashedKey, Keyspace};
 use crate::value::{Entry, module_type, timeseries};
@@ -11,7 +12,8 @@ use aikv_collections::hash::hash_key;
 use aikv_timeseries::{LabelFilter, LabelIndex, Labels, Series};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maps the key that a command named to the other keys that the command changed through compaction rules.
+/// Records the keys that commands changed through compaction rules. Each entry maps a key argument of a
+/// command to the other keys that the command changed.
 ///
 /// A slot export examines the commands of an event-loop iteration only after all of them have run. By then, a
 /// later command may have deleted the series and its rules, so the export cannot rely on the series alone.

@@ -156,7 +156,8 @@ impl DbTables {
         }
     }
 
-    /// Returns the table for a key hash for modification, with the slot's counters in cluster mode.
+    /// Returns the mutable table for a key hash. In cluster mode, also returns the counters of the key's
+    /// slot.
     #[inline]
     pub(crate) fn table_mut(&mut self, hash: u64) -> (&mut Dict<Entry>, Option<SlotCounters<'_>>) {
         match self {

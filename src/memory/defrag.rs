@@ -22,8 +22,8 @@ use aikv_sys::log;
 /// Maximum length of a time slice. Once slices have this length, a higher effort makes them more frequent
 /// instead of longer.
 const MAX_SLICE_NS: u64 = 2_000_000;
-/// Minimum length of a time slice. Starting a slice costs 50 microseconds, so a low effort makes slices less
-/// frequent instead of shorter than this.
+/// Minimum length of a time slice. Shorter slices would be inefficient, because starting a slice costs 50
+/// microseconds. Once slices have this length, a lower effort makes them less frequent instead of shorter.
 const MIN_SLICE_NS: u64 = 500_000;
 /// Maximum length of a time slice during AOF loading. Slices can be longer then, because clients are already
 /// waiting for the load, and event loop iterations are far apart.
@@ -229,9 +229,9 @@ impl DefragState {
         self.run_slice(ctx, conditions, now_ns, share_ns.min(max_slice_ns))
     }
 
-    /// Decides whether to start a pass and with what effort, once per second or when the options change. A
-    /// running pass lowers fragmentation, which would in turn lower its effort. To prevent that, the effort
-    /// can decrease during a pass only if the options change.
+    /// Decides whether to start a pass, and sets the effort. This check runs once per second and whenever the
+    /// options change. A running pass lowers fragmentation, which would in turn lower its effort. To prevent
+    /// that, the effort can decrease during a pass only if the options change.
     fn update_effort(&mut self, config: &Config, conditions: DefragConditions, now_ns: u64) {
         let settings = DefragSettings::from_config(config);
         let changed = self.pass.as_ref().is_some_and(|pass| pass.settings != settings);

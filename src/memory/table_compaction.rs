@@ -10,11 +10,11 @@ use aikv_sys::defrag::Defragger;
 const MIN_KEY_CHANGE: usize = 50_000;
 /// The key count must also have changed by at least `1 / MIN_CHANGE_RATIO` of its current value.
 const MIN_CHANGE_RATIO: usize = 16;
-/// The key count is stable if it changed by at most this much since the last call.
+/// The key count is stable if it changed by at most this much since the last call to `maybe_compact`.
 const MAX_STABLE_CHANGE: usize = 1000;
-/// Maximum number of segments moved per call, which takes about 0.2 ms.
+/// Maximum number of segments moved per time slice. Moving this many takes about 0.2 ms.
 const MAX_MOVES_PER_SLICE: u64 = 200;
-/// Maximum number of segments examined per call, which also takes about 0.2 ms.
+/// Maximum number of segments examined per time slice. Examining this many also takes about 0.2 ms.
 const MAX_STEPS_PER_SLICE: usize = 1000;
 /// Number of passes in one compaction. Each pass empties the sparser half of the partly filled slabs.
 const PASSES: u8 = 3;

@@ -27,14 +27,16 @@ use scan::Capture;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Total size in bytes of the batches that are still being filled, divided among the databases.
+/// Memory budget in bytes for the batches that are still being filled. Each non-empty database fills its own
+/// batch and gets an equal share of the budget.
 const OPEN_BATCHES_BYTES: usize = 2 << 20;
 const MIN_BATCH_BYTES: usize = 1 << 10;
 const MAX_BATCH_BYTES: usize = 128 << 10;
 /// Number of entries from which the memory of a flushed database is estimated.
 const SIZE_SAMPLES: usize = 64;
 
-/// The kinds of change before which unsaved entries are captured.
+/// The kinds of change that trigger the write barrier. The barrier captures an unsaved entry in its old
+/// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Barrier {
     /// A lookup for writing.
@@ -244,7 +246,8 @@ impl Keyspace {
     /// This only improves latency: running the command anyway is correct.
     pub(crate) fn postpone_for_snapshot(&mut self, db: usize, key: HashedKey<'_>, change: KeyChange) -> bool {
         let Some(Snapshot { queue, .. }) = &self.snapshots.current else { return false };
-        // Read the count first, so that a batch that is finished during the check causes a retry.
+        // Read the number of written batches before the check. If the writer finishes a batch during the
+        // check, the next poll then sees a different number and retries the command.
         let completed = queue.completed();
         let must_wait = must_wait(&mut self.dbs[db], queue, key, change);
         if must_wait {
@@ -268,7 +271,8 @@ impl Keyspace {
             db.snapshot.has_barrier(Barrier::Flush) && !db.is_empty() && !snapshot.queue.is_closed()
         };
         let Some(snapshot) = self.snapshots.current.as_mut().filter(is_needed) else {
-            // Submit the last batch here, because the caller may drop the database on another thread.
+            // Stopping the capture submits the database's last batch. Do that here, because the caller may
+            // drop the database on another thread.
             let mut db = db;
             db.snapshot.stop_capturing();
             return Some(db);

@@ -25,7 +25,8 @@ const POSTPONE_LIMIT: usize = 20 << 20;
 /// to this limit.
 const WAIT_LIMIT: usize = 28 << 20;
 /// `POSTPONE_LIMIT` and `WAIT_LIMIT` apply to the lane of large values only if it holds at least this many
-/// values. Deleting one huge value therefore delays no other write.
+/// values. Deleting one huge unsaved value puts it in this lane, where it may exceed both limits by itself.
+/// The minimum keeps that value from delaying other writes.
 const MIN_LARGE_BACKLOG: usize = 4;
 /// The interval at which a waiting event loop checks the writer.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);

@@ -1,5 +1,5 @@
-//! The dashboard's cluster view. The main thread only passes on the topology and the health assessment that
-//! it already has. The HTTP thread builds the view from them when a dashboard polls.
+//! The dashboard's cluster view. The main thread does no extra work for this view: it only shares its
+//! existing topology and health assessment. The HTTP thread builds the view from them when a dashboard polls.
 
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, node_name};
 use aikv_cluster::ids::{GroupId, NodeId, SlotRange, Term};
