@@ -432,7 +432,8 @@ fn add_options(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
             text.gauge(&format!("redis_config_{}", name.replace('-', "_")), help, value);
             continue;
         }
-        // `client-output-buffer-limit` consists of groups of class, hard limit, soft limit and seconds.
+        // `client-output-buffer-limit` has four values per client class: the class name, the hard limit, the
+        // soft limit and the duration in seconds.
         let tokens: Vec<&str> = value.split(' ').collect();
         for group in tokens.chunks_exact(4) {
             let mut add = |name, help, limit, value| {

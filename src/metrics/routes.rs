@@ -95,7 +95,8 @@ impl<'a> Request<'a> {
         if matches!(received, [b'\r' | b'\n', ..]) {
             return Err(ParseError::Malformed);
         }
-        // One slot per line, so that only `REQUEST_MAX` limits the number of headers.
+        // Allocate one header entry per received line, so that only `REQUEST_MAX` limits the number of
+        // headers.
         let lines = received.iter().filter(|byte| **byte == b'\n').count();
         let mut headers = vec![httparse::EMPTY_HEADER; lines];
         let mut head = httparse::Request::new(&mut headers);
@@ -200,7 +201,8 @@ impl Router {
     }
 }
 
-/// Responds to `/health`. With `role=primary`, a load balancer finds the server that takes writes.
+/// Responds to `/health`. With `?role=primary`, the check passes only on a primary, so a load balancer can
+/// use it to find the server that accepts writes.
 fn health(snapshot: &MetricsSnapshot, query: &str, now_ns: u64) -> Response {
     match query.split('&').find_map(|part| part.strip_prefix("role=")) {
         None => Response::probe("ready", snapshot.health_failure(now_ns)),

@@ -301,9 +301,9 @@ impl NodeConn {
         self.is_read_closed = true;
     }
 
-    /// Reads the available data through `buffer`. Returns true if there may be more. Each call reads only a
-    /// limited amount. Without the limit, a snapshot that arrives as fast as it is read would keep the call
-    /// from returning. EOF is an error.
+    /// Reads the available data from the socket, using `buffer` as scratch space. Returns true if there may
+    /// be more. Each call reads only a limited amount. Without the limit, a snapshot that arrives as fast as
+    /// it is read would keep the call from returning. EOF is an error.
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
         let mut left = READ_MAX;
         while left > 0 && self.prepare_read() > 0 {
@@ -354,7 +354,8 @@ impl NodeConn {
         socket.set_read_timeout(Some(timeout))
     }
 
-    /// Reads once through `buffer` and returns the number of bytes read. EOF is an error.
+    /// Performs one read from the socket, using `buffer` as scratch space. Returns the number of bytes read.
+    /// EOF is an error.
     pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let max_len = self.prepare_read().min(buffer.len());
         match self.stream.read(&mut buffer[..max_len]) {

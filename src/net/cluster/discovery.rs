@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 #[derive(Default)]
 pub(super) struct Discovery {
     pub addresses: AddressBook,
-    /// The secrets of the nodes that took part in a `CLUSTER MEET` with this one, or responded to a probe.
+    /// The secrets of the nodes that were discovered by `CLUSTER MEET` or through `cluster-seeds`.
     introduced: HashMap<NodeId, NodeSecret>,
     dns_cache: HashMap<String, DnsEntry>,
 }
@@ -35,8 +35,8 @@ impl RaftThread {
         Some(if secret.is_empty() { self.identity.cluster_secret.clone() } else { secret })
     }
 
-    /// Dials a node that was discovered by `CLUSTER MEET` or by a probe, instead of waiting for that node to
-    /// connect.
+    /// Dials a node that was discovered by `CLUSTER MEET` or through `cluster-seeds`, instead of waiting for
+    /// that node to connect.
     pub(super) fn connect_to_node(&mut self, contact: NodeContact) {
         let NodeContact { node_id, host, cluster_port, secret } = contact;
         if let Ok(ip) = host.parse() {
@@ -83,7 +83,8 @@ impl RaftThread {
         entry.is_resolving = false;
     }
 
-    /// Probes the nodes that may have moved, and reports those that have.
+    /// Probes the nodes that may have moved to a new address, and reports each confirmed move to the other
+    /// nodes.
     pub(super) fn reconcile_addresses(&mut self, now_us: u64) {
         let work = self.discovery.addresses.reconcile(self.multi_raft.topology(), &self.my_id, now_us);
         work.probes.into_iter().for_each(|change| self.probe_node(change));

@@ -87,9 +87,10 @@ impl RaftThread {
         Err(error)
     }
 
-    /// Handles a report from the node `from` that another process, on `host`, uses this node's ID. This
-    /// process keeps running only if more nodes accept it than refuse it. So if only a minority of the nodes
-    /// connected to the copy first, their reports do not stop the original process.
+    /// Handles a report that another process uses this node's ID. The node `from` sent the report, and the
+    /// other process runs on `host`. This process keeps running only if more nodes accept it than refuse it.
+    /// The original process therefore survives if the copy was accepted first by only a minority of the
+    /// nodes.
     pub(super) fn on_duplicate_report(&mut self, from: NodeId, host: &str, output: &mut MultiRaftReady) {
         // Ignore reports from outside this node's cluster. A copied node that was reset forms a separate
         // cluster and may keep running. If an operator tries to add it, CLUSTER MEET returns an error that

@@ -80,8 +80,8 @@ const FRAME_MESSAGE: u8 = b'P';
 const FRAME_SNAPSHOT_CHUNK: u8 = b'F';
 /// The Raft message that ends a snapshot transfer.
 const FRAME_SNAPSHOT_END: u8 = b'E';
-/// The last frame sent to a process whose node ID another process is already using. The payload is the host
-/// of that other process.
+/// Notifies the receiver that another process is already using its node ID. The payload is the host of that
+/// other process. The sender then closes the connection.
 const FRAME_DUPLICATE: u8 = b'D';
 /// The only frame of a relayed client connection. The payload describes the client.
 const FRAME_RELAY: u8 = b'R';
@@ -103,7 +103,8 @@ pub(super) enum RaftThreadMsg {
     /// A snapshot file turned out to be missing or corrupt. Holds the Raft snapshot data that refers to the
     /// file.
     SnapshotCorrupt(bytes::Bytes),
-    /// A snapshot received over this connection is on disk. The message refers to the local file.
+    /// A snapshot received over this connection is on disk. The `ClusterMessage` refers to the local snapshot
+    /// file.
     SnapshotReceived(Box<NodeConn>, ClusterMessage),
     /// The result of a DNS lookup, or `None` if it failed.
     HostResolved(String, Option<IpAddr>),

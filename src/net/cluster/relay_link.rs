@@ -120,7 +120,7 @@ impl RaftThread {
         Some(RelayTarget { term, node_id, address, secret, my_id: self.my_id.clone(), tls: self.tls.clone() })
     }
 
-    /// Passes a connection that has sent a relay preamble to the main thread.
+    /// Passes a connection to the main thread after its relay preamble has arrived.
     pub(super) fn receive_relay(&mut self, id: usize, preamble: &[u8]) -> io::Result<()> {
         let origin =
             ClientOrigin::decode(preamble).ok_or_else(|| io::Error::other("invalid relay preamble"))?;
