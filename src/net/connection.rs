@@ -289,7 +289,8 @@ impl Connection {
     pub(super) fn on_readable(&mut self, event: &Event) {
         self.readable = true;
         self.read_closed |= event.is_read_closed() || event.is_error();
-        // A closed Unix socket does not report an error event.
+        // When the peer closes a Unix socket, epoll reports no error. A closed write side therefore counts as
+        // a failure on such a socket.
         self.failed |= event.is_error() || (event.is_write_closed() && self.is_unix());
     }
 
@@ -395,7 +396,8 @@ impl Connection {
         self.stream.handshake()
     }
 
-    /// Returns the user names in `field` of the peer's TLS certificate, if it presented one.
+    /// Returns the user names in `field` of the peer's TLS certificate. The list is empty if the peer
+    /// presented no certificate.
     pub(super) fn peer_names(&self, field: TlsAuthClientsUser) -> Vec<Vec<u8>> {
         if let Stream::Tls(tls) = &self.stream {
             tls.peer_names(field).unwrap_or_default()
@@ -451,9 +453,10 @@ impl Connection {
         self.last_read = n;
     }
 
-    /// Sets the receive low-water mark, so that epoll reports the socket only once `missing` more bytes have
-    /// arrived or its buffer is full. Otherwise each chunk of a big argument would cost one iteration. `None`
-    /// or a small value restores the default. Returns true if this call raised the mark from its default.
+    /// Sets the receive low-water mark, so that epoll does not report the socket as readable until `missing`
+    /// more bytes have arrived or the receive buffer is full. Otherwise each chunk of a big argument would
+    /// cost one iteration. `None` or a small value restores the default. Returns true if this call raised the
+    /// mark from its default.
     pub(crate) fn set_low_water_mark(&mut self, missing: Option<usize>) -> bool {
         let bytes =
             missing.filter(|bytes| *bytes >= LOW_WATER_MIN).map_or(1, |bytes| bytes.min(LOW_WATER_MAX));

@@ -43,7 +43,8 @@ impl RaftThread {
         timed_out.into_iter().for_each(|id| self.close(id, None));
     }
 
-    /// Closes the unfinished connections to a node that has moved, so that it is dialed again at once.
+    /// Cancels the connection attempts to a node whose address has changed, so that this node can dial the
+    /// new address without waiting for those attempts to time out.
     pub(super) fn abandon_dials(&mut self, node_id: &NodeId) {
         let is_dial =
             |conn: &NodeConn| conn.dialed && conn.state != ConnState::Open && conn.node_id == *node_id;
@@ -127,8 +128,9 @@ impl RaftThread {
     }
 
     /// Chooses the connection for a message. A large message falls back to the control connection if no bulk
-    /// connection is usable. The fallback is needed because only the sender can dial a bulk connection, and
-    /// some networks block this node's outgoing connections.
+    /// connection is usable. The fallback is needed on networks that block this node's outgoing connections.
+    /// This node can send on a bulk connection only if it dialed that connection, but either node can dial
+    /// the control connection.
     fn connection_for(&mut self, node_id: &NodeId, message: &ClusterMessage) -> Option<usize> {
         let bulk = if message.is_bulk() { self.connection_to(node_id, BULK) } else { None };
         let grace_cutoff_us = boot_time_us().saturating_sub(BULK_CONNECT_GRACE_US);

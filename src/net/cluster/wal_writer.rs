@@ -42,7 +42,7 @@ pub(crate) struct WalCompletion {
     pub number: Option<u64>,
     /// Messages that had to wait for this batch, each with its group ID.
     pub messages: Vec<(GroupId, RaftMessage)>,
-    /// Entry payloads backed by the mapped WAL file, which can replace the copies on the heap.
+    /// Entry payloads that point into the mapped WAL file. These payloads can replace the copies on the heap.
     pub offloaded: Vec<(LogId, Bytes)>,
 }
 

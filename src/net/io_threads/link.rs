@@ -17,7 +17,8 @@ use crate::resp::reply::OutputPart;
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use aikv_sys::log;
 
-/// Minimum size of the output window, which limits how many bytes of a client's output its worker may hold.
+/// Minimum size of the output window. The window limits how many bytes of a client's output the worker may
+/// hold.
 const OUTPUT_WINDOW_BYTES_MIN: usize = 32 * 1024;
 const OUTPUT_WINDOW_BYTES_MAX: usize = 2 * 1024 * 1024;
 const INITIAL_OUTPUT_WINDOW_BYTES: usize = 256 * 1024;
@@ -279,7 +280,8 @@ impl Reactor {
         }
         if let Some(client) = self.server.clients.get_mut(index) {
             client.io_thread = 0;
-            // Run the buffered requests before the next read, which may find the end of the input.
+            // Pause reading until the buffered requests have run. Otherwise the next read could reach EOF and
+            // close the client before those requests run.
             client.query_buf.set_read_paused(true);
         }
         if let Err(error) = connection.attach(self.poll.registry()) {
@@ -305,7 +307,8 @@ impl Reactor {
         self.io_threads.spare_ready = ready;
     }
 
-    /// Runs one batch of requests for one of `ready_count` clients.
+    /// Runs one batch of requests for a client. `ready_count` is the number of clients that were on the ready
+    /// list, including this one.
     fn run_worker_client(&mut self, index: ClientIndex, ready_count: usize) {
         let Some(link) = self.io_threads.links.get_mut(index) else { return };
         link.is_queued = false;
@@ -356,7 +359,8 @@ impl Reactor {
         let Some(client) = self.server.clients.get(index) else { return };
         let is_finished = link.peer == PeerState::Finished && !client.query_buf.has_more();
         match client.blocked.as_deref() {
-            // Keep the client. This function is called again after the postponed request has run.
+            // Keep the client, because its next request is only waiting for the snapshot thread and must
+            // still run. This function is called again after that request has run.
             Some(BlockReason::Snapshot) => {}
             _ if link.peer == PeerState::Broken => self.server.close_client(index, CloseMode::Now),
             _ if client.close.is_some() => {}

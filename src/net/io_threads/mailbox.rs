@@ -96,7 +96,7 @@ impl<M> Mailbox<M> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents<M>> {
-        // A panic on any thread ends the process.
+        // Lock poisoning can be ignored, because a panic on any thread ends the process.
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

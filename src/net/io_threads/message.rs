@@ -7,7 +7,8 @@ use crate::net::connection::Connection;
 use bytes::Bytes;
 use std::io;
 
-/// The number of bytes that a worker may read ahead of the requests that have run.
+/// Size of the input window in bytes. A worker stops reading from a connection when this much of its input is
+/// waiting to run. An incomplete request does not count toward this limit.
 pub(super) const INPUT_WINDOW_BYTES: u64 = 32 * 1024;
 
 /// A message from the main thread.
@@ -80,7 +81,8 @@ pub(super) struct FromWorker {
 pub(super) enum Report {
     /// This many bytes were read from the connection and copied into the batch's `bytes`.
     Input(usize),
-    /// This many more bytes of output were written. The message precedes any input that was read later.
+    /// The worker has written this many more bytes of output. The main thread receives this report before any
+    /// input that the worker read after the write.
     Written(usize),
     /// The socket was full and has space again. The worker has dropped all output that it did not write.
     Writable,

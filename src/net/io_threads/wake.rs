@@ -75,8 +75,8 @@ mod tests {
     enum Violation {
         /// The receiver sleeps while urgent mail is waiting, and no signal will follow.
         LostWakeUp,
-        /// The sender signals a receiver that has not started to sleep since it was last signaled or last
-        /// took its mail.
+        /// The sender signals a receiver that needs no signal. A receiver needs a signal only from the moment
+        /// it starts to sleep until it is signaled or takes its mail.
         NeedlessSignal,
         /// The receiver stays awake without urgent mail.
         Spin,
