@@ -225,8 +225,8 @@ impl Reactor {
         self.server.run_cron();
         self.server.before_sleep();
         self.resume_clients();
-        // Process the server's network requests before sending replies, so that a new port is open by the
-        // time the CONFIG SET that changed it is acknowledged.
+        // Process the server's network requests before sending replies. If CONFIG SET changes a port, the new
+        // port is then open before the client gets its reply.
         self.process_net_requests();
         if self.server.cluster.is_some() {
             self.send_cluster_requests();
@@ -291,7 +291,8 @@ impl Reactor {
     }
 
     /// Adds a client to the next iteration's ready list unless it is already queued. Skips a client that is
-    /// still connecting, because the call may have been meant for a closed client that had the same index.
+    /// still connecting. Such a client may have reused the index of a closed client, and the caller may have
+    /// meant that closed client.
     fn enqueue_next(&mut self, index: ClientIndex) {
         if let Some(connection) = self.connections.get_mut(index)
             && !connection.is_connecting()
@@ -606,7 +607,8 @@ impl Reactor {
         ClusterTls { context: self.server.env.tls.clone(), required: self.server.config.tls_cluster }
     }
 
-    /// Passes all pending `CLUSTER MEET` results, seed replies and events from the Raft thread to the server.
+    /// Passes all pending cluster input to the server: `CLUSTER MEET` results, seed replies and the Raft
+    /// thread's events.
     fn receive_cluster_events(&mut self) {
         while let Some(MeetResult { id, response }) = self.meet_client.take_result() {
             self.server.on_meet_response(id, response);

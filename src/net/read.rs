@@ -15,8 +15,8 @@ use std::os::fd::BorrowedFd;
 pub(super) const READ_BUDGET: usize = 16 * 1024;
 /// The read budget for the link to the primary, which sends in bulk.
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
-/// Input of up to this many bytes counts as short. Prefetching the keys of a single short input gains little,
-/// because the input holds too few requests for their cache misses to overlap.
+/// Input of up to this many bytes counts as short. A short input holds too few requests to overlap their
+/// cache misses, so prefetching the keys of just one such input gains little.
 pub(super) const SHORT_INPUT: usize = 256;
 /// Buffer size per client in a batched read.
 pub(super) const BATCH_READ_BYTES: usize = 2048;
@@ -51,8 +51,9 @@ impl Reactor {
             self.run_prefetch_batch();
             let mut has_more_work = self.run_client(index);
             if was_read && let Some(client) = self.server.clients.get_mut(index) {
-                // A batched read fills the client's own buffer. Shrink that buffer to the remaining input,
-                // which is all that a client keeps after using the shared query buffer.
+                // A batched read fills the client's own buffer. Shrink that buffer to the size of the
+                // remaining input. The client then keeps no more memory than if it had used the shared query
+                // buffer.
                 client.query_buf.return_shared(&mut Vec::new());
             }
             // The rest of a big argument has probably arrived already. Reading it now saves an iteration.
@@ -214,8 +215,8 @@ impl Reactor {
 
     /// Returns true if the socket may have more data and the client should be read again. epoll will not
     /// repeat the event for that data or for EOF. A client is not read while its earlier requests are waiting
-    /// to run. The exception is a client that has disconnected during a wait that may never end, such as
-    /// BLPOP.
+    /// to run. The exception is a client that has disconnected while blocked, if its command may block
+    /// forever, as BLPOP can.
     fn should_read_again(&self, index: ClientIndex) -> bool {
         let Some(connection) = self.connections.get(index).filter(|c| c.is_readable()) else { return false };
         let is_blocked = |c: &Client| c.blocked.as_deref().is_some_and(BlockReason::is_indefinite);

@@ -27,7 +27,7 @@ pub(super) struct TlsHandshakes {
     ready: VecDeque<usize>,
     /// Incoming handshakes, oldest first, each with the start of its timeout.
     incoming: VecDeque<(usize, MonoMs)>,
-    /// The second of the monotonic clock in which the last failure occurred.
+    /// The time of the last failure, in whole seconds on the monotonic clock.
     failure_second: u64,
     /// Number of failures in that second.
     failures: u32,

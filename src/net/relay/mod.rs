@@ -60,7 +60,8 @@ enum RelayMsg {
     /// From the Raft thread: the leader to relay to. `None` if there is no leader or if this node is the
     /// leader.
     Target(Option<RelayTarget>),
-    /// The main thread stopped serving before this connection reached it.
+    /// A connection that the main thread sends back, because it had stopped serving clients by the time the
+    /// connection arrived.
     Declined(ServiceConn),
     Shutdown,
 }
@@ -105,8 +106,8 @@ impl RelayLink {
     }
 }
 
-/// The main thread's handle to the relay thread. Dropping it closes the service port, and waits until the
-/// relayed requests have their replies.
+/// The main thread's handle to the relay thread. Dropping the handle closes the service port, then waits a
+/// limited time for the replies to requests that were already relayed.
 pub(super) struct RelayHandle {
     link: RelayLink,
     incoming: Receiver<ServiceConn>,

@@ -57,7 +57,8 @@ impl ClientOrigin {
         }
     }
 
-    /// Describes this client when it is served on `stream`, which may come from a follower.
+    /// Returns the connection info for serving this client on `stream`. The stream is either the client's own
+    /// connection or a connection from the follower that relays the client.
     pub(super) fn conn_info(&self, stream: &Stream) -> ConnInfo {
         ConnInfo {
             addr: self.addr.clone(),

@@ -12,7 +12,8 @@ use std::net::Shutdown;
 pub(super) struct Socket {
     pub stream: Stream,
     is_readable: bool,
-    /// The peer has closed its write side, so no event will announce the EOF.
+    /// True if an event has reported EOF or an error. That event is not repeated, so a short read must not
+    /// clear `is_readable`.
     is_read_closed: bool,
 }
 
@@ -74,7 +75,7 @@ enum FlowState {
 #[derive(Default)]
 struct Flow {
     state: FlowState,
-    /// At most one buffer of bytes that wait for the sink.
+    /// Bytes that the sink has not accepted yet. Never larger than the shared buffer.
     unsent: Vec<u8>,
 }
 
@@ -151,8 +152,8 @@ impl Pipe {
         self.requests.can_read(client) || self.replies.can_read(&self.leader)
     }
 
-    /// Returns true once no reply can follow. The end of the requests does not finish a pipe, because a
-    /// client may half-close its connection and still expect replies.
+    /// Returns true once no reply can follow. EOF from the client does not finish the pipe, because a client
+    /// may half-close its connection and still expect replies.
     pub(super) fn is_finished(&self) -> bool {
         self.replies.state == FlowState::Ended
     }
@@ -162,7 +163,8 @@ impl Pipe {
         self.requests.abort();
     }
 
-    /// Half-closes the connection to the leader, which then replies to the requests it has and closes.
+    /// Half-closes the connection to the leader. The leader then replies to the requests it has received, and
+    /// closes the connection.
     pub(super) fn end_requests(&mut self) {
         if self.requests.state == FlowState::Open {
             self.requests.state = FlowState::Ending;

@@ -81,7 +81,8 @@ impl Session {
         }
     }
 
-    /// Moves a relaying session to [`Stage::Draining`], after `stop_requests` has been applied to its pipe.
+    /// If the session is relaying, calls `stop_requests` on its pipe and moves the session to
+    /// [`Stage::Draining`].
     pub(super) fn drain(&mut self, stop_requests: fn(&mut Pipe), deadline: MonoMs) {
         self.stage = match std::mem::replace(&mut self.stage, Stage::Waiting) {
             Stage::Relaying(mut pipe) => {

@@ -38,7 +38,7 @@ const DIALS_MAX: usize = 32;
 /// How long a former leader's last replies are still forwarded. After a handover, the former leader closes
 /// the connections before this time is up.
 const LEADER_CHANGE_DRAIN_MS: u64 = 250;
-/// How long the exit of this process waits for the replies to relayed requests.
+/// Maximum time that shutdown waits for the replies to relayed requests.
 const SHUTDOWN_DRAIN_MS: u64 = 1_000;
 /// Interval at which deadlines are checked.
 const TIMER_INTERVAL_MS: u64 = 10;
@@ -67,7 +67,8 @@ pub(super) struct RelayThread {
     status: Arc<RelayStatus>,
     tls: Option<TlsContext>,
     target: Option<RelayTarget>,
-    /// The time of the next dial, and the error of the last one. `None` if the last dial succeeded.
+    /// After a failed dial, the earliest time to retry and the error message. `None` if the last dial
+    /// succeeded.
     dial_failure: Option<(MonoMs, String)>,
     sessions: Slab<Session>,
     /// The sessions that are not in [`Stage::Relaying`]. While there are none, the thread reads no clock.
@@ -370,7 +371,7 @@ impl RelayThread {
             keys.iter().filter(|key| matches!(self.sessions[**key].stage, Stage::Dialing(..))).count();
         for key in keys {
             let is_late = now >= self.sessions[key].deadline;
-            // Refuse a session that is past its deadline only if there is no reachable leader. A session that
+            // A session that is past its deadline is refused only if no leader is reachable. A session that
             // is merely held back by `DIALS_MAX` keeps waiting.
             let has_no_leader = self.target.is_none() || self.dial_failure.is_some();
             let can_dial = self.dial_failure.as_ref().is_none_or(|(retry_at, _)| now >= *retry_at);

@@ -8,7 +8,7 @@ use crate::persistence::{PersistCtx, PersistEvent, Persistence};
 use aikv_sys::log;
 use std::io;
 
-/// The error for writes while the AOF is enabled but could not be created.
+/// The error reply to write commands when the AOF is enabled but could not be created.
 pub(crate) const AOF_START_FAILED: &str =
     "MISCONF Errors writing to the AOF file: it could not be created and will be retried. Check server logs.";
 
@@ -114,9 +114,9 @@ impl Persistence {
         self.update_durability(ctx);
     }
 
-    /// Returns true if the AOF could not be created, or if the rewrite that would add missing data to it
-    /// failed. A restart would then lose new writes. Returns false on a replica, which can resync from its
-    /// primary.
+    /// Returns true if the AOF could not be created, or if the AOF lacks some data and the rewrite to add
+    /// that data failed. A restart would then lose new writes. Returns false on a replica, which can resync
+    /// from its primary.
     pub(crate) fn is_aof_missing(&self, config: &Config) -> bool {
         self.aof.start_failed && config.writes_aof() && config.replicaof.is_none()
     }

@@ -1,5 +1,5 @@
-//! The files of the AOF: its directory and manifest, the open incr file with its annotations, and the index
-//! from replication offsets to file offsets.
+//! The files of the AOF. Tracks the directory, the manifest, and the open incr file with its annotations.
+//! Also keeps the index that maps replication offsets to file offsets.
 
 use super::load::AofSource;
 use super::write_queue::WriteQueue;
@@ -30,7 +30,7 @@ pub(crate) struct AofFiles {
     /// Total size in bytes of all files except the open incr file.
     closed_size: u64,
     rewrite_base_size: u64,
-    /// The database selected in the stream at the AOF's read offset.
+    /// The database that the replication stream has selected at the offset up to which the AOF has read.
     selected_db: usize,
     /// The value of `ReplStream::generation` when the last `#AT` annotation was added to the open file. That
     /// annotation records the replication ID and offset. The generation changes whenever the ID is set.
@@ -84,7 +84,7 @@ impl AofFiles {
         self.dir = dir;
     }
 
-    /// Adopts a manifest that was read from the directory or stored in it.
+    /// Replaces the in-memory manifest, typically after `manifest` was read from disk or written to disk.
     pub(super) fn set_manifest(&mut self, manifest: Manifest) {
         self.manifest = manifest;
     }

@@ -141,8 +141,8 @@ impl Persistence {
                 self.aof.queue.put_back(unwritten);
                 self.on_aof_failure(ctx, AofFailure::Write(error));
             }
-            // The fsync failed, or the write went to a file that is broken or has been replaced by a rewrite.
-            // Only a rewrite can recover.
+            // Either the fsync failed, or a write failed and cannot be retried because its file is broken or
+            // is no longer the open incr file. Only a rewrite can recover.
             (Err(error), _) => self.on_aof_failure(ctx, AofFailure::Broken(error)),
         }
     }

@@ -1,4 +1,5 @@
-//! The record of the AOF's unfinished jobs on the fsync thread, and the timers that start new ones.
+//! Tracks the AOF's unfinished jobs on the fsync thread. Also holds the timers that decide when to start new
+//! jobs.
 
 use crate::aof::writer::{AofWriter, WriteBatch, WriteResult};
 use crate::config::Appendfsync;
@@ -134,7 +135,7 @@ impl FsyncState {
         now.ms_since(self.last_attempt) >= WRITE_RETRY_INTERVAL_MS
     }
 
-    /// Restarts the intervals until the next write retry and the next periodic fsync.
+    /// Restarts the timer that schedules both write retries and periodic fsyncs.
     pub(super) fn restart_retry_timer(&mut self, now: MonoMs) {
         self.last_attempt = now;
     }

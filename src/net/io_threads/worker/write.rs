@@ -11,7 +11,8 @@ use std::os::fd::BorrowedFd;
 /// Maximum number of messages per `writev` call.
 const PARTS_MAX: usize = 32;
 
-/// An output message, and the position of its copied payload in the batch.
+/// An output message and its position in the batch. The position is used only if the payload was copied into
+/// the batch.
 pub(super) struct QueuedOutput {
     output: Output,
     position: usize,
@@ -39,8 +40,8 @@ impl QueuedOutput {
         next.output.token == self.output.token && next.output.offset == end
     }
 
-    /// Returns the descriptor if this output starts exactly where the connection's last write ended and can
-    /// be part of a batched write.
+    /// Returns the socket's descriptor if this output can be part of a batched write. The output must start
+    /// exactly where the connection's last write ended.
     fn batchable_socket<'a>(&self, sockets: &'a Sockets) -> Option<BorrowedFd<'a>> {
         let socket = sockets.get(self.output.token)?;
         let is_next = socket.written == self.output.offset && socket.peer != PeerState::Broken;
