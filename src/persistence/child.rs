@@ -42,7 +42,8 @@ impl ChildKind {
     }
 }
 
-/// The work of a child. It owns everything except the dataset, so that it can run on another thread.
+/// The closure that a child runs. The closure receives the dataset as an argument and owns all the values
+/// that it captures, so it can run on another thread.
 pub(super) type ChildWork = Box<dyn FnOnce(&dyn Dataset, &mut Reporter) -> io::Result<()> + Send>;
 
 /// Where a child runs.

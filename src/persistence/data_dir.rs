@@ -58,7 +58,8 @@ impl DataLocks {
         self.aof = None;
     }
 
-    /// Takes the same locks in the current working directory that this server held in the previous one.
+    /// Takes this server's locks again after the working directory has changed. The new locks apply to the
+    /// new directory.
     fn relock(&mut self, config: &Config) -> Result<(), String> {
         let has_dir = self.lock_dir(config.storage_engine).map_err(|error| io_error_text(&error))?;
         if !has_dir || (self.rdb.is_some() && !self.lock_rdb(Path::new("."), &config.dbfilename)) {

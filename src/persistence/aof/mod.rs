@@ -8,9 +8,9 @@
 //!
 //! - `always`: the fsync thread writes and fsyncs one batch while the next one accumulates, and replies are
 //!   held until their batch is durable (group commit). Clients usually write again right after a reply. The
-//!   next batch therefore waits briefly, until the number of clients with a write in it reaches the number of
-//!   clients that wrote recently. Without that wait, the clients would split into two groups that take turns,
-//!   and each group would need its own fsync.
+//!   AOF therefore counts the clients that wrote recently, and briefly delays the next batch until the batch
+//!   has writes from that many clients. Without that delay, the clients would split into two groups that take
+//!   turns, and each group would need its own fsync.
 //! - `everysec` and `no`: the main thread writes before it sends the iteration's replies. Under `everysec`
 //!   the fsync thread fsyncs once per second. A write to the file could block behind that fsync, so the write
 //!   is postponed for up to two seconds, as in Redis. Replies are still sent during that time, so the
@@ -81,7 +81,8 @@ pub struct AofStats {
 pub struct Aof {
     state: AofState,
     failure: Option<AofFailure>,
-    /// True if the AOF is enabled but the last attempt to create or complete it failed.
+    /// True if the AOF is enabled, but the server failed in its last attempt to create the AOF or to add
+    /// missing writes to it with a rewrite.
     start_failed: bool,
     /// True if the dataset contains writes that are not in the AOF and that the next rewrite must capture.
     has_unlogged_writes: bool,

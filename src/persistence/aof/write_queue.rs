@@ -21,11 +21,12 @@ struct GroupCommitDelay {
 }
 
 impl GroupCommitDelay {
-    /// Computes the delay after a job that took `job_ns`. `writers` is the number of clients that had a write
-    /// in that job, plus the number that have written since the job started. The next batch waits for all of
-    /// these clients. Otherwise they would form two groups with an fsync each, which lowers throughput.
-    /// Serving the next write of one client takes about [`WRITER_COST_NS`]. The delay is limited to twice the
-    /// time needed to serve all of the clients, and never exceeds twice the job's duration.
+    /// Computes the delay of the next batch. `job_ns` is the duration of the job that wrote and fsynced the
+    /// previous batch. `writers` is the number of clients that had a write in that job, plus the number that
+    /// have written since the job started. The next batch waits for all of these clients. Otherwise they
+    /// would form two groups with an fsync each, which lowers throughput. Serving the next write of one
+    /// client takes about [`WRITER_COST_NS`]. The delay is limited to twice the time needed to serve all of
+    /// the clients, and never exceeds twice the job's duration.
     fn after(writers: u64, job_ns: u64, now_ns: u64) -> GroupCommitDelay {
         GroupCommitDelay { writers, deadline_ns: now_ns + 2 * (writers * WRITER_COST_NS).min(job_ns) }
     }
@@ -42,7 +43,8 @@ pub(super) struct WriteQueue {
     delaying_batch: bool,
     /// The time since which the write has been postponed behind a running fsync.
     postponed_since: Option<MonoMs>,
-    /// The offset up to which replies were sent although their write was postponed.
+    /// The replication offset at the end of the most recently postponed commands. The replies to those
+    /// commands were sent without waiting for the write to the file.
     replied_offset: ReplOffset,
     /// Number of chunks at the start of `buffer` that hold postponed commands, whose replies were already
     /// sent.
@@ -115,7 +117,7 @@ impl WriteQueue {
             && now_ns < self.group_commit.deadline_ns;
     }
 
-    /// Removes the buffer for the fsync thread to write.
+    /// Removes and returns the buffered bytes, so that the fsync thread can write them as one batch.
     pub(super) fn take_batch(&mut self) -> AofBuffer {
         self.delaying_batch = false;
         self.postponed_chunks = 0;
@@ -163,7 +165,8 @@ impl WriteQueue {
         self.postponed_since = None;
     }
 
-    /// Returns the offset up to which replies were sent although their write was postponed.
+    /// Returns the replication offset at the end of the most recently postponed commands, whose replies were
+    /// already sent.
     pub(super) fn replied_offset(&self) -> ReplOffset {
         self.replied_offset
     }
