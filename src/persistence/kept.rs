@@ -1,7 +1,7 @@
 //! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
-//! `kept-<Unix time>` with the layout of a data directory, so `aikv --restore` accepts that directory. The
-//! server never deletes a `kept-<Unix time>` directory. It does delete old `kept-resync-*` directories, which
-//! the `resync_copy` module creates.
+//! named `kept-<Unix time>`. That directory has the layout of a data directory, so `aikv --restore` accepts
+//! it. The server never deletes a `kept-<Unix time>` directory. It does delete old `kept-resync-*`
+//! directories, which the `resync_copy` module creates.
 
 use crate::aof::manifest::{AofDir, Manifest};
 use crate::config::{Config, KEPT_DIR_PREFIX};

@@ -78,9 +78,9 @@ pub(crate) struct StoredReplPosition {
 /// A result of a persistence operation that the server must act on.
 #[derive(Debug)]
 pub(crate) enum PersistEvent {
-    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write. A
-    /// client has such a write in two cases: its reply is held until an offset greater than `durable` becomes
-    /// durable, or it has unsent output and its write ends at an offset greater than `written`.
+    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write. A write
+    /// is unacknowledged if the client's reply is being held for an offset greater than `durable`. A write is
+    /// also unacknowledged if it ends after `written` and the client has unsent output.
     AofFailed {
         /// The durable offset at the time of the failure.
         durable: ReplOffset,

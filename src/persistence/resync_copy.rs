@@ -19,9 +19,9 @@ use std::path::{Path, PathBuf};
 /// Maximum number of IDs in the list. Older IDs are needed too, because after a crash the RDB file may hold
 /// an ID from before the latest resync.
 const MAX_PRIMARY_IDS: usize = 16;
-/// Number of recent copies that are kept when old copies are deleted. The largest of the older copies is kept
-/// too. Otherwise, a series of resyncs with a wrong or empty primary could delete the only copy of the real
-/// data.
+/// Number of recent copies that survive a cleanup. The largest of the older copies is kept too. If only
+/// recent copies were kept, a series of resyncs with a wrong or empty primary could delete the only copy of
+/// the real data.
 const RECENT_COPIES: usize = 2;
 
 /// The replication IDs that this server received from its primaries, oldest first.

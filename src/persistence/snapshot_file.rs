@@ -1,5 +1,5 @@
-//! Describes an RDB file or an AOF base, apart from its keys. Foreground saves, fork children and snapshot
-//! threads all write through [`SnapshotFile`].
+//! Describes all contents of an RDB file or an AOF base except for the keys. Foreground saves, fork children
+//! and snapshot threads all write through [`SnapshotFile`].
 
 use super::PersistCtx;
 use crate::aof::rewrite::{self, RewriteOptions};

@@ -1,8 +1,8 @@
 //! Runs the work of a child on a thread, which reads a snapshot of the keyspace (`snapshot-method thread`).
 //!
 //! A thread cannot be killed, and may hang in a write. The server therefore never joins it. Instead, the
-//! thread creates and renames files only under a lock and only if it has not been canceled. At worst, a
-//! canceled thread keeps writing to a file that has been deleted.
+//! server cancels the thread. Before the thread creates or renames a file, it takes a lock and checks that it
+//! has not been canceled. At worst, a canceled thread keeps writing to a file that has been deleted.
 
 use super::child::{ChildKind, ChildWork, Reporter, error_text};
 use super::{PersistCtx, Persistence};

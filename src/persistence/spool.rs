@@ -25,8 +25,8 @@ pub(super) struct Spool {
     chunks: SyncSender<Vec<u8>>,
     /// Receives the result of the thread that writes to the pipe.
     result: Receiver<io::Result<()>>,
-    /// A chunk that did not fit in the channel. It precedes the chunks on disk. If this is `None` between two
-    /// writes, there are no chunks on disk either.
+    /// A chunk that did not fit in the channel. It precedes the chunks on disk. Between calls to `write`,
+    /// `None` means that there are no chunks on disk either.
     next: Option<Vec<u8>>,
     disk: DiskQueue,
     /// The newest output, which does not fill a chunk yet.
@@ -78,8 +78,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Queues a full chunk. If the disk queue has no space, waits for the replicas to take older chunks, but
-    /// only until the new chunk fits. Waiting for the whole disk queue to drain could exceed
+    /// Queues a full chunk. If the disk queue has no space, waits until the replicas have taken just enough
+    /// older chunks to make room for the new one. Waiting for the whole disk queue to drain could exceed
     /// `snapshot-stall-timeout`.
     fn push(&mut self, chunk: Vec<u8>) -> io::Result<()> {
         self.send_available()?;

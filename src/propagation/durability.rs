@@ -80,7 +80,8 @@ impl PolicyHistory {
         self.ranges.len() > 1 || self.current().holds_replies()
     }
 
-    /// Returns true if an earlier, unmet policy requires an fsync that the current one might not trigger.
+    /// Returns true if an earlier policy is still unmet and requires an fsync. The current policy might not
+    /// trigger that fsync.
     pub(crate) fn needs_fsync_for_old_policy(&self) -> bool {
         self.ranges.iter().rev().skip(1).any(|(_, policy)| policy.local == Durability::Fsynced)
     }

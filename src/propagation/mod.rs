@@ -68,8 +68,8 @@ impl Sub for ReplOffset {
 /// A replication ID: 40 hex digits that identify one history of writes.
 pub(crate) type ReplId = String;
 
-/// The retained part of the stream is the part that a sink or the backlog still needs. A replica may start
-/// reading up to this many bytes before that part, provided that those bytes are still in memory.
+/// How far before the retained part of the stream a replica may start reading, if the bytes are still in
+/// memory. The retained part consists of the bytes that a sink or the backlog still needs.
 const BACKLOG_SLACK_BYTES: u64 = 64 * 1024;
 
 /// The current and previous replication IDs. An offset is meaningful only together with an ID.
@@ -153,12 +153,13 @@ pub struct ReplStream {
     replid_shared: bool,
     policies: PolicyHistory,
     unsynced_keys: UnsyncedKeys,
-    /// Replies that depend on offsets up to this one may be sent.
+    /// The offset up to which writes are durable. A reply may be sent if it depends on no later offset.
     durable_offset: ReplOffset,
     /// True if each reply must be held until the offset that it depends on is durable.
     holding_replies: bool,
-    /// True while the fsync thread has a batch to write to the AOF. Replies are then held, because the event
-    /// loop cannot write the AOF before it sends them, as it normally does.
+    /// True while the fsync thread has a batch to write to the AOF. The event loop normally writes the AOF
+    /// before it sends replies. Until the batch is done, the event loop cannot write the AOF, so replies are
+    /// held.
     aof_write_deferred: bool,
 }
 
@@ -209,8 +210,8 @@ impl ReplStream {
         self.buffer.end()
     }
 
-    /// Records a change made by the unit that was just flushed, so that replies to reads of the changed key
-    /// are held until that unit is durable.
+    /// Records a change made by the unit that was just flushed. If a client then reads the changed key, its
+    /// reply is held until that unit is durable.
     pub(crate) fn record_change(&mut self, change: &KeyspaceChange) {
         self.unsynced_keys.record(change, self.buffer.end());
     }
@@ -238,8 +239,8 @@ impl ReplStream {
         self.selected_db
     }
 
-    /// Returns true if the stream is forwarded from a primary, so that no `SELECT` can be inserted for a new
-    /// reader.
+    /// Returns true if the stream is forwarded from a primary. In that case, no `SELECT` can be inserted for
+    /// a new reader.
     pub(crate) fn is_forwarding(&self) -> bool {
         self.forwarding
     }
@@ -481,8 +482,8 @@ impl ReplStream {
         self.update_durable_offset();
     }
 
-    /// Sets whether the AOF is currently unable to write at the end of each event-loop iteration. While
-    /// `deferred` is true, replies are held under every policy.
+    /// Sets whether the AOF write that normally ends each event-loop iteration is deferred. While `deferred`
+    /// is true, replies are held under every policy.
     pub(crate) fn set_aof_write_deferred(&mut self, deferred: bool) {
         self.aof_write_deferred = deferred;
         self.update_durable_offset();

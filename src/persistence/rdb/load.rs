@@ -123,8 +123,8 @@ impl RdbLoad {
         self.done
     }
 
-    /// Returns the file and the bytes that were read ahead past the end of the RDB. Panics for a diskless
-    /// load.
+    /// Returns the file, together with any bytes after the end of the RDB that the loader has already read.
+    /// Panics for a diskless load.
     pub(crate) fn into_source(self) -> (File, Vec<u8>) {
         match self.input {
             RdbSource::File(loader) => loader.into_source(),
@@ -258,8 +258,8 @@ struct KeyspaceInserter<'a> {
 /// Practical lower bound on the RDB size of a key and its value. A hash table entry takes about the same
 /// number of bytes in memory.
 const MIN_BYTES_PER_KEY: u64 = 12;
-/// A diskless load reserves hash table space for at most the keys that this many bytes of input can hold. The
-/// limit is needed because the length that the primary announces cannot be verified in advance.
+/// When a diskless load reserves hash table space, it assumes that at most this many bytes of input remain.
+/// The limit is needed because the length that the primary announces cannot be verified in advance.
 const MAX_TRUSTED_DISKLESS_BYTES: u64 = 16 << 20;
 /// Time limit for a diskless load per event-loop iteration.
 const DISKLESS_SLICE_NS: u64 = 2_000_000;

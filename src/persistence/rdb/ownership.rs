@@ -3,8 +3,8 @@
 //! A save moves a foreign file aside instead of replacing it.
 //!
 //! The server recognizes its own files by their fingerprints. A server that starts from its AOF does not load
-//! the RDB file, so a list of the fingerprints is also stored next to the AOF manifest. That list identifies
-//! the RDB files that the AOF supersedes.
+//! the RDB file, but must still recognize that file. A list of the fingerprints is therefore also stored next
+//! to the AOF manifest. That list identifies the RDB files that the AOF supersedes.
 
 use crate::config::Engine;
 use crate::persistence::child::ChildKind;
@@ -112,7 +112,8 @@ impl OwnRdbFiles {
         self.files.push(new);
     }
 
-    /// Records that the server has loaded the file `name`, or an AOF that supersedes it.
+    /// Records the file `name` as the server's own. Called when the server loads either that file or an AOF
+    /// that supersedes the file.
     pub(crate) fn adopt(&mut self, name: &str) {
         if let Ok(fingerprint) = Fingerprint::of(Path::new(name)) {
             self.set(name, fingerprint);
@@ -126,7 +127,7 @@ pub(super) struct RdbInstaller {
     dir: PathBuf,
     name: String,
     own_files: OwnRdbFiles,
-    /// Where the AOF stores the list of own files. `None` if no AOF supersedes the new file.
+    /// The path at which the list of own files is stored. `None` if no AOF supersedes the new file.
     list_path: Option<PathBuf>,
     kept: KeptDir,
 }
@@ -224,9 +225,8 @@ impl Persistence {
     /// Returns where the list of own files is stored. A cluster node uses the path that was passed to
     /// `store_rdb_list_at`, and other servers use the AOF directory. A list in the AOF directory declares
     /// that the AOF is at least as new as the listed RDB files. This function therefore returns `None` while
-    /// the AOF on disk may be older than a new RDB file. With engine `aidb`, the path is returned even then.
-    /// That engine's AOF can be older only during a full resync, and a replica can safely restart from either
-    /// the AOF or the RDB file.
+    /// the AOF on disk may be older than a new RDB file. The engine `aidb` is an exception. Its AOF can be
+    /// older than the RDB file only during a full resync, and a replica can safely restart from either file.
     fn rdb_list_path(&self, ctx: &PersistCtx<'_>) -> Option<PathBuf> {
         let is_current = self.aof.state() == AofState::On || ctx.config.storage_engine == Engine::Aidb;
         let in_aof_dir =

@@ -85,7 +85,7 @@ pub(crate) const MISCONF: &str = "MISCONF Redis is configured to save RDB snapsh
     configured to report errors during writes if RDB snapshotting fails (stop-writes-on-bgsave-error \
     option). Please check the Redis logs for details about the RDB error.";
 
-/// Returns the name under which a process writes its RDB file until the file is complete.
+/// Returns the temporary name that the RDB file has while the process `pid` is writing it.
 fn temp_rdb_path(pid: Pid) -> PathBuf {
     PathBuf::from(format!("temp-{pid}.rdb"))
 }
@@ -285,7 +285,8 @@ impl Persistence {
         self.start_child(ctx, ChildKind::RaftSnapshot, |_| temp.clone(), &[], work)
     }
 
-    /// Records the RDB file that a child installed before it exited or was killed, if any.
+    /// If the child installed an RDB file before it exited or was killed, records that file as the server's
+    /// own.
     pub(crate) fn adopt_rdb_of_child(&mut self, child: &Child) {
         if let Some(fingerprint) = child.info.rdb {
             let name = std::mem::take(&mut self.rdb.child_file_name);
