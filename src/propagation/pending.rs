@@ -17,7 +17,8 @@ pub(crate) enum Atomicity {
     /// Two or more commands are wrapped in `MULTI`/`EXEC`.
     Transaction,
     /// If the unit contains only deletions caused by expiry or eviction, they are propagated without
-    /// `MULTI`/`EXEC`. If the unit also propagates a command, this variant behaves like `Transaction`.
+    /// `MULTI`/`EXEC`. If the unit also propagates any other command, this variant behaves like
+    /// `Transaction`.
     Individual,
 }
 
@@ -90,8 +91,8 @@ impl PendingCommands {
         self.buffer.len()
     }
 
-    /// Queues any remaining keyspace deletions. Then, if any commands are queued, calls `emit` with their
-    /// bytes and the database selected after them, and empties the buffer.
+    /// Queues any remaining keyspace deletions. Then, if any commands are queued, calls `emit` and empties
+    /// the buffer. `emit` receives the encoded commands and the database of the last command.
     pub(super) fn flush(
         &mut self,
         changes: &mut ChangeLog,

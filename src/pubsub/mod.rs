@@ -77,8 +77,8 @@ impl Subscriptions {
         names.take(max).cloned().collect()
     }
 
-    /// If the client is subscribed to `name`, replaces the client's reference to the old allocation with
-    /// `name`, the new allocation from [`Pubsub::defrag_name`].
+    /// Replaces the client's reference to a name that [`Pubsub::defrag_name`] has reallocated. `name` is the
+    /// new allocation. Does nothing if the client is not subscribed to that name.
     pub(crate) fn replace_name(&mut self, kind: SubscriptionKind, name: &ChannelName) {
         let names = &mut self.names[kind as usize];
         if names.contains(name) {

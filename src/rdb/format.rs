@@ -6,7 +6,7 @@ use std::fmt;
 
 /// The oldest RDB version.
 pub(crate) const VERSION_MIN: u16 = 1;
-/// The version written unless the data needs a later one (Redis 7.0).
+/// The default version (Redis 7.0). AiKv writes a later version if the data needs one.
 pub(crate) const VERSION_DEFAULT: u16 = 10;
 /// Adds consumer active times and listpack sets (Redis 7.2).
 pub(crate) const VERSION_ACTIVE_CONSUMERS: u16 = 11;
@@ -276,9 +276,9 @@ pub(crate) mod length {
     pub(crate) const BITS_6: u8 = 0;
     /// The low six bits and the next byte hold the length.
     pub(crate) const BITS_14: u8 = 1;
-    /// The entire first byte. A big-endian `u32` follows.
+    /// If the first byte has this value, the length follows as a big-endian `u32`.
     pub(crate) const BITS_32: u8 = 0x80;
-    /// The entire first byte. A big-endian `u64` follows.
+    /// If the first byte has this value, the length follows as a big-endian `u64`.
     pub(crate) const BITS_64: u8 = 0x81;
     /// A specially encoded string follows instead of a length.
     pub(crate) const SPECIAL: u8 = 3;
@@ -314,7 +314,8 @@ pub(crate) mod module {
     pub(crate) const STRING: u64 = 5;
 }
 
-/// Reserved length bytes that encode the non-finite values of a text score.
+/// A score stored as text starts with a length byte. These reserved values of that byte stand for NaN and the
+/// infinities, and no text follows them.
 pub(crate) mod score {
     pub(crate) const NAN: u8 = 253;
     pub(crate) const INFINITY: u8 = 254;

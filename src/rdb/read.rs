@@ -54,7 +54,8 @@ pub trait RdbVisitor {
     /// Receives the source code of a function library.
     fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason>;
 
-    /// Receives the search indexes and dictionaries at the end of the RDB, if it has any.
+    /// Receives the search indexes and dictionaries after the whole RDB has been read. Not called if the RDB
+    /// has neither.
     fn on_search_catalog(&mut self, _catalog: SavedCatalog) -> Result<(), RejectReason> {
         Ok(())
     }

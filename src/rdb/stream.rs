@@ -180,10 +180,11 @@ pub(super) fn read_metadata<R: Read>(
     if rdb_type >= types::STREAM_LISTPACKS_4 {
         let idmp = read_idmp(input)?;
         // Redis 8.8 writes every stream as `STREAM_LISTPACKS_5`, which includes idempotency state. Drop that
-        // state if it is unused, so that the stream can be saved in a type that older servers read. However,
-        // state that looks unused may hold settings that a client explicitly set to their default values.
-        // Therefore keep the state if the type is `STREAM_LISTPACKS_4`, or if the stream needs
-        // `STREAM_LISTPACKS_5` anyway.
+        // state if it is unused, so that the stream can be saved in a type that older servers read. There are
+        // two exceptions. First, keep the state if the type is `STREAM_LISTPACKS_4`: AiKv chooses that type
+        // for a stream that has such state, so a client may have explicitly set the default values. Second,
+        // keep the state if the stream needs `STREAM_LISTPACKS_5` anyway, because dropping the state would
+        // not allow an older type.
         let needs_type = rdb_type == types::STREAM_LISTPACKS_4 || rdb_type_for(stream) == rdb_type;
         if needs_type || !is_unused(&idmp) {
             record_idmp_or_xnack_use();
