@@ -178,8 +178,8 @@ impl Drop for StreamingLoader {
 struct ChunkSource<'a> {
     shared: Rc<RefCell<Shared>>,
     yielder: &'a Yielder<(), SuspendReason>,
-    /// True if the previous read returned data. The next read without data then returns `WouldBlock` instead
-    /// of suspending, so that a caller filling a large buffer can proceed with what it has.
+    /// True if the previous read returned data. If the next read finds no data, it returns `WouldBlock`
+    /// instead of suspending, so that a caller that is filling a large buffer can proceed with what it has.
     returned_data: bool,
 }
 

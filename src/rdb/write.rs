@@ -17,8 +17,8 @@ pub enum VersionPolicy {
     /// The lowest version that represents the data without loss. The header may be rewritten at the end, so
     /// the sink must support seeking.
     Lowest,
-    /// A fixed version, which needs no seeking. Streams are downgraded to fit; any other data that needs a
-    /// later version is an error.
+    /// A fixed version, which needs no seeking. Values of the stream type are written in an older format if
+    /// necessary. Any other data that needs a later version causes an error.
     Pinned(u16),
 }
 

@@ -95,7 +95,8 @@ impl PrimaryLink {
             HandshakeStep::Address => HandshakeStep::Capa,
             HandshakeStep::Capa => HandshakeStep::Version,
             HandshakeStep::Version => HandshakeStep::Psync,
-            // An earlier attempt may have promoted the target and lost the connection before the reply.
+            // An earlier attempt may have promoted the target, but the connection was lost before the reply
+            // arrived.
             HandshakeStep::Psync if params.failover && text.contains("can't be sent to a master") => {
                 self.state = LinkState::Handshake(HandshakeStep::PsyncAfterFailover);
                 return HandshakeEvent::Send(self.psync_request(PsyncMode::Plain));

@@ -161,8 +161,9 @@ impl PrimaryLink {
         self.resume_from = None;
     }
 
-    /// Delays the next connection attempt. Used after a failure that would probably recur, because the
-    /// primary would resend the same data. The delay doubles with each failure, up to 32 seconds.
+    /// Delays the next connection attempt. Used after a failure that would probably recur on an immediate
+    /// retry, for example because the primary would resend the same data. The delay doubles with each
+    /// failure, up to 32 seconds.
     pub(crate) fn back_off(&mut self) {
         self.backoff_ms = RECONNECT_INTERVAL_MS << self.failures.min(5);
         self.failures += 1;

@@ -98,8 +98,8 @@ pub struct Replica {
     pub pre_psync: bool,
     /// The replica's registration with the replication stream.
     pub sink: Option<SinkId>,
-    /// The AOF catch-up to start after the RDB, if the replica exceeded its output buffer limit during the
-    /// transfer.
+    /// The AOF catch-up that will start once the RDB has been sent. Set if the replica exceeded its output
+    /// buffer limit during the transfer.
     pending_catch_up: Option<Box<AofCatchUp>>,
     /// Bytes to send before any other output: the `PSYNC` reply, the RDB header or a keepalive.
     pub psync_reply: Vec<u8>,

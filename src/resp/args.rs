@@ -61,8 +61,8 @@ impl<'a> Args<'a> {
         (i < self.args.len()).then(|| self.get(i))
     }
 
-    /// Returns the shared buffer of argument `i` if it is a big argument, so that it can be stored without a
-    /// copy.
+    /// If argument `i` is a big argument, returns its shared buffer, which the caller can store without
+    /// copying the data.
     #[inline]
     pub(crate) fn blob(&self, i: usize) -> Option<&'a Blob> {
         let arg = self.args[i];

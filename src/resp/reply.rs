@@ -76,8 +76,9 @@ pub struct Reply {
     shared: VecDeque<(usize, Bytes)>,
     shared_bytes: usize,
     pub proto: Proto,
-    /// The maximum size of `buf` in KiB. Set to 0 once a write has been dropped for exceeding the limit.
-    /// Counting in KiB lets the field be a `u32`, which fits in the struct's padding.
+    /// The maximum size of `buf` in KiB. When a write is dropped because it would exceed this limit, the
+    /// field is set to 0 to mark the reply as full. Counting in KiB lets the field be a `u32`, which fits in
+    /// the struct's padding.
     limit_kib: u32,
 }
 
@@ -195,7 +196,8 @@ impl Reply {
         self.shared_bytes = 0;
     }
 
-    /// Appends the first `limit` pending bytes to `out` as at most `max` slices, for `writev`.
+    /// Appends slices of the pending output to `out`, for `writev`. Stops after `max` slices or `limit`
+    /// bytes.
     pub fn slices<'a>(&'a self, max: usize, mut limit: usize, out: &mut Vec<std::io::IoSlice<'a>>) {
         let mut add = |out: &mut Vec<_>, bytes: &'a [u8]| {
             let bytes = &bytes[..bytes.len().min(limit)];
@@ -317,8 +319,9 @@ impl Reply {
         self.buf.capacity() - self.buf.len()
     }
 
-    /// Limits the unsent bytes in the inline buffer. Writes that would grow it further are dropped. The
-    /// caller must check [`Reply::is_full`] afterward, and discard the reply if that returns true.
+    /// Limits the unsent bytes in the inline buffer. A write is dropped if it would grow the buffer beyond
+    /// the limit. The caller must check [`Reply::is_full`] afterward, and discard the reply if that returns
+    /// true.
     #[inline]
     pub(crate) fn set_limit(&mut self, bytes: usize) {
         let end = self.sent.saturating_add(bytes).max(self.buf.len() + ALWAYS_ALLOWED_BYTES);
@@ -330,8 +333,9 @@ impl Reply {
         self.limit_kib = u32::MAX;
     }
 
-    /// Returns true if the reply has reached its limit. A command whose reply can be much larger than the
-    /// data that it reads should check this in its loop, and stop.
+    /// Returns true if the reply has reached its limit. Some commands can produce a reply that is much larger
+    /// than the data they read. Such a command should call this method in its loop and stop once the reply is
+    /// full.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.buf.len() / 1024 >= self.limit_kib as usize
@@ -383,8 +387,8 @@ impl Reply {
     }
 
     /// Appends an encoded push message that is sent to many clients. The message is stored by reference if it
-    /// is large or if copying it would grow the buffer. A backlog of messages is then stored once for all
-    /// clients and freed as soon as it is sent.
+    /// is large or if copying it would grow the buffer. If clients fall behind, they therefore share one copy
+    /// of each waiting message. That copy is freed as soon as it has been sent to all of them.
     pub(crate) fn encoded(&mut self, bytes: &Bytes) {
         let spare = self.spare_bytes();
         if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= spare && bytes.len() < SHARED_BYTES_MIN {
@@ -643,5 +647,5 @@ impl Reply {
     }
 }
 
-/// Sent bytes are removed from the front of a partly sent buffer only once there are more than this many.
+/// A partly sent buffer is compacted only after more than this many of its bytes have been sent.
 const RECLAIM_SENT_BYTES: usize = 64 * 1024;

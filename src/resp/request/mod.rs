@@ -13,8 +13,9 @@ use std::mem::MaybeUninit;
 
 /// Arguments of at least this size are read into their own buffer, which can then be stored without a copy.
 pub(crate) const BIG_ARG_BYTES: usize = 32 * 1024;
-/// Maximum bytes of a big argument per read. A read of this size delays other clients by at most half a
-/// millisecond, and a value of several megabytes still needs only a few event-loop iterations.
+/// Maximum number of bytes to read at a time while receiving a big argument. A read of this size delays other
+/// clients by at most half a millisecond, and a value of several megabytes still needs only a few event-loop
+/// iterations.
 const BIG_READ_BYTES: usize = 1 << 20;
 /// Length of the CRLF after an argument. The CRLF after a big argument is read into the argument's buffer and
 /// then removed, because a separate read would cost an event-loop iteration.
@@ -73,8 +74,8 @@ impl From<&str> for ProtocolError {
     }
 }
 
-/// Size of the first read after a big argument. The next request may have a big argument too, and this size
-/// is enough for the part of that request that precedes the argument.
+/// Size of the first read after a big argument. The next request may have a big argument too. A read of this
+/// size is enough to reach the start of that argument.
 const READ_AFTER_BIG_BYTES: usize = 256;
 
 /// A handle to one parsed request in a [`QueryBuffer`]. [`QueryBuffer::args`] returns its arguments.
@@ -127,8 +128,8 @@ impl<E, F: FnMut(&mut [u8]) -> Result<usize, E>> ByteSource for F {
 /// A client's query buffer: unparsed bytes, the current batch of parsed requests, and the parser state.
 ///
 /// `buf` is initialized over its whole length, so reads need no zeroing. The live input is
-/// `buf[front..filled]`. Consumed bytes are discarded only when that is cheap or space is needed, so a long
-/// pipeline is not moved once per batch.
+/// `buf[front..filled]`. Consumed bytes are discarded only if doing so is cheap or if space is needed. This
+/// avoids moving the rest of a long pipeline to the start of `buf` after every batch.
 pub struct QueryBuffer {
     buf: Vec<u8>,
     /// Length of the consumed prefix of `buf`, whose requests have been executed.
@@ -148,9 +149,11 @@ pub struct QueryBuffer {
     big_bytes: usize,
     error: Option<ProtocolError>,
     /// True if the last read completed a big argument. Another big argument may follow. The next read is
-    /// therefore kept short, so that little of that argument lands in `buf` and has to be copied out.
+    /// therefore kept short, because any part of that argument that lands in `buf` must be copied to the
+    /// argument's own buffer.
     follows_big: bool,
-    /// True if the last batch ended before the input did, so more requests may be buffered.
+    /// True if the parser ended the last batch before reaching the end of the input, so more requests may be
+    /// buffered.
     has_unparsed_requests: bool,
     /// Peak input size in bytes since the last call to `take_peak`.
     peak: usize,
@@ -245,8 +248,8 @@ impl QueryBuffer {
         }
     }
 
-    /// Moves any remaining input to an exactly sized buffer and returns the current buffer to `shared`. If
-    /// `shared` already holds a buffer, this method only calls [`QueryBuffer::compact`].
+    /// Copies any remaining input to a new buffer that is just large enough, and moves the old buffer into
+    /// `shared`. If `shared` already holds a buffer, this method only calls [`QueryBuffer::compact`].
     pub(crate) fn return_shared(&mut self, shared: &mut Vec<u8>) {
         self.compact();
         if !shared.is_empty() || self.buf.is_empty() {
@@ -335,8 +338,8 @@ impl QueryBuffer {
             requested = requested.min(READ_AFTER_BIG_BYTES);
         }
         let n = source.read(&mut self.buf[self.filled..self.filled + requested])?;
-        // Clear the flag only after a successful read. A read between two big arguments almost always returns
-        // `WouldBlock` first, and the flag must still apply to the read after that.
+        // Clear the flag only after a successful read. After a big argument, the first read almost always
+        // returns `WouldBlock`. The flag must stay set until a read returns data.
         self.follows_big = false;
         self.filled += n;
         self.peak = self.peak.max(self.filled - self.front);
@@ -382,8 +385,8 @@ impl QueryBuffer {
         self.buf.capacity() + self.big_capacity()
     }
 
-    /// Returns and resets the peak input size in bytes. An incomplete big argument counts with its announced
-    /// length.
+    /// Returns and resets the peak input size in bytes. If a big argument is still arriving, the result is at
+    /// least the length announced in that argument's header.
     pub(crate) fn take_peak(&mut self) -> usize {
         let announced = if let ParseState::BigBody { len, .. } = self.state { len } else { 0 };
         std::mem::replace(&mut self.peak, self.filled - self.front).max(announced)
@@ -492,7 +495,8 @@ impl QueryBuffer {
         if self.next < self.requests.len() { None } else { self.error.take() }
     }
 
-    /// Discards the executed requests once the whole batch has been taken. Invalidates their handles.
+    /// Discards the executed requests and invalidates their handles. Does nothing until every request in the
+    /// batch has been taken.
     pub fn compact(&mut self) {
         if self.next < self.requests.len() {
             return;
@@ -666,8 +670,8 @@ impl QueryBuffer {
         self.parse_pos = next;
         let len = len as usize;
         let end = next + len + 2;
-        // A big argument that is already complete stays in the buffer. Extracting it would move all following
-        // bytes, which could be a long pipeline.
+        // If a big argument has already arrived in full, it stays in `buf`. Extracting it would move all
+        // following bytes, which could be a long pipeline.
         if len >= BIG_ARG_BYTES && (end > self.filled || end > INPUT_BYTES_MAX) {
             self.start_big_arg(left, len);
         } else {
