@@ -89,7 +89,7 @@ impl Functions {
         self.libraries.iter().map(|(name, library)| (name.as_slice(), library))
     }
 
-    /// Returns the source of every library, which is all that an RDB file stores.
+    /// Returns the source of every library. An RDB file stores nothing else about a library.
     pub(crate) fn sources(&self) -> Vec<&[u8]> {
         self.libraries.values().map(|library| &*library.code).collect()
     }
@@ -223,8 +223,8 @@ impl Functions {
             self.drop_all(new);
             return Err(CmdError::text(text));
         }
-        // Delete all replaced libraries first, because a function may have moved from one of these libraries
-        // to another.
+        // Delete all replaced libraries before adding the new ones. A function may have moved to another
+        // library, and deleting its old library later would remove its new entry from `names`.
         for name in new.keys() {
             self.delete(name);
         }

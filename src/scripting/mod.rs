@@ -33,8 +33,9 @@ pub struct RunningScript {
     pub single_slot: bool,
     /// The hash slot of the script's keys, once known.
     pub slot: Option<u16>,
-    /// The keys that the script declared. The list is filled only while their slot is migrating, because
-    /// undeclared keys of that slot may then be on another node.
+    /// The keys that the script declared. The list is filled only if their slot is migrating or is not owned
+    /// by this shard. Routing then treats these keys as present even if the script has deleted them. An
+    /// undeclared key that is missing may be on another node.
     pub keys: Vec<Box<[u8]>>,
     /// The script has run a write command and can no longer be killed.
     pub wrote: bool,

@@ -37,7 +37,8 @@ pub(crate) struct Hits {
     results: Results,
     position: usize,
     format: JsonFormat,
-    /// For each distance name that was passed to `new`, its position among the distance names of `results`.
+    /// Maps a position in the `distance_names` argument of `new` to the position of the same name in
+    /// `results.distance_names()`. An element is `None` if the query does not yield that distance.
     distances: Vec<Option<usize>>,
     /// The words and stems of the query. The set is built when `matched_terms()` first needs it.
     terms: OnceCell<HashSet<Vec<u8>>>,

@@ -79,7 +79,8 @@ pub struct Catalog {
     prefixes: PrefixTable,
     /// The indexes that may have background work.
     busy: BTreeSet<IndexId>,
-    /// The index that did the last step of background work, so that the indexes take turns.
+    /// The index that did the last step of background work. The next step goes to the next busy index, so
+    /// that the indexes take turns.
     last_served: IndexId,
     last_id: IndexId,
     flush_policy: FlushPolicy,

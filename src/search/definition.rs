@@ -10,9 +10,9 @@ use aikv_search::schema::{
 
 /// The upper bound of `search-max-dimensions`.
 const MAX_DIMENSIONS: usize = 32_768;
-/// Two words that separate two fields in a stored definition, where the boundary would otherwise be
-/// ambiguous; see `append_fields`. The words cannot be mistaken for a field named `SCHEMA`, because `ADD` is
-/// not a field type.
+/// The words that `append_fields` inserts between two fields of a stored definition if the boundary between
+/// the fields would otherwise be ambiguous. The words cannot be mistaken for a field named `SCHEMA`, because
+/// `ADD` is not a field type.
 const SEPARATOR: [&[u8]; 2] = [b"SCHEMA", b"ADD"];
 const PHONETIC_MATCHERS: [&[u8]; 4] = [b"dm:en", b"dm:fr", b"dm:pt", b"dm:es"];
 const SVS_COMPRESSIONS: [&str; 6] = ["LVQ4", "LVQ8", "LVQ4x4", "LVQ4x8", "LeanVec4x8", "LeanVec8x8"];
@@ -84,9 +84,10 @@ pub(crate) fn parse_added_fields(
     Ok(schema.fields.split_off(old_fields))
 }
 
-/// Appends the arguments of valid new fields to a definition. The name of the first new field could be
-/// misread as an option of the last old field, as `weight` is in `a TEXT weight NUMERIC`. In that case, the
-/// words `SCHEMA ADD` are inserted between the two fields.
+/// Appends the arguments of new fields to a definition. The fields must be valid. The name of the first new
+/// field could be misread as an option of the last old field. For example, in `a TEXT weight NUMERIC`, the
+/// name `weight` would be parsed as the WEIGHT option of `a`. In that case, the words `SCHEMA ADD` are
+/// inserted between the two fields.
 pub(super) fn append_fields(definition: &mut Definition, args: &[Vec<u8>]) {
     let separated = [definition.as_slice(), &SEPARATOR.map(<[u8]>::to_vec), args].concat();
     definition.extend_from_slice(args);

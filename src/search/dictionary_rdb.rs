@@ -17,7 +17,7 @@ pub(crate) fn save(dictionaries: &Dictionaries, emit: &mut dyn FnMut(ModuleField
         emit(ModuleField::Unsigned(words.len() as u64));
         for word in words {
             emit(terminated(word));
-            // The format has a weight for each word, which is always 1.
+            // The format stores a weight after each word. The weight is always 1.
             emit(ModuleField::Double(1.0));
         }
     }

@@ -143,7 +143,8 @@ impl<'a> KeyDocument<'a> {
         Some(ReturnedField { name: name.to_vec(), value })
     }
 
-    /// Returns all fields of a hash, or a JSON document as the field `$`.
+    /// For a hash, returns all fields. For a JSON document, returns one field named `$` that contains the
+    /// whole document.
     pub(crate) fn load_all(&self, format: JsonFormat) -> Vec<ReturnedField> {
         let Content::Hash(view) = self.content() else {
             return self.load_as(b"$", b"$", format).into_iter().collect();
@@ -198,8 +199,9 @@ impl<'a> KeyDocument<'a> {
 
     fn json_values<'n>(&self, path: Option<&JsonPath>, root: &'n Node) -> Vec<Value<'n>> {
         let Some(path) = path else { return Vec::new() };
-        // Charge the matched values as well as the path, because a path such as `$..*` can match each array
-        // and string many times.
+        // Charge the budget for converting the matched values, not only for evaluating the path. A path such
+        // as `$..*` matches nested values as well as their containers, so the same array or string can be
+        // converted many times.
         let read =
             |budget: &Budget| path.select(root, budget)?.into_iter().map(|it| convert(it, budget)).collect();
         // If the path is too expensive, return an object. No field type accepts an object, so the engine

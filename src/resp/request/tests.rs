@@ -1,5 +1,5 @@
-//! Parser tests with complete, split, malformed and large requests, including bounds on how many bytes are
-//! copied.
+//! Parser tests with complete, split, malformed and large requests. Some tests also check that the parser
+//! does not copy too many bytes.
 
 use super::*;
 use aikv_sys::util::rng::Rng;

@@ -129,7 +129,8 @@ fn run_session(inputs: Vec<Vec<u8>>, script: &str) -> Session {
                 run(&mut debugger, &mut vm, &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
                 vm.reply(b":7\r\n")
             }
-            // The fake clock advances only while code runs long enough to be interrupted.
+            // Simulate the time that long-running code takes: advance the fake clock at each interrupt, and
+            // at each count event below.
             ScriptStep::Interrupt => {
                 clock.advance(100_000_000);
                 debugger.on_interrupt(&mut vm, &clock)
