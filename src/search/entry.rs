@@ -31,11 +31,11 @@ struct KeyScan {
     /// The keys of the current batch that start with one of the index's prefixes.
     batch: Vec<Box<[u8]>>,
     visited_keys: usize,
-    /// The size of the database when the last batch was taken.
+    /// The number of keys in the database when the most recent batch was taken.
     total_keys: usize,
 }
 
-/// A pass over the documents that removes those whose keys are gone.
+/// A pass over the indexed documents. The pass removes each document whose key no longer exists.
 #[derive(Default)]
 struct DocumentSweep {
     last: Option<DocId>,

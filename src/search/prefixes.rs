@@ -37,8 +37,8 @@ impl PrefixTable {
         self.lengths.retain(|_, count| *count > 0);
     }
 
-    /// Returns the indexes that have a prefix of `key`. An index with several matching prefixes is returned
-    /// once per prefix.
+    /// Looks up the prefixes that `key` starts with, and returns their indexes. An index with several
+    /// matching prefixes is returned once per prefix.
     pub(super) fn matches<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = IndexId> + 'a {
         let prefixes = self.lengths.keys().map_while(|length| key.get(..*length));
         prefixes.filter_map(|prefix| self.indexes.get(prefix)).flatten().copied()

@@ -41,7 +41,7 @@ impl SavedCatalog {
     }
 
     /// Makes `catalog` have exactly these definitions. An existing index keeps its documents and graphs if
-    /// its new definition at most adds fields or synonyms. Any other existing index is dropped.
+    /// its definition is unchanged or only gains fields or synonyms. Any other existing index is dropped.
     ///
     /// # Errors
     /// Returns a message that names the first index that cannot be created.

@@ -81,7 +81,8 @@ impl NodeBootstrap {
         self.dir.join(INITIAL_SNAPSHOT)
     }
 
-    /// Returns the contents of a Raft snapshot that refers to [`NodeBootstrap::initial_snapshot_path`].
+    /// Returns the `data` field of the first Raft snapshot. The field holds only the path of the RDB file,
+    /// [`NodeBootstrap::initial_snapshot_path`].
     pub(super) fn initial_snapshot_data(&self) -> Bytes {
         self.initial_snapshot_path().into_os_string().into_encoded_bytes().into()
     }
@@ -286,14 +287,16 @@ impl Server {
         if plain == 0 { tls } else { plain }
     }
 
-    /// Returns true if other nodes depend on this node listening on exactly [`Server::cluster_port`].
+    /// Returns true if this node must listen on exactly [`Server::cluster_port`], because other nodes depend
+    /// on that port.
     pub(crate) fn has_fixed_cluster_port(&self) -> bool {
         self.config.cluster_port != 0 || self.config.cluster_announce_bus_port != 0
     }
 
     /// Returns the cluster port for a client port. If `cluster-announce-bus-port` is set, the result is the
     /// bus port that Redis would use, which is the client port plus 10000. That option indicates a deployment
-    /// that was set up for Redis, where traffic to the announced port is forwarded to that bus port.
+    /// that was set up for Redis. Such a deployment forwards traffic from the announced port to the port on
+    /// which Redis would listen.
     fn derive_cluster_port(&self, port: u16) -> u16 {
         let redis_port = u16::try_from(u32::from(port) + REDIS_BUS_PORT_OFFSET).ok();
         redis_port

@@ -78,7 +78,7 @@ const TEXT_PHONETIC: u64 = 0x8;
 const TAG_CASE_SENSITIVE: u64 = 0x1;
 const DEFAULT_EF_RUNTIME: u64 = 10;
 
-// An RDB file stores a value from one of the following lists as its position in that list.
+// The order of the following lists matters: an RDB file identifies an item by its position in the list.
 
 const COORDINATE_SYSTEMS: [CoordinateSystem; 2] = [CoordinateSystem::Flat, CoordinateSystem::Spherical];
 const METRICS: [DistanceMetric; 3] =

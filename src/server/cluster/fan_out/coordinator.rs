@@ -1,5 +1,5 @@
-//! The coordinator of a cluster-wide command, which is the node that the client is connected to. It sends the
-//! command to the other nodes, and replies to the client when all have responded.
+//! Coordinates a cluster-wide command. The coordinator is the node that the client is connected to. This node
+//! sends the command to the other nodes, and replies to the client when all have responded.
 
 use crate::client::{BlockReason, Client};
 use crate::client_id::ClientId;

@@ -1,4 +1,5 @@
-//! Prepares the RDB file of an empty node as the first snapshot of a new single-mode cluster.
+//! Prepares an existing RDB file as the first snapshot of a new single-mode cluster. This step runs on a node
+//! that has no Raft members yet.
 //!
 //! The file is copied and verified before the node helps to create the cluster. This is necessary because a
 //! cluster whose first snapshot cannot be loaded would never elect a primary.

@@ -35,8 +35,9 @@ const WAITING_INTERVAL_MS: u64 = 400;
 /// Minimum interval between a cluster member's probe rounds while some node in the topology is not known to
 /// be running.
 const SEARCH_INTERVAL_MS: u64 = 500;
-/// While some node is not known to be running, the interval between rounds is also at least this long per
-/// seed address. The interval grows with the number of addresses because every member probes all of them.
+/// While some node is not known to be running, the interval between rounds is also at least this value times
+/// the number of seed addresses. The interval grows with the number of addresses because every member probes
+/// all of them.
 const SEARCH_INTERVAL_PER_ADDRESS_MS: u64 = 100;
 /// Interval between a cluster member's probe rounds while all nodes are running. These rounds only detect
 /// mistakes in `cluster-seeds`.
@@ -67,8 +68,8 @@ struct EmptyState {
     bootstrap: NodeBootstrap,
     /// The node directory has a copy of the RDB file, for the cluster's first snapshot.
     has_data: bool,
-    /// When the first round started. While this is `None`, replies are ignored, because they belong to a
-    /// round that started before `CLUSTER RESET`.
+    /// When the first round started. `CLUSTER RESET` sets this to `None` again, possibly while a round is in
+    /// progress. The replies of that round are outdated, so replies are ignored while this is `None`.
     first_round: Option<MonoMs>,
 }
 
