@@ -17,9 +17,9 @@ use aikv_sys::util::text::io_error_text;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-/// The minimum time for which a node keeps running after `CLUSTER RESET` if its cluster has two nodes. The
-/// other node may need this node's vote: this node may be about to become a voter, or may already be a voter
-/// without knowing it.
+/// In a two-node cluster, a node keeps running for at least this long after `CLUSTER RESET`. The other node
+/// may need this node's vote: this node may be about to become a voter, or may already be a voter without
+/// knowing it.
 const LEAVE_GRACE_MS: u64 = 1_000;
 /// The maximum time for which `CLUSTER RESET` waits for the other nodes to take over this node's votes.
 const LEAVE_TIMEOUT_MS: u64 = 10_000;
@@ -185,8 +185,8 @@ impl Server {
         }
     }
 
-    /// Returns true if this node has keys and was forgotten before it could become primary again. Such a node
-    /// will never accept a write, because only the metadata group can promote it to primary.
+    /// Returns true if this node has keys, was removed with `CLUSTER FORGET`, and is not serving as primary.
+    /// Such a node will never accept a write, because only the metadata group can promote it to primary.
     fn has_stranded_keys(&self) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         cluster.raft_status.is_forgotten.load(Ordering::Relaxed)

@@ -35,7 +35,7 @@ impl Server {
         self.repl_stream.also_propagate(client.db, args);
     }
 
-    /// Applies a change to the user `name` from the Raft log. A standalone server that replicates from a
+    /// Applies an ACL change from the Raft log to the user `name`. A standalone server that replicates from a
     /// cluster node ignores the change, because in Redis each replica has its own users.
     pub(crate) fn apply_replicated_user(&mut self, name: &[u8], rules: &[u8]) {
         if self.config.is_single_mode() {

@@ -381,9 +381,9 @@ impl Server {
         })
     }
 
-    /// Checks the clients that are blocked on keys, or that wait for a task whose command has keys. A client
-    /// whose slot has moved is unblocked with a MOVED error. If the cluster is down, all of these clients get
-    /// CLUSTERDOWN.
+    /// Unblocks the clients whose slot is no longer served here. This applies to clients that are blocked on
+    /// keys, and to clients that wait for a task whose command has keys. If the cluster is down, every such
+    /// client gets CLUSTERDOWN. Otherwise, a client gets MOVED if its slot has moved.
     pub(super) fn redirect_blocked_clients(&mut self) {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_sharded()) else { return };
         let is_up = self.is_cluster_up();

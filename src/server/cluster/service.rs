@@ -64,8 +64,8 @@ impl ServiceState {
 }
 
 impl ClusterState {
-    /// Returns true if this node belongs to the shard that holds the data of a single-mode cluster. That
-    /// shard owns either all slots or none.
+    /// Returns true if this node belongs to the shard that holds the data of a single-mode cluster. In single
+    /// mode, a shard owns either all slots or none, so checking slot 0 is enough.
     pub(super) fn is_in_data_shard(&self) -> bool {
         self.routing.is_slot_stable(0)
     }
@@ -78,7 +78,8 @@ impl Server {
         self.cluster.is_some() && !self.config.is_single_mode()
     }
 
-    /// Returns true if this node is the primary of a single-mode cluster, and executes every request.
+    /// Returns true if this node is the primary of a single-mode cluster. That primary executes every
+    /// request.
     #[inline]
     pub(crate) fn is_serving_service(&self) -> bool {
         let serves_data = |cluster: &ClusterState| cluster.is_primary() && cluster.is_in_data_shard();

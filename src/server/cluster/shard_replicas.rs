@@ -1,5 +1,5 @@
-//! Presents the shard members that store data as Redis replicas for INFO, ROLE and WAIT. The replication
-//! itself is done by Raft.
+//! Makes the data members of a shard look like Redis replicas in INFO, ROLE and WAIT. The replication itself
+//! is done by Raft.
 
 use crate::propagation::ReplOffset;
 use crate::server::Server;

@@ -1,4 +1,5 @@
-//! Answers the probes of other nodes, and the commands of clients that arrive before the cluster exists.
+//! Answers probes from other nodes. Also checks the client commands that arrive before this node has a
+//! cluster.
 
 use crate::client::Client;
 use crate::command::error::CmdError;
@@ -15,8 +16,8 @@ use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_sys::process;
 use std::sync::atomic::Ordering;
 
-/// The admission check of a node that is waiting to create or join a cluster. Every command that needs the
-/// dataset is rejected, as it is while data is loading.
+/// The admission check of a node that is waiting to create or join a cluster. Like a server that is loading
+/// data, the node rejects every command that needs the dataset.
 pub(crate) fn check_membership(
     server: &mut Server,
     _: &Client,
@@ -45,8 +46,8 @@ impl Server {
         Settings { mode, initial_nodes, shards, protocol_version: PROTOCOL_VERSION }
     }
 
-    /// Describes an empty node. The incarnation in `secret` is a constant, because the profile must be the
-    /// same after a restart.
+    /// Describes an empty node. The profile must be the same after a restart, so the incarnation in the
+    /// profile's `secret` field is a constant.
     pub(super) fn profile_of(&self, identity: &NodeIdentity, has_data: bool) -> NodeProfile {
         let announced = &self.config.cluster_announce_hostname;
         NodeProfile {

@@ -27,7 +27,7 @@ pub(super) struct PendingMeet {
     /// A request is on its way.
     is_in_flight: bool,
     deadline: MonoMs,
-    /// The reason in the error reply if the deadline passes.
+    /// Why the handshake has not completed yet. If the deadline passes, the error reply includes this text.
     obstacle: String,
 }
 

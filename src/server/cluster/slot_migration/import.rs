@@ -12,7 +12,7 @@ use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
 use aikv_sys::{alloc, log};
 
-/// The share of `maxmemory` up to which an import may fill this node.
+/// An import is rejected if it would raise this node's memory usage above this percentage of `maxmemory`.
 const IMPORT_MEMORY_PERCENT: usize = 95;
 
 /// The target side of an atomic slot migration.
@@ -142,8 +142,8 @@ impl Server {
     /// Proposes `BeginImport`, and buffers the chunks until the proposal is applied. `BeginImport` records in
     /// the topology that this shard's keys in these slots are only copies. This record must exist before any
     /// key is stored, because it allows the keys to be deleted if the migration fails or restarts. The
-    /// migration is rejected if this node already has keys in `new_slots`. Otherwise those keys would be
-    /// deleted with the copies, although they may exist nowhere else.
+    /// migration is rejected if this node already has keys in `new_slots`. Those keys may exist nowhere else,
+    /// and deleting the copies would delete them too.
     fn propose_begin_import(&mut self, from: &NodeId, chunk: MigrationChunk, new_slots: &[u16]) {
         if chunk.offset == 0 {
             self.slot_migrations.early_chunks.clear();
