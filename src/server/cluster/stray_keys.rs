@@ -1,5 +1,5 @@
-//! Stray keys: keys that this node stores in a slot that it does not serve, so that no client can reach them.
-//! This node may have the only copy, so it keeps and reports the keys until an operator moves them.
+//! Stray keys are keys that this node stores in a slot that it does not serve. No client can reach them. This
+//! node may have the only copy, so it keeps and reports the keys until an operator moves them.
 
 use crate::server::Server;
 use aikv_sys::log;
@@ -25,8 +25,8 @@ impl Server {
         self.stray_slots().iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum()
     }
 
-    /// Logs a change in the slots that have stray keys. A replica logs nothing, because its data may lag
-    /// behind its topology. Called once per second.
+    /// Logs a message if the list of slots with stray keys has changed. A replica logs nothing, because its
+    /// data may lag behind its topology. Called once per second.
     pub(crate) fn stray_keys_cron(&mut self) {
         if !self.cluster.as_ref().is_some_and(|cluster| cluster.is_primary()) {
             return;

@@ -92,7 +92,8 @@ impl Server {
                 own_result.as_ref().map_err(ToString::to_string).copied()
             });
             if let Some(access) = reply.data_access {
-                // The reply of an unblocked client is held until its write offset is durable.
+                // After the client is unblocked, the server holds the reply until the replication stream is
+                // durable up to `client.write_offset`.
                 client.write_offset = client.write_offset.max(access.end_offset);
                 let exec = client.last_command;
                 server.hold_reply_without_lease(client, start, exec.into_iter());

@@ -65,7 +65,8 @@ impl SendWindow {
         self.unacked.extend_from_slice(&bytes);
     }
 
-    /// Returns to the first unacknowledged byte if the target has made no progress for a while.
+    /// Rewinds the send position to the first unacknowledged byte if the target has made no progress for a
+    /// while.
     pub(super) fn maybe_rewind(&mut self, now: MonoMs) {
         if self.sent_offset > self.acked_offset && now >= self.last_progress.plus_ms(RETRANSMIT_INTERVAL_MS) {
             self.sent_offset = self.acked_offset;

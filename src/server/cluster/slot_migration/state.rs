@@ -75,9 +75,10 @@ impl SlotExport {
 }
 
 impl SlotMigrationState {
-    /// Returns the number of bytes by which an import may exceed `maxmemory` before this node can reject the
-    /// import. Eviction tolerates this excess. Otherwise the node would evict its own keys to make room for
-    /// imported copies that are about to be deleted.
+    /// Returns the number of bytes by which an import may exceed `maxmemory`. This node learns the size of
+    /// the imported keys only after it has stored them, so an import can exceed the limit before it is
+    /// rejected. Eviction tolerates this excess. Otherwise the node would evict its own keys to make room for
+    /// imported keys, which it deletes anyway after rejecting the import.
     pub(crate) fn import_headroom_bytes(&self) -> usize {
         self.import_headroom_bytes
     }

@@ -302,8 +302,8 @@ impl ClusterState {
     /// this node is already primary in that term.
     ///
     /// A new leader must wait for this proposal before it serves clients, for two reasons. First, the
-    /// leader's topology may be older than the entries that its shard has committed, and applying the
-    /// proposal brings the topology up to date. Second, once the proposal is applied, a previous primary can
+    /// leader's copy of the topology may lack changes that the shard's committed entries depend on. Applying
+    /// the proposal brings that copy up to date. Second, once the proposal is applied, a previous primary can
     /// no longer give slots away.
     pub(super) fn propose_promotion(&mut self, term: Term) -> bool {
         let is_new = self.shard.term() != Some(term);
@@ -344,8 +344,8 @@ impl ClusterState {
         self.raft_status.is_stale.load(Ordering::Relaxed)
     }
 
-    /// Returns true if the leader lease is valid at `now_us`, the time since boot. A read that completed
-    /// before that time is then linearizable.
+    /// Returns true if the leader lease is valid at `now_us`, the time since boot. If the lease is valid, a
+    /// read that completed before `now_us` is linearizable.
     pub(super) fn has_valid_lease(&self, now_us: u64) -> bool {
         now_us < self.raft_status.lease_expiry_us.load(Ordering::Acquire)
     }

@@ -3,7 +3,7 @@
 use aikv_cluster::ids::ShardId;
 use aikv_sys::clock::MonoMs;
 
-/// The reasons for this node to move to another shard.
+/// State that determines whether this node moves to another shard.
 #[derive(Default)]
 pub struct ReplicaMigrationState {
     /// The shard that received this shard's last slot.
@@ -21,7 +21,8 @@ impl ReplicaMigrationState {
         self.last_slot_target.take()
     }
 
-    /// Records that this node is selected. Returns the milliseconds since it was first selected.
+    /// Records that this node is selected to replicate an orphaned primary. Returns the milliseconds since it
+    /// was first selected.
     pub(crate) fn select(&mut self, now: MonoMs) -> u64 {
         now.ms_since(*self.selected_since.get_or_insert(now))
     }

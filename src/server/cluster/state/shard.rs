@@ -61,7 +61,7 @@ impl ShardState {
         }
     }
 
-    /// Returns the Raft ID of the data group member whose data is in the keyspace.
+    /// Returns this node's Raft ID in its data group. The keyspace holds the data of the member with this ID.
     pub fn member_id(&self) -> MemberId {
         self.member_id
     }
@@ -131,7 +131,8 @@ impl ShardState {
         self.role = ShardRole::Transferring { term, is_pause_reported: false };
     }
 
-    /// Returns the term on the first call during a leadership transfer, and `None` on all other calls.
+    /// During a leadership transfer, the first call returns the term, so that the caller reports the client
+    /// pause only once. All other calls return `None`.
     pub(crate) fn take_unreported_pause(&mut self) -> Option<Term> {
         let ShardRole::Transferring { term, is_pause_reported } = &mut self.role else { return None };
         (!std::mem::replace(is_pause_reported, true)).then_some(*term)
@@ -168,8 +169,9 @@ impl ShardState {
         self.has_unresolved_writes = true;
     }
 
-    /// Returns true if this former primary is known to hold writes that may be undone. Commands such as KEYS
-    /// and FUNCTION LIST are then rejected, because they name no key and so cannot be redirected.
+    /// Returns true if this node stepped down before its last writes were committed, and those writes may
+    /// still be undone. Commands such as KEYS and FUNCTION LIST are then rejected, because they name no key
+    /// and so cannot be redirected.
     pub(crate) fn has_unresolved_writes(&self) -> bool {
         self.has_unresolved_writes
     }

@@ -1,4 +1,5 @@
-//! The topology changes of transactions, and the EXEC replies that wait for their results.
+//! Tracks the topology changes that a transaction makes, and holds its EXEC reply until the results of those
+//! changes are known.
 
 use crate::client_id::ClientId;
 use crate::command::error::CmdError;

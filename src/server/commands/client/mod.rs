@@ -416,7 +416,8 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
         if id == caller {
             ctx.client.close_after_reply();
         } else {
-            // Shut the socket down now, because an enclosing transaction may run for a long time.
+            // Shut the socket down now. The event loop closes it only after this command returns, or after
+            // the enclosing transaction ends, which may take a long time.
             if let Some(client) = ctx.server.clients.get(index) {
                 (ctx.server.env.shutdown_socket)(client.conn.fd);
             }

@@ -1,7 +1,7 @@
 //! The CLUSTER command, plus ASKING, READONLY and READWRITE. Outside cluster mode these commands return an
-//! error, which clients use to detect the mode. As in Redis, even CLUSTER HELP returns that error. The
-//! exceptions are CLUSTER MEET, INVITE, ADDSLOTS and ADDSLOTSRANGE, which can switch an empty standalone
-//! server to cluster mode.
+//! error, which clients use to detect the mode. As in Redis, even CLUSTER HELP returns that error. However,
+//! CLUSTER MEET, INVITE, ADDSLOTS and ADDSLOTSRANGE can switch an empty standalone server to cluster mode
+//! instead of returning the error.
 //!
 //! - `info`: subcommands that report the cluster's state.
 //! - `admin`: subcommands that change the topology.
