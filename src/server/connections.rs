@@ -81,8 +81,8 @@ impl Server {
 
     /// Marks a client for closing. Does nothing if the client is checked out, for example while its own
     /// command runs. If `mode` is `Now` or no reply is left to send, the client is unblocked and unsubscribed
-    /// immediately. A closing client that stayed blocked, as in BLPOP, could consume an element that another
-    /// blocked client should get.
+    /// immediately. Unblocking prevents a closing client that waits in a command such as BLPOP from consuming
+    /// an element that another blocked client should get.
     pub fn close_client(&mut self, index: ClientIndex, mode: CloseMode) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         client.close = Some(mode);

@@ -125,7 +125,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     let (saved, saved_tls) = (ctx.server.config.clone(), ctx.server.env.tls.clone());
     let mut pending = ctx.server.config.set_for(&pairs, caller).map_err(|e| set_error(&e))?;
-    // Run the hooks that can fail first. The other hooks have effects that cannot be undone, such as
+    // Start with the hooks that can fail. The other hooks have effects that cannot be undone, such as
     // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last,
     // because it is hard to roll back: once the AOF is disabled, it cannot be re-enabled immediately.
     pending.sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
@@ -138,7 +138,8 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
                     log::error!("CONFIG SET failed to roll back {}: {error}", done.option);
                 }
             }
-            // A hook may have cached the new values of other options as well.
+            // While the hooks ran, subsystems may also have cached the new values of other options. Refresh
+            // those caches from the restored configuration.
             ctx.server.apply_all();
             ctx.server.env.tls = saved_tls;
             return Err(set_error(&SetError::not_applied(*hook, &reason)));

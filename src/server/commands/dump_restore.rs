@@ -95,7 +95,7 @@ fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 /// Checks that the serialized value fits in the command's memory budget. Only values of module types are
-/// counted, because no other value can be much larger when serialized than in memory.
+/// counted, because only their serialized form can be much larger than their size in memory.
 pub(super) fn reserve_payload(budget: &Budget, entry: &Entry) -> Result<(), Exceeded> {
     // Reserve twice the size, because the value is serialized first and then copied into the payload.
     budget.reserve(module_value(entry).map_or(0, |value| 2 * value.saved_bytes()))

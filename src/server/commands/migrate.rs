@@ -298,8 +298,8 @@ impl MigrateJob<'_, '_> {
                 }
             };
             if line != b"+OK" {
-                // The key was not stored. If the reply is not an error either, the target is not a Redis
-                // server, so the connection must not be reused.
+                // The key was not stored. A reply that is neither OK nor an error means that the target is
+                // not a Redis server, so the connection must not be reused.
                 conn.broken |= !line.starts_with(b"-");
                 first_error = first_error.or_else(|| Some(MigrateError::from_reply(&line)));
             } else if !self.options.copy && server.keyspace.remove(self.local_db, *key, DeleteReason::Server)

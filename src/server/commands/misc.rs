@@ -46,11 +46,13 @@ fn time(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Width of the picture. One line is a ring of cells stored in a `u64`.
+/// Width of the LOLWUT picture. Each line is one generation of a cellular automaton. The cells are the bits
+/// of a `u64`, and the first and last cells are neighbors.
 const COLUMNS: u32 = u64::BITS;
 /// Height of the picture.
 const LINES: usize = 16;
-/// The automaton rule used without VERSION. Wolfram's rule 90 draws Sierpinski triangles.
+/// The automaton's default rule: Wolfram's rule 90, which draws Sierpinski triangles. The VERSION argument
+/// selects another rule.
 const RULE: u8 = 90;
 
 fn lolwut(ctx: &mut ServerCtx<'_>) -> CmdResult {

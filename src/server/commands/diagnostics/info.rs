@@ -41,7 +41,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     ServerHandler::Server(info),
 )];
 
-/// When INFO includes a section that was not requested by name.
+/// The condition under which INFO includes a section that the client did not request by name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Inclusion {
     /// With `INFO` and `INFO default`.
@@ -289,8 +289,8 @@ pub(crate) fn backlog_bytes(s: &Server) -> u64 {
     (s.repl_stream.end_offset() - s.repl_stream.start_offset()).min(s.repl_stream.backlog_size())
 }
 
-/// Returns the memory of the replica connections, plus the bytes that the replication buffer keeps for
-/// replicas beyond the backlog size.
+/// Returns the memory used for replicas: the memory of their connections, plus the part of the replication
+/// buffer that exceeds the backlog size.
 pub(crate) fn replica_bytes(s: &Server) -> usize {
     let clients =
         s.replication.replicas.iter().filter_map(|(_, replica)| s.clients.get(replica.client_index));
@@ -592,8 +592,8 @@ fn primary_link(s: &Server, f: &mut Fields) {
         "slave_read_repl_offset",
         s.repl_stream.end_offset().0 + if link.is_up() { read as u64 } else { 0 },
     );
-    // Sentinel promotes the replica with the highest offset, so a replica that does not have the primary's
-    // data reports offset 1.
+    // Sentinel promotes the replica with the highest offset. A replica that does not have the primary's data
+    // therefore reports offset 1, so that Sentinel prefers other replicas.
     let has_data = link.is_up() || (link.resume_from().is_some() && !link.is_syncing());
     f.add("slave_repl_offset", if has_data { s.repl_stream.end_offset().0 } else { 1 });
     if let LinkState::Receiving(incoming) = link.state() {

@@ -175,8 +175,9 @@ fn log_named(name: &[u8]) -> Result<LogSelector, CmdError> {
     }
 }
 
-/// The history entry for the RECENCY option, which refers to a log of the newest entries. AiKv does not
-/// support Valkey's other option, MAGNITUDE, because a log of the largest entries must examine every command.
+/// The command history entry that mentions the RECENCY option. RECENCY selects the log that keeps the newest
+/// entries. AiKv does not support Valkey's other option, MAGNITUDE, because a log of the largest entries must
+/// examine every command.
 const RECENCY_ADDED: &[(&str, &str)] = &[("valkey 9.2.0", "Added the `RECENCY` option.")];
 
 /// Checks the arguments after the log type. Only an optional RECENCY is allowed.

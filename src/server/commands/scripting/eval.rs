@@ -19,7 +19,8 @@ const EVAL_FLAGS: Flags = Flags::NOSCRIPT
     .with(Flags::STALE)
     .with(Flags::SCRIPT_RUNNER);
 
-/// Builds the key spec for `numkeys` at argument 2, followed by the keys. `notes` appears in COMMAND INFO.
+/// Builds the key spec of a command whose argument 2 is `numkeys` and whose keys start at argument 3. `notes`
+/// appears in COMMAND INFO.
 pub(crate) const fn keys(access: u32, notes: &'static str) -> KeySpec {
     let find = FindKeys::KeyNum { at: 0, first: 1, step: 1 };
     KeySpec { begin: BeginSearch::Index(2), find, access, notes }
@@ -196,7 +197,8 @@ pub(crate) enum ScriptMode {
     ReadOnly,
 }
 
-/// Parses and validates `numkeys` in argument 2. Returns `not_a_number` if it is not an integer.
+/// Parses and validates `numkeys` in argument 2. Returns the error `not_a_number` if the argument is not an
+/// integer.
 #[inline]
 pub(crate) fn key_count(ctx: &ServerCtx<'_>, not_a_number: CmdError) -> Result<usize, CmdError> {
     let count = args::int(ctx.args.get(2)).map_err(|_| not_a_number)?;
