@@ -176,9 +176,9 @@ impl Server {
         let limits = ClientLimits { now: self.clients.limits.now, ..self.compute_client_limits() };
         assert_eq!(self.clients.limits, limits, "stale client limits");
         // Two observers can stay enabled after they are no longer needed. The only effect is that extra
-        // changes are recorded. DURABILITY stays enabled if the server stops holding replies when an
-        // acknowledgment makes the last pending write durable. WATCH stays enabled if the AOF contains a
-        // WATCH command.
+        // changes are recorded. After a switch to a weaker durability policy, the server holds replies until
+        // an acknowledgment makes the last pending write durable. DURABILITY stays enabled after that
+        // acknowledgment. WATCH stays enabled if the AOF contains a WATCH command.
         let observers = self.keyspace.changes.subscriptions;
         let lingering = observers & (Subscribers::DURABILITY | Subscribers::WATCH);
         assert_eq!(observers, self.compute_change_observers() | lingering, "stale change observers");

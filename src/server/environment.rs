@@ -74,8 +74,8 @@ pub struct SeedRound {
     pub request: ProbeRequest,
 }
 
-/// Returns the source address for a connection to the loopback address `peer`, chosen from the listening
-/// addresses in `bound`. Without an explicit source address, the kernel uses 127.0.0.1 for every loopback
+/// Chooses one of the listening addresses in `bound` as the source address for a connection to the loopback
+/// address `peer`. Without an explicit source address, the kernel uses 127.0.0.1 for every loopback
 /// connection, even if the server listens on 127.0.0.2.
 pub(crate) fn loopback_alias(mut bound: impl Iterator<Item = IpAddr>, peer: IpAddr) -> Option<IpAddr> {
     bound.find(|ip| ip.is_loopback() && peer.is_loopback() && ip.is_ipv4() == peer.is_ipv4())

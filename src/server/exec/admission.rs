@@ -122,8 +122,8 @@ impl Server {
     }
 
     /// Runs the checks that apply to a command called from a script. Once the script has written (`wrote`),
-    /// its further writes are not rejected because of a read-only replica, too few good replicas or a disk
-    /// error. Rejecting them would leave the script half done.
+    /// its further writes skip the checks for a read-only replica, too few good replicas and a disk error.
+    /// Rejecting those writes would leave the script half done.
     pub(crate) fn admit_in_script(
         &mut self,
         client: &Client,

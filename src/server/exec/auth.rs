@@ -66,7 +66,8 @@ pub(crate) fn check_acl(
     }
 }
 
-/// Checks a queued command again during EXEC, because the user may have changed since it was queued.
+/// Checks a queued command again during EXEC, because the client's permissions may have changed since the
+/// command was queued.
 pub(crate) fn check_acl_in_exec(
     server: &mut Server,
     client: &Client,

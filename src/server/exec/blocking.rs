@@ -160,9 +160,9 @@ impl Server {
         self.unit.serving_blocked = false;
     }
 
-    /// Serves the clients blocked on one key, as long as the key's current value wakes one of them. For
-    /// example, a list wakes a client in BLPOP. A client that blocks during this call waits for the next
-    /// change.
+    /// Serves the clients blocked on one key. Stops when none of the remaining clients can be woken by the
+    /// key's current value. For example, a list wakes a client in BLPOP. A client that blocks during this
+    /// call waits for the next change.
     fn serve_key(&mut self, key: &DbKey) {
         let (last, mut from) = (self.blocked.last_seq(), BlockSeq::default());
         loop {

@@ -3,13 +3,14 @@
 //! and `ReplStream` tracks the durable offset.
 //!
 //! - The reply to a write depends on that write.
-//! - The reply to a read depends on those writes to the command's keys that are not durable yet.
+//! - The reply to a read depends on any non-durable writes to the command's keys.
 //! - The replies to EXEC, scripts, SORT and data commands without key arguments (such as KEYS) depend on all
 //!   writes. The replies to all remaining commands, such as PING, depend on no write.
 //! - A push, such as a keyspace event, may reveal the writes of the execution unit that caused it. The push
 //!   therefore depends on all writes up to the end of that unit.
-//! - A message from a top-level PUBLISH depends only on the publisher's own writes. The client composed the
-//!   message before the command arrived, so the message cannot reveal anything newer.
+//! - A message from a top-level PUBLISH depends only on the publisher's own writes. The publisher composed
+//!   the message before sending PUBLISH, so the message cannot reveal a write that the publisher has not
+//!   already made or seen.
 
 use super::state::CallStart;
 use crate::client::{Client, HeldReply};
@@ -64,7 +65,7 @@ impl Server {
         }
     }
 
-    /// Holds the error reply to a rejected command while slots are migrating away from this node. The error
+    /// Holds the error reply to a rejected command if any slot is migrating away from this node. The error
     /// may be a redirect, which can reveal that a key has moved. The error must therefore wait until this
     /// node's deletion of the key is durable.
     #[cold]

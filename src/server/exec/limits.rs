@@ -80,8 +80,8 @@ impl Server {
             return usize::MAX;
         }
         if command.has_flag(Flags::WRITE) {
-            // Give the reply to a write extra room, in case earlier replies have used up the limit. The write
-            // cannot be undone if its reply does not fit.
+            // Raise the reply limit for a write command, in case earlier replies have used up the limit. The
+            // write cannot be undone if its reply does not fit.
             max_bytes = max_bytes.saturating_add(self.budget.memory_limit() / 2);
         }
         client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
@@ -114,8 +114,8 @@ impl Server {
         }
     }
 
-    /// Removes the limit of [`Server::limit_reply`], and replaces the result if the command exceeded the
-    /// budget. `max_bytes` is the value that `limit_reply` returned.
+    /// Removes the limit that [`Server::limit_reply`] set, and replaces `result` with an error if the command
+    /// exceeded the budget. `max_bytes` is the value that `limit_reply` returned.
     #[inline]
     pub(super) fn enforce_budget(
         &mut self,
@@ -190,10 +190,10 @@ impl Server {
             return;
         }
         let (left, used) = (self.budget.bytes_left(), scripts.used_bytes());
-        // `used` includes cached scripts and garbage. If each request could add its whole budget to `used`,
-        // the garbage of successive requests would add up. The limit is therefore the larger of two values:
-        // the remaining budget (`left`), or `used` plus half of `left`. The VM collects garbage when the heap
-        // reaches half of its limit.
+        // `used` includes cached scripts and garbage. If the limit were `used` plus the whole budget, the
+        // garbage of each request would raise the limit for the next request. The limit is therefore the
+        // larger of two values: the remaining budget (`left`), or `used` plus half of `left`. The VM collects
+        // garbage when the heap reaches half of its limit.
         let budget = left.max(used + left / 2);
         let configured = self.config.lua_memory_limit as usize;
         self.scripting.is_limited_by_budget = configured == 0 || budget < configured;

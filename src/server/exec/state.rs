@@ -21,7 +21,7 @@ pub struct ExecutionUnit {
     pub deny_blocking: bool,
     /// Whether the propagated commands are wrapped in MULTI/EXEC. Every command sets this flag, except SCAN
     /// and RANDOMKEY. If a command that sets the flag finds expired keys or fields, their deletions are
-    /// propagated atomically with the command. Deletions by those two commands and by the server itself are
+    /// propagated atomically with the command. Deletions by SCAN, by RANDOMKEY or by the server itself are
     /// propagated individually.
     pub atomic: bool,
     /// Whether `redis.set_repl` has disabled propagation of the current command.
