@@ -29,7 +29,7 @@ pub enum PauseReason {
     /// A cluster node stalls new writes, because too many earlier writes are waiting for a slow disk or for a
     /// quorum.
     Backpressure,
-    /// A promoted replica is waiting for the rewrite that completes its AOF.
+    /// A promoted replica has an incomplete AOF and is waiting for an AOF rewrite to finish.
     Promotion,
 }
 

@@ -22,8 +22,8 @@ use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::key_slot;
 use std::sync::Arc;
 
-/// Maximum number of slow log entries in a metrics snapshot. The same limit applies to the number of keys of
-/// one slow command that the big-key check examines.
+/// Maximum number of slow log entries in a metrics snapshot. The big-key check also uses this limit: it
+/// examines at most this many keys of a slow command.
 const SLOWLOG_ENTRIES_MAX: usize = 32;
 
 impl Server {

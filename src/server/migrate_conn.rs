@@ -36,8 +36,8 @@ const CACHE_IDLE_TIMEOUT_MS: u64 = 10_000;
 const LINE_MAX: usize = 1023;
 /// A reply line that exceeds this many bytes is a protocol error.
 const LINE_LIMIT: usize = 64 * 1024;
-/// Maximum number of reads per line. The limit is needed because each read can block the whole server for as
-/// long as the timeout argument of MIGRATE.
+/// Maximum number of reads per line. The limit is needed because each read can block the whole server until
+/// MIGRATE's timeout expires.
 const LINE_MAX_READS: usize = 16;
 /// Size of one read.
 const READ_BYTES: usize = 4096;

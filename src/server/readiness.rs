@@ -1,4 +1,4 @@
-//! Decides whether the server is ready for clients, for the health checks and the dashboard.
+//! Decides whether the server is ready for clients. The health checks and the dashboard report the result.
 
 use super::Server;
 use crate::client::AdmissionFlags;

@@ -24,12 +24,12 @@ use crate::client_id::ClientIndex;
 use crate::command::spec::Flags;
 use aikv_sys::log;
 
-/// The prefetch distance for client structs, in positions in the list of receivers.
+/// While sending a push, the server prefetches the client struct of the receiver this many positions ahead.
 const PREFETCH_CLIENTS_AHEAD: usize = 8;
-/// The prefetch distance for output buffers, in positions in the list of receivers.
+/// While sending a push, the server prefetches the output buffer of the receiver this many positions ahead.
 const PREFETCH_BUFFERS_AHEAD: usize = 4;
-/// Prefetching is skipped for up to this many receivers. Such a small number of clients stays in the CPU
-/// cache anyway, and prefetching them would add 5% to the cost of a PUBLISH.
+/// Nothing is prefetched if a push has at most this many receivers. Such a small number of clients stays in
+/// the CPU cache anyway, and prefetching them would add 5% to the cost of a PUBLISH.
 const NO_PREFETCH_MAX_RECEIVERS: usize = 256;
 
 impl Server {
@@ -73,8 +73,8 @@ impl Server {
     fn append_pending_pushes(&mut self, client: &mut Client) {
         let start = client.output_end();
         let offset = match client.last_command {
-            // The client is receiving a message that it published itself, so the message depends only on the
-            // client's own writes.
+            // The client is receiving a message that it published itself. Hold the message only until the
+            // client's own writes are durable, because it depends on no other writes.
             Some(command) if command.has_flag(Flags::PUBSUB) => client.write_offset,
             _ => self.repl_stream.end_offset(),
         };

@@ -166,8 +166,8 @@ impl Server {
     pub(crate) fn limit_tracking_table(&mut self) {
         let max = self.config.tracking_table_max_keys;
         if self.tracking.key_count() <= max {
-            // This call evicts nothing. The number of evictions per call grows while the table stays over the
-            // limit, and this call resets that number.
+            // The table is within the limit, so `shrink` evicts nothing here. Call it anyway to reset its
+            // batch size, which grows while the table stays over the limit.
             self.tracking.shrink(max, &mut self.keyspace.rng);
             return;
         }

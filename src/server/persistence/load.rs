@@ -304,8 +304,8 @@ impl Server {
         let Some(command) = found.filter(|command| self.is_runnable(command, &args)) else {
             let (name, (path, at)) = (String::from_utf8_lossy(args.get(0)), loader.command_location());
             if loader.forwarded {
-                // This replica copied the command into its AOF from the primary's stream, although it did not
-                // know the command then either. The file is therefore not corrupt.
+                // A replica copies the primary's stream into its AOF verbatim, including commands that the
+                // replica does not know. The file is therefore not corrupt.
                 self.report_unknown_command(ClientRole::Internal, &name);
                 return Ok(());
             }

@@ -16,7 +16,7 @@ use crate::server::exec::admission::{Rejection, queued_commands};
 const MIN_SLICE_NS: u64 = 250_000;
 /// Maximum duration of one slice of the scan.
 const MAX_SLICE_NS: u64 = 1_000_000;
-/// A busy event loop spends this many times as long on clients as on the scan.
+/// The ratio of time spent on clients to time spent on the scan while the event loop is busy.
 const CLIENT_TIME_FACTOR: u64 = 3;
 /// Number of entries between clock reads.
 const ENTRIES_PER_STEP: usize = 16;

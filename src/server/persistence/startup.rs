@@ -219,8 +219,8 @@ fn other_ports_with_data(config: &Config) -> BTreeSet<u16> {
     ports
 }
 
-/// Returns the AOF manifests in the data directory that the server does not use. They come from an extracted
-/// backup, or from an earlier `appendfilename` or `appenddirname`.
+/// Returns the unused AOF manifests in the data directory. Such manifests come from an extracted backup, or
+/// from an earlier value of `appendfilename` or `appenddirname`.
 fn other_manifests(config: &Config) -> Vec<PathBuf> {
     let own = aof_dir_in(config.dir.clone(), config).manifest_path();
     let dirs = subdirectories(&config.dir).filter(|dir| !dir.ends_with(&config.backupdirname));

@@ -89,8 +89,8 @@ impl Server {
         is_forced
     }
 
-    /// Returns true if this server is a primary. A cluster node checks the topology, which still names the
-    /// node for a short time after it has stepped down as Raft leader.
+    /// Returns true if this server is a primary. A cluster node checks the topology. After the node has
+    /// stepped down as Raft leader, the topology still lists it as primary for a short time.
     fn is_recorded_as_primary(&self) -> bool {
         match &self.cluster {
             Some(cluster) => cluster.topology().is_primary(cluster.my_id()),
