@@ -1,5 +1,6 @@
-//! Connects the search indexes, which the `search` module implements, to the rest of the server: background
-//! work, the expiry of TEMPORARY indexes, and the ACL check on the prefixes of an index.
+//! Connects the search indexes to the rest of the server. This module runs their background work, expires
+//! TEMPORARY indexes, and checks the key prefixes of an index against a user's ACL. The indexes themselves
+//! are in `crate::search`.
 
 use super::Server;
 use crate::acl::{Denial, DenialReason, User};
@@ -17,9 +18,9 @@ impl Server {
         self.search.has_background_work() && !self.is_loading()
     }
 
-    /// Runs the background work of the indexes, which scans keys, inserts vectors into the vector graph and
-    /// purges deleted documents. This work gets only half a time slice, because a query can use a whole slice
-    /// in the same event-loop iteration.
+    /// Runs the background work of the indexes: scanning keys, inserting vectors into the vector graph and
+    /// purging deleted documents. This work gets only half a time slice, because a query can use a whole
+    /// slice in the same event-loop iteration.
     #[inline(never)]
     pub(super) fn run_index_slice(&mut self) {
         self.enter_unit();
@@ -90,8 +91,9 @@ impl Server {
             id.and_then(|id| self.search.get(id)).is_none_or(|it| allows(&it.schema().prefixes, may_delete))
         };
         // Check the name both as an index and as an alias, because one name can be both. If it is both, the
-        // alias commands act on the alias. The alias also matters when an index is created under its name,
-        // because the new index then receives the queries that went to the alias.
+        // alias commands act on the alias. A command that creates an index also needs the alias check: if the
+        // new index has the same name as an alias, the index takes over the queries that used to go to the
+        // alias.
         if !allows_index(self.search.find_name(db, name)) || !allows_index(self.search.find_alias(db, name)) {
             return denial(position);
         }

@@ -175,8 +175,8 @@ impl Server {
 
     /// Flushes and fsyncs the AOF. Returns true if the AOF contains every acknowledged write. The result can
     /// be true even after a write error, because such an error usually affects only writes that were never
-    /// acknowledged. The result is false if the error affects a write that was acknowledged while its flush
-    /// was postponed.
+    /// acknowledged. However, the server can acknowledge a write while a flush is postponed. If the error
+    /// keeps such a write out of the file, the result is false.
     fn final_aof_flush(&mut self) -> bool {
         if self.persistence.aof.is_open() {
             log::info!("Calling fsync() on the AOF file.");
@@ -201,9 +201,10 @@ impl Server {
     ///
     /// The rewrite is needed if the AOF has no base file yet, or if the AOF lacks writes that clients made
     /// while this server was a replica. The shutdown can usually save an RDB file instead of finishing the
-    /// rewrite. There are two exceptions, in which a primary exits only with FORCE: the rewrite that creates
-    /// the first base file is already running, or NOSAVE is set. NOSAVE must be respected, because a script
-    /// may be half done, or the operator may trust the AOF more than the dataset in memory.
+    /// rewrite. That fallback is not used if NOSAVE is set, or if the rewrite that creates the first base
+    /// file is already running. In those two cases, a primary exits only with FORCE. NOSAVE must be
+    /// respected, because a script may be half done, or the operator may trust the AOF more than the dataset
+    /// in memory.
     fn can_abort_rewrite(&self, flags: ShutdownFlags) -> bool {
         let is_first = self.persistence.aof.state() == AofState::WaitRewrite;
         let is_needed = self.config.writes_aof() && self.persistence.aof.is_incomplete();

@@ -106,9 +106,9 @@ impl ReplyWriter for ClientReplyWriter<'_> {
 impl Server {
     // ---- Admission ----
 
-    /// Returns a variant of `command` whose flags match those that the script declares, such as `no-writes`.
-    /// `args` identifies the script. Admission checks use the variant's flags instead of the flags of
-    /// `command`.
+    /// A script can declare flags, such as `no-writes`. Returns the variant of `command` that has the
+    /// corresponding command flags. `args` identifies the script. Admission checks use the variant's flags
+    /// instead of the flags of `command`.
     #[cold]
     pub(super) fn script_variant(&self, command: &'static Command, args: &Args<'_>) -> &'static Command {
         let Handler::Script(_, source) = command.handler else { return command };
@@ -308,9 +308,9 @@ impl Server {
 
     /// Runs a command for the script. Afterward, the output buffer of `client` contains only that reply.
     fn run_for_script(&mut self, client: &mut Client, args: Args<'_>) {
-        // The AOF and replicas share one stream. Only one of the two `redis.set_repl` flags (`REPL_AOF` and
-        // `REPL_REPLICA`) can therefore take effect, and that flag controls propagation to both the AOF and
-        // the replicas. The replica flag is used if there is a backlog, and the AOF flag otherwise.
+        // The AOF and replicas share one stream. `redis.set_repl` therefore cannot control them separately,
+        // and a single flag decides whether a command is propagated to both. That flag is `REPL_REPLICA` if
+        // there is a backlog, and `REPL_AOF` otherwise.
         let has_backlog = self.repl_stream.backlog_size() > 0;
         let vm = self.scripting.scripts.vm();
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
@@ -499,8 +499,8 @@ impl Server {
         let call_start = self.resume_command(&client);
         let ended = if self.drive(step, true) { self.finish_calls(&mut client) } else { None };
         // The first part of the reply was already sent or dropped according to the CLIENT REPLY mode at the
-        // time of the first suspension. The rest of the reply must be treated the same way. If a later
-        // command of the transaction is CLIENT REPLY, the new mode therefore takes effect after EXEC.
+        // time of the first suspension. The rest of the reply must be treated the same way. A CLIENT REPLY
+        // later in the same transaction therefore takes effect only after EXEC.
         let initial_mode = self.scripting.suspended_reply_mode;
         let requested_mode = std::mem::replace(&mut client.reply_mode, initial_mode);
         match ended {

@@ -41,8 +41,8 @@ pub struct ScriptState {
     pub(crate) session: Option<Box<DebugSession>>,
     /// The child processes of forked debugging sessions.
     pub(crate) forked_sessions: Vec<Pid>,
-    /// True if an error has been written to the current script's reply, and the call has not yet been counted
-    /// as failed.
+    /// True if the current script's reply contains an error that still has to be counted as a failed call in
+    /// the command statistics.
     pub(crate) reply_has_error: bool,
     /// True if the Lua heap is currently limited by the request budget instead of by `lua-memory-limit`.
     pub(crate) is_limited_by_budget: bool,

@@ -23,7 +23,7 @@ pub(super) struct TestEnv {
     _guard: MutexGuard<'static, ()>,
 }
 
-/// Takes the lock that serializes file tests and changes to a new temporary directory, where the AOF is
+/// Takes the lock that serializes file tests. Then enters a new temporary directory, where the AOF is
 /// created.
 fn enter_temp_dir() -> (tempfile::TempDir, MutexGuard<'static, ()>) {
     let guard = exclusive();
@@ -41,8 +41,8 @@ fn start(options: &[(&str, &str)], background: Background) -> Server {
     start_at(options, background, START_MS)
 }
 
-/// Creates a server at the given Unix time. Loading its files is started, but makes no progress until the
-/// caller runs the event loop.
+/// Creates a server at the given Unix time. The server starts loading its files, but the load makes no
+/// progress until the caller runs the event loop.
 pub(super) fn create_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> Server {
     let mut config = Config::default();
     if let Ok(method) = std::env::var("AIKV_SNAPSHOT_METHOD") {
@@ -673,7 +673,8 @@ fn restart_restores_offset_under_previous_replid() {
         let restarted = || {
             let options = [("appendonly", "yes"), ("save", ""), ("aof-use-rdb-preamble", preamble)];
             let server = start(&options, Background::inline());
-            // The ID must change: the old process may have sent replicas writes that never reached its AOF.
+            // The ID must change, because the replicas may have received writes that never reached the AOF of
+            // the old process.
             let history = server.repl_stream.repl_ids();
             assert_ne!(Some(&history.replid), history.previous.as_ref().map(|(id, _)| id), "{preamble}");
             assert_eq!(

@@ -95,8 +95,8 @@ impl Server {
         replica.psync_reply.extend_from_slice(header.as_bytes());
     }
 
-    /// Starts the RDB child for the waiting replicas once no other child is running and any diskless sync
-    /// delay has passed.
+    /// Starts the RDB child for the waiting replicas. Does nothing while another child is running. A diskless
+    /// transfer may also have to wait for `repl-diskless-sync-delay`.
     pub(super) fn maybe_start_full_resync(&mut self) {
         let is_waiting = |replica: &Replica| matches!(replica.state, ReplicaState::WaitBgsaveStart(_));
         let Some(filter) =

@@ -64,9 +64,9 @@ impl Server {
         Some((ReplicaState::AofCatchUp(Box::new(catch_up)), None))
     }
 
-    /// Creates the backlog if there is none. If the stream had no consumer (sink) either, it has not recorded
-    /// the earlier writes. In that case the replication ID is also changed, to rule out a partial resync that
-    /// would miss them.
+    /// Creates the backlog if there is none. A stream with neither a backlog nor a consumer (sink) does not
+    /// record writes, so a partial resync could miss them. In that case this function also changes the
+    /// replication ID, which forces a full resync.
     fn ensure_backlog(&mut self) {
         if self.repl_stream.backlog_size() > 0 {
             return;

@@ -188,8 +188,8 @@ impl Server {
         LinkStep::Stop
     }
 
-    /// Moves the data files aside if the dataset may contain writes that no other server has, as on a former
-    /// primary. The full resync would otherwise destroy those writes.
+    /// Moves the data files aside if the dataset may contain writes that no other server has. This can happen
+    /// if this server used to be a primary. The full resync would otherwise destroy those writes.
     fn keep_data_before_full_resync(&mut self) -> io::Result<()> {
         if self.is_dataset_empty() {
             return Ok(());
@@ -306,8 +306,8 @@ impl Server {
         self.keyspace.drop_later(Box::new(databases), weight);
     }
 
-    /// Aborts the load of a full resync, if there is one, because the connection is gone. Only `swapdb`
-    /// preserves the old dataset.
+    /// Aborts the load of a full resync after the connection to the primary is lost or closed. Does nothing
+    /// if no such load is running. Only `swapdb` preserves the old dataset.
     pub(super) fn abort_full_resync(&mut self) {
         let Some(load) = self.load.take_if(|load| matches!(load.requester, LoadRequester::FullResync)) else {
             return;
@@ -347,10 +347,11 @@ impl Server {
         self.refresh_derived_state();
     }
 
-    /// Runs the last steps that can fail after an RDB has been loaded: checks that the database selected by
-    /// the primary exists, and installs the function libraries of a diskless load. On an error, the old
-    /// libraries remain. Under `swapdb`, the old dataset is still intact at this point. If it may contain
-    /// writes that no other server has, its data files are moved aside before the libraries are installed.
+    /// Runs the steps of a full resync that can still fail once the RDB is loaded. Checks that this server
+    /// has the database that the primary has selected. After a diskless load, also installs the function
+    /// libraries. On an error, the old libraries remain. Under `swapdb`, the old dataset is still intact at
+    /// this point. If that dataset may contain writes that no other server has, this function moves the data
+    /// files aside before installing the libraries.
     pub(crate) fn accept_full_resync(&mut self, load: &mut LoadJob) -> Result<(), String> {
         let (stream_db, libraries) = match &mut load.input {
             LoadInput::Rdb(rdb_load) => (rdb_load.stream_db(), None),

@@ -42,8 +42,8 @@ impl Server {
                 self.close_primary_link(link);
                 resume_from
             }
-            // This server was a primary. A partial resync is possible only if the current execution unit has
-            // not written anything, because its writes would have no replication offset yet.
+            // This server was a primary. Writes get a replication offset only when their execution unit ends.
+            // A partial resync is therefore possible only if the current unit has not written anything.
             None => {
                 let is_empty = self.repl_stream.is_pending_empty() && self.keyspace.changes.is_empty();
                 self.repl_stream.psync_point().filter(|_| is_empty)
