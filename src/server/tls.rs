@@ -14,7 +14,7 @@ impl Server {
         self.env.tls_expiries =
             self.env.tls.iter().flat_map(|_| tls::certificate_expiries(&self.config)).collect();
         self.env.tls_watch.mark_loaded(versions);
-        // Cached MIGRATE connections use the old certificates or no TLS.
+        // Close the cached MIGRATE connections, because they use either the old certificates or no TLS.
         self.env.migrate_conns = Default::default();
         self.env.request(NetOp::ReloadClusterTls);
         Ok(())

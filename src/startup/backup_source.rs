@@ -103,8 +103,8 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     let mut files = Vec::new();
     if has_data_files(root, config) {
-        // `root` is a data directory, so take only its own files and its AOF. A subdirectory may hold the
-        // dataset of another server, such as `./data/6379` below `.`.
+        // `root` is a data directory, so take only its own files and its AOF. A subdirectory, such as
+        // `data/6379`, may hold the dataset of another server.
         list_files(root, 1, &mut files)?;
         let is_aof = |path: &Path| has_suffix(path, ".manifest") || is_aof_part(path);
         files.retain(|path| path.parent() == Some(root) || is_aof(path));

@@ -175,8 +175,8 @@ fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
 /// reports that both exist.
 fn install(config: &Config, verified: &Verified) -> io::Result<()> {
     let (aof_dir, target) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
-    // Make the owner of the data directory the owner of the new RDB file. If root runs the restore, the
-    // service user must still be able to read the file.
+    // Give the new RDB file the same owner as the data directory. If root runs the restore, the service user
+    // must still be able to read the file.
     let dir = fs::metadata(&config.dir)?;
     let _ = chown(&verified.rdb, Some(dir.uid()), Some(dir.gid()));
     let mut kept = KeptDir::new(&config.dir, Clock::real().wall_ms() / 1000);

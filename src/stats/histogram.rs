@@ -67,7 +67,7 @@ impl Histogram {
         self.total
     }
 
-    /// Returns the duration in nanoseconds that `percent` percent of the values do not exceed.
+    /// Returns the duration at the given percentile, in nanoseconds. `percent` ranges from 0 to 100.
     pub(crate) fn percentile(&self, percent: f64) -> u64 {
         let rank = ((percent / 100.0 * self.total as f64).ceil() as u64).clamp(1, self.total.max(1));
         let mut seen = 0;

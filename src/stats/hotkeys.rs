@@ -1,7 +1,8 @@
 //! Hot-key tracking. A HOTKEYS session examines all commands or a random sample. Independently of any
 //! session, the server samples keys while the dashboard is open, by examining the commands in some of the
-//! event-loop iterations. Tracking costs nothing while it is off, because it shares the slow log's check of
-//! each command's duration. To see every command, tracking lowers the threshold of that check to 0.
+//! event-loop iterations. Tracking costs nothing while it is off, because it needs no check of its own. The
+//! server already compares the duration of each command with an internal threshold, to find candidates for
+//! the slow log. To see every command, tracking lowers that threshold to 0.
 
 use super::top_k::{TopK, WeightedKey};
 use aikv_sys::clock::{MonoMs, Now, UnixMs};
@@ -84,8 +85,8 @@ pub struct HotkeysSession {
     started_unix: UnixMs,
     started: MonoMs,
     ended: Option<MonoMs>,
-    /// While the session runs, this is the total CPU time of the process when the session started.
-    /// Afterwards, it is the CPU time used during the session.
+    /// While the session runs, this field holds a baseline: the CPU time that the process had used before the
+    /// session started. After the session ends, the field holds the CPU time used during the session.
     cpu_time: CpuTime,
     totals: SessionTotals,
     by_ns: TopK,
@@ -277,8 +278,8 @@ impl HotKeys {
         };
         session.totals.all.add(ns, bytes);
         session.in_sample = session.options.sample == 1 || session.rng.below(session.options.sample) == 0;
-        // If the session has run for its full duration, only stop counting here. `is_active` records the end
-        // of the session later.
+        // If the session has run for its full duration, stop counting, but do not mark the session as ended.
+        // `is_active` does that later.
         let max_duration_ms = session.options.duration_s * 1000;
         self.tracking = max_duration_ms == 0 || session.duration_ms(now) < max_duration_ms;
         session.in_sample || !session.options.slots.is_empty() || self.samples.is_some()

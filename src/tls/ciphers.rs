@@ -59,8 +59,9 @@ static TLS12: LazyLock<[NamedSuite; 6]> = LazyLock::new(|| {
 });
 
 /// Returns a copy of `suite` without a record limit. TLS 1.2 cannot update keys, so rustls closes a
-/// connection after 2^24 records. A busy client reaches that number within hours. The limit is calculated for
-/// full 16 KiB records, and other TLS implementations do not enforce it.
+/// connection after 2^24 records. A busy client reaches that number within hours. The limit is conservative,
+/// because it assumes that every record has the maximum size of 16 KiB. Other TLS implementations do not
+/// enforce the limit.
 fn without_record_limit(suite: &Tls12CipherSuite) -> Tls12CipherSuite {
     let CipherSuiteCommon { suite: name, hash_provider, .. } = suite.common;
     Tls12CipherSuite {

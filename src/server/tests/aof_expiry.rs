@@ -1,6 +1,6 @@
-//! Tests that load an AOF after the TTLs in it have passed. Every command must replay as it did while its
-//! keys and fields were alive, so that the result matches a server that never stopped. The tests use random
-//! command sequences and a fake clock.
+//! Tests that load an AOF after the TTLs in it have passed. During the replay, every command must have the
+//! same effect as when it first ran, even if its keys or fields have expired since then. The result must
+//! match a server that never stopped. The tests use random command sequences and a fake clock.
 
 use super::aof::{START_MS, TestEnv, create_at, query, start_at};
 use crate::client::ConnInfo;

@@ -235,8 +235,8 @@ fn enabling_aof_fails_while_another_server_uses_it() {
         assert!(query(&mut other, request).starts_with("-ERR"), "{request}");
     }
     assert_eq!(std::fs::read(MANIFEST).unwrap(), manifest);
-    // Keep the AOF open, as the server does while it sends a lagging replica data from the AOF. The other
-    // server must still be able to take over the AOF.
+    // Keep the AOF open, as the server does while a lagging replica catches up from the AOF. The other server
+    // must still be able to take over the AOF.
     let catch_up = env
         .server
         .persistence

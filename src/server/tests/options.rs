@@ -24,7 +24,8 @@ fn rejected_config_set_has_no_side_effects() {
     assert_eq!(query(&mut env.server, "SLOWLOG LEN"), ":0\r\n");
 }
 
-/// If encoding and decoding changed an address, the node would keep proposing the original address forever.
+/// A node proposes its configured address until the topology contains that address. If encoding and decoding
+/// changed the address, the two would never match, and the node would keep proposing forever.
 #[test]
 fn every_accepted_announce_address_round_trips() {
     for name in ["", "-", "--", ".", "a.b"] {
