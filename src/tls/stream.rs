@@ -162,7 +162,7 @@ enum PendingWrite<'a> {
 enum StepResult {
     /// Run the next step at once.
     Continue,
-    /// The session needs more ciphertext or more plaintext to send.
+    /// The session is waiting either for ciphertext from the peer or for plaintext from the caller.
     NeedsData,
     /// The peer has sent `close_notify`. Run the next step.
     PeerClosed,
@@ -286,7 +286,8 @@ impl<S> TlsStream<S> {
         self.may_have_more
     }
 
-    /// Returns the user names in `field` of the peer's certificate, if it presented one.
+    /// Returns the user names found in `field` of the peer's certificate. Returns `None` if the peer
+    /// presented no certificate.
     pub fn peer_names(&self, field: TlsAuthClientsUser) -> Option<Vec<Vec<u8>>> {
         let certificates = match &self.session {
             Session::Server(session) => session.peer_certificates(),

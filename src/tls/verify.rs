@@ -37,7 +37,8 @@ struct TrustedCa {
 }
 
 impl TrustStore {
-    /// Creates a store that trusts `certificates` and the certificates signed by the CAs among them.
+    /// Creates a store that trusts each of `certificates`. If one of them is a CA, the store also trusts the
+    /// certificates that this CA signed.
     ///
     /// # Errors
     /// Returns the index of the first invalid certificate and the reason.

@@ -48,7 +48,8 @@ pub struct Tracker {
     pub redirect_broken: bool,
     /// Whether CLIENT CACHING applies to the next command.
     pub caching: bool,
-    /// The BCAST prefixes. No prefix starts with another one, except that the empty prefix may be present.
+    /// The BCAST prefixes. No prefix starts with another one. The only exception is the empty prefix, which
+    /// matches every key and can be present alongside other prefixes.
     prefixes: BTreeSet<Box<[u8]>>,
     /// Approximate memory usage of `prefixes`.
     bytes: usize,
@@ -119,7 +120,8 @@ struct PrefixState {
 pub(crate) struct PrefixInvalidation {
     /// The clients that registered the prefix.
     pub clients: Vec<ClientId>,
-    /// The changed keys in sorted order, each with the client that changed it, if there was only one.
+    /// The changed keys in sorted order, each with the client that changed it. The client is `None` unless a
+    /// single client made all changes to the key.
     pub keys: Vec<(Box<[u8]>, Option<ClientId>)>,
 }
 
@@ -285,7 +287,8 @@ impl Tracking {
                 if state.keys.is_empty() {
                     self.dirty_prefixes.insert(prefix.clone());
                 }
-                // With several writers, NOLOOP must not suppress the invalidation for any of them.
+                // If a key has several writers, record none of them. Each writer needs the invalidation for
+                // the other writes, so NOLOOP must not suppress it.
                 let writer = state.keys.entry(key.into()).or_insert(by);
                 if *writer != by {
                     *writer = None;
@@ -329,7 +332,7 @@ impl Tracking {
     }
 }
 
-/// Checks that no new prefix overlaps another new one or one that the client already has.
+/// Checks that the new prefixes overlap neither each other nor the client's current prefixes.
 fn check_overlap(current: Option<&BTreeSet<Box<[u8]>>>, given: &[Box<[u8]>]) -> Result<(), PrefixOverlap> {
     let mut seen: BTreeSet<Box<[u8]>> = BTreeSet::new();
     for prefix in given {

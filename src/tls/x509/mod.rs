@@ -22,7 +22,8 @@ use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
 use x509_cert::time::Time;
 
-/// The string types that are accepted for a common name. Their ASCII characters are encoded as in UTF-8.
+/// The string types that are accepted for a common name. All of them encode ASCII characters the same way as
+/// UTF-8.
 const STRING_TAGS: [Tag; 4] = [Tag::Utf8String, Tag::PrintableString, Tag::TeletexString, Tag::Ia5String];
 
 /// The fields of an X.509 certificate (RFC 5280, section 4.1), borrowed from its DER encoding.
@@ -142,7 +143,7 @@ impl<'a> Certificate<'a> {
         Ok(uris)
     }
 
-    /// Returns a reader over the extensions, which is empty if there are none.
+    /// Returns a reader over the extensions. The reader is empty if the certificate has no extensions.
     fn extensions(&self) -> der::Result<SliceReader<'a>> {
         let mut fields = self.optional_fields.clone();
         for unique_id in [TagNumber(1), TagNumber(2)] {

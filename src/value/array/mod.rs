@@ -185,8 +185,8 @@ impl<'a> ArrayView<'a> {
         });
     }
 
-    /// Returns the statistics for `ARINFO`. A packed array has no slices, so it reports those that it would
-    /// have after conversion to a `SlicedArray`.
+    /// Returns the statistics for `ARINFO`. A packed array has no slices, so its statistics are computed from
+    /// a temporary `SlicedArray` with the same elements.
     pub(crate) fn slice_stats(self, limits: &ArrayLimits) -> SliceStats {
         match self {
             ArrayView::Packed(_) => self.to_sliced(limits).stats(),

@@ -1,5 +1,5 @@
-//! [`Slice`], the elements of an array whose indexes have the same high bits. The low bits of an index are
-//! its offset within the slice.
+//! [`Slice`], one part of an array. The indexes of all elements in a slice have the same high bits. The low
+//! bits of an index are its offset within the slice.
 
 use super::{ArrayLimits, visit_all};
 use crate::value::{Direction, ListpackValue};

@@ -7,8 +7,8 @@
 //! must remove the expired fields first. The caller must delete a key whose hash has become empty.
 //!
 //! - `table`: the hash table encoding. `listpack_ex`: the listpack with field TTLs.
-//! - `shape`: shared lists of field names. `shaped`: the encoding that uses them, which is reported and saved
-//!   as a listpack.
+//! - `shape`: shared lists of field names. `shaped`: the encoding that uses those lists. A shaped hash is
+//!   reported and saved as a listpack.
 
 mod listpack_ex;
 mod shape;
@@ -33,9 +33,11 @@ use shape::Shape;
 use shaped::ShapedBuilder;
 use std::collections::HashSet;
 
-/// The latest expire time of a field that an RDB file can hold: 48 bits of Unix time in ms (the year 10889).
+/// The latest field expire time that an RDB file can store. The format allows 48 bits of Unix time in ms,
+/// which last until the year 10889.
 pub(crate) const EXPIRY_MAX: i64 = (1 << 48) - 1;
-/// Number of random picks that may hit expired fields before falling back to a linear scan.
+/// Maximum number of attempts to pick an unexpired field at random. If every attempt hits an expired field,
+/// `HashView::random` falls back to a linear scan.
 const RANDOM_TRIES: u32 = 100;
 
 /// The thresholds at which a hash converts to a hash table (the `hash-max-listpack-*` options).
@@ -84,7 +86,7 @@ pub(crate) enum HashRepr<'a> {
     Table(&'a FieldTable),
 }
 
-/// A read-only view of a hash that hides the fields expired at a given time.
+/// A read-only view of a hash. The view hides the fields that are expired at a given time.
 #[derive(Clone, Copy)]
 pub struct HashView<'a> {
     repr: HashRepr<'a>,
@@ -315,8 +317,8 @@ impl<'a> HashView<'a> {
     }
 }
 
-/// Prefetches the memory that a lookup of `field` touches in a packed hash. The end of `bytes` should already
-/// be in the CPU cache.
+/// Prefetches the memory that a lookup of `field` touches in a packed hash. This function reads the end of
+/// `bytes` to identify the encoding, so that part should already be in the CPU cache.
 #[inline]
 pub(super) fn prefetch(bytes: &[u8], field: &[u8]) {
     match ShapedHash::new(bytes) {

@@ -161,7 +161,8 @@ struct ShapeRegistry {
     lookup: [AtomicU16; LOOKUP_SLOTS],
     /// Field lists that are not shapes yet. Each slot holds some hash bits and a request count.
     candidates: [AtomicU32; CANDIDATE_SLOTS],
-    /// Recently used shape IDs plus one. See [`recent_shape`].
+    /// Cache of recently used shapes. A slot holds the shape's ID plus one, or 0 if the slot is empty. See
+    /// [`recent_shape`].
     recent: [AtomicU16; RECENT_SLOTS],
     /// Maximum number of shapes.
     limit: usize,
@@ -253,8 +254,9 @@ pub(super) fn for_names<'n>(
     SHAPES.for_names(names)
 }
 
-/// Returns the shape last recorded for `key`. The result is only a guess, because the caller computes `key`
-/// before it has read all the field names. The caller must verify that the shape matches.
+/// Returns the shape last recorded in the cache slot for `key`, a hash code of the first field name and the
+/// listpack length. The result is only a guess, because different field lists can map to the same slot. The
+/// caller must verify that the shape matches.
 pub(super) fn recent_shape(key: u64) -> Option<&'static Shape> {
     let id = SHAPES.recent[key as usize % RECENT_SLOTS].load(Relaxed).checked_sub(1)?;
     Some(by_id(id))
