@@ -498,7 +498,8 @@ mod tests {
     fn sparse_converts_to_dense_at_size_or_value_limit() {
         let mut bytes = empty();
         assert_eq!(raise(&mut bytes, 20, 5, 1), Ok(true));
-        // Zeros, the register, zeros: 4 bytes of runs.
+        // Three runs follow the header: ZERO (1 byte), VAL for the raised register (1 byte) and XZERO (2
+        // bytes).
         assert_eq!(bytes.len(), HEADER_BYTES + 4);
         assert_eq!(raise(&mut bytes, 20, 5, 2), Ok(true));
         assert_eq!(encoding(&bytes), Some(HllEncoding::Sparse));

@@ -105,7 +105,8 @@ pub(crate) fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
-/// Pushes elements one after another. At the front, the last element becomes the head, as with `LPUSH`.
+/// Pushes elements one after another. If `end` is the front, the last of `elements` becomes the head of the
+/// list, as with `LPUSH`.
 pub fn push<'a>(
     entry: &mut Entry,
     limits: &QuicklistLimits,

@@ -420,8 +420,8 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
     }
 }
 
-/// Returns true if the value has more than `threshold` separate allocations. That number determines the cost
-/// of freeing or defragmenting it. Redis: `lazyfreeGetFreeEffort`.
+/// Returns true if the value has more than `threshold` separate allocations. The number of allocations
+/// determines the cost of freeing or defragmenting the value. Redis: `lazyfreeGetFreeEffort`.
 pub(crate) fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
     let effort = match entry.payload() {
         Payload::Object(Object::List(list)) => list.node_count(),

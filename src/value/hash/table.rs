@@ -44,8 +44,8 @@ impl FieldTable {
         self.expire_index.len()
     }
 
-    /// Sets a field and returns true if it is new. If `expiry` is `None`, an existing field keeps its TTL;
-    /// otherwise the inner `Option` is the new expire time, with `Some(None)` removing the TTL.
+    /// Sets a field and returns true if it is new. If `expiry` is `None`, an existing field keeps its TTL.
+    /// `Some(None)` removes the TTL, and `Some(Some(time))` sets the expire time.
     pub fn set(&mut self, name: &[u8], value: &[u8], expiry: Option<Option<i64>>) -> bool {
         let hash = hash_bytes(name);
         let Some(mut field) = self.fields.get_mut(hash, name) else {
@@ -112,9 +112,9 @@ impl FieldTable {
         self.fields.memory_bytes() + self.expire_index.len() * size_of::<(i64, u64)>() * 4 / 3
     }
 
-    /// Defragments one bucket of fields; see `Dict::defrag_step`. The first step also rebuilds the expire
-    /// index if it is small. The index refers to a field by the hash code of its name, so the index stays
-    /// valid when a field moves.
+    /// Defragments one bucket of fields; see `Dict::defrag_step`. If the expire index is small and
+    /// fragmented, the first step also rebuilds the index. The index refers to a field by the hash code of
+    /// its name, so the index stays valid when a field moves.
     pub fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> u64 {
         if cursor == 0 {
             rebuild_set(&mut self.expire_index, defragger);

@@ -203,8 +203,9 @@ pub(super) fn change_cost(keys: Option<&Arc<ObjectKeys>>, added: usize) -> CopyC
     }
     let bytes: usize = names.iter().map(|name| name.bytes().len()).sum();
     let steps = CHANGE_STEPS + names.len() * KEY_COPY_STEPS + PASSES_PER_CHANGE * bytes / BYTES_PER_STEP;
-    // Memory grows only when a long, shared list is copied. The copy of a short list is interned again, and
-    // the copy of an unshared list replaces the original.
+    // Memory grows only when a long, shared list is copied. The copy of a short list is interned again, so
+    // objects that receive the same change share one copy. The copy of an unshared list replaces the
+    // original, which is freed.
     let is_duplicated = is_shared && (names.len() >= SHARED_MAX || bytes > SHARED_BYTES_MAX / 2);
     let copy_bytes = if is_duplicated { bytes + size_of_val(names) } else { 0 };
     CopyCost { steps, bytes: size_of::<JsonString>() + copy_bytes }

@@ -37,8 +37,9 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-/// Maximum nesting depth of a document. Text from a client is limited to 128 levels, but a document gets
-/// deeper when such text is inserted at a nested path or when it is loaded from an RDB.
+/// Maximum nesting depth of a document. Text from a client is limited to 128 levels, but inserting such text
+/// at a nested path can make a document deeper than that. A document that is loaded from an RDB can also be
+/// deeper.
 pub(crate) const DEPTH_MAX: usize = 256;
 
 /// A JSON or JSONPath error, holding the error text for the client.

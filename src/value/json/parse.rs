@@ -22,7 +22,8 @@ pub(crate) fn parse_exact(text: &str) -> Result<Node, JsonError> {
     Ok(node)
 }
 
-/// Parses a document from an RDB, an AOF or a primary, which may be nested more deeply than client input.
+/// Parses a document from an RDB, an AOF or a primary. Such a document may be nested more deeply than client
+/// input.
 pub(crate) fn parse_stored(text: &str) -> Result<Node, JsonError> {
     let mut source = Deserializer::from_str(text);
     source.disable_recursion_limit();

@@ -100,7 +100,8 @@ pub(crate) enum PathSegment {
     Key(JsonString),
 }
 
-/// The concrete path from the root to one node, which can be resolved again after the document has changed.
+/// The concrete path from the root to one node. The path can be resolved again after the document has
+/// changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeLocation(pub Vec<PathSegment>);
 

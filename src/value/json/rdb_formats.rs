@@ -102,7 +102,8 @@ impl<'b> CborReader<'b> {
 
     fn value(&mut self, depth: usize) -> Option<Node> {
         let (kind, low, number) = self.head()?;
-        // The document is saved as text, so it must not be deeper than the text parser allows.
+        // This server will save the document as JSON text and must be able to load that text again. The depth
+        // limit of the text parser therefore applies to CBOR too.
         if depth >= DEPTH_MAX && matches!(kind, major::ARRAY | major::MAP | major::TAG) {
             return None;
         }
