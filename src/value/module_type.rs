@@ -60,7 +60,8 @@ pub enum ModuleField<'a> {
 
 /// Reads the fields of a module value one at a time, so that loading needs no second copy of a large value.
 ///
-/// Each method returns `None` at the end of the value, if the input fails, or if the field has another type.
+/// Each method returns `None` if no field is left, if reading fails, or if the field has a different type
+/// than the method expects.
 pub trait FieldReader {
     fn next_field(&mut self) -> Option<ModuleField<'static>>;
 

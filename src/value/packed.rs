@@ -44,8 +44,8 @@ pub(super) fn payload(bytes: &[u8]) -> NewPayload<'_, Object> {
     }
 }
 
-/// Hashes a normalized listpack element. Integers are hashed in binary form. Hash tables hash an integer's
-/// text instead, so the two hashes differ.
+/// Hashes a normalized listpack element. Integers are hashed in binary form. A hash table uses the hash of an
+/// integer's decimal text instead, so the two hashes differ.
 #[inline]
 pub(super) fn hash_value(value: ListpackValue<'_>) -> u64 {
     match value {

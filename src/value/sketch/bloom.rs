@@ -35,10 +35,12 @@ const LN_2_SQUARED: f64 = 0.480_453_013_918_201;
 /// Any error rate underflows to 0 before it has been halved this many times. Each new sub-filter halves the
 /// error rate, so this bounds the number of sub-filters and the number of hashes.
 const MAX_HALVINGS: usize = 1100;
-/// Limits loaded counts, so that their sums cannot overflow.
+/// The highest capacity or item count that a loaded sub-filter may have. This limit keeps the sums over all
+/// sub-filters from overflowing.
 const MAX_COUNT: u64 = 1 << 48;
-/// Minimum size of a sub-filter whose bits are prefetched. Prefetching hashes each item a second time. That
-/// does not pay off for a smaller sub-filter, which is probably in the CPU cache.
+/// The bits of a sub-filter are prefetched only if the sub-filter has at least this size. A prefetch requires
+/// hashing the item a second time. That does not pay off for a smaller sub-filter, which is probably in the
+/// CPU cache.
 const MIN_PREFETCHED_BYTES: usize = 256 << 10;
 
 /// The parameters of a new filter.

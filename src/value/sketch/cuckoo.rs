@@ -110,8 +110,8 @@ impl SubFilter {
         start..start + self.bucket_size
     }
 
-    /// Returns the indexes of the slots in both buckets that have this content. If the two buckets are the
-    /// same, each slot appears twice, as in RedisBloom.
+    /// Searches both buckets and returns the indexes of the slots that hold `content`. If the two buckets are
+    /// the same, each slot appears twice, as in RedisBloom.
     fn matches(&self, placement: Placement, content: u8) -> impl Iterator<Item = usize> {
         let both = self.bucket(placement).chain(self.bucket(placement.alternate()));
         both.filter(move |slot| self.slots[*slot] == content)

@@ -18,17 +18,19 @@ use super::Object;
 use super::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue};
 use aikv_sys::defrag::Defragger;
 
-/// The largest array that a command may allocate. This limit also applies to replicas.
+/// The size of the largest array that a command may allocate. This limit is fixed, so it also applies to the
+/// commands that a replica receives from its primary.
 const MAX_ARRAY_BYTES: u64 = u32::MAX as u64;
 const PARTS_PER_DEFRAG_STEP: usize = 100;
 
-/// The operations from which a sketch gets its implementation of [`ModuleValue`].
+/// The operations that every sketch provides. A blanket implementation builds [`ModuleValue`] on top of them.
 pub(crate) trait Sketch: Clone + Send + Sync + 'static {
     const TYPE: &'static ModuleType;
     /// The encoding version that [`Sketch::encode`] writes.
     const VERSION: u16;
 
-    /// Reads untrusted fields of a version up to [`Sketch::VERSION`]. Returns `None` if they are invalid.
+    /// Builds a sketch from untrusted fields. `version` is their encoding version and is at most
+    /// [`Sketch::VERSION`]. Returns `None` if the fields are invalid.
     fn decode(version: u16, input: &mut dyn FieldReader) -> Option<Self>;
     fn encode(&self, emit: &mut dyn FnMut(ModuleField<'_>));
     /// Returns the size of all allocations that the sketch owns.

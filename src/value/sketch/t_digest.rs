@@ -56,8 +56,9 @@ fn sort(centroids: &mut [Centroid]) {
 }
 
 /// Merges neighboring centroids as long as the combined weight stays within a limit. The limit is
-/// proportional to `q * (1 - q)`, where q is the quantile, and must hold at both ends of the combined
-/// centroid. The limit is 0 at the quantiles 0 and 1, so the first and the last centroid never grow.
+/// proportional to `q * (1 - q)`, where q is a quantile. The combined centroid covers a range of quantiles,
+/// and its weight must be within the limit at both ends of that range. The limit is 0 at the quantiles 0 and
+/// 1, so the first and the last centroid never grow.
 fn merge_neighbors(centroids: &mut Vec<Centroid>, compression: f64, total: f64) {
     sort(centroids);
     let scale = compression / (TAU * total * total.ln());

@@ -208,8 +208,9 @@ fn top_k_finds_frequent_items_among_rare_ones() {
     assert_eq!(items, [b"0", b"1", b"2"]);
 }
 
-/// Most single additions in this test change no cell. The test therefore also shows that an addition draws
-/// new random numbers even if the previous addition changed no cell.
+/// Most single additions in this test change no cell. If the next addition reused the random numbers of such
+/// an addition, the cell would stop decaying. The test therefore also shows that each addition draws new
+/// random numbers.
 #[test]
 fn large_increments_decay_a_cell_like_single_additions() {
     const OWNER_COUNT: u32 = 20;

@@ -44,7 +44,7 @@ struct Counter {
 #[derive(Clone, Default)]
 struct HeapEntry {
     counter: Counter,
-    /// `None` until k different items have been added.
+    /// `None` if the entry is still unused. A new heap consists of k unused entries.
     item: Option<Box<[u8]>>,
 }
 

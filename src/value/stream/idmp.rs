@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 type Name = Arc<[u8]>;
 
-/// Limits on how long and how many idempotency records are kept.
+/// Limits on the age and the number of idempotency records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdmpRetention {
     /// Maximum age of a record.
