@@ -141,7 +141,7 @@ pub(crate) fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut 
     let len = len.max(old);
     if len > INLINE_MAX {
         if !matches!(entry.payload(), Payload::Blob(_)) {
-            // A large zeroed allocation comes from the kernel without touching its pages.
+            // The kernel provides large allocations already zeroed, so the padding need not be written.
             let mut blob = Blob::zeroed(len);
             blob.make_mut()[..old].copy_from_slice(bytes(entry, &mut Digits::default()));
             entry.set_payload(ValueType::String as u8, NewPayload::Blob(blob));

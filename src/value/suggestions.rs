@@ -15,7 +15,7 @@ pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::Suggestions, 
 const VERSION: u16 = 1;
 /// The approximate cost of one string in the tree, in addition to its text.
 const OVERHEAD_BYTES: usize = 96;
-/// The weight of a string that equals the prefix, which ranks that string first.
+/// A string that equals the prefix gets this weight, so that it ranks first.
 const EXACT_MATCH_WEIGHT: f32 = i32::MAX as f32;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -384,9 +384,10 @@ impl Stream {
         }
     }
 
-    /// Rebuilds the last node without its deleted entries, so that their IDs can be used again. Whether a
-    /// deleted entry is still stored depends on the node size, which can differ on a replica. Without this
-    /// rebuild, reusing an ID could therefore have a different result on the replica.
+    /// Rebuilds the last node without its deleted entries, so that their IDs can be used again. An ID cannot
+    /// be reused while its deleted entry is still stored. How long a deleted entry stays stored depends on
+    /// the node size, which can differ on a replica. Without this rebuild, reusing an ID could therefore have
+    /// different results on the primary and the replica.
     fn compact_last_node(&mut self) {
         let Some((master, _)) = self.nodes.tail() else { return };
         let bytes = |value: ListpackValue<'_>| value.bytes(&mut DigitBuffer::default()).to_vec();
@@ -551,8 +552,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Sets the metadata from an RDB. The first ID and the length are derived from the nodes instead. Old
-    /// Redis versions could store a length that is too high.
+    /// Sets the metadata from an RDB, except for the first ID and the length, which are derived from the
+    /// loaded nodes. The saved length can be too high in files from old Redis versions.
     ///
     /// # Errors
     /// Fails if the loaded nodes contradict `meta`: they have no entries although `meta.len` is positive,
@@ -575,7 +576,7 @@ impl Stream {
         self.nodes.defrag_step(from, defragger)
     }
 
-    /// Defragments some consumers of a group, starting at `slot`. The first step also moves the list of
+    /// Defragments some consumers of a group, starting at `slot`. The first step also defragments the list of
     /// groups. Returns the group and slot at which to resume, or `None` when done.
     pub(super) fn defrag_group(
         &mut self,

@@ -29,7 +29,7 @@ pub(crate) struct RemovedIds {
 }
 
 impl Stream {
-    /// Returns true if some group has not yet read or acknowledged the entry.
+    /// Returns true if any group has not read the entry yet, or still has the entry in its PEL.
     pub(crate) fn is_referenced(&self, id: StreamId) -> bool {
         self.groups.iter().any(|group| group.last_id < id || group.get_pending(id).is_some())
     }

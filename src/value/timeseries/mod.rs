@@ -8,8 +8,8 @@ use aikv_timeseries::file::{self, FieldSink, FieldSource};
 
 pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::TimeSeries, name: "TSDB-TYPE", load };
 
-/// Returns the series in an entry. If the entry holds a core type such as a string, only the entry's type tag
-/// is read.
+/// Returns the series in an entry, or `None` if the entry holds another type. The type tag is checked first,
+/// so rejecting a core type such as a string does not read the value.
 #[inline]
 pub(crate) fn view(entry: &Entry) -> Option<&Series> {
     if entry.kind() == ValueType::TimeSeries.tag() { module_type::view(entry) } else { None }

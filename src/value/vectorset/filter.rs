@@ -6,7 +6,8 @@ use super::attributes::{Attributes, Value};
 use crate::budget::{BYTES_PER_STEP, Budget};
 use aikv_sys::util::num::parse_f64;
 
-/// The work per element that is not charged to the request budget. Ordinary filters need less.
+/// For each element, this many evaluation steps are free: they are not charged to the request budget.
+/// Ordinary filters need fewer steps.
 const FREE_STEPS: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -87,7 +88,8 @@ pub(crate) struct Filter {
 /// A malformed expression.
 #[derive(Debug)]
 pub(crate) struct SyntaxError<'a> {
-    /// The text from the invalid token on, or the entire expression if its structure is wrong.
+    /// The rest of the expression, starting at the invalid token. If the structure of the expression is
+    /// wrong, this is the entire expression.
     pub near: &'a [u8],
 }
 

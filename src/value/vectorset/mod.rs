@@ -34,7 +34,7 @@ pub(crate) const DEFAULT_BUILD_EF: usize = 200;
 /// The average size of an entry of [`VectorSet::ids`], including spare room in the nodes of the tree.
 const NAME_ENTRY_BYTES: usize = 36;
 
-/// The properties of a set that its first `VADD` determines.
+/// The properties that the first `VADD` fixes for a set.
 #[derive(Clone, Copy)]
 pub(crate) struct Shape {
     /// The dimension after any projection.

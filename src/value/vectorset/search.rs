@@ -53,10 +53,11 @@ pub(crate) struct Query {
     pub count: usize,
     /// The number of candidates in the graph search. `None` requests an exact scan.
     pub ef: Option<usize>,
-    /// Results have a score of at least one minus this value.
+    /// The search drops results whose score is below `1 - epsilon`.
     pub epsilon: Option<f64>,
     pub filter: Option<Filter>,
-    /// Limits a filtered search to the neighbors of about this many elements.
+    /// A filtered search visits at most about `filter_effort * 2 * M` elements, where `2 * M` is the number
+    /// of links per element on level 0.
     pub filter_effort: Option<usize>,
 }
 
@@ -99,8 +100,8 @@ impl SetSearch {
         SetSearch(Box::new(State { query, search, set_uid: set.uid, changes_at_start: set.changes.total }))
     }
 
-    /// Continues the search for about `steps` times 10 ns. If evaluating the filter exceeds the budget, the
-    /// results are incomplete.
+    /// Continues the search for about `steps` budget steps, each of which takes roughly 10 ns. If evaluating
+    /// the filter exceeds the budget, the results are incomplete.
     pub(crate) fn step(mut self, set: &VectorSet, budget: &Budget, steps: usize) -> SearchStep {
         if set.uid != self.0.set_uid {
             return SearchStep::Outdated;

@@ -262,8 +262,8 @@ pub(crate) fn remove_range(
     removed
 }
 
-/// Converts a result that was built as a tree to a listpack if it fits. `longest` is the length of the
-/// longest member. Redis: `zsetConvertToListpackIfNeeded`.
+/// Converts a sorted set from the tree encoding to a listpack if the set is within `limits`. `longest` is the
+/// length of the longest member. Redis: `zsetConvertToListpackIfNeeded`.
 #[cfg(test)]
 pub(crate) fn maybe_convert_to_listpack(entry: &mut Entry, limits: &ZsetLimits, longest: usize) {
     let ZsetView::Skiplist(set) = view(entry) else { return };
