@@ -59,7 +59,7 @@ impl Server {
     }
 
     /// Creates and starts the first Raft members of an empty node. The members are written to disk before
-    /// they run. Otherwise, a member could vote and then be created anew after a restart, with no record of
+    /// they run. Otherwise, a member could vote and then be recreated after a restart, with no record of
     /// its vote.
     pub(super) fn start_first_members(&mut self, members: Vec<RecoveredMember>) -> io::Result<()> {
         if let Some(EmptyState { bootstrap, .. }) = self.formation.empty.as_deref() {
