@@ -237,9 +237,9 @@ fn parse_fields(args: Args<'_>, at: usize, bad_count: CmdError) -> Result<usize,
     Ok(at + 2)
 }
 
-/// Moves any options that follow the fields in front of FIELDS, where `handler` expects them, and then runs
-/// `handler`. Redis 8.4 and later accept options after the fields, and propagate such a command without
-/// reordering its arguments. `width` is the number of arguments per field.
+/// Runs `handler`, which expects the options to come before FIELDS. If any options follow the fields, first
+/// moves them to that position. Redis 8.4 and later accept options after the fields, and propagate such a
+/// command without reordering its arguments. `width` is the number of arguments per field.
 fn with_options_first(ctx: &mut Ctx<'_>, width: usize, handler: DataFn) -> CmdResult {
     let Some(args) = move_trailing_options(ctx.args, width) else { return handler(ctx) };
     ctx.with_args(args.as_args(), handler)

@@ -56,7 +56,7 @@ fn replay_skips_superseded_segment_and_flags_truncated_tail() {
     wal.write(&entries(1001..1003)).expect("write");
     let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
     assert_eq!((log.base, log.last_id().index.0, log.lost_tail), (last_included, 1002, false));
-    // The truncated record may have been acknowledged.
+    // Truncate the last record. That record may have been acknowledged, so replay must set `lost_tail`.
     let last = wal.segments.last().expect("active segment").path.clone();
     let bytes = fs::read(&last).expect("read file");
     fs::write(&last, &bytes[..bytes.len() - 3]).expect("truncate segment");
@@ -119,12 +119,12 @@ fn offloaded_entries_use_no_heap_and_stay_readable() {
         wal.write(&write).expect("write");
         offloaded.extend(wal.take_offloaded());
     }
-    // Starting a new segment offloads the rest of the previous one.
+    // Starting a new segment maps the remaining payloads of the previous one.
     wal.start_segment(log.last_id()).expect("write");
     offloaded.extend(wal.take_offloaded());
     assert_eq!(offloaded.last().map(|(log_id, _)| *log_id), Some(log.last_id()));
     let all = log.heap_bytes();
-    // A new leader overwrites some of the entries before they are offloaded.
+    // A new leader overwrites some of the entries before the log switches to the mapped payloads.
     log.apply_batch(&write(10_000..20_002, 2));
     log.offload(offloaded);
     assert!(all > 20_000_000 && log.heap_bytes() < 13_000_000, "{} of {all}", log.heap_bytes());
@@ -198,7 +198,8 @@ struct NodeDir {
 }
 
 impl NodeDir {
-    /// `data_members` is the size of the shard. `policy` applies to each of the entries.
+    /// `data_members` is the size of the shard. `policy` is the fsync policy under which entries 2 to 5 are
+    /// written.
     fn new(data_members: u64, policy: FsyncPolicy) -> NodeDir {
         let dir = tempfile::tempdir().expect("temp dir");
         let joining = JoiningNode { shard_id: ShardId::new(11), ..JoiningNode::example("a", 1, Vec::new()) };

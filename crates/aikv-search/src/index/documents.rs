@@ -25,7 +25,7 @@ use crate::analysis::Language;
 /// The statistics of a document's text that scorers use to normalize a score.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) struct Norms {
-    /// The number of words, multiplied by the weights of their fields.
+    /// The weighted word count: each word counts with the weight of its field.
     pub(crate) length: u32,
     pub(crate) max_frequency: u32,
 }

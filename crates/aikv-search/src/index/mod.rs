@@ -193,7 +193,8 @@ impl Index {
         self.documents.metadata(id).language.unwrap_or(self.schema.language)
     }
 
-    /// The score has single precision as in Redis, because the rounding is visible in replies.
+    /// Returns the score rounded to single precision. Redis rounds it in the same way, and replies would
+    /// otherwise differ from those of Redis.
     #[inline]
     pub fn document_score(&self, id: DocId) -> f64 {
         f64::from(self.documents.metadata(id).score.unwrap_or(self.schema.score as f32))
