@@ -441,8 +441,8 @@ pub fn set_background_thread(on: bool) -> bool {
     // priority, the purge thread would stall the event loop for milliseconds if the two shared a core.
     let set = move || {
         crate::process::lower_thread_priority();
-        // This thread frees memory that the spawning thread allocated. Register the exit hook, so that those
-        // frees are subtracted from the used memory.
+        // This thread frees memory that the spawning thread allocated. Calling `publish` once makes the
+        // thread publish again when it exits, so that those frees are subtracted from the used memory.
         publish();
         write_ctl(c"background_thread", on)
     };

@@ -170,8 +170,8 @@ fn next_job(queue: &Receiver<Job>) -> Option<Job> {
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let run = move || {
         block_signals();
-        // This thread frees memory that other threads allocated. Register the exit hook, so that those frees
-        // are subtracted from the used memory.
+        // This thread frees memory that other threads allocated. Calling `publish` once makes the thread
+        // publish again when it exits, so that those frees are subtracted from the used memory.
         alloc::publish();
         work();
     };

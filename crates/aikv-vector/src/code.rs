@@ -14,7 +14,7 @@ const MIN_QUANTIZED_DIMENSIONS: usize = 32;
 const ROUNDING: f32 = 1e-5;
 /// At most this many bytes of a code are prefetched. The hardware prefetcher loads the rest of a longer code.
 const PREFETCHED_BYTES: usize = 512;
-/// How many nodes ahead of the current node `compare_each` prefetches codes.
+/// While comparing one node, `compare_each` prefetches the code of the node this many positions ahead.
 const PREFETCH_DISTANCE: usize = 3;
 
 /// A distance function. Smaller distances mean more similar vectors.

@@ -21,7 +21,7 @@ const RESCORE_COST: usize = 20;
 /// therefore replaced by a scan if its filter is expected to reject more than `index.len() / EXPANSION_COST`
 /// nodes.
 const EXPANSION_COST: usize = 64;
-/// How many nodes ahead of the current node a scan prefetches codes.
+/// While comparing one node, a scan prefetches the code of the node this many positions ahead.
 const PREFETCH_DISTANCE: u8 = 6;
 /// A scan collects this many contenders and then examines the most promising ones first. Their exact
 /// distances rule out most of the other contenders. Examining the contenders in scan order would need many

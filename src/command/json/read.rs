@@ -42,9 +42,9 @@ fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node, budget: &Budget) -> Res
     select(path_arg, document, budget)?.first().copied().ok_or_else(|| path_arg.missing())
 }
 
-/// Calls `pass` to process the matches of a path. If the path has only one match, `pass` reads each value at
-/// most once. In that case, `pass` runs through `Budget::free_pass`, which can exempt the work from the
-/// budget.
+/// Calls `pass` to process the matches of a path. If there are several matches, they can overlap, so `pass`
+/// may read the same part of the document repeatedly. A single match is read only once. In that case, `pass`
+/// runs through `Budget::free_pass`, which can exempt the work from the budget.
 fn read_matches<T>(found: &[&Node], budget: &Budget, pass: impl FnOnce() -> T) -> T {
     if found.len() == 1 { budget.free_pass(pass) } else { pass() }
 }

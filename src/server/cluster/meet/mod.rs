@@ -23,8 +23,8 @@ use std::sync::atomic::Ordering;
 /// How long `CLUSTER MEET` tries before it fails.
 const MEET_TIMEOUT_MS: u64 = 10_000;
 
-/// The handshakes of this server. A standalone server can have handshakes too, because it stays standalone
-/// until the other server has passed all checks.
+/// The handshakes of this server. A standalone server can start a handshake too. Such a server switches to
+/// cluster mode during the handshake, after the other server has passed all checks.
 pub(crate) struct Meets {
     /// Random, and different for each process.
     process_id: String,
