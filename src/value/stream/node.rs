@@ -150,7 +150,8 @@ pub(super) struct NodeCursor<'a> {
     lp: &'a [u8],
     header: NodeHeader,
     master: StreamId,
-    /// Going forward, the offset of the next entry. Going backward, the offset just past it.
+    /// The cursor's offset, which lies between entries. `next` reads the entry that starts here, and `prev`
+    /// reads the entry that ends here.
     at: usize,
 }
 

@@ -35,8 +35,9 @@ pub fn matches_within(pattern: &[u8], text: &[u8], case: Case, max: usize) -> (b
     if text.is_empty() {
         return (pattern.is_empty(), 0);
     }
-    // Only the most recent star needs backtracking. Extending an earlier star could only make the rest of the
-    // pattern start later. Extending the most recent star already covers those later positions.
+    // Only the most recent star needs backtracking. If an earlier star consumed more text, the part of the
+    // pattern after the most recent star would be tried further along in the text. Backtracking on the most
+    // recent star already tries all of those positions.
     let (mut p, mut t) = (0, 0);
     let mut retry: Option<(usize, usize)> = None;
     let (mut stars, mut examined) = (0, 0);
