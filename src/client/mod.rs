@@ -416,6 +416,14 @@ impl Client {
         self.asking_until = self.commands + 1;
     }
 
+    /// Ends the effect of ASKING after a rejected command, which does not advance `commands`. ASKING stays in
+    /// effect inside a transaction.
+    pub(crate) fn end_asking(&mut self) {
+        if self.multi.is_none() {
+            self.asking_until = self.asking_until.min(self.commands);
+        }
+    }
+
     /// Returns true if ASKING applies to the command that is about to be admitted.
     pub(crate) fn is_asking_for_next_command(&self) -> bool {
         self.commands < self.asking_until

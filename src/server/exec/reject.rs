@@ -70,6 +70,7 @@ impl Server {
         if client.flags.is_tracking {
             self.end_caching(client, command);
         }
+        client.end_asking();
         RequestResult::Consumed
     }
 

@@ -207,3 +207,14 @@ fn asking_lasts_for_whole_transaction() {
     assert_eq!(client.line("EXEC"), Reply::Array(vec![Reply::Int(11), Reply::Int(12)]));
     assert_eq!(client.line("GET {alpha}1"), cluster.redirection("MOVED", 0));
 }
+
+#[test]
+fn asking_ends_with_a_rejected_command() {
+    let cluster = cluster_with_migrating_slot();
+    let mut client = cluster.nodes[1].connect();
+    for rejected in ["GET", "MGET {alpha}1 {alpha}2"] {
+        assert_eq!(client.line("ASKING"), Reply::Text("OK".into()));
+        assert!(matches!(client.line(rejected), Reply::Error(_)), "{rejected}");
+        assert_eq!(client.line("SET {alpha}1 misplaced"), cluster.redirection("MOVED", 0), "{rejected}");
+    }
+}
