@@ -37,7 +37,7 @@ fn run_seeds(default: u64, max_seeds: u64, scenario: fn(u64) -> Result<world::Si
 }
 
 /// Seeds that have exposed bugs.
-const REGRESSION_SEEDS: &[u64] = &[330, 367, 382, 878, 911, 1102, 2348, 2436, 120_687];
+const REGRESSION_SEEDS: &[u64] = &[330, 367, 382, 878, 911, 1102, 2348, 2436, 5642, 6631, 120_687];
 
 #[test]
 fn minority_recovers_with_forced_takeover() {

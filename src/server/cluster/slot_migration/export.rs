@@ -171,18 +171,20 @@ impl Server {
         let Some(to) = to.and_then(|migration| topology.primary_of(migration.target.shard_id)) else {
             return;
         };
+        let Some(sink) = cluster.shard.sink() else { return };
+        export.window.release_committed(self.repl_stream.end_offset(), self.repl_stream.fsynced_offset(sink));
         export.window.maybe_rewind(now);
         while let Some((offset, bytes)) = export.window.next_chunk() {
             cluster.send(ClusterRequest::Send { to: to.clone(), message: export.chunk(offset, bytes, None) });
         }
-        match export.state.advance(&export.cursor, &export.window, now) {
-            Some(CutoverStep::Start) => {
-                cluster.routing.pause_slots(&export.ranges);
-                self.send_final_chunk(export, to);
+        while let Some(step) = export.state.advance(&export.cursor, &export.window, now) {
+            match step {
+                CutoverStep::Start => {
+                    self.with_cluster(|cluster| cluster.routing.pause_slots(&export.ranges))
+                }
+                CutoverStep::SendFinalChunk => self.send_final_chunk(export, to),
+                CutoverStep::Abort => self.abort_cutover(export),
             }
-            Some(CutoverStep::ResendFinalChunk) => self.send_final_chunk(export, to),
-            Some(CutoverStep::Abort) => self.abort_cutover(export),
-            None => {}
         }
     }
 

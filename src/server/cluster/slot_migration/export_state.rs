@@ -19,7 +19,7 @@ enum Phase {
     /// Streaming keys and writes.
     Streaming { earliest_cutover: MonoMs },
     /// Requests for the slots are postponed for the cutover.
-    Paused { since: MonoMs, final_chunk_sent: MonoMs },
+    Paused { since: MonoMs, final_chunk_due: MonoMs },
     /// Waiting for the result of the proposal that invalidates the cutover attempt. Requests remain
     /// postponed.
     Aborting { proposal_id: ProposalId },
@@ -27,9 +27,10 @@ enum Phase {
 
 /// The source's next action in a cutover.
 pub(super) enum CutoverStep {
-    /// Pause the slots and send the final chunk.
+    /// Pause the slots.
     Start,
-    ResendFinalChunk,
+    /// Send or retransmit the final chunk.
+    SendFinalChunk,
     /// Propose invalidating the attempt.
     Abort,
 }
@@ -98,17 +99,16 @@ impl ExportState {
                 if now < *earliest_cutover || window.unacked().len() as u64 > threshold {
                     return None;
                 }
-                self.phase = Phase::Paused { since: now, final_chunk_sent: now };
+                self.phase = Phase::Paused { since: now, final_chunk_due: now };
                 Some(CutoverStep::Start)
             }
             Phase::Paused { since, .. } if self.needs_restart || now > since.plus_ms(CUTOVER_TIMEOUT_MS) => {
                 Some(CutoverStep::Abort)
             }
-            Phase::Paused { final_chunk_sent, .. }
-                if now >= final_chunk_sent.plus_ms(RETRANSMIT_INTERVAL_MS) =>
-            {
-                *final_chunk_sent = now;
-                Some(CutoverStep::ResendFinalChunk)
+            // The target ignores a final chunk that arrives before the rest of the stream.
+            Phase::Paused { final_chunk_due, .. } if now >= *final_chunk_due && window.is_released() => {
+                *final_chunk_due = now.plus_ms(RETRANSMIT_INTERVAL_MS);
+                Some(CutoverStep::SendFinalChunk)
             }
             Phase::Paused { .. } | Phase::Aborting { .. } => None,
         }

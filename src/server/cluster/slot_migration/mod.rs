@@ -1,7 +1,7 @@
 //! Atomic slot migration: the server moves whole slots to another shard, without ASK redirects.
 //!
 //! 1. The source primary streams each key as a RESTORE command, followed by later writes to the keys it has
-//!    sent. The source keeps serving the slots.
+//!    sent. The source keeps serving the slots, and sends only data that its shard has committed.
 //! 2. The target primary records `BeginImport` in the topology and applies the stream. Its shard commits
 //!    these writes like any others, but the keys are hidden from clients.
 //! 3. When little is left to send, the source postpones requests for the slots and sends a final chunk.

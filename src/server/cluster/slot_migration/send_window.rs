@@ -1,5 +1,6 @@
 //! The byte stream of a slot export, with flow control and retransmission.
 
+use crate::propagation::ReplOffset;
 use crate::resp::push_request;
 use aikv_sys::clock::MonoMs;
 use bytes::{Buf, BytesMut};
@@ -12,6 +13,13 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Unacknowledged chunks are retransmitted after this long.
 pub(super) const RETRANSMIT_INTERVAL_MS: u64 = 300;
 
+/// The stream up to `stream_offset` may be sent once the shard has committed `repl_offset`.
+#[derive(Clone, Copy)]
+struct PendingRelease {
+    stream_offset: u64,
+    repl_offset: ReplOffset,
+}
+
 /// The part of the stream that the target has not acknowledged.
 pub(super) struct SendWindow {
     /// The stream from `acked_offset` on.
@@ -20,6 +28,9 @@ pub(super) struct SendWindow {
     last_key_offset: u64,
     acked_offset: u64,
     sent_offset: u64,
+    /// The stream up to this offset contains only committed data, and may be sent.
+    released_offset: u64,
+    pending_release: Option<PendingRelease>,
     /// When the target last acknowledged data or the stream was last retransmitted.
     last_progress: MonoMs,
 }
@@ -31,6 +42,8 @@ impl SendWindow {
             last_key_offset: 0,
             acked_offset: 0,
             sent_offset: 0,
+            released_offset: 0,
+            pending_release: None,
             last_progress: now,
         }
     }
@@ -65,6 +78,31 @@ impl SendWindow {
         self.unacked.extend_from_slice(&bytes);
     }
 
+    /// Allows sending the part of the stream that contains only committed data. `executed` and `committed`
+    /// are the offsets up to which this shard has executed and committed its writes.
+    ///
+    /// The source can lose uncommitted writes in a failover. If the target had received those writes, a
+    /// lagging replica of the target could return them to a client after a later attempt has moved the slots.
+    pub(super) fn release_committed(&mut self, executed: ReplOffset, committed: ReplOffset) {
+        if executed <= committed {
+            self.released_offset = self.end_offset();
+            self.pending_release = None;
+            return;
+        }
+        if let Some(release) = self.pending_release.take_if(|release| release.repl_offset <= committed) {
+            self.released_offset = release.stream_offset;
+        }
+        if self.pending_release.is_none() && !self.is_released() {
+            self.pending_release =
+                Some(PendingRelease { stream_offset: self.end_offset(), repl_offset: executed });
+        }
+    }
+
+    /// Returns true if no part of the stream is waiting for a commit.
+    pub(super) fn is_released(&self) -> bool {
+        self.released_offset == self.end_offset()
+    }
+
     /// Rewinds the send position to the first unacknowledged byte if the target has made no progress for a
     /// while.
     pub(super) fn maybe_rewind(&mut self, now: MonoMs) {
@@ -79,10 +117,11 @@ impl SendWindow {
     pub(super) fn next_chunk(&mut self) -> Option<(u64, Vec<u8>)> {
         let offset = self.sent_offset;
         let start = (offset - self.acked_offset) as usize;
-        if start >= self.unacked.len().min(WINDOW_BYTES) {
+        let released = self.released_offset.saturating_sub(self.acked_offset) as usize;
+        if start >= released.min(WINDOW_BYTES) {
             return None;
         }
-        let bytes = self.unacked[start..(start + CHUNK_BYTES).min(self.unacked.len())].to_vec();
+        let bytes = self.unacked[start..(start + CHUNK_BYTES).min(released)].to_vec();
         self.sent_offset += bytes.len() as u64;
         Some((offset, bytes))
     }
@@ -95,5 +134,33 @@ impl SendWindow {
             self.sent_offset = self.sent_offset.max(offset);
             self.last_progress = now;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sendable_bytes(window: &mut SendWindow) -> usize {
+        std::iter::from_fn(|| window.next_chunk()).map(|(_, bytes)| bytes.len()).sum()
+    }
+
+    #[test]
+    fn data_is_sent_only_after_the_writes_that_preceded_it_are_committed() {
+        let mut window = SendWindow::new(MonoMs::default());
+        window.push_key([&b"first"[..]].into_iter());
+        let first_len = window.unacked().len();
+        window.release_committed(ReplOffset(10), ReplOffset(5));
+        assert_eq!(sendable_bytes(&mut window), 0);
+
+        // Later writes must not delay the first key.
+        window.push([&b"second"[..]].into_iter());
+        window.release_committed(ReplOffset(20), ReplOffset(10));
+        assert_eq!(sendable_bytes(&mut window), first_len);
+        assert!(!window.is_released());
+
+        window.release_committed(ReplOffset(30), ReplOffset(20));
+        assert_eq!(sendable_bytes(&mut window), window.unacked().len() - first_len);
+        assert!(window.is_released());
     }
 }
