@@ -155,17 +155,32 @@ impl Sim {
         }
     }
 
-    /// Restarts a member with an empty log, as after corruption, unless another member is still recovering.
+    /// Restarts a member with an empty log, as after corruption. Does nothing until the group has recovered
+    /// from earlier losses, because a group cannot survive the loss of every copy of an entry.
     pub(super) fn maybe_discard_log(&mut self, idx: usize) {
-        if self.machines.iter().any(|machine| machine.disk.written.lost_tail) {
+        if self.machines.iter().any(|machine| machine.disk.written.lost_tail) || self.has_only_copy(idx) {
             return;
         }
+        self.has_discarded_witness_log |= self.machines[idx].kind == MemberKind::Witness;
         self.kill_and_restart(idx, 50_000);
         let disk = &mut self.machines[idx].disk;
         let mut log = MemberLog::default();
         log.hard_state = HardState { commit: 0, ..disk.written.hard_state.clone() };
         (log.lost_tail, log.was_discarded) = (true, true);
         (disk.written, disk.synced) = (log.clone(), log);
+    }
+
+    /// Returns true if some entries exist only on the data member `idx`. A witness that has lost its log does
+    /// not refetch old entries, so it cannot supply them to a lagging replica.
+    fn has_only_copy(&self, idx: usize) -> bool {
+        let other_disks = |kind: MemberKind| {
+            let others = self.machines.iter().enumerate().filter(|(other, _)| *other != idx);
+            others.filter(move |(_, other)| other.kind == kind).map(|(_, other)| &other.disk)
+        };
+        let replica_end = other_disks(MemberKind::Data).map(|disk| disk.synced.last_id().index).max();
+        self.has_discarded_witness_log
+            && self.machines[idx].kind == MemberKind::Data
+            && other_disks(MemberKind::Witness).any(|disk| Some(disk.written.base.index) > replica_end)
     }
 
     pub(super) fn transfer_leadership(&mut self, to: usize) {
