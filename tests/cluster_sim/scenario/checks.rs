@@ -101,7 +101,7 @@ pub fn final_check(size: usize) -> Result<(), String> {
 pub fn check_convergence(size: usize, lists: &[Vec<u32>]) -> Result<(), String> {
     let differs = || {
         world(|world| {
-            let topology = |idx: usize| world.nodes[idx].raft.as_ref().map(MultiRaft::topology);
+            let topology = |idx: usize| world.nodes[idx].raft.as_deref().map(MultiRaft::topology);
             (1..size).find(|idx| topology(*idx) != topology(0))
         })
     };

@@ -132,7 +132,7 @@ pub fn run_with_broken_link(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &config, &|config, size| {
         make_cluster(config, size)?;
         let is_meta_leader = |world: &World, idx: usize| {
-            let groups = world.nodes[idx].raft.as_ref().map(MultiRaft::describe).unwrap_or_default();
+            let groups = world.nodes[idx].raft.as_deref().map(MultiRaft::describe).unwrap_or_default();
             groups[0].contains("Meta Leader")
         };
         let leader =

@@ -22,7 +22,7 @@ impl World {
     }
 
     pub fn topology_of(&self, idx: usize) -> Option<&Arc<Topology>> {
-        self.nodes[idx].raft.as_ref().map(MultiRaft::topology)
+        self.nodes[idx].raft.as_deref().map(MultiRaft::topology)
     }
 
     /// Returns the status of all Raft groups on all nodes.
@@ -85,7 +85,7 @@ impl World {
 
     /// Returns true if a power loss on this node could destroy the only copy of acknowledged writes.
     pub fn holds_only_copy(&self, idx: usize) -> bool {
-        self.everysec && self.nodes[idx].raft.as_ref().is_none_or(MultiRaft::has_single_voter)
+        self.everysec && self.nodes[idx].raft.as_deref().is_none_or(MultiRaft::has_single_voter)
     }
 
     pub fn boot_after(&mut self, idx: usize, max_us: u64) {

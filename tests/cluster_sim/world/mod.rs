@@ -150,8 +150,9 @@ pub struct SimNode {
     /// Clock speed in thousandths of real time.
     clock_rate: u64,
     /// `None` while the server runs an iteration or is down.
-    server: Option<SimServer>,
-    pub raft: Option<MultiRaft>,
+    // Both are large, and every event moves one of them out of the node and back. Boxing avoids the copies.
+    server: Option<Box<SimServer>>,
+    pub raft: Option<Box<MultiRaft>>,
     status: Arc<SharedRaftStatus>,
     disk: Disk,
     links: Links,

@@ -70,7 +70,7 @@ impl World {
         };
         let clock = node.clock.clone();
         let mode = if self.is_single_mode { ClusterMode::Single } else { ClusterMode::Sharded };
-        node.server = Some(SimServer::start(idx, &node.zone, mode, clock, bootstrap));
+        node.server = Some(Box::new(SimServer::start(idx, &node.zone, mode, clock, bootstrap)));
         self.log_trace(|| format!("node {idx} starts"));
         self.wake_main_thread(idx, 0);
     }
@@ -181,7 +181,11 @@ impl World {
         self.nodes[idx].disk.free_at = u64::MAX / 2;
     }
 
-    pub(super) fn start_iteration(&mut self, idx: usize, incarnation: u64) -> Option<(SimServer, LoopInput)> {
+    pub(super) fn start_iteration(
+        &mut self,
+        idx: usize,
+        incarnation: u64,
+    ) -> Option<(Box<SimServer>, LoopInput)> {
         let now = self.now;
         let node = &mut self.nodes[idx];
         if node.incarnation != incarnation || node.main_due_at != now {
@@ -205,7 +209,7 @@ impl World {
         &mut self,
         idx: usize,
         incarnation: u64,
-        server: SimServer,
+        server: Box<SimServer>,
         output: LoopOutput,
     ) {
         self.running.pop();
@@ -252,7 +256,7 @@ impl World {
                     let stored = MemberDisk { group_id, kind, written: log.clone(), synced: log };
                     node.disk.members.entry(member_id).or_insert(stored);
                 }
-                node.raft = Some(params.multi_raft);
+                node.raft = Some(Box::new(params.multi_raft));
                 let incarnation = node.incarnation;
                 self.schedule(TICK_US, SimEvent::Tick(idx, incarnation));
                 if self.everysec {
