@@ -173,12 +173,29 @@ fn run_merge_with_absent_nodes(seed: u64) -> Result<SimStats, String> {
     })
 }
 
+/// Waits until `CLUSTER RAFT` on node `idx` shows that every group can lose a node. A reset deletes the votes of
+/// a node, so two resets in quick succession could otherwise destroy the quorum of a group.
+fn wait_for_redundancy(idx: usize) -> Result<(), String> {
+    for _ in 0..RECOVERY_TIMEOUT.as_millis() / 50 {
+        if !call(idx, &["CLUSTER", "RAFT"])?.text().contains("failures_tolerated=0") {
+            return Ok(());
+        }
+        pause_ms(50);
+    }
+    Err(format!("a group still tolerates no failure\n{}", world(|world| world.describe())))
+}
+
 /// Resets a replica, and adds it to its shard again. `forget` sends FORGET before the reset (0), after it (1)
 /// or never (2).
 fn reset_and_rejoin(size: usize, forget: usize) -> Result<(), String> {
+    // The health reports need up to 2.5 seconds to show the votes that an earlier reset has deleted.
+    pause_ms(3_000);
     let replicas = shuffled((0..size).filter(|idx| shard_primary_of(*idx) != Some(*idx)).collect());
     let (idx, old_id) = (replicas[0], node_id_of(replicas[0]));
     let primary = shard_primary_of(idx).ok_or("no primary")?;
+    if size > 2 {
+        wait_for_redundancy(primary)?;
+    }
     let mode = ["SOFT", "HARD"][random_below(2)];
     let forget_at = |time: usize| (forget == time).then(|| call(primary, &["CLUSTER", "FORGET", &old_id]));
     forget_at(0).transpose()?;
@@ -201,7 +218,6 @@ fn run_resets(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(shards, members), &|config, size| {
         make_cluster(config, size)?;
         append_to_all(0)?;
-        pause_ms(2_000);
         // One of the default seeds covers FORGET followed by RESET in a cluster of two nodes.
         reset_and_rejoin(size, (seed as usize / 4) % 3)?;
         reset_and_rejoin(size, random_below(3))
