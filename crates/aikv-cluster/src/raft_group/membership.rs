@@ -2,13 +2,13 @@
 //!
 //! The topology determines the [`DesiredMembership`], and the leader changes the group's configuration step
 //! by step until the two match. New members first catch up as learners (section 4.2.1). Promotions and
-//! removals then happen in one change, with joint consensus if several voters are affected (section 4.3). A
-//! removed member keeps running until all remaining voters have durably committed its removal.
+//! removals then happen in one change, which always uses joint consensus (section 4.3). A removed member keeps
+//! running until all remaining voters have durably committed its removal.
 
 use super::safety_rules::SafetyRule;
 use super::{GroupReady, MessageBody, RaftGroup, SenderStatus};
 use crate::ids::{LogIndex, MemberId};
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of entries by which a learner may lag when it is promoted to voter.
@@ -344,6 +344,10 @@ impl RaftGroup {
                     add(ConfChangeType::AddLearnerNode, id);
                 }
             }
+            // Use joint consensus even if only one voter changes. A candidate that has not applied this
+            // change still counts votes in the old configuration. Its voters that are not recovering overlap
+            // every quorum of that configuration, but not every quorum of the new one (see `election`).
+            change.set_transition(ConfChangeTransition::Implicit);
         }
         if change.changes.is_empty() && desired_voters.contains(&self.id) {
             return;

@@ -1,13 +1,15 @@
 //! Tests of members whose log is corrupt, incomplete or no longer needed.
 
-use super::tests::{deliver, single_member};
+use super::faults::Traffic;
+use super::tests::{deliver, sim_config, single_member};
 use super::{
-    GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, MessageType, RaftConfig, RaftGroup,
+    FaultProfile, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, MessageType, RaftConfig,
+    RaftGroup, Sim, SimConfig,
 };
-use crate::ids::MemberId;
+use crate::ids::{LogIndex, MemberId};
 use crate::raft_group::DesiredMembership;
 use crate::raft_group::safety_rules::SafetyRules;
-use raft::eraftpb::Message;
+use raft::eraftpb::{EntryType, Message};
 use std::collections::BTreeSet;
 
 fn start_witness(log: MemberLog) -> RaftGroup {
@@ -57,8 +59,7 @@ fn member_with_discarded_log_does_not_lead_an_old_configuration() {
     sim.add_member(MemberKind::Data);
     sim.run_for(3_000_000);
     sim.maybe_discard_log(0);
-    let conf_state =
-        |sim: &super::Sim| sim.machines[0].group.as_ref().map(|group| group.conf_state().clone());
+    let conf_state = |sim: &Sim| sim.machines[0].group.as_ref().map(|group| group.conf_state().clone());
     while conf_state(&sim).is_none_or(|conf_state| conf_state.voters != [1]) {
         assert!(sim.now < 10_000_000, "the old snapshot never arrived");
         sim.step().expect("no invariant is violated");
@@ -70,6 +71,51 @@ fn member_with_discarded_log_does_not_lead_an_old_configuration() {
     sim.heal();
     sim.config.fault_duration_us = 0;
     sim.run().expect("the history is linearizable");
+}
+
+/// Returns true if a member has stored a configuration change that it does not know to be committed, and that
+/// follows the addition of a learner.
+fn has_pending_promotion(sim: &Sim, idx: usize) -> bool {
+    let (group, log) = (sim.machines[idx].group.as_ref().expect("running"), &sim.machines[idx].disk.written);
+    let mut uncommitted = (group.commit_index().0 + 1..).map_while(|index| log.entry(LogIndex(index)));
+    !group.conf_state().learners.is_empty()
+        && uncommitted.any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
+}
+
+/// A group of four voters gains a fifth. Two voters are cut off before they learn that the change is committed,
+/// and the leader then loses power. With the vote of the recovering leader, these two form a majority of the old
+/// voters, so the other three members must not have committed a write without them.
+#[test]
+fn election_in_the_previous_configuration_loses_no_write() {
+    for seed in 1..=8 {
+        let config = SimConfig {
+            data_members: 4,
+            witnesses: 0,
+            everysec: true,
+            ..sim_config(6, FaultProfile::None, None)
+        };
+        let mut sim = Sim::new(seed, SimConfig { fault_duration_us: u64::MAX / 2, ..config });
+        sim.run_for(1_000_000);
+        let leader = sim.leader().expect("a leader is elected");
+        let [candidate, lagging, current] = [1, 2, 3].map(|offset| (leader + offset) % 4);
+        sim.isolate(lagging, Traffic::Incoming);
+        sim.add_member(MemberKind::Data);
+        while !has_pending_promotion(&sim, candidate) {
+            assert!(sim.now < 10_000_000, "seed {seed}: the new member was never promoted");
+            sim.step().expect("no invariant is violated");
+        }
+        sim.isolate(candidate, Traffic::Incoming);
+        sim.run_for(100_000);
+        sim.cut_power(leader);
+        sim.kill(current);
+        sim.kill(4);
+        sim.network = Default::default();
+        sim.boot(leader);
+        sim.run_for(3_000_000);
+        sim.heal();
+        sim.config.fault_duration_us = 0;
+        sim.run().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
 }
 
 #[test]
