@@ -2,11 +2,11 @@
 //!
 //! The topology determines the [`DesiredMembership`], and the leader changes the group's configuration step
 //! by step until the two match. New members first catch up as learners (section 4.2.1). Promotions and
-//! removals then happen in one change, which always uses joint consensus (section 4.3). A removed member keeps
-//! running until all remaining voters have durably committed its removal.
+//! removals then happen in one change, which always uses joint consensus (section 4.3). A removed member
+//! keeps running until all remaining voters have durably committed its removal.
 
 use super::safety_rules::SafetyRule;
-use super::{GroupReady, MessageBody, RaftGroup, SenderStatus};
+use super::{GroupReady, MemberKind, MessageBody, RaftGroup, SenderStatus};
 use crate::ids::{LogIndex, MemberId};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -392,6 +392,23 @@ impl RaftGroup {
         {
             out.messages.push(self.envelope_to(to, MessageBody::MemberRemoved));
         }
+    }
+
+    /// Returns true if a removal notice may come from a leader that does not know this member yet. Such a
+    /// leader, for example one that was cut off before the member joined, cannot distinguish a new member
+    /// from a removed one.
+    pub(super) fn is_outdated_removal(&self, sender: SenderStatus) -> bool {
+        let desired = self.membership.desired_ids();
+        if self.membership.all_ids().is_empty() {
+            // A metadata member without a log has no current topology, so it must trust the notice.
+            return self.kind != MemberKind::Meta && desired.contains(&self.id);
+        }
+        // After a restore from an old copy, the group's indexes can be lower than this member's. The notice
+        // is still valid if the topology confirms it.
+        let has_left_topology = !desired.is_empty() && !desired.contains(&self.id);
+        self.membership.contains(self.id)
+            && sender.conf_index < self.membership.last_change_index()
+            && !has_left_topology
     }
 }
 

@@ -499,6 +499,7 @@ impl RaftGroup {
             MessageBody::RecoveryResponse { request_id, term, last_index } => {
                 self.on_recovery_response(from, request_id, term, last_index)
             }
+            MessageBody::MemberRemoved if self.is_outdated_removal(status) => {}
             MessageBody::MemberRemoved => out.events.push(GroupEvent::Removed),
             MessageBody::CommitNotice { committed, wants_report } => {
                 self.on_commit_notice(committed, wants_report)

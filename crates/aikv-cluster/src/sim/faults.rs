@@ -161,7 +161,7 @@ impl Sim {
         if self.machines.iter().any(|machine| machine.disk.written.lost_tail) || self.has_only_copy(idx) {
             return;
         }
-        self.has_discarded_witness_log |= self.machines[idx].kind == MemberKind::Witness;
+        self.witness_has_lost_entries |= self.machines[idx].kind == MemberKind::Witness;
         self.kill_and_restart(idx, 50_000);
         let disk = &mut self.machines[idx].disk;
         let mut log = MemberLog::default();
@@ -170,15 +170,15 @@ impl Sim {
         (disk.written, disk.synced) = (log.clone(), log);
     }
 
-    /// Returns true if some entries exist only on the data member `idx`. A witness that has lost its log does
-    /// not refetch old entries, so it cannot supply them to a lagging replica.
+    /// Returns true if some entries exist only on the data member `idx`. A witness that has lost entries may
+    /// catch up from a snapshot, and then cannot supply those entries to a lagging replica.
     fn has_only_copy(&self, idx: usize) -> bool {
         let other_disks = |kind: MemberKind| {
             let others = self.machines.iter().enumerate().filter(|(other, _)| *other != idx);
             others.filter(move |(_, other)| other.kind == kind).map(|(_, other)| &other.disk)
         };
         let replica_end = other_disks(MemberKind::Data).map(|disk| disk.synced.last_id().index).max();
-        self.has_discarded_witness_log
+        self.witness_has_lost_entries
             && self.machines[idx].kind == MemberKind::Data
             && other_disks(MemberKind::Witness).any(|disk| Some(disk.written.base.index) > replica_end)
     }
@@ -266,6 +266,7 @@ impl Sim {
         }
         for idx in victims {
             self.cut_power(*idx);
+            self.witness_has_lost_entries |= self.machines[*idx].kind == MemberKind::Witness;
             let after = 20_000 + self.rng.below(300_000);
             self.schedule(after, SimEvent::Boot(*idx));
         }

@@ -211,7 +211,7 @@ pub struct Sim {
     /// point.
     power_losses: Vec<(u64, bool)>,
     healed: bool,
-    has_discarded_witness_log: bool,
+    witness_has_lost_entries: bool,
     final_check_step: u64,
     split_brain_step: u64,
     /// A partitioned leader, if any. The simulator rejects writes before they reach this leader, but lets
@@ -247,7 +247,7 @@ impl Sim {
             leaders: BTreeMap::new(),
             power_losses: Vec::new(),
             healed: false,
-            has_discarded_witness_log: false,
+            witness_has_lost_entries: false,
             final_check_step: 0,
             split_brain_step: 0,
             isolated_leader: None,

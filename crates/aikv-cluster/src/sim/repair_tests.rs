@@ -7,8 +7,8 @@ use super::{
     RaftGroup, Sim, SimConfig,
 };
 use crate::ids::{LogIndex, MemberId};
-use crate::raft_group::DesiredMembership;
 use crate::raft_group::safety_rules::SafetyRules;
+use crate::raft_group::{DesiredMembership, GroupEvent, RaftMessage, SenderStatus};
 use raft::eraftpb::{EntryType, Message};
 use std::collections::BTreeSet;
 
@@ -52,6 +52,36 @@ fn witness_that_was_never_added_asks_to_stop_when_it_leaves_the_topology() {
     assert_eq!(asked_members(&mut group), BTreeSet::from([1, 2]));
 }
 
+/// Delivers a removal notice from a leader whose last configuration change is at `conf_index`. Returns true
+/// if the member accepts the notice.
+fn accepts_removal(group: &mut RaftGroup, conf_index: u64) -> bool {
+    let status = SenderStatus { conf_index: LogIndex(conf_index), ..SenderStatus::default() };
+    let mut out = GroupReady::default();
+    group.step(
+        RaftMessage { from: MemberId(1), to: group.id(), status, body: MessageBody::MemberRemoved },
+        &mut out,
+    );
+    out.events.contains(&GroupEvent::Removed)
+}
+
+#[test]
+fn removal_notice_from_an_older_configuration_needs_confirmation_by_the_topology() {
+    let unlisted = DesiredMembership { data_voters: [MemberId(1), MemberId(2)].into(), ..Default::default() };
+    let listed = DesiredMembership { witnesses: [MemberId(3)].into(), ..unlisted.clone() };
+    // The configuration of a bootstrapped log is at index 1.
+    let mut group = start_witness(MemberLog::bootstrap(&[MemberId(1), MemberId(2), MemberId(3)]));
+    assert!(!accepts_removal(&mut group, 0));
+    group.set_desired_membership(listed.clone());
+    assert!(!accepts_removal(&mut group, 0));
+    assert!(accepts_removal(&mut group, 2));
+    group.set_desired_membership(unlisted);
+    assert!(accepts_removal(&mut group, 0));
+
+    let mut empty = start_witness(MemberLog::default());
+    empty.set_desired_membership(listed);
+    assert!(!accepts_removal(&mut empty, 2));
+}
+
 /// The member whose log was discarded receives an old snapshot, which lists that member as the only voter.
 #[test]
 fn member_with_discarded_log_does_not_lead_an_old_configuration() {
@@ -82,9 +112,10 @@ fn has_pending_promotion(sim: &Sim, idx: usize) -> bool {
         && uncommitted.any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
 }
 
-/// A group of four voters gains a fifth. Two voters are cut off before they learn that the change is committed,
-/// and the leader then loses power. With the vote of the recovering leader, these two form a majority of the old
-/// voters, so the other three members must not have committed a write without them.
+/// A group of four voters gains a fifth. Two voters are cut off before they learn that the change is
+/// committed, and the leader later loses all entries after that change. With the vote of the recovering
+/// leader, these two form a majority of the old voters. The other three members must therefore not have
+/// committed a write without them.
 #[test]
 fn election_in_the_previous_configuration_loses_no_write() {
     for seed in 1..=8 {
@@ -105,8 +136,11 @@ fn election_in_the_previous_configuration_loses_no_write() {
             sim.step().expect("no invariant is violated");
         }
         sim.isolate(candidate, Traffic::Incoming);
+        let mut old_log = sim.machines[leader].disk.written.clone();
+        old_log.lost_tail = true;
         sim.run_for(100_000);
-        sim.cut_power(leader);
+        sim.kill(leader);
+        sim.machines[leader].disk.written = old_log;
         sim.kill(current);
         sim.kill(4);
         sim.network = Default::default();
