@@ -475,7 +475,8 @@ impl RaftGroup {
     /// may have other voters.
     fn is_incomplete_sole_voter(&self) -> bool {
         let (members, log) = (self.membership.current(), &self.raft.raft.raft_log);
-        let is_sole_voter = members.voters == [self.id.0] && members.voters_outgoing.is_empty();
+        let is_sole_voter =
+            members.voters == [self.id.0] && members.voters_outgoing.iter().all(|id| *id == self.id.0);
         is_sole_voter && (log.persisted < log.last_index() || self.may_have_old_configuration())
     }
 

@@ -11,6 +11,7 @@ use crate::raft_group::safety_rules::SafetyRules;
 use crate::raft_group::{DesiredMembership, GroupEvent, RaftMessage, SenderStatus};
 use raft::eraftpb::{EntryType, Message};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 fn start_witness(log: MemberLog) -> RaftGroup {
     let (config, rules) = (RaftConfig::default(), SafetyRules::default());
@@ -101,6 +102,24 @@ fn member_with_discarded_log_does_not_lead_an_old_configuration() {
     sim.heal();
     sim.config.fault_duration_us = 0;
     sim.run().expect("the history is linearizable");
+}
+
+/// A sole voter that removes a learner passes through this joint configuration.
+#[test]
+fn restored_sole_voter_does_not_lead_a_joint_configuration() {
+    let mut log = MemberLog::bootstrap(&[MemberId(3)]);
+    Arc::make_mut(&mut log.snapshot).conf_state.voters_outgoing = vec![3];
+    log.lost_tail = true;
+    let mut group = start_witness(log);
+    group.mark_restored();
+    let data_voters = [MemberId(1), MemberId(2)].into();
+    group.set_desired_membership(DesiredMembership {
+        data_voters,
+        witnesses: [group.id()].into(),
+        ..Default::default()
+    });
+    assert_eq!(asked_members(&mut group), BTreeSet::from([1, 2]));
+    assert!(!group.is_leader());
 }
 
 /// Returns true if a member has stored a configuration change that it does not know to be committed, and that
