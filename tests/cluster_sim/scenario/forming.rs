@@ -173,8 +173,8 @@ fn run_merge_with_absent_nodes(seed: u64) -> Result<SimStats, String> {
     })
 }
 
-/// Waits until `CLUSTER RAFT` on node `idx` shows that every group can lose a node. A reset deletes the votes of
-/// a node, so two resets in quick succession could otherwise destroy the quorum of a group.
+/// Waits until `CLUSTER RAFT` on node `idx` shows that every group can lose a node. A reset deletes the
+/// votes of a node, so two resets in quick succession could otherwise destroy the quorum of a group.
 fn wait_for_redundancy(idx: usize) -> Result<(), String> {
     for _ in 0..RECOVERY_TIMEOUT.as_millis() / 50 {
         if !call(idx, &["CLUSTER", "RAFT"])?.text().contains("failures_tolerated=0") {
