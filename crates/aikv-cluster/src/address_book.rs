@@ -8,6 +8,11 @@
 //! is applied, this node also reports the address to all other nodes. They verify the address with a probe of
 //! their own. As long as the nodes can reach each other indirectly, every node thus learns the address of
 //! every other.
+//!
+//! A node without a host in the topology is found in the same way. A node learns its own host from the
+//! `CLUSTER MEET` handshake, and it may crash, or its topology may freeze for a merge, before that host is
+//! recorded. Such a node reads its host from the report that all nodes receive. It ignores that report once
+//! it has a host, because the reporting node may have an outdated topology.
 
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;
@@ -36,12 +41,30 @@ pub struct AddressBook {
     reconcile_at_us: u64,
 }
 
-/// A node was observed at an address other than the one in the topology.
+/// A node was observed at an address that the topology does not have for it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressChange {
     pub node_id: NodeId,
-    pub recorded: SocketAddr,
+    pub recorded: RecordedAddress,
     pub observed: SocketAddr,
+}
+
+/// The address that the topology has for a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RecordedAddress {
+    /// The node has not announced a host yet.
+    Unknown,
+    Known(SocketAddr),
+}
+
+impl RecordedAddress {
+    /// Returns the address, if it is known.
+    pub fn socket_addr(self) -> Option<SocketAddr> {
+        match self {
+            RecordedAddress::Unknown => None,
+            RecordedAddress::Known(address) => Some(address),
+        }
+    }
 }
 
 /// The address at which a node answered a probe.
@@ -60,11 +83,19 @@ pub struct AddressWork {
     pub messages: Vec<(NodeId, ClusterMessage)>,
 }
 
-/// Returns a node's address in the topology. Returns `None` if the node is not listed or its host is not an
-/// IP address.
-fn recorded_address(topology: &Topology, node_id: &NodeId) -> Option<SocketAddr> {
+/// Returns a node's address in the topology. Returns `None` if the node is not listed or its host is a DNS
+/// name.
+fn recorded_address(topology: &Topology, node_id: &NodeId) -> Option<RecordedAddress> {
     let contact = topology.contact(node_id)?;
-    Some(SocketAddr::new(contact.host.parse().ok()?, contact.cluster_port))
+    if contact.host.is_empty() {
+        return Some(RecordedAddress::Unknown);
+    }
+    Some(RecordedAddress::Known(SocketAddr::new(contact.host.parse().ok()?, contact.cluster_port)))
+}
+
+/// Returns the host of an address in the form that the topology uses.
+pub(crate) fn host_of(address: SocketAddr) -> String {
+    address.ip().to_canonical().to_string()
 }
 
 impl AddressBook {
@@ -73,7 +104,7 @@ impl AddressBook {
     pub fn known_address(&self, topology: &Topology, node_id: &NodeId) -> Option<SocketAddr> {
         let recorded = recorded_address(topology, node_id)?;
         let moved = self.moved.get(node_id).filter(|moved| moved.recorded == recorded);
-        Some(moved.map_or(recorded, |moved| moved.observed))
+        moved.map(|moved| moved.observed).or(recorded.socket_addr())
     }
 
     /// Returns the address at which a node was last observed, which may be unverified.
@@ -88,10 +119,11 @@ impl AddressBook {
         }
     }
 
-    /// Handles [`ClusterMessage::MovedNodes`].
-    pub fn on_report(&mut self, addresses: Vec<(NodeId, SocketAddr)>) {
-        let is_new = |(node_id, address): &(NodeId, SocketAddr)| self.observed.get(node_id) != Some(address);
-        self.reported.extend(addresses.into_iter().filter(is_new));
+    /// Records the addresses in a [`ClusterMessage::MovedNodes`]. Ignores all other messages.
+    pub fn on_message(&mut self, message: &ClusterMessage) {
+        let ClusterMessage::MovedNodes(addresses) = message else { return };
+        let is_new = |(node_id, address): &&(NodeId, SocketAddr)| self.observed.get(node_id) != Some(address);
+        self.reported.extend(addresses.iter().filter(is_new).cloned());
     }
 
     /// Compares the learned addresses with the topology. This runs at most once per
@@ -105,22 +137,22 @@ impl AddressBook {
         self.probes.retain(|_, retry_at_us| now_us < *retry_at_us);
         self.moved.retain(|node_id, moved| {
             recorded_address(topology, node_id) == Some(moved.recorded)
-                && self.observed.get(node_id) != Some(&moved.recorded)
+                && self.observed.get(node_id).copied() != moved.recorded.socket_addr()
         });
         let candidates = self.observed.clone().into_iter().chain(std::mem::take(&mut self.reported));
         for (node_id, observed) in candidates.filter(|(node_id, _)| node_id != my_id) {
             let Some(recorded) = recorded_address(topology, &node_id) else { continue };
             let change = AddressChange { node_id, recorded, observed };
-            if recorded != observed && !self.probes.contains_key(&change) {
+            if recorded.socket_addr() != Some(observed) && !self.probes.contains_key(&change) {
                 self.probes.insert(change.clone(), now_us + PROBE_RETRY_INTERVAL_US);
                 work.probes.push(change);
             }
         }
         let moves: Vec<_> =
             self.moved.values().map(|moved| (moved.node_id.clone(), moved.observed)).collect();
-        for (node_id, address) in &moves {
-            let host = address.ip().to_canonical().to_string();
-            work.messages.push((node_id.clone(), ClusterMessage::ObservedAddress(host)));
+        for moved in self.moved.values().filter(|moved| moved.recorded != RecordedAddress::Unknown) {
+            let message = ClusterMessage::ObservedAddress(host_of(moved.observed));
+            work.messages.push((moved.node_id.clone(), message));
         }
         for node_id in topology.nodes.keys().filter(|node_id| *node_id != my_id && !moves.is_empty()) {
             work.messages.push((node_id.clone(), ClusterMessage::MovedNodes(moves.clone())));

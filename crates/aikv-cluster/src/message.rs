@@ -56,7 +56,8 @@ pub enum ClusterMessage {
     ObservedAddress(String),
     /// The state of the sender's Raft members, for monitoring.
     NodeReport(NodeReport),
-    /// Nodes that have moved, each with its new address. The sender's topology still has their old addresses.
+    /// Nodes that have moved, each with its new address. The sender's topology still has their old addresses,
+    /// or none.
     MovedNodes(Vec<(NodeId, SocketAddr)>),
     /// The sender's cluster asks to merge into the receiver's cluster. The field is the sender's topology,
     /// which is frozen until the merge is decided.

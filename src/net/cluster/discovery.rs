@@ -3,7 +3,7 @@
 //! the handshake at a given address.
 
 use super::{CONTROL, RaftThread, RaftThreadMsg, blocking};
-use aikv_cluster::address_book::{AddressBook, AddressChange, ProbeResult};
+use aikv_cluster::address_book::{AddressBook, AddressChange, ProbeResult, RecordedAddress};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::merge::{NodeContact, NodeSecret};
 use aikv_sys::log;
@@ -92,7 +92,8 @@ impl RaftThread {
     }
 
     fn probe_node(&self, change: AddressChange) {
-        let old_target = self.dial_params(&change.node_id, change.recorded);
+        let old_target =
+            change.recorded.socket_addr().map(|address| self.dial_params(&change.node_id, address));
         let new_target = self.dial_params(&change.node_id, change.observed);
         let thread_sender = self.thread_sender.clone();
         let work = move || {
@@ -101,7 +102,7 @@ impl RaftThread {
             // node would respond only at the observed address and would wrongly count as moved. Its clients
             // would then be sent to an address that they may be unable to reach.
             let is_at_observed = blocking::probe(&new_target);
-            if blocking::probe(&old_target) {
+            if old_target.is_some_and(|target| blocking::probe(&target)) {
                 thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtRecorded));
             } else if is_at_observed {
                 thread_sender.send(RaftThreadMsg::AddressProbed(change, ProbeResult::AtObserved));
@@ -113,8 +114,12 @@ impl RaftThread {
 
     pub(super) fn on_address_probed(&mut self, change: &AddressChange, result: ProbeResult) {
         if self.discovery.addresses.on_probe_result(change, result) {
-            log::info!("Node {} moved from {} to {}", change.node_id, change.recorded, change.observed);
-            self.abandon_dials(&change.node_id);
+            let AddressChange { node_id, recorded, observed } = change;
+            match recorded {
+                RecordedAddress::Known(old) => log::info!("Node {node_id} moved from {old} to {observed}"),
+                RecordedAddress::Unknown => log::info!("Found node {node_id} at {observed}"),
+            }
+            self.abandon_dials(node_id);
         }
     }
 

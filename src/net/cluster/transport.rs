@@ -310,8 +310,10 @@ impl RaftThread {
             match kind {
                 FRAME_MESSAGE => match ClusterMessage::decode(&bytes) {
                     Some(ClusterMessage::ObservedAddress(_)) if self.is_at_recorded_address() => {}
-                    Some(ClusterMessage::MovedNodes(moves)) => self.discovery.addresses.on_report(moves),
-                    Some(message) => self.multi_raft.handle_message(&node_id, message, output),
+                    Some(message) => {
+                        self.discovery.addresses.on_message(&message);
+                        self.multi_raft.handle_message(&node_id, message, output);
+                    }
                     None => {}
                 },
                 FRAME_SNAPSHOT_CHUNK => return self.receive_snapshot(id, bytes),

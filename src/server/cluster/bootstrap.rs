@@ -364,6 +364,14 @@ impl Server {
         cluster.announce_zone(&zone);
     }
 
+    /// Announces `host`, unless the topology already has a host for this node.
+    pub(super) fn announce_first_host(&mut self, host: String) {
+        let myself = self.cluster.as_ref().and_then(|cluster| cluster.topology().nodes.get(cluster.my_id()));
+        if myself.is_some_and(|myself| myself.address.host.is_empty()) {
+            self.announce_at(Some(host));
+        }
+    }
+
     pub(super) fn zone(&self) -> &str {
         let zone = &self.config.cluster_zone;
         if zone.is_empty() { &self.config.availability_zone } else { zone }

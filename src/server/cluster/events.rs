@@ -25,6 +25,7 @@ impl Server {
                 self.on_proposal_result(proposal_id, &result)
             }
             ClusterEvent::ObservedAddress(host) => self.announce_at(Some(host)),
+            ClusterEvent::FallbackHost(host) => self.announce_first_host(host),
             ClusterEvent::Publish { channel, message, is_sharded } => {
                 let kind = if is_sharded { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
                 self.publish_from_node(kind, &channel, &message);

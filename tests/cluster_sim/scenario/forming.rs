@@ -134,6 +134,40 @@ fn run_meets_under_faults(seed: u64) -> Result<SimStats, String> {
     })
 }
 
+/// Starts a MEET between the nodes 0 and 1, sent to the node whose cluster absorbs the other. Returns when the
+/// other node has started the merge, but its response has not arrived. The initiator learns its own address
+/// from that response.
+fn start_meet_without_response() -> Result<Meet, String> {
+    let rank = |idx: usize| world(|world| world.topology_of(idx).map(|topology| topology.merge_rank()));
+    let meet = if rank(0) > rank(1) { Meet { from: 0, to: 1 } } else { Meet { from: 1, to: 0 } };
+    send_command(meet.from, &["CLUSTER", "MEET", &host(meet.to), &PORT.to_string()]);
+    let has_started = step_until(RECOVERY_TIMEOUT, || world(|world| world.has_link(meet.to, meet.from)));
+    has_started.then_some(meet).ok_or_else(|| "the handshake never started".to_owned())
+}
+
+/// A node gains a peer before it has recorded its own address. Either the node crashes and forgets the
+/// address, or its main thread stalls while its cluster merges into a larger one.
+fn run_merge_without_address(seed: u64) -> Result<SimStats, String> {
+    run_in_world(seed, &layout(5, 1), &|_, size| {
+        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        for idx in 0..size {
+            wait_for_reply(add_slots_command(idx, size), idx, &["CLUSTER", "ADDSLOTSRANGE"])?;
+        }
+        meet_all(&[Meet { from: 3, to: 2 }, Meet { from: 4, to: 2 }], 0)?;
+        let first = start_meet_without_response()?;
+        if seed.is_multiple_of(2) {
+            world(|world| world.kill(first.from));
+            world(|world| world.boot(first.from));
+        } else {
+            world(|world| world.nodes[first.from].busy_until = world.now + 3_000_000);
+        }
+        pause_ms(1_000);
+        meet_all(&[Meet { from: first.to, to: 2 + random_below(3) }], 0)?;
+        wait_for_one_cluster(size)?;
+        final_check(size)
+    })
+}
+
 /// Two nodes with the same slots join a cluster at the same time. Both pass the handshake, so the cluster
 /// must reject one of the two merges. Afterward, the rejected node must accept topology changes again.
 fn run_conflicting_meets(seed: u64) -> Result<SimStats, String> {
@@ -259,6 +293,11 @@ fn concurrent_meets_form_one_cluster() {
 #[test]
 fn meets_under_faults_form_one_cluster() {
     run_seeds(2, u64::MAX, run_meets_under_faults);
+}
+
+#[test]
+fn node_without_recorded_address_is_found_after_a_merge() {
+    run_seeds(5, 500, run_merge_without_address);
 }
 
 #[test]

@@ -53,6 +53,11 @@ impl World {
         Some(to)
     }
 
+    /// Returns true if a connection between the cluster ports of two nodes is open.
+    pub fn has_link(&self, idx: usize, other: usize) -> bool {
+        self.nodes[idx].links.open.contains_key(&self.nodes[other].node_id)
+    }
+
     /// Returns the node that listens at `address`, if `idx` knows its secret.
     fn authenticate(&self, idx: usize, address: SocketAddr) -> Option<usize> {
         let to = self.node_at(&address.ip().to_string()).filter(|to| self.nodes[*to].raft.is_some())?;
@@ -94,18 +99,16 @@ impl World {
             let to = self.authenticate(idx, address);
             to.is_some_and(|to| self.nodes[to].node_id == change.node_id && self.can_reach(idx, to))
         };
-        if answers(change.recorded) {
+        if change.recorded.socket_addr().is_some_and(answers) {
             return Some(ProbeResult::AtRecorded);
         }
         answers(change.observed).then_some(ProbeResult::AtObserved)
     }
 
-    /// Passes a message to the address book or to the Raft groups of a node.
+    /// Passes a message to the address book and to the Raft groups of a node.
     pub(super) fn receive(&mut self, idx: usize, from: NodeId, message: ClusterMessage) {
-        match message {
-            ClusterMessage::MovedNodes(moves) => self.nodes[idx].links.addresses.on_report(moves),
-            message => self.nodes[idx].inbox.push((from, message)),
-        }
+        self.nodes[idx].links.addresses.on_message(&message);
+        self.nodes[idx].inbox.push((from, message));
     }
 
     // ---- CLUSTER MEET ----

@@ -69,6 +69,8 @@ pub enum ClusterEvent {
     ProposalResult { proposal_id: ProposalId, result: Result<(), TopologyError> },
     /// Another node reached this node at the given host, which differs from the one in the topology.
     ObservedAddress(String),
+    /// Another node reached this node at the given host. This node announces the host only if it has none.
+    FallbackHost(String),
     /// A Pub/Sub message from another node.
     Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },
     /// Data of a slot migration to this shard.

@@ -34,6 +34,7 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 
+use crate::address_book::host_of;
 use crate::ids::{GroupId, MemberId, NodeId, ProposalId, Term};
 use crate::message::ClusterMessage;
 use crate::raft_group::safety_rules::SafetyRules;
@@ -307,8 +308,11 @@ impl MultiRaft {
             ClusterMessage::NodeReport(report) => self.on_node_report(from, report, ready),
             ClusterMessage::MergeRequest(topology) => self.on_merge_request(from, topology, ready),
             ClusterMessage::MergeRejected(id) => self.on_merge_rejected(id, ready),
-            // The transport passes this message to its address book.
-            ClusterMessage::MovedNodes(_) => {}
+            // The transport passes the addresses of the other nodes to its address book.
+            ClusterMessage::MovedNodes(moves) => {
+                let own = moves.iter().find(|(node_id, _)| *node_id == self.node_id);
+                ready.events.extend(own.map(|(_, address)| ClusterEvent::FallbackHost(host_of(*address))));
+            }
             ClusterMessage::ObservedAddress(host) => ready.events.push(ClusterEvent::ObservedAddress(host)),
             ClusterMessage::Publish { channel, message, is_sharded } => {
                 ready.events.push(ClusterEvent::Publish { channel, message, is_sharded });

@@ -102,11 +102,9 @@ impl Server {
         // Connect to the other node, because its address may have changed, or it may be unable to connect to
         // this node.
         self.env.request(NetOp::ConnectToNode(contact.clone()));
-        if mine.topology.nodes.get(&mine.node_id).is_some_and(|myself| myself.address.host.is_empty()) {
-            let bound = self.env.process.addresses.iter().map(SocketAddr::ip);
-            let alias = other.receiver_host.parse().ok().and_then(|ip| loopback_alias(bound, ip));
-            self.announce_at(Some(alias.map_or_else(|| other.receiver_host.clone(), |ip| ip.to_string())));
-        }
+        let bound = self.env.process.addresses.iter().map(SocketAddr::ip);
+        let alias = other.receiver_host.parse().ok().and_then(|ip| loopback_alias(bound, ip));
+        self.announce_first_host(alias.map_or_else(|| other.receiver_host.clone(), |ip| ip.to_string()));
         if step == Ok(MeetStep::StartMerge) {
             if !announced_host.is_empty() {
                 contact.host = announced_host;
