@@ -602,7 +602,7 @@ const RULE_PROFILES: &[(SafetyRule, FaultProfile)] = &[
 ];
 
 #[test]
-#[ignore = "takes minutes, and one rule has no failing seed yet; see docs/limitations.md"]
+#[ignore = "takes minutes, and four rules have no failing seed yet; see docs/limitations.md"]
 fn every_rule_is_needed() {
     std::panic::set_hook(Box::new(|_| {}));
     let max_seeds = env_or("AIKV_SEEDS", 2000);
