@@ -8,6 +8,7 @@ use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
+use std::collections::BTreeMap;
 
 /// Interval at which the leader compares the current membership with the desired one.
 const MEMBERSHIP_CHECK_TICKS: u64 = 5;
@@ -25,6 +26,9 @@ pub struct LeaderState {
     /// Send time of the newest heartbeat round.
     pub round_sent_us: u64,
     pub notices: SentNotices,
+    /// Members outside the configuration that may need a removal notice. The value is `round_sent_us` at the
+    /// time when the member contacted this leader.
+    pub unknown_members: BTreeMap<MemberId, u64>,
     /// The commit index at the latest heartbeat. `None` until an entry of this term is committed.
     latest_heartbeat_commit: Option<LogIndex>,
     /// The value of `latest_heartbeat_commit` one heartbeat earlier.
@@ -84,6 +88,7 @@ impl RaftGroup {
                 lease_start_us: None,
                 round_sent_us: 0,
                 notices: SentNotices::default(),
+                unknown_members: BTreeMap::new(),
                 latest_heartbeat_commit: None,
                 previous_heartbeat_commit: None,
                 transfer: None,
@@ -123,6 +128,7 @@ impl RaftGroup {
                 .max(self.membership.min_snapshot_index(self.id, self.durable_snapshot_index));
             self.update_failover_candidates();
         }
+        self.notify_removed_members(out);
         if self.cannot_serve() && self.rules.is_enabled(SafetyRule::WitnessTransfers) {
             return self.transfer_to_data_member();
         }
@@ -282,23 +288,27 @@ impl RaftGroup {
     }
 
     /// Transfers leadership away from a leader that cannot serve. Tries the most up-to-date reachable member
-    /// first, then the others in turn.
+    /// first, then the others in turn. If this leader is a witness whose log starts too late for every data
+    /// member, it transfers leadership to a witness with older entries instead.
     fn transfer_to_data_member(&mut self) {
-        let is_new = |leader_state: &LeaderState| {
+        let is_new = self.leader_state.as_ref().is_some_and(|leader_state| {
             self.ticks < leader_state.elected_tick + self.config.election_ticks as u64
-        };
-        if self.raft.raft.lead_transferee.is_some()
-            || (self.kind != MemberKind::Witness && self.leader_state.as_ref().is_some_and(is_new))
-        {
+        });
+        if self.raft.raft.lead_transferee.is_some() || (self.kind != MemberKind::Witness && is_new) {
             // Wait for the current transfer. Also wait for one election timeout if this is a new leader that
             // is still loading its data. The other members may be loading too, and would then transfer
             // leadership right back.
             return;
         }
         let mut candidates = self.successors();
-        candidates.retain(|candidate| {
-            self.raft.raft.prs().get(candidate.id.0).is_some_and(|progress| progress.recent_active)
-        });
+        candidates.retain(|candidate| self.is_active(candidate.id));
+        // A new leader does not know the match indexes yet.
+        let is_stuck = self.kind == MemberKind::Witness
+            && !is_new
+            && candidates.first().is_some_and(|best| best.match_index < self.log().base.index);
+        if is_stuck && let Some(witness) = self.witness_with_older_entries() {
+            return self.transfer_without_pause(witness);
+        }
         if let Some(leader_state) = &mut self.leader_state
             && !candidates.is_empty()
         {
@@ -306,6 +316,24 @@ impl RaftGroup {
             leader_state.transfer_attempts += 1;
             self.transfer_without_pause(to);
         }
+    }
+
+    /// Returns true if the member has responded to this leader since `raft` last checked for a quorum.
+    fn is_active(&self, id: MemberId) -> bool {
+        self.raft.raft.prs().get(id.0).is_some_and(|progress| progress.recent_active)
+    }
+
+    /// Returns the reachable witness whose log starts earliest, if that log starts before this member's. A
+    /// witness that has caught up from a snapshot can be missing entries that other witnesses still have.
+    fn witness_with_older_entries(&self) -> Option<MemberId> {
+        let log_base = |id: MemberId| {
+            let status = self.membership.status_of(id).filter(|status| !status.lost_tail)?;
+            status.witness_base.map(|base| base.index)
+        };
+        let is_reachable_voter = |id: &MemberId| self.membership.is_voter(*id) && self.is_active(*id);
+        let voters = self.membership.all_ids().into_iter().filter(is_reachable_voter);
+        let (base, id) = voters.filter_map(|id| Some((log_base(id)?, id))).min()?;
+        (base < self.log().base.index).then_some(id)
     }
 
     /// Turns a data member into a witness, after its node has moved to another shard. The member keeps voting

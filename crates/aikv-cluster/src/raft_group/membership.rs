@@ -198,6 +198,11 @@ impl Membership {
         self.last_seen.insert(id, tick);
     }
 
+    /// Returns the latest status that this member, as leader, received from `id`.
+    pub fn status_of(&self, id: MemberId) -> Option<&SenderStatus> {
+        self.statuses.get(&id)
+    }
+
     /// Returns the tick of the last message that this member, as leader, received from `id`, or 0 if there
     /// was none.
     pub fn last_seen_tick(&self, id: MemberId) -> u64 {
@@ -383,25 +388,48 @@ impl RaftGroup {
             && (!desired.witnesses.contains(&id) || desired.data_voters.iter().all(is_independent))
     }
 
-    /// Notifies a removed member that it may shut down, once all remaining voters have durably committed the
-    /// removal. If the member shut down earlier, a power loss could bring back the old configuration, which
-    /// needs the removed member's vote.
-    pub(super) fn maybe_notify_removed(&mut self, to: MemberId, out: &mut GroupReady) {
-        if self.membership.is_durable_on_all_voters(self.id)
-            || !self.rules.is_enabled(SafetyRule::DelayRemoval)
-        {
-            out.messages.push(self.envelope_to(to, MessageBody::MemberRemoved));
+    /// Records that a member outside the configuration has contacted this leader. This leader cannot yet
+    /// know whether that member was removed, because a newer leader may have added it.
+    pub(super) fn on_unknown_member(&mut self, id: MemberId) {
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.unknown_members.entry(id).or_insert(leader_state.round_sent_us);
         }
     }
 
-    /// Returns true if a removal notice may come from a leader that does not know this member yet. Such a
-    /// leader, for example one that was cut off before the member joined, cannot distinguish a new member
-    /// from a removed one.
+    /// Notifies removed members that they may shut down. A member without a notice retries.
+    ///
+    /// A quorum must have acknowledged a heartbeat that was sent after the member's message arrived. That
+    /// proves that no newer leader had added the member by then. This leader must have applied all of its own
+    /// configuration changes, and must not be about to add the member. All remaining voters must also have
+    /// durably committed the removal. Otherwise a power loss could bring back the old configuration, which
+    /// needs the removed member's vote.
+    pub(super) fn notify_removed_members(&mut self, out: &mut GroupReady) {
+        if self.raft.raft.has_pending_conf() {
+            return;
+        }
+        let Some(leader_state) = &mut self.leader_state else { return };
+        let acknowledged_round_us = leader_state.lease_start_us;
+        let is_confirmed = |_: &MemberId, round_us: &mut u64| acknowledged_round_us > Some(*round_us);
+        let confirmed: Vec<_> = leader_state.unknown_members.extract_if(.., is_confirmed).collect();
+        for (id, _) in confirmed {
+            let is_durable = self.membership.is_durable_on_all_voters(self.id)
+                || !self.rules.is_enabled(SafetyRule::DelayRemoval);
+            if is_durable && !self.membership.contains(id) && !self.membership.desired_ids().contains(&id) {
+                out.messages.push(self.envelope_to(id, MessageBody::MemberRemoved));
+            }
+        }
+    }
+
+    /// Returns true if a removal notice may come from a leader that does not know this member yet. That
+    /// happens if a majority has lost the entry that added the member, and the leader's topology is outdated.
     pub(super) fn is_outdated_removal(&self, sender: SenderStatus) -> bool {
+        if self.kind == MemberKind::Meta {
+            // A removed metadata member receives no newer topology, so it must trust the notice.
+            return false;
+        }
         let desired = self.membership.desired_ids();
         if self.membership.all_ids().is_empty() {
-            // A metadata member without a log has no current topology, so it must trust the notice.
-            return self.kind != MemberKind::Meta && desired.contains(&self.id);
+            return desired.contains(&self.id);
         }
         // After a restore from an old copy, the group's indexes can be lower than this member's. The notice
         // is still valid if the topology confirms it.

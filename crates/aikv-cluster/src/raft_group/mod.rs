@@ -523,7 +523,7 @@ impl RaftGroup {
             return;
         }
         if is_vote_request && self.is_leader() && !self.membership.contains(from) {
-            return self.maybe_notify_removed(from, out);
+            return self.on_unknown_member(from);
         }
         if !self.should_accept(&mut message) {
             return;

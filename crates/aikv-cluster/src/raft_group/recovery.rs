@@ -120,7 +120,7 @@ impl RaftGroup {
             return;
         }
         if !self.membership.contains(from) {
-            return self.maybe_notify_removed(from, out);
+            return self.on_unknown_member(from);
         }
         let (last_index, term) = (self.last_index(), self.term());
         let Some(progress) = self.raft.raft.mut_prs().get_mut(from.0) else { return };

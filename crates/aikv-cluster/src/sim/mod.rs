@@ -185,6 +185,8 @@ pub struct SimStats {
     pub snapshots: u64,
     /// Snapshots requested, whether or not they were adopted.
     pub snapshot_requests: u64,
+    /// Removal notices sent, whether or not they were delivered.
+    pub removal_notices: u64,
 }
 
 /// One simulation run. All times are in microseconds.
@@ -530,6 +532,7 @@ impl Sim {
     // ---- network ----
 
     fn send(&mut self, idx: usize, envelope: RaftMessage) {
+        self.stats.removal_notices += u64::from(matches!(envelope.body, MessageBody::MemberRemoved));
         let to = self.machine_of(envelope.to);
         let msg_type =
             if let MessageBody::Raft(message) = &envelope.body { Some(message.get_msg_type()) } else { None };

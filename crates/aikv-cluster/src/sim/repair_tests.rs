@@ -13,10 +13,13 @@ use raft::eraftpb::{EntryType, Message};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-fn start_witness(log: MemberLog) -> RaftGroup {
+fn start_member(kind: MemberKind, log: MemberLog) -> RaftGroup {
     let (config, rules) = (RaftConfig::default(), SafetyRules::default());
-    let (id, kind) = (MemberId(3), MemberKind::Witness);
-    RaftGroup::new(GroupParams { id, kind, log, incarnation: 1, config, rules, seed: 1 })
+    RaftGroup::new(GroupParams { id: MemberId(3), kind, log, incarnation: 1, config, rules, seed: 1 })
+}
+
+fn start_witness(log: MemberLog) -> RaftGroup {
+    start_member(MemberKind::Witness, log)
 }
 
 /// Runs a member that receives no messages, and returns the members to which it sends recovery requests.
@@ -83,6 +86,52 @@ fn removal_notice_from_an_older_configuration_needs_confirmation_by_the_topology
     assert!(!accepts_removal(&mut empty, 2));
 }
 
+/// The cluster was restored from a backup that was taken before this node joined.
+#[test]
+fn metadata_member_accepts_a_removal_notice_from_an_older_configuration() {
+    let members = [MemberId(1), MemberId(2), MemberId(3)];
+    let mut group = start_member(MemberKind::Meta, MemberLog::bootstrap(&members));
+    group.set_desired_membership(DesiredMembership { data_voters: members.into(), ..Default::default() });
+    assert!(accepts_removal(&mut group, 0));
+}
+
+fn three_members() -> Sim {
+    let config = SimConfig { fault_duration_us: u64::MAX / 2, ..sim_config(3, FaultProfile::None, None) };
+    let mut sim = Sim::new(1, config);
+    sim.run_for(1_000_000);
+    sim
+}
+
+/// Delivers a request from an unknown member to the leader on machine `idx`, and runs the simulation for a
+/// second. Returns true if the leader replies with a removal notice.
+fn notifies_unknown_member(sim: &mut Sim, idx: usize) -> bool {
+    let (from, body) = (MemberId(99), MessageBody::RecoveryRequest(0));
+    let to = sim.machines[idx].id.expect("the machine has a member");
+    sim.machines[idx].inbox.push(RaftMessage { from, to, status: SenderStatus::default(), body });
+    let notices_before = sim.stats.removal_notices;
+    sim.run_for(1_000_000);
+    sim.stats.removal_notices > notices_before
+}
+
+/// The other voters may have elected a new leader, which may have added the unknown member.
+#[test]
+fn isolated_leader_sends_no_removal_notice() {
+    let mut sim = three_members();
+    let leader = sim.leader().expect("a leader is elected");
+    assert!(notifies_unknown_member(&mut sim, leader));
+    sim.isolate(leader, Traffic::Outgoing);
+    assert!(!notifies_unknown_member(&mut sim, leader));
+}
+
+/// The leader's applied index stays behind its commit index, because the followers commit without it.
+#[test]
+fn leader_with_slow_disk_sends_removal_notice() {
+    let mut sim = three_members();
+    let leader = sim.leader().expect("a leader is elected");
+    sim.machines[leader].disk.slow_until = u64::MAX;
+    assert!(notifies_unknown_member(&mut sim, leader));
+}
+
 /// The member whose log was discarded receives an old snapshot, which lists that member as the only voter.
 #[test]
 fn member_with_discarded_log_does_not_lead_an_old_configuration() {
@@ -102,6 +151,34 @@ fn member_with_discarded_log_does_not_lead_an_old_configuration() {
     sim.heal();
     sim.config.fault_duration_us = 0;
     sim.run().expect("the history is linearizable");
+}
+
+/// The replica and one witness lag behind, and only that witness catches up, from a snapshot. It then wins
+/// the election after the primary has failed. Only the other two witnesses can supply the replica.
+#[test]
+fn witness_without_old_entries_transfers_leadership_to_another_witness() {
+    let config = SimConfig { data_members: 2, witnesses: 3, ..sim_config(4, FaultProfile::None, None) };
+    let mut sim = Sim::new(1, SimConfig { fault_duration_us: u64::MAX / 2, ..config });
+    sim.run_for(1_000_000);
+    let primary = sim.leader().expect("a leader is elected");
+    let (replica, witness) = (1 - primary, 2);
+    sim.kill(replica);
+    sim.kill(witness);
+    sim.run_for(2_000_000);
+    sim.boot(witness);
+    sim.run_for(1_000_000);
+    sim.kill(primary);
+    while sim.leader() != Some(witness) {
+        assert!(sim.now < 10_000_000, "the witness was never elected");
+        sim.transfer_leadership(witness);
+        sim.run_for(50_000);
+    }
+    assert!(
+        sim.machines[witness].disk.written.base.index > sim.machines[replica].disk.written.last_id().index
+    );
+    sim.boot(replica);
+    sim.run_for(3_000_000);
+    assert_eq!(sim.leader(), Some(replica));
 }
 
 /// A sole voter that removes a learner passes through this joint configuration.

@@ -72,6 +72,8 @@ fn run_many(faults: FaultProfile, default: u64) {
                 total.succeeded += stats.succeeded;
                 total.unknown += stats.unknown;
                 total.snapshots += stats.snapshots;
+                total.snapshot_requests += stats.snapshot_requests;
+                total.removal_notices += stats.removal_notices;
             }
             Err(error) => failed.push(format!("AIKV_SEED={seed}: {error}")),
         }
