@@ -1,8 +1,8 @@
 //! Microbenchmarks of the data types. Run with `cargo bench --bench values`.
 
-use aikv::testing::config::Config;
-use aikv::testing::value::{Direction, EncodingLimits, Entry, ValueType, empty_entry, encoding};
-use aikv::testing::value::{hash, list, set, zset};
+use aikv_config::Config;
+use aikv_db::value::{Direction, EncodingLimits, Entry, ValueType, empty_entry, encoding};
+use aikv_db::value::{hash, list, set, zset};
 use aikv_sys::alloc;
 use aikv_sys::clock::Moment;
 use aikv_sys::util::rng::Rng;

@@ -6,35 +6,16 @@
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]
 
-mod acl;
-mod aof;
-mod budget;
-mod client;
-mod client_id;
-mod command;
-mod config;
-mod import;
-mod keyspace;
+mod cli;
 mod memory;
 mod metrics;
 mod net;
-mod persistence;
-mod progress_bar;
-mod propagation;
-mod pubsub;
-mod rdb;
-mod replication;
-mod resp;
 mod scripting;
-mod search;
 mod server;
 mod startup;
-mod stats;
-mod tls;
-mod tracking;
-mod value;
+mod tools;
 
 #[doc(hidden)]
 pub mod testing;
 
-pub use startup::main;
+pub use cli::main;

@@ -3,11 +3,11 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
-use aikv::testing::client::ConnInfo;
-use aikv::testing::client_id::ClientIndex;
-use aikv::testing::config::Config;
 use aikv::testing::server::Server;
+use aikv_clients::client::ConnInfo;
 use aikv_collections::hash::seed_hashes;
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use std::ops::Range;

@@ -3,13 +3,13 @@
 //! repeat a run and `AIKV_FRAMES` to change its length. For the long run, use `cargo test --test fuzz_frames
 //! -- --ignored`.
 
-use aikv::testing::client::{CloseMode, ConnInfo};
-use aikv::testing::client_id::ClientIndex;
-use aikv::testing::command::spec::Flags;
-use aikv::testing::config::Config;
 use aikv::testing::server::Server;
 use aikv::testing::server::command_table;
 use aikv::testing::server::exec::request::BatchResult;
+use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::command::spec::Flags;
 use aikv_sys::alloc::used_memory;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;

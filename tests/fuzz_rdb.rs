@@ -3,19 +3,19 @@
 //! `AIKV_SEED` to repeat a run and `AIKV_ROUNDS` to change its length. For the long run, use `cargo test
 //! --test fuzz_rdb -- --ignored`.
 
-use aikv::testing::config::Config;
-use aikv::testing::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use aikv::testing::keyspace::{Keyspace, LazyFreeHandle};
-use aikv::testing::rdb::read::{ChecksumMode, RejectReason};
-use aikv::testing::rdb::{
-    self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump,
-};
-use aikv::testing::value::digest::value_digest;
-use aikv::testing::value::stream::{self, IdSpec, Stream};
-use aikv::testing::value::{
+use aikv_collections::hash::seed_hashes;
+use aikv_config::Config;
+use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use aikv_db::keyspace::{Keyspace, LazyFreeHandle};
+use aikv_db::value::digest::value_digest;
+use aikv_db::value::stream::{self, IdSpec, Stream};
+use aikv_db::value::{
     EncodingLimits, Entry, ValueType, empty_entry, hash, list, module_type, set, string, value_types, zset,
 };
-use aikv_collections::hash::seed_hashes;
+use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
+use aikv_persistence::rdb::{
+    self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump,
+};
 use aikv_sys::alloc::used_memory;
 use aikv_sys::util::rng::Rng;
 use aikv_timeseries::{

@@ -2,19 +2,20 @@
 //! separate test binary because embedding the slot in key hashes is a process-wide setting that must precede
 //! the first key.
 
-use aikv::testing::config::Config;
-use aikv::testing::keyspace::defrag::KeyspaceDefrag;
-use aikv::testing::keyspace::evict::{EvictionOrder, EvictionScope};
-use aikv::testing::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use aikv::testing::keyspace::snapshot::{Barrier, Dataset, SnapshotOptions, SnapshotWriter};
-use aikv::testing::keyspace::{DeleteReason, HashedKey, Keyspace, LazyFreeHandle, TtlUpdate};
-use aikv::testing::rdb::read::{ChecksumMode, RejectReason};
-use aikv::testing::rdb::{
-    self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions,
-};
-use aikv::testing::value::{EncodingLimits, Entry, ValueType};
 use aikv_collections::entry::NewPayload;
 use aikv_collections::hash::enable_slot_hashes;
+use aikv_config::Config;
+use aikv_db::keyspace::dataset::Dataset;
+use aikv_db::keyspace::defrag::KeyspaceDefrag;
+use aikv_db::keyspace::evict::{EvictionOrder, EvictionScope};
+use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use aikv_db::keyspace::snapshot::{Barrier, SnapshotOptions, SnapshotWriter};
+use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace, LazyFreeHandle, TtlUpdate};
+use aikv_db::value::{EncodingLimits, Entry, ValueType};
+use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
+use aikv_persistence::rdb::{
+    self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions,
+};
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::rng::{Rng, test_seed};

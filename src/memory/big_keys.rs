@@ -2,9 +2,9 @@
 //! time and keeps the largest. A pass over a million keys takes a few minutes. To find a new big key sooner,
 //! the server also checks the keys of slow commands, and of the commands that it samples for the dashboard.
 
-use crate::keyspace::{HashedKey, Keyspace};
-use crate::value::Entry;
-use crate::value::{self, ValueType};
+use aikv_db::keyspace::{HashedKey, Keyspace};
+use aikv_db::value::Entry;
+use aikv_db::value::{self, ValueType};
 use aikv_sys::clock::Clock;
 
 /// Number of keys tracked.
@@ -135,10 +135,10 @@ fn remeasure(largest: &[BigKey], keyspace: &Keyspace) -> Vec<BigKey> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::LazyFreeHandle;
-    use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     use aikv_collections::blob::Blob;
     use aikv_collections::entry::NewPayload;
+    use aikv_db::keyspace::LazyFreeHandle;
+    use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 
     #[test]
     fn key_with_long_name_is_not_tracked() {
@@ -151,7 +151,7 @@ mod tests {
                 HashedKey::new(name),
                 ValueType::String,
                 value,
-                crate::keyspace::TtlUpdate::Clear,
+                aikv_db::keyspace::TtlUpdate::Clear,
             );
         }
         let mut big = BigKeys::default();

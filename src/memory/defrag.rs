@@ -7,13 +7,13 @@
 //! Slices run between commands, when no entry is borrowed. They do not run while a script is suspended. They
 //! also do not run while a fork child exists, because the moves would trigger copy-on-write of all pages.
 
-use crate::client::registry::Clients;
-use crate::client_id::ClientIndex;
-use crate::config::Config;
-use crate::keyspace::Keyspace;
-use crate::keyspace::defrag::KeyspaceDefrag;
-use crate::pubsub::{ChannelName, Pubsub, SubscriptionKind};
 use crate::scripting::cache::ScriptCache;
+use aikv_clients::client::registry::Clients;
+use aikv_clients::pubsub::{ChannelName, Pubsub, SubscriptionKind};
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::keyspace::Keyspace;
+use aikv_db::keyspace::defrag::KeyspaceDefrag;
 use aikv_sys::alloc;
 use aikv_sys::clock::Clock;
 use aikv_sys::defrag::Defragger;

@@ -2,9 +2,9 @@
 //! the limit or the time limit for one command is reached. If time runs out, eviction continues in later
 //! event loop iterations. `Keyspace::evict_one` selects the keys.
 
-use crate::config::{Config, MaxmemoryPolicy};
-use crate::keyspace::Keyspace;
-use crate::keyspace::evict::{EvictionOrder, EvictionScope};
+use aikv_config::{Config, MaxmemoryPolicy};
+use aikv_db::keyspace::Keyspace;
+use aikv_db::keyspace::evict::{EvictionOrder, EvictionScope};
 use aikv_sys::alloc;
 use aikv_sys::clock::Clock;
 

@@ -3,7 +3,7 @@
 //! Compaction does not depend on `activedefrag`, because it is cheap: there are few segments, and moving a
 //! segment does not read its keys.
 
-use crate::keyspace::Keyspace;
+use aikv_db::keyspace::Keyspace;
 use aikv_sys::defrag::Defragger;
 
 /// Minimum change in the key count that starts a compaction. A smaller change leaves no significant gaps.

@@ -1,7 +1,7 @@
 //! Time series for the dashboard's charts: one [`Row`] per second, computed from consecutive snapshots.
 
 use super::{InfoField, MetricsSnapshot, info_fields, info_subfield};
-use crate::stats::histogram::Durations;
+use aikv_db::stats::histogram::Durations;
 use serde::ser::{Serialize, SerializeSeq, Serializer};
 use std::collections::VecDeque;
 

@@ -9,10 +9,10 @@ pub(crate) mod prometheus;
 mod raft_metrics;
 pub(crate) mod routes;
 
-use crate::config::Secret;
-use crate::stats::histogram::Durations;
-use crate::stats::latency::LatencySample;
-use crate::stats::slowlog::SlowLogEntry;
+use aikv_config::Secret;
+use aikv_db::stats::histogram::Durations;
+use aikv_db::stats::latency::LatencySample;
+use aikv_db::stats::slowlog::SlowLogEntry;
 use aikv_sys::clock::UnixMs;
 
 /// A point-in-time copy of the server's statistics, passed from the main thread to the HTTP thread.

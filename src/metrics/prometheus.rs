@@ -4,7 +4,7 @@
 use super::history::MetricsHistory;
 use super::info_metrics::{INFO_METRICS, InfoMetric};
 use super::{CommandMetrics, InfoField, MetricsSnapshot, info_fields, info_subfield};
-use crate::stats::histogram::Durations;
+use aikv_db::stats::histogram::Durations;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::{Display, Write};
 
@@ -554,9 +554,9 @@ fn add_seconds_histogram(text: &mut MetricsWriter, name: &str, help: &'static st
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
     use crate::metrics::{EXPORTED_OPTIONS, HttpAccess};
-    use crate::stats::latency::LatencySample;
+    use aikv_config::Config;
+    use aikv_db::stats::latency::LatencySample;
     use std::collections::HashSet;
 
     /// The INFO fields that become metrics with labels.

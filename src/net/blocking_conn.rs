@@ -2,8 +2,8 @@
 //! the cluster uses them on helper threads.
 
 use crate::server::migrate_conn::MigrateTransport;
-use crate::tls::{TlsContext, TlsStream, describe_error};
 use aikv_sys::log;
+use aikv_tls::{TlsContext, TlsStream, describe_error};
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;

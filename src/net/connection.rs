@@ -1,16 +1,16 @@
 //! A non-blocking client connection: its socket (TCP, Unix or TLS), its readiness flags, and reads and
 //! writes.
 
-use crate::client::ConnInfo;
-use crate::client_id::ClientIndex;
-use crate::config::Config;
-use crate::config::TlsAuthClientsUser;
-use crate::resp::request::ByteSource;
-use crate::resp::{QueryBuffer, Reply};
-use crate::tls::{TlsContext, TlsStream, describe_error};
+use aikv_clients::client::ConnInfo;
 use aikv_collections::blob::zeroed;
+use aikv_config::Config;
+use aikv_config::TlsAuthClientsUser;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::resp::request::ByteSource;
+use aikv_db::resp::{QueryBuffer, Reply};
 use aikv_sys::blocking_socket;
 use aikv_sys::log;
+use aikv_tls::{TlsContext, TlsStream, describe_error};
 use mio::event::{Event, Source};
 use mio::net::{TcpStream, UnixStream};
 use mio::{Interest, Registry, Token};

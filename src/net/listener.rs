@@ -2,8 +2,8 @@
 
 use super::FIRST_LISTENER_TOKEN;
 use super::connection::Stream;
-use crate::client::ConnInfo;
-use crate::config::Config;
+use aikv_clients::client::ConnInfo;
+use aikv_config::Config;
 use aikv_sys::log;
 use aikv_sys::process;
 use mio::net::{TcpListener, UnixListener};

@@ -21,11 +21,11 @@ mod resolver;
 mod tls_handshake;
 mod write;
 
-use crate::client::{CloseMode, ConnInfo};
-use crate::client_id::{ClientId, ClientIndex};
-use crate::config::Config;
 use crate::server::Server;
 use crate::server::environment::{NetOp, RaftStartParams};
+use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_config::Config;
+use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_sys::blocking_socket::BlockingSocket;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;

@@ -5,10 +5,10 @@
 
 use super::Reactor;
 use super::connection::{Connection, ReadResult};
-use crate::client::{BlockReason, Client, ClientRole, CloseMode};
-use crate::client_id::ClientIndex;
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use crate::server::exec::request::BatchResult;
+use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode};
+use aikv_db::client_id::ClientIndex;
 use std::os::fd::BorrowedFd;
 
 /// Maximum bytes read from one connection per iteration.

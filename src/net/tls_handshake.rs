@@ -5,11 +5,11 @@
 
 use super::connection::Connection;
 use super::{Reactor, token_index};
-use crate::client::{ClientRole, CloseMode};
-use crate::client_id::ClientIndex;
-use crate::tls::describe_error;
+use aikv_clients::client::{ClientRole, CloseMode};
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
+use aikv_tls::describe_error;
 use std::collections::VecDeque;
 use std::io;
 

@@ -3,8 +3,8 @@
 //! is left, including errors.
 
 use super::Reactor;
-use crate::client::{ClientRole, CloseMode};
-use crate::client_id::ClientIndex;
+use aikv_clients::client::{ClientRole, CloseMode};
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::uring::SOCKETS_MAX;
 use std::os::fd::BorrowedFd;
 

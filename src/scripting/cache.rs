@@ -1,8 +1,8 @@
 //! The cache of compiled scripts for EVAL and SCRIPT LOAD, indexed by body and by SHA1 digest. As in Redis
 //! 7.4, scripts added only by EVAL are evicted in LRU order.
 
-use crate::command::error::CmdError;
-use crate::command::script_flags::{ScriptFlags, parse_script_shebang};
+use aikv_db::command::error::CmdError;
+use aikv_db::command::script_flags::{ScriptFlags, parse_script_shebang};
 use aikv_lua::{FunctionRef, Vm, VmRole};
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::digest::sha1;

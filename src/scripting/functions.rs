@@ -2,10 +2,13 @@
 //! of a library. Loading a library runs that source again to register the functions.
 
 use super::run_without_commands;
-use crate::command::error::CmdError;
-use crate::command::script_flags::{LibraryMetadata, ScriptFlags, parse_library_shebang};
-use crate::rdb::{Compression, RdbErrorKind, dump};
+use aikv_db::command::error::CmdError;
+use aikv_db::command::script_flags::{LibraryMetadata, ScriptFlags, parse_library_shebang};
 use aikv_lua::{FunctionRef, Registration, ScriptOutcome, Vm, VmRole};
+use aikv_persistence::persistence::FunctionStore;
+use aikv_persistence::persistence::rdb::load::DuplicateKeyPolicy;
+use aikv_persistence::rdb::read::RejectReason;
+use aikv_persistence::rdb::{Compression, RdbErrorKind, dump};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -87,11 +90,6 @@ impl Functions {
     /// Returns all libraries, sorted by name.
     pub(crate) fn libraries(&self) -> impl Iterator<Item = (&[u8], &Library)> {
         self.libraries.iter().map(|(name, library)| (name.as_slice(), library))
-    }
-
-    /// Returns the source of every library. An RDB file stores nothing else about a library.
-    pub(crate) fn sources(&self) -> Vec<&[u8]> {
-        self.libraries.values().map(|library| &*library.code).collect()
     }
 
     pub fn len(&self) -> usize {
@@ -321,6 +319,25 @@ impl Functions {
         let functions = self.run_code(&source[shebang.len..], is_timed_out)?;
         libraries.insert(shebang.name, Library { code: source.into(), functions });
         Ok(())
+    }
+}
+
+impl FunctionStore for Functions {
+    fn sources(&self) -> Vec<&[u8]> {
+        self.libraries.values().map(|library| &*library.code).collect()
+    }
+
+    fn load_saved(&mut self, source: &[u8], duplicates: DuplicateKeyPolicy) -> Result<(), RejectReason> {
+        let policy = match duplicates {
+            DuplicateKeyPolicy::Reject => RestorePolicy::Append,
+            DuplicateKeyPolicy::Replace => RestorePolicy::Replace,
+        };
+        let loaded = self.without_limit(|functions| functions.load(source, policy, || false));
+        loaded.map(|_| ()).map_err(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
+    }
+
+    fn clear(&mut self) {
+        drop(self.flush());
     }
 }
 

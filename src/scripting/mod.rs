@@ -5,7 +5,7 @@ pub(crate) mod cache;
 pub(crate) mod debugger;
 pub(crate) mod functions;
 
-use crate::command::script_flags::ScriptFlags;
+use aikv_db::command::script_flags::ScriptFlags;
 use aikv_lua::{ScriptOutcome, Vm, WriteProgress};
 use cache::{ScriptCache, ScriptId};
 use functions::Functions;

@@ -1,8 +1,8 @@
 //! Accepting and closing client connections.
 
 use super::Server;
-use crate::client::{Client, ClientRole, CloseMode, ConnInfo};
-use crate::client_id::ClientIndex;
+use aikv_clients::client::{Client, ClientRole, CloseMode, ConnInfo};
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::log;
 
 /// The error reply to send before closing a rejected connection.

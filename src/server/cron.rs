@@ -4,9 +4,9 @@
 use super::Server;
 use super::lifecycle::{Pause, PauseReason};
 use super::persistence::snapshot::ScanPacing;
-use crate::client::{BlockReason, Client, CloseMode};
-use crate::client_id::ClientIndex;
-use crate::persistence::Persistence;
+use aikv_clients::client::{BlockReason, Client, CloseMode};
+use aikv_db::client_id::ClientIndex;
+use aikv_persistence::persistence::Persistence;
 use aikv_sys::clock::MonoMs;
 
 /// A period in milliseconds and the function to run.

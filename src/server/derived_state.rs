@@ -3,12 +3,12 @@
 //! values directly. After changing any of their inputs, call `Server::refresh_derived_state`.
 
 use super::Server;
-use crate::budget::BudgetLimits;
-use crate::client::AdmissionFlags;
-use crate::client::limits::{ClientLimits, client_memory_max};
-use crate::config::Appendfsync;
-use crate::keyspace::ExpirePolicy;
-use crate::keyspace::change_log::{EventClass, Subscribers};
+use aikv_clients::client::AdmissionFlags;
+use aikv_clients::client::limits::{ClientLimits, client_memory_max};
+use aikv_config::Appendfsync;
+use aikv_db::budget::BudgetLimits;
+use aikv_db::keyspace::ExpirePolicy;
+use aikv_db::keyspace::change_log::{EventClass, Subscribers};
 use std::sync::atomic::Ordering;
 
 impl Server {

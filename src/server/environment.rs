@@ -3,10 +3,7 @@
 
 use super::cluster::meet::MeetId;
 use super::migrate_conn::{Dial, MigrateConnCache, no_network};
-use crate::client_id::ClientIndex;
-use crate::config::{Config, Seed};
 use crate::scripting::debugger::DebuggerConn;
-use crate::tls::{CertWatcher, TlsContext};
 use aikv_cluster::formation::ProbeRequest;
 use aikv_cluster::ids::ProposalId;
 use aikv_cluster::meet::auth::{Credential, Initiator};
@@ -14,7 +11,10 @@ use aikv_cluster::multi_raft::{MultiRaft, RecoveredMember, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::merge::NodeContact;
 use aikv_cluster::wal::ResetMode;
+use aikv_config::{Config, Seed};
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::clock::{MonoMs, UnixMs};
+use aikv_tls::{CertWatcher, TlsContext};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::RawFd;
 use std::path::PathBuf;
@@ -188,7 +188,7 @@ pub struct Environment {
     /// Detects changes to the TLS files.
     pub tls_watch: CertWatcher,
     /// When the loaded certificates expire.
-    pub(crate) tls_expiries: Vec<crate::tls::CertificateExpiry>,
+    pub(crate) tls_expiries: Vec<aikv_tls::CertificateExpiry>,
     /// Idle connections cached by MIGRATE.
     pub migrate_conns: MigrateConnCache,
 }

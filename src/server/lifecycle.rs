@@ -1,8 +1,8 @@
 //! The server's lifecycle state: loading, client pauses, replica mode and shutdown. This state determines how
 //! expired keys are treated.
 
-use crate::config::ShutdownFlags;
-use crate::keyspace::ExpirePolicy;
+use aikv_config::ShutdownFlags;
+use aikv_db::keyspace::ExpirePolicy;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::signals::Signal;
 

@@ -1,8 +1,8 @@
 //! Blocking connections to other servers, and the cache in which MIGRATE keeps them. The network layer, or a
 //! test, supplies the [`Dial`] function that opens them.
 
-use crate::tls::TlsContext;
 use aikv_sys::clock::MonoMs;
+use aikv_tls::TlsContext;
 use std::collections::HashMap;
 use std::io;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //! thread.
 
 use super::Server;
-use crate::config::{OomClass, OomScoreAdj};
+use aikv_config::{OomClass, OomScoreAdj};
 use aikv_sys::log;
 use aikv_sys::{alloc, crash, process};
 

@@ -1,7 +1,7 @@
 //! Decides whether the server is ready for clients. The health checks and the dashboard report the result.
 
 use super::Server;
-use crate::client::AdmissionFlags;
+use aikv_clients::client::AdmissionFlags;
 
 impl Server {
     /// Returns why this server rejects requests that it normally serves, or `None` if it is ready.

@@ -1,14 +1,14 @@
 //! Connects the search indexes to the rest of the server. This module runs their background work, expires
 //! TEMPORARY indexes, and checks the key prefixes of an index against a user's ACL. The indexes themselves
-//! are in `crate::search`.
+//! are in `aikv_db::search`.
 
 use super::Server;
-use crate::acl::{Denial, DenialReason, User};
-use crate::command::search::manage::drop_commands;
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::resp::Args;
-use crate::search::{IndexId, definition};
+use aikv_clients::acl::{Denial, DenialReason, User};
+use aikv_commands::drop_commands;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::resp::Args;
+use aikv_db::search::{IndexId, definition};
 
 impl Server {
     /// Returns true if an index has background work that can run now. Returns false during a load, because

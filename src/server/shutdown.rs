@@ -4,12 +4,12 @@
 use super::Server;
 use super::environment::NetOp;
 use super::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
-use crate::client::{BlockReason, Client};
-use crate::client_id::ClientId;
-use crate::command::error::CmdError;
-use crate::config::ShutdownFlags;
-use crate::persistence::child::ChildKind;
-use crate::persistence::{AofFailure, AofState, Persistence};
+use aikv_clients::client::{BlockReason, Client};
+use aikv_config::ShutdownFlags;
+use aikv_db::client_id::ClientId;
+use aikv_db::command::error::CmdError;
+use aikv_persistence::persistence::child::ChildKind;
+use aikv_persistence::persistence::{AofFailure, AofState, Persistence};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::signals::{self, Signal, SignalMode};

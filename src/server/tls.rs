@@ -2,8 +2,8 @@
 
 use super::Server;
 use super::environment::NetOp;
-use crate::tls::{self, TlsContext};
 use aikv_sys::log;
+use aikv_tls::{self as tls, TlsContext};
 
 impl Server {
     /// Loads the configured certificates and keys. Established connections keep their old TLS context.

@@ -2,10 +2,10 @@
 //! `--restore`.
 
 use super::{StartupError, error_with_hint};
-use crate::config::{Config, Engine, LOCK_FILE};
 use crate::net::probe_listeners;
-use crate::persistence::aof_dir_in;
-use crate::persistence::data_dir::{DataLocks, check_writable};
+use aikv_config::{Config, Engine, LOCK_FILE};
+use aikv_persistence::persistence::aof_dir_in;
+use aikv_persistence::persistence::data_dir::{DataLocks, check_writable};
 use aikv_sys::{file, log, process};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const CHOOSE_ANOTHER_DIR: &str = "Stop that server, or give this one its own directory with --data-dir";
 
 /// Changes to the data directory, creating it and its parents if needed.
-pub(super) fn enter(config: &Config) -> Result<(), StartupError> {
+pub(crate) fn enter(config: &Config) -> Result<(), StartupError> {
     let dir = &config.dir;
     file::create_dirs_durably(dir).and_then(|()| process::chdir(dir)).map_err(|e| dir_error(config, &e))
 }
@@ -56,7 +56,7 @@ pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupE
 }
 
 /// Locks all data files without creating any. Fails if a running server uses one of them.
-pub(super) fn lock_for_restore(config: &mut Config) -> Result<DataLocks, StartupError> {
+pub(crate) fn lock_for_restore(config: &mut Config) -> Result<DataLocks, StartupError> {
     use_port_rdb_if_present(config);
     let mut locks = DataLocks::default();
     let is_free = lock_dir(&mut locks, config, Engine::Memory).is_ok()

@@ -3,8 +3,8 @@
 
 use crate::node::host;
 use crate::world::{ConnOwner, SimEvent, World};
-use aikv::testing::resp::push_request;
 use aikv_cluster::linearizability::{Op, Reply};
+use aikv_db::resp::push_request;
 use std::collections::BTreeMap;
 
 /// The test keys. The last two share a slot.

@@ -2,19 +2,19 @@
 //! outgoing connections for MIGRATE.
 
 use crate::world::{self, ConnOwner, world};
-use aikv::testing::client::{CloseMode, ConnInfo};
-use aikv::testing::client_id::ClientIndex;
-use aikv::testing::config::{ClusterMode, Config};
 use aikv::testing::server::Server;
 use aikv::testing::server::cluster::{MeetId, NodeBootstrap};
 use aikv::testing::server::environment::NetOp;
 use aikv::testing::server::exec::request::BatchResult;
 use aikv::testing::server::migrate_conn::MigrateTransport;
-use aikv::testing::tls::TlsContext;
+use aikv_clients::client::{CloseMode, ConnInfo};
 use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
+use aikv_config::{ClusterMode, Config};
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
+use aikv_tls::TlsContext;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;

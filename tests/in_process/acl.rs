@@ -2,10 +2,10 @@
 //! at each key position. Further tests try to bypass key permissions, forge replies, and make the server
 //! buffer output for unauthenticated clients.
 
-use aikv::testing::client::{CloseMode, ConnInfo};
-use aikv::testing::client_id::ClientIndex;
-use aikv::testing::config::Config;
 use aikv::testing::server::Server;
+use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
 use std::collections::BTreeMap;
 
 const START_MS: i64 = 1_767_225_600_000;

@@ -2,10 +2,10 @@
 //! The paths are listed in `docs/design/request-handling.md`. Everything that the user must not see contains
 //! `SECRET`.
 
-use aikv::testing::client::ConnInfo;
-use aikv::testing::client_id::ClientIndex;
-use aikv::testing::config::Config;
 use aikv::testing::server::Server;
+use aikv_clients::client::ConnInfo;
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
 
 const START_MS: i64 = 1_767_225_600_000;
 const FLUSH_CACHE: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";

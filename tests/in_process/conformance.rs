@@ -8,13 +8,11 @@
 //! `tests/fixtures/not-yet.txt` lists the Redis 7.4 commands that AiKv does not implement. The list may only
 //! shrink. `AIKV_UPDATE_DOCS=1` removes the commands that have been implemented.
 
-use aikv::testing::command::key_specs::legacy_range;
-use aikv::testing::command::spec::{
-    ACL_NAMES, BeginSearch, FLAG_NAMES, FindKeys, Flags, KeySpec, Spec, access,
-};
-use aikv::testing::command::table::CommandTable;
-use aikv::testing::command::usage::{self, ArgKind, UsageArg};
 use aikv::testing::server::command_table;
+use aikv_db::command::key_specs::legacy_range;
+use aikv_db::command::spec::{ACL_NAMES, BeginSearch, FLAG_NAMES, FindKeys, Flags, KeySpec, Spec, access};
+use aikv_db::command::table::CommandTable;
+use aikv_db::command::usage::{self, ArgKind, UsageArg};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

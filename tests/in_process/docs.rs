@@ -2,9 +2,9 @@
 //! instead of failing.
 
 use crate::plot;
-use aikv::testing::command::docs::commands_markdown;
-use aikv::testing::config::{CommandLine, Config, Engine, completion, docs};
 use aikv::testing::server::command_table;
+use aikv_config::{CommandLine, Config, Engine, completion, docs};
+use aikv_db::command::docs::commands_markdown;
 use std::ffi::OsString;
 use std::path::Path;
 

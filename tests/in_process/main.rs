@@ -14,8 +14,8 @@ mod search;
 mod source_checks;
 mod transcripts;
 
-use aikv::testing::config::Config;
 use aikv::testing::server::Server;
+use aikv_config::Config;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 

@@ -1,10 +1,10 @@
 //! Tests of search commands that run in several time slices, with other clients acting between the slices.
 
-use aikv::testing::client::{CloseMode, ConnInfo};
-use aikv::testing::client_id::ClientIndex;
-use aikv::testing::config::Config;
-use aikv::testing::propagation::SinkKind;
 use aikv::testing::server::{Server, command_table};
+use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::propagation::SinkKind;
 use aikv_sys::util::rng::{Rng, test_seed};
 
 const START_MS: i64 = 1_767_225_600_000;

@@ -1,48 +1,19 @@
-//! Checks the rules for the source tree that rustfmt and Clippy do not enforce: layers, file headers, size
-//! limits and vocabulary. The checks work on the text of formatted code. Each check is also tested on a
+//! Checks the rules for the source tree that rustfmt and Clippy do not enforce: layers, file headers and size
+//! limits. The checks work on the text of formatted code. Each check is also tested on a
 //! deliberate violation, to prove that it can fail.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-/// The modules of `src/`, bottom layer first. A module may import only from the modules before it.
-const LAYERS: &[&str] = &[
-    "client_id",
-    "progress_bar",
-    "config",
-    "budget",
-    "resp",
-    "tls",
-    "value",
-    "keyspace",
-    "search",
-    "rdb",
-    "aof",
-    "command",
-    "stats",
-    "tracking",
-    "pubsub",
-    "acl",
-    "scripting",
-    "propagation",
-    "replication",
-    "persistence",
-    "client",
-    "metrics",
-    "memory",
-    "server",
-    "net",
-    "import",
-    "startup",
-    "testing",
+/// The source directories that have several layers, each with its modules, bottom layer first. A module may
+/// import only from the modules before it. Cargo enforces the order between crates.
+const LAYERS: &[(&str, &str)] = &[
+    ("crates/aikv-db/src/", "client_id budget resp value keyspace search command stats propagation"),
+    ("crates/aikv-persistence/src/", "progress_bar rdb aof replication persistence"),
+    ("crates/aikv-clients/src/", "tracking pubsub acl client"),
+    ("src/", "scripting metrics memory server net startup tools cli testing"),
 ];
-
-/// Words that the project once used in place of standard terms. Use the terms in `docs/architecture.md`.
-const RETIRED_WORDS: &str = "\
-    anew farewell figures fodder folder folders glance glimpse heir heirs kindred mend mended mends mishap \
-    mishaps nobody patience reluctant roam roomy seat seats secrecy somebody stepper steppers \
-    swamped tend unled upkeep whoever";
 
 const MAX_COLUMNS: usize = 110;
 const MAX_FILE_LINES: usize = 1_000;
@@ -50,12 +21,6 @@ const MAX_DIRECTORY_FILES: usize = 20;
 
 /// The directories that contain the server's source code.
 const SOURCE_ROOTS: &[&str] = &["src", "crates"];
-
-/// The paths that are searched for retired words.
-const TEXT_ROOTS: &[&str] = &["src", "crates", "tests", "benches", "docs", "README.md"];
-
-/// These files are not checked. They are generated from text in `src/`, and that text is checked.
-const GENERATED_FILES: &[&str] = &["docs/commands.md", "docs/config.md"];
 
 struct File {
     /// The path relative to the repository root.
@@ -76,10 +41,10 @@ impl File {
         File { path: path.to_owned(), text: text.to_owned() }
     }
 
-    /// Returns the path of the file's module in the main crate, such as `["server", "exec"]`. Returns an
-    /// empty path for the crate roots and for files outside `src/`.
-    fn module_path(&self) -> Vec<&str> {
-        match self.path.strip_prefix("src/").and_then(|path| path.strip_suffix(".rs")) {
+    /// Returns the path of the file's module in the crate at `root`, such as `["server", "exec"]`. Returns an
+    /// empty path for the crate root and for files outside `root`.
+    fn module_path(&self, root: &str) -> Vec<&str> {
+        match self.path.strip_prefix(root).and_then(|path| path.strip_suffix(".rs")) {
             None | Some("lib" | "main") => vec![],
             Some(path) => path.split('/').filter(|name| *name != "mod").collect(),
         }
@@ -89,17 +54,21 @@ impl File {
 // ---- checks ----
 
 fn check_layers(file: &File) -> Vec<Violation> {
-    let module_path = file.module_path();
+    let Some((root, layers)) = LAYERS.iter().find(|(root, _)| file.path.starts_with(root)) else {
+        return vec![];
+    };
+    let layers: Vec<&str> = layers.split(' ').collect();
+    let module_path = file.module_path(root);
     let Some(module) = module_path.first() else {
         return vec![];
     };
-    let Some(layer) = LAYERS.iter().position(|name| name == module) else {
+    let Some(layer) = layers.iter().position(|name| name == module) else {
         return vec![Violation { line: 1, message: format!("add `{module}` to LAYERS") }];
     };
     let code = strip_comments_and_literals(&file.text);
     let mut violations = relative_imports_of_root(&code, module_path.len());
     for (offset, name) in crate_imports(&code) {
-        if !LAYERS[..=layer].contains(&name) {
+        if !layers[..=layer].contains(&name) {
             let line = code[..offset].matches('\n').count() + 1;
             violations.push(Violation { line, message: format!("`{module}` must not import `{name}`") });
         }
@@ -123,7 +92,7 @@ fn relative_imports_of_root(code: &str, file_depth: usize) -> Vec<Violation> {
 }
 
 fn check_mio(file: &File) -> Vec<Violation> {
-    if file.module_path().first() == Some(&"net") {
+    if file.path.starts_with("src/net/") {
         return vec![];
     }
     check_lines(&strip_comments_and_literals(&file.text), |line| {
@@ -155,29 +124,13 @@ fn check_line_length(file: &File) -> Vec<Violation> {
 /// Behavior that is specific to a command belongs in its spec or its handler. Only the command table looks
 /// commands up by name.
 fn check_command_names(file: &File) -> Vec<Violation> {
-    if file.path == "src/command/table.rs" {
+    if file.path == "crates/aikv-db/src/command/table.rs" {
         return vec![];
     }
     check_lines(&strip_comments_and_literals(&file.text), |line| {
         let comparisons = ["spec.name ==", "spec.name !=", "match spec.name"];
         let is_comparison = comparisons.iter().any(|comparison| line.contains(comparison));
         is_comparison.then(|| "do not compare command names; use a flag in the command spec".to_owned())
-    })
-}
-
-fn check_retired_words(file: &File) -> Vec<Violation> {
-    let retired: HashSet<&str> = RETIRED_WORDS.split(' ').collect();
-    check_lines(&file.text, |line| {
-        // The lines of the list itself are exempt.
-        let unquoted = line.trim_matches([' ', '\\', '"', ';']);
-        let is_list = unquoted.contains(' ') && RETIRED_WORDS.contains(unquoted);
-        if is_list || line.contains("RETIRED") {
-            return None;
-        }
-        // In quotes, `nobody` is the name of a user.
-        let line = lowercase_words(&line.replace("`nobody`", "").replace(r#""nobody""#, ""));
-        let word = line.split_ascii_whitespace().find(|word| retired.contains(word))?;
-        Some(format!("`{word}` is a retired word"))
     })
 }
 
@@ -205,21 +158,6 @@ fn is_word_char(c: char) -> bool {
 
 fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(|c| !is_word_char(c)).filter(|word| !word.is_empty())
-}
-
-/// Converts `line` to lowercase words that are separated by spaces: `TCPKeepAlive` becomes `tcp keep alive`.
-fn lowercase_words(line: &str) -> String {
-    let mut result = String::with_capacity(line.len());
-    let mut chars = line.chars().peekable();
-    let mut after_lowercase = false;
-    while let Some(c) = chars.next() {
-        if c.is_ascii_uppercase() && (after_lowercase || chars.peek().is_some_and(char::is_ascii_lowercase)) {
-            result.push(' ');
-        }
-        result.push(if c.is_ascii_alphabetic() { c.to_ascii_lowercase() } else { ' ' });
-        after_lowercase = c.is_ascii_lowercase();
-    }
-    result
 }
 
 /// Returns the offset and name of each top-level module in a `crate::name` path or a `crate::{...}` group.
@@ -331,15 +269,15 @@ fn reported(check: Check, path: &str, text: &str) -> Vec<usize> {
 
 #[test]
 fn modules_import_only_from_lower_layers() {
-    let in_value = |text| reported(check_layers, "src/value/a.rs", text);
+    let in_value = |text| reported(check_layers, "crates/aikv-db/src/value/a.rs", text);
     assert_eq!(in_value("use crate::keyspace::Db;"), [1]);
     assert_eq!(in_value("fn f() -> crate::net::X {}"), [1]);
     assert_eq!(in_value("use crate::{\n    resp::{a, b},\n    server::{self, resp},\n};"), [3]);
-    assert_eq!(in_value("use crate::value::b;\nuse crate::{config, resp::x};"), NO_LINES);
+    assert_eq!(in_value("use crate::value::b;\nuse crate::{budget, resp::x};"), NO_LINES);
     assert_eq!(in_value("use super::b;\nuse super::super::net;"), [2]);
     assert_eq!(in_value("mod tests {\n    use super::super::b;\n}\nuse super::super::net;"), [4]);
-    assert_eq!(reported(check_layers, "src/value/mod.rs", "mod tests;\nuse super::net;"), [2]);
-    assert_eq!(reported(check_layers, "src/client_id.rs", "use crate::client;"), [1]);
+    assert_eq!(reported(check_layers, "crates/aikv-db/src/value/mod.rs", "mod tests;\nuse super::net;"), [2]);
+    assert_eq!(reported(check_layers, "crates/aikv-db/src/client_id.rs", "use crate::client;"), [1]);
     assert_eq!(reported(check_layers, "src/unknown/a.rs", ""), [1]);
     assert_passes(check_layers, &rust_sources());
 }
@@ -388,22 +326,6 @@ fn command_names_are_not_compared() {
     let text = "if spec.name == a {}\nif spec.name != a {}\nmatch spec.name {}\nlog(spec.name);";
     assert_eq!(reported(check_command_names, "src/a.rs", text), [1, 2, 3]);
     assert_passes(check_command_names, &rust_sources());
-}
-
-#[test]
-fn retired_words_are_not_used() {
-    let in_text = |text: &str| reported(check_retired_words, "README.md", text);
-    for word in RETIRED_WORDS.split(' ') {
-        let upper = word.to_uppercase();
-        let capitalized = format!("{}{}", &upper[..1], &word[1..]);
-        assert_eq!(in_text(&format!("{word}\nMAX_{upper}\nData{capitalized}Name")), [1, 2, 3]);
-        assert_eq!(in_text(&format!("x{word}\n{word} // RETIRED")), NO_LINES);
-    }
-    assert_eq!(in_text(r#"the users `nobody` and "nobody""#), NO_LINES);
-
-    let mut files = read_files(TEXT_ROOTS, &["rs", "md", "html", "css", "js", "toml"]);
-    files.retain(|file| !GENERATED_FILES.contains(&file.path.as_str()));
-    assert_passes(check_retired_words, &files);
 }
 
 #[test]

@@ -28,14 +28,14 @@
 //! - `(closed)`: the server closed the connection.
 //! - `...`: any single reply or element.
 
-use aikv::testing::client::{CloseMode, ConnInfo};
-use aikv::testing::client_id::ClientIndex;
-use aikv::testing::config::Config;
-use aikv::testing::propagation::SinkKind;
-use aikv::testing::resp::QueryBuffer;
-use aikv::testing::resp::request::RequestLimits;
 use aikv::testing::server::Server;
 use aikv::testing::server::exec::request::BatchResult;
+use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::propagation::SinkKind;
+use aikv_db::resp::QueryBuffer;
+use aikv_db::resp::request::RequestLimits;
 use aikv_sys::util::quote::{push_quoted, split_args};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -3,8 +3,8 @@
 use crate::common::port::free_port;
 use crate::common::{Client, Reply, ServerProcess, encode_request, http_get, serial_guard, wait_until};
 use crate::tls::{TlsServer, certificate_dir, client_context, handshake, start};
-use aikv::testing::tls::TlsContext;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_tls::TlsContext;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};

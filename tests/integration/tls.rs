@@ -7,8 +7,8 @@ use crate::common::port::free_port;
 use crate::common::{
     AIKV, Client, Reply, ServerProcess, TEST_TIMEOUT, has, read_log, serial_guard, wait_until,
 };
-use aikv::testing::config::{Config, TlsAuthClients, TlsAuthClientsUser};
-use aikv::testing::tls::{TlsContext, TlsStream, describe_error};
+use aikv_config::{Config, TlsAuthClients, TlsAuthClientsUser};
+use aikv_tls::{TlsContext, TlsStream, describe_error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;

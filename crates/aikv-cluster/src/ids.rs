@@ -105,10 +105,10 @@ integer_newtype! {
 
 impl LogIndex {
     /// The position before the first entry, which is the last index of an empty log.
-    pub const ZERO: LogIndex = LogIndex(0);
+    pub(crate) const ZERO: LogIndex = LogIndex(0);
 
     /// Returns the index `count` entries earlier, but at least [`LogIndex::ZERO`].
-    pub const fn saturating_sub(self, count: u64) -> LogIndex {
+    pub(crate) const fn saturating_sub(self, count: u64) -> LogIndex {
         LogIndex(self.0.saturating_sub(count))
     }
 
@@ -150,7 +150,7 @@ impl GroupId {
 
     /// Returns the ID for a metadata group that replaces this one. The high 32 bits count takeovers. The
     /// random low bits break the tie between two concurrent takeovers.
-    pub fn next_meta(self, rng: &mut Rng) -> GroupId {
+    pub(crate) fn next_meta(self, rng: &mut Rng) -> GroupId {
         GroupId((((self.0 >> 32) + 1) << 32) | (rng.next_u64() & 0xffff_fffe))
     }
 }
@@ -163,7 +163,7 @@ impl ShardId {
     }
 
     /// Converts an encoded ID, in which 0 means no shard.
-    pub fn from_raw(id: u64) -> Option<ShardId> {
+    pub(crate) fn from_raw(id: u64) -> Option<ShardId> {
         NonZeroU64::new(id).map(ShardId)
     }
 
@@ -184,12 +184,12 @@ impl ShardId {
 
 impl MemberId {
     /// Converts an ID from the `raft` crate or from an encoding, in which 0 means no member.
-    pub fn from_raw(id: u64) -> Option<MemberId> {
+    pub(crate) fn from_raw(id: u64) -> Option<MemberId> {
         (id != 0).then_some(MemberId(id))
     }
 
     /// The inverse of [`MemberId::from_raw`].
-    pub fn to_raw(id: Option<MemberId>) -> u64 {
+    pub(crate) fn to_raw(id: Option<MemberId>) -> u64 {
         id.map_or(0, |id| id.0)
     }
 
@@ -202,12 +202,12 @@ impl MemberId {
     /// another, or when its log must be discarded. The new ID is predictable, so that a node can detect a
     /// merge that it has missed entirely: if another metadata group addresses the node by the new ID, that
     /// group has absorbed the node's cluster.
-    pub fn successor(self) -> MemberId {
+    pub(crate) fn successor(self) -> MemberId {
         MemberId(self.0.wrapping_add(2))
     }
 
     /// Returns true if this ID results from `earlier` by one or more merges.
-    pub fn succeeds(self, earlier: MemberId) -> bool {
+    pub(crate) fn succeeds(self, earlier: MemberId) -> bool {
         /// A generous limit on the number of merges. A cluster merges only into another cluster that is at
         /// least as large, so a node rarely takes part in more than a few merges.
         const MAX_MERGES: u64 = 1 << 16;
@@ -286,12 +286,12 @@ impl SlotRange {
     }
 
     #[inline]
-    pub fn contains(self, slot: u16) -> bool {
+    pub(crate) fn contains(self, slot: u16) -> bool {
         self.slots().contains(&slot)
     }
 
     #[inline]
-    pub const fn slots(self) -> RangeInclusive<u16> {
+    pub(crate) const fn slots(self) -> RangeInclusive<u16> {
         self.first..=self.last
     }
 }

@@ -80,9 +80,9 @@ pub enum ClusterMessage {
 /// as in an election (Raft paper, section 5.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MetaPosition {
-    pub group_id: GroupId,
-    pub term: Term,
-    pub index: LogIndex,
+    pub(crate) group_id: GroupId,
+    pub(crate) term: Term,
+    pub(crate) index: LogIndex,
 }
 
 impl MetaPosition {
@@ -100,13 +100,13 @@ impl MetaPosition {
 /// Identifies the entries of an append message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntrySpan {
-    pub group_id: GroupId,
+    pub(crate) group_id: GroupId,
     /// The receiving member.
-    pub to: MemberId,
+    pub(crate) to: MemberId,
     /// The leader's term.
-    pub term: Term,
-    pub first_index: LogIndex,
-    pub last_index: LogIndex,
+    pub(crate) term: Term,
+    pub(crate) first_index: LogIndex,
+    pub(crate) last_index: LogIndex,
 }
 
 impl ClusterMessage {

@@ -115,7 +115,7 @@ impl Blob {
     }
 
     #[inline(always)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
@@ -125,7 +125,7 @@ impl Blob {
     }
 
     /// Returns true if the bytes have another owner, so that a write would copy them.
-    pub fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         !self.is_static() && self.header().refs.load(Ordering::Acquire) != 1
     }
 
@@ -170,7 +170,7 @@ impl Blob {
 
     /// Reserves capacity for `additional` more bytes. If the blob must grow, the new capacity is twice the
     /// required size, but at most 1 MiB more than the required size.
-    pub fn reserve(&mut self, additional: usize) {
+    pub(crate) fn reserve(&mut self, additional: usize) {
         let required = self.len().checked_add(additional).expect("blob size overflow");
         if required > self.capacity() || self.is_shared() {
             let greedy = if required < MAX_PREALLOC { required * 2 } else { required + MAX_PREALLOC };
@@ -225,7 +225,7 @@ impl Blob {
     }
 
     /// Shrinks the allocation if more than half of the capacity is unused.
-    pub fn shrink_if_sparse(&mut self) {
+    pub(crate) fn shrink_if_sparse(&mut self) {
         if self.len() < self.capacity() / 2 && !self.is_shared() {
             let capacity = size_class(HEADER_BYTES + self.len()) - HEADER_BYTES;
             if !self.is_empty() && capacity < self.capacity() {
@@ -236,7 +236,7 @@ impl Blob {
 
     /// Moves the allocation for active defragmentation. A shared blob is skipped, because the pointers held
     /// by its other owners cannot be updated. Such an owner is, for example, a reply that is being sent.
-    pub fn defrag(&mut self, defragger: &mut Defragger) {
+    pub(crate) fn defrag(&mut self, defragger: &mut Defragger) {
         if self.is_static() || self.is_shared() {
             return;
         }
@@ -256,7 +256,7 @@ impl Blob {
 
     /// Returns the spare capacity. If the blob is shared, its contents are copied first. Call
     /// [`Blob::set_len`] after writing to the spare capacity.
-    pub fn spare_mut(&mut self) -> &mut [MaybeUninit<u8>] {
+    pub(crate) fn spare_mut(&mut self) -> &mut [MaybeUninit<u8>] {
         self.make_unique(self.capacity());
         let (len, capacity) = (self.len(), self.capacity());
         // SAFETY: the range lies within the allocation and past the contents, and the blob is uniquely owned
@@ -269,7 +269,7 @@ impl Blob {
     /// # Safety
     /// The first `len` bytes must be initialized and within the capacity. The blob must not be shared;
     /// calling `spare_mut` first ensures this.
-    pub unsafe fn set_len(&mut self, len: usize) {
+    pub(crate) unsafe fn set_len(&mut self, len: usize) {
         assert!(len <= self.capacity() && !self.is_shared());
         if self.is_static() {
             return;

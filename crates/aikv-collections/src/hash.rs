@@ -90,7 +90,7 @@ pub fn swap_table_seed_counter(counter: &mut u64) {
 /// Returns a new unpredictable odd number, for use as the seed of a `Dict` or as the salt of one of its
 /// segments. The sequence depends only on the process seed and the number of calls on this thread, so
 /// simulations are reproducible.
-pub fn next_table_seed() -> u64 {
+pub(crate) fn next_table_seed() -> u64 {
     TABLE_SEED_COUNTER.set(TABLE_SEED_COUNTER.get() + 1);
     hash_bytes(&TABLE_SEED_COUNTER.get().to_le_bytes()) | 1
 }

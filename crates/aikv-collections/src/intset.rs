@@ -39,7 +39,7 @@ pub fn iter(set: &[u8]) -> impl DoubleEndedIterator<Item = i64> + ExactSizeItera
 }
 
 /// Binary-searches for `value`. Returns its index, or `Err` with the index at which to insert it.
-pub fn search(set: &[u8], value: i64) -> Result<usize, usize> {
+pub(crate) fn search(set: &[u8], value: i64) -> Result<usize, usize> {
     let (mut low, mut high) = (0, len(set));
     // Fast path for ascending insertions.
     if high > 0 && get(set, high - 1) < value {

@@ -59,7 +59,7 @@ pub mod testing {
             Random(aikv_sys::util::rng::test_seed())
         }
 
-        pub fn new(seed: u64) -> Self {
+        pub(crate) fn new(seed: u64) -> Self {
             Random(seed)
         }
 

@@ -103,7 +103,7 @@ impl<H, T> ThinVec<H, T> {
         }
     }
 
-    pub fn pop(&mut self) -> Option<T> {
+    pub(crate) fn pop(&mut self) -> Option<T> {
         let last = self.len().checked_sub(1)?;
         // SAFETY: the element is initialized, and reducing the length prevents a second drop.
         let element = unsafe {
@@ -143,12 +143,12 @@ impl<H, T> ThinVec<H, T> {
     }
 
     /// Returns the size of the allocation in bytes.
-    pub fn allocated_bytes(&self) -> usize {
+    pub(crate) fn allocated_bytes(&self) -> usize {
         size_class(Self::layout(self.capacity()).size())
     }
 
     /// Moves the allocation for active defragmentation. Does not defragment the elements.
-    pub fn defrag(&mut self, defragger: &mut Defragger) {
+    pub(crate) fn defrag(&mut self, defragger: &mut Defragger) {
         // SAFETY: the block has this layout, and this is its only owner.
         if let Some(block) = unsafe { defragger.maybe_move(self.block.cast(), Self::layout(self.capacity())) }
         {

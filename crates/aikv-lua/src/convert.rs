@@ -3,7 +3,7 @@
 
 use crate::state::{LuaState, bytes_at, push, push_field_table, reserve_stack, set_field, set_string};
 use crate::vm::{ScriptError, base_slot};
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::c_int;
 
 /// Receives a script's return value, one RESP element at a time. The length of an array or set counts
@@ -32,15 +32,15 @@ pub trait ReplyWriter {
 /// The Lua stack indexes at which the field names of [`base_slot::NAMES`] are permanently stored.
 mod name {
     use super::{base_slot, c_int};
-    pub const ERR: c_int = base_slot::FIRST_NAME;
-    pub const OK: c_int = ERR + 1;
-    pub const DOUBLE: c_int = ERR + 2;
-    pub const BIG_NUMBER: c_int = ERR + 3;
-    pub const VERBATIM: c_int = ERR + 4;
-    pub const MAP: c_int = ERR + 5;
-    pub const SET: c_int = ERR + 6;
-    pub const FORMAT: c_int = ERR + 7;
-    pub const STRING: c_int = ERR + 8;
+    pub(crate) const ERR: c_int = base_slot::FIRST_NAME;
+    pub(crate) const OK: c_int = ERR + 1;
+    pub(crate) const DOUBLE: c_int = ERR + 2;
+    pub(crate) const BIG_NUMBER: c_int = ERR + 3;
+    pub(crate) const VERBATIM: c_int = ERR + 4;
+    pub(crate) const MAP: c_int = ERR + 5;
+    pub(crate) const SET: c_int = ERR + 6;
+    pub(crate) const FORMAT: c_int = ERR + 7;
+    pub(crate) const STRING: c_int = ERR + 8;
 }
 
 // ---- RESP to Lua ----

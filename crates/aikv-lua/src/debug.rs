@@ -12,7 +12,7 @@ use crate::state::{LuaState, bytes_at, c, context, push};
 use crate::vm::{ResumeInput, ScriptStep, Vm, suspend};
 use crate::{lib_redis, sandbox};
 use aikv_sys::util::quote::push_quoted;
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::{CStr, c_char, c_int};
 
 /// Maximum size of a [`DebugLog`].
@@ -103,13 +103,13 @@ pub(super) struct Evaluation {
 /// The debugger's state inside a VM.
 pub(super) struct DebugState {
     /// A debugger is attached.
-    pub active: bool,
-    pub log_level: DebugLogLevel,
-    pub debug_log: DebugLog,
+    pub(crate) active: bool,
+    pub(crate) log_level: DebugLogLevel,
+    pub(crate) debug_log: DebugLog,
     /// The line of the most recent hook call.
-    pub line: c_int,
+    pub(crate) line: c_int,
     /// `redis.breakpoint` was called.
-    pub breakpoint_called: bool,
+    pub(crate) breakpoint_called: bool,
     stop: StopInfo,
     /// The Lua coroutine that is stopped in the hook.
     stopped_thread: LuaState,

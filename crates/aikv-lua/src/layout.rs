@@ -2,7 +2,7 @@
 //! match Lua 5.1.5, which has not changed since 2012, and [`check`] verifies the layouts at startup.
 
 use crate::state::{LuaState, VmContext, allocate};
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::{c_int, c_void};
 
 /// `LUA_TNUMBER`.
@@ -19,35 +19,35 @@ pub(super) const SWEEPING_STRINGS: u8 = 2;
 /// Lua's `TString` header. The string's bytes and a NUL follow it.
 #[repr(C)]
 pub(super) struct TString {
-    pub next: *mut TString,
-    pub kind: u8,
-    pub marked: u8,
-    pub reserved: u8,
-    pub hash: u32,
-    pub len: usize,
+    pub(crate) next: *mut TString,
+    pub(crate) kind: u8,
+    pub(crate) marked: u8,
+    pub(crate) reserved: u8,
+    pub(crate) hash: u32,
+    pub(crate) len: usize,
 }
 
 /// Lua's `Udata` header.
 #[repr(C)]
 pub(super) struct Udata {
-    pub next: *mut c_void,
-    pub kind: u8,
-    pub marked: u8,
-    pub metatable: *mut c_void,
-    pub env: *mut c_void,
-    pub len: usize,
+    pub(crate) next: *mut c_void,
+    pub(crate) kind: u8,
+    pub(crate) marked: u8,
+    pub(crate) metatable: *mut c_void,
+    pub(crate) env: *mut c_void,
+    pub(crate) len: usize,
 }
 
 /// A prefix of Lua's `global_State`.
 #[repr(C)]
 pub(super) struct GlobalState {
-    pub buckets: *mut *mut TString,
-    pub used: u32,
-    pub size: c_int,
+    pub(crate) buckets: *mut *mut TString,
+    pub(crate) used: u32,
+    pub(crate) size: c_int,
     allocate: *const c_void,
-    pub context: *mut VmContext,
-    pub white: u8,
-    pub phase: u8,
+    pub(crate) context: *mut VmContext,
+    pub(crate) white: u8,
+    pub(crate) phase: u8,
     sweep_at: c_int,
     gc_lists: [*mut c_void; 6],
     buffer: [usize; 3],
@@ -55,13 +55,13 @@ pub(super) struct GlobalState {
     gc_params: [c_int; 2],
     panic: *const c_void,
     registry: [usize; 2],
-    pub main: *mut ThreadState,
+    pub(crate) main: *mut ThreadState,
 }
 
 /// A prefix of `lua_State`.
 #[repr(C)]
 pub(super) struct ThreadState {
-    pub next: *mut c_void,
+    pub(crate) next: *mut c_void,
     kind: u8,
     marked: u8,
     status: u8,
@@ -74,7 +74,7 @@ pub(super) struct ThreadState {
 #[repr(C)]
 pub(super) struct TValue {
     bits: u64,
-    pub kind: c_int,
+    pub(crate) kind: c_int,
 }
 
 /// Lua's `Table`.

@@ -7,7 +7,7 @@ use crate::state::{
     clear_buffer, context, error, set_function, trim_buffer,
 };
 use crate::{lib_redis, pattern};
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::{c_char, c_int, c_void};
 
 /// Number of copied bytes that cost as much as one Lua instruction.

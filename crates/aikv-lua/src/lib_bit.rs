@@ -1,7 +1,7 @@
 //! The `bit` library (LuaBitOp): bitwise operations on numbers as 32-bit words.
 
 use crate::state::{CFunction, LuaState, push, set_function};
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::c_int;
 
 const FUNCTIONS: &[(&[u8], CFunction)] = &[

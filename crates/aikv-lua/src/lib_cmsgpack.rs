@@ -5,7 +5,7 @@ use crate::state::{
     CFunction, LuaState, argument_error, buffer, bytes_at, charge, check_buffer, check_bytes, clear_buffer,
     error, push, push_buffer, set_function, set_string,
 };
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::c_int;
 
 /// Tables nested deeper than this are encoded as nil, so that encoding a cyclic table terminates.

@@ -10,7 +10,7 @@ use crate::vm::{ResumeInput, ScriptStep, VmRole, suspend};
 use crate::{convert, debug, layout};
 use aikv_sys::log;
 use aikv_sys::version::{REDIS_VERSION, REDIS_VERSION_NUMBER, VALKEY_VERSION, VALKEY_VERSION_NUMBER};
-use mlua::ffi;
+use mlua_sys as ffi;
 use sha1::Digest;
 use std::ffi::c_int;
 

@@ -4,7 +4,7 @@ use crate::state::{
     CFunction, LuaState, argument_error, buffer, charge, check_buffer, check_bytes, clear_buffer, error,
     push, push_buffer, raise_top, set_function,
 };
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::c_int;
 
 /// Maximum size of an integer field.

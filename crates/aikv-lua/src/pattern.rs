@@ -5,7 +5,7 @@
 use crate::state::{
     LuaState, argument_error, bytes_at, c, charge, check_bytes, error, push, raise_top, reserve_stack,
 };
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::{CStr, c_int};
 use std::mem::MaybeUninit;
 

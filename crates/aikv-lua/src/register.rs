@@ -3,7 +3,7 @@
 use crate::lib_redis::raise;
 use crate::state::{LuaState, bytes_at, charge, context};
 use crate::vm::FunctionRef;
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::c_int;
 
 /// The arguments of one `redis.register_function` call.
@@ -180,7 +180,8 @@ unsafe fn read_flags(l: LuaState) -> Option<ErrorMessage> {
 }
 
 /// The flags that functions and scripts can declare.
-pub const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+pub(crate) const FLAGS: [&str; 5] =
+    ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 
 fn is_flag(name: &[u8]) -> bool {
     FLAGS.iter().any(|flag| name.eq_ignore_ascii_case(flag.as_bytes()))

@@ -8,7 +8,7 @@
 use crate::state::{LuaState, OriginalFn, error, push, set_field, set_function, set_string};
 use crate::vm::{VmRole, base_slot};
 use crate::{lib_base, lib_bit, lib_cjson, lib_cmsgpack, lib_redis, lib_struct, register};
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::{c_int, c_void};
 
 /// The address of this static is the key under which a proxy's metatable stores the underlying table.

@@ -4,8 +4,8 @@ use crate::pool::Pool;
 use crate::register::Registration;
 use crate::vm::{ResumeInput, ScriptStep};
 use corosensei::Yielder;
-use mlua::ffi;
-use mlua::ffi::lua_State;
+use mlua_sys as ffi;
+use mlua_sys::lua_State;
 use std::ffi::{c_char, c_int, c_void};
 use std::hash::BuildHasher;
 
@@ -47,45 +47,45 @@ const ORIGINALS: usize = 9;
 /// Lua may call back at any time, access it only through a raw pointer, one field at a time.
 pub(super) struct VmContext {
     /// The main Lua coroutine.
-    pub main: LuaState,
+    pub(crate) main: LuaState,
     pool: Pool,
     /// Bytes currently allocated by Lua.
-    pub used: usize,
+    pub(crate) used: usize,
     /// Memory limit in bytes while a script runs. 0 means no limit.
-    pub limit: usize,
+    pub(crate) limit: usize,
     /// Whether `limit` is enforced. False while the server calls into Lua outside a script, because those
     /// calls must not fail.
-    pub enforce_limit: bool,
+    pub(crate) enforce_limit: bool,
     /// Suspends the fiber and returns control to the caller of `Vm::resume`.
-    pub yielder: *const Yielder<ResumeInput, ScriptStep>,
+    pub(crate) yielder: *const Yielder<ResumeInput, ScriptStep>,
     /// The error message, once the script has been killed.
-    pub killed: Option<&'static str>,
+    pub(crate) killed: Option<&'static str>,
     /// The RESP version of `redis.call` replies, set by `redis.setresp`.
-    pub resp: u8,
+    pub(crate) resp: u8,
     /// The flags set by `redis.set_repl`.
-    pub repl: u8,
+    pub(crate) repl: u8,
     /// The Lua coroutine that is waiting for a command's reply.
-    pub calling: LuaState,
+    pub(crate) calling: LuaState,
     /// Scratch buffer shared by library functions. See [`buffer`].
     buffer: Vec<u8>,
     /// Whether the script yields periodic interrupts.
-    pub interruptible: bool,
+    pub(crate) interruptible: bool,
     /// The caller has requested an interrupt right after the current reply is delivered.
-    pub interrupt_requested: bool,
+    pub(crate) interrupt_requested: bool,
     /// The work of running library functions and of creating long strings, measured in Lua instructions. When
     /// the total reaches `HOOK_INSTRUCTIONS`, the script is interrupted and the total restarts at 0.
-    pub charged_steps: usize,
+    pub(crate) charged_steps: usize,
     /// Estimates how much longer than usual one instruction can take. See [`VmContext::raise_weight`].
-    pub weight: usize,
+    pub(crate) weight: usize,
     /// Secret seed of the string table, which prevents hash flooding.
-    pub hash_seed: u64,
+    pub(crate) hash_seed: u64,
     /// State of `math.random`.
-    pub random: u64,
+    pub(crate) random: u64,
     /// The functions registered by the library being loaded. `None` outside FUNCTION LOAD.
-    pub registered: Option<Vec<Registration>>,
-    pub debug: crate::debug::DebugState,
+    pub(crate) registered: Option<Vec<Registration>>,
+    pub(crate) debug: crate::debug::DebugState,
     /// The settings of the shared `cjson` table.
-    pub json: *mut crate::lib_cjson::CjsonSettings,
+    pub(crate) json: *mut crate::lib_cjson::CjsonSettings,
     originals: [Option<CFunction>; ORIGINALS],
 }
 

@@ -12,7 +12,7 @@ use crate::string_table::STRING_WEIGHT_BYTES;
 use crate::{layout, lib_redis, sandbox};
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::{CStr, c_int};
 
 /// Size of the fiber's native stack. Lua allows 200 nested C calls of up to 10 KiB each, and the pattern
@@ -32,24 +32,24 @@ const GC_STEP_KIB: c_int = 200;
 pub(super) mod base_slot {
     use std::ffi::c_int;
     /// The message handler that records error locations.
-    pub const ON_ERROR: c_int = 1;
+    pub(crate) const ON_ERROR: c_int = 1;
     /// The underlying globals table.
-    pub const GLOBALS: c_int = 2;
+    pub(crate) const GLOBALS: c_int = 2;
     /// The metatable of the globals proxy.
-    pub const GLOBALS_META: c_int = 3;
+    pub(crate) const GLOBALS_META: c_int = 3;
     /// The globals for FUNCTION LOAD.
-    pub const LOAD_GLOBALS: c_int = 4;
+    pub(crate) const LOAD_GLOBALS: c_int = 4;
     /// The string `KEYS`.
-    pub const KEYS: c_int = 5;
+    pub(crate) const KEYS: c_int = 5;
     /// The string `ARGV`.
-    pub const ARGV: c_int = 6;
+    pub(crate) const ARGV: c_int = 6;
     /// The first of the [`NAMES`].
-    pub const FIRST_NAME: c_int = 7;
+    pub(crate) const FIRST_NAME: c_int = 7;
     /// The field names that give a table a special reply type.
-    pub const NAMES: [&[u8]; 9] =
+    pub(crate) const NAMES: [&[u8]; 9] =
         [b"err", b"ok", b"double", b"big_number", b"verbatim_string", b"map", b"set", b"format", b"string"];
     /// The last permanent slot.
-    pub const TOP: c_int = FIRST_NAME + NAMES.len() as c_int - 1;
+    pub(crate) const TOP: c_int = FIRST_NAME + NAMES.len() as c_int - 1;
 }
 
 /// Selects whether a [`Vm`] runs EVAL scripts or functions.
@@ -197,7 +197,7 @@ impl Vm {
     }
 
     /// Returns true if a script has started and not yet ended.
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         *self.phase == Phase::Running
     }
 

@@ -108,7 +108,7 @@ impl Schema {
 
     /// Returns whether runs of CJK characters are split. As in Redis, they are kept whole only if the index
     /// has no LANGUAGE_FIELD and its LANGUAGE is explicitly set to a language other than Chinese.
-    pub fn cjk_runs(&self) -> CjkRuns {
+    pub(crate) fn cjk_runs(&self) -> CjkRuns {
         let has_one_language =
             self.flags.contains(IndexFlags::NAMES_LANGUAGE) && self.language_field.is_none();
         if has_one_language && self.language != Language::Chinese { CjkRuns::Whole } else { CjkRuns::Split }
@@ -233,7 +233,7 @@ keyword_enum! {
 }
 
 impl VectorType {
-    pub fn size_bytes(self) -> usize {
+    pub(crate) fn size_bytes(self) -> usize {
         match self {
             VectorType::Float64 => 8,
             VectorType::Float32 => 4,

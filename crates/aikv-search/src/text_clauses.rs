@@ -5,11 +5,11 @@ use crate::schema::{FieldId, Schema};
 
 /// A leaf of a query that matches words in text fields.
 pub(crate) struct TextClause<'a> {
-    pub kind: ClauseKind<'a>,
+    pub(crate) kind: ClauseKind<'a>,
     /// The fields to which the clause is restricted. `None` means all.
-    pub fields: Option<Vec<FieldId>>,
+    pub(crate) fields: Option<Vec<FieldId>>,
     /// True if the clause is nested in an odd number of negations.
-    pub is_negated: bool,
+    pub(crate) is_negated: bool,
 }
 
 #[derive(Clone, Copy)]

@@ -34,7 +34,7 @@ impl Work {
         self.remaining == 0
     }
 
-    pub fn remaining(&self) -> u64 {
+    pub(crate) fn remaining(&self) -> u64 {
         self.remaining
     }
 }

@@ -19,7 +19,7 @@ static GLOBAL: Jemalloc = Jemalloc;
 /// usual Rust wrapper for jemalloc assumes 16-byte classes and would return misaligned blocks. `Jemalloc`
 /// avoids that problem: if a block needs an alignment above 8, it requests that alignment explicitly. Without
 /// the 8-byte build setting, the allocator is still correct but uses more memory.
-pub struct Jemalloc;
+pub(crate) struct Jemalloc;
 
 /// Options that jemalloc reads on first use:
 ///
@@ -32,7 +32,7 @@ pub struct Jemalloc;
 // SAFETY: jemalloc documents this symbol as an override point, and the type matches its weak `const char
 // *malloc_conf`.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-pub static MALLOC_CONF: Option<&'static std::ffi::c_char> = {
+pub(crate) static MALLOC_CONF: Option<&'static std::ffi::c_char> = {
     const TEXT: &std::ffi::CStr =
         c"narenas:1,background_thread:false,dirty_decay_ms:500,muzzy_decay_ms:0,tcache_max:4096";
     // SAFETY: the pointer refers to a `'static` C string.
@@ -199,7 +199,7 @@ pub fn size_class(size: usize) -> usize {
 /// # Safety
 /// `block` must be null or the start of a live allocation of the global allocator.
 #[inline]
-pub unsafe fn usable_size<T: ?Sized>(block: *const T) -> usize {
+pub(crate) unsafe fn usable_size<T: ?Sized>(block: *const T) -> usize {
     if cfg!(miri) {
         return 0;
     }
@@ -299,7 +299,7 @@ pub struct BinUsage {
     pub size: usize,
     pub slabs: usize,
     /// Total number of blocks that the slabs can hold.
-    pub capacity: usize,
+    pub(crate) capacity: usize,
     /// Number of blocks in use, including those in thread caches.
     pub used: usize,
 }
@@ -427,7 +427,7 @@ pub fn purge() -> bool {
 }
 
 /// Flushes the calling thread's cache to the arena. Returns true on success.
-pub fn flush_thread_cache() -> bool {
+pub(crate) fn flush_thread_cache() -> bool {
     trigger_ctl(c"thread.tcache.flush")
 }
 

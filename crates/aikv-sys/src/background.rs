@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use crate::{alloc, process, signals, throttle};
 
 /// Capacity of each job queue. Its memory (about 100 KiB) is allocated at startup.
-pub const QUEUE_LIMIT: usize = 2_048;
+pub(crate) const QUEUE_LIMIT: usize = 2_048;
 
 /// Handle to the lazy-free and fsync threads. Dropping it waits for all queued jobs.
 #[derive(Debug)]

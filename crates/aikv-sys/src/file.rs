@@ -371,7 +371,7 @@ pub fn reserve(file: &File, offset: u64, length: u64) -> io::Result<()> {
 
 /// Starts writeback of a byte range without flushing metadata, so that the final fsync of a large file has
 /// little left to do.
-pub fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {
+pub(crate) fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     let (offset, length) = (offset as libc::off64_t, length as libc::off64_t);
     // SAFETY: the descriptor is open, and the call takes no pointers.
@@ -380,7 +380,7 @@ pub fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {
 
 /// Advises the kernel to drop the file's pages from the page cache. A snapshot file is read at most once, so
 /// caching it would waste memory. Errors are harmless and are ignored.
-pub fn drop_cache(file: &File) {
+pub(crate) fn drop_cache(file: &File) {
     // SAFETY: the descriptor is open, and the call takes no pointers.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
@@ -526,7 +526,7 @@ impl DiskFault {
     }
 
     /// Returns the injected error, if any, for `operation`.
-    pub fn maybe_fail(operation: FileOperation) -> io::Result<()> {
+    pub(crate) fn maybe_fail(operation: FileOperation) -> io::Result<()> {
         DiskFault::count_operation()?;
         if DiskFault::is_injected(operation) {
             Err(io::Error::from_raw_os_error(FAULT_ERRNO.load(Ordering::Relaxed)))
@@ -536,7 +536,7 @@ impl DiskFault {
     }
 
     /// Returns how many of `len` bytes may be written to a file of length `file_len`, or the injected error.
-    pub fn allowed_write_len(file_len: u64, len: usize) -> io::Result<usize> {
+    pub(crate) fn allowed_write_len(file_len: u64, len: usize) -> io::Result<usize> {
         DiskFault::count_operation()?;
         if !DiskFault::is_injected(FileOperation::Write) {
             return Ok(len);

@@ -27,7 +27,7 @@ pub enum ChildExit {
 static IN_CHILD: AtomicBool = AtomicBool::new(false);
 
 /// Exit status of a child that panicked.
-pub const PANIC_STATUS: i32 = 101;
+pub(crate) const PANIC_STATUS: i32 = 101;
 
 /// Returns true in a child created by [`fork`], where taking locks is forbidden.
 pub fn in_child() -> bool {

@@ -12,7 +12,7 @@ pub fn pid() -> u32 {
 }
 
 /// Returns the page size in bytes.
-pub fn page_size() -> u64 {
+pub(crate) fn page_size() -> u64 {
     // SAFETY: `sysconf` takes no pointers and has no side effects.
     u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
 }
@@ -225,7 +225,7 @@ pub fn set_cpu_list(list: &str) -> io::Result<()> {
 }
 
 /// Parses a comma-separated list of `n`, `a-b` and `a-b:step`. Returns `None` if the list is malformed.
-pub fn parse_cpu_list(list: &str) -> Option<Vec<usize>> {
+pub(crate) fn parse_cpu_list(list: &str) -> Option<Vec<usize>> {
     let number = |text: &str| {
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         text.parse().ok().filter(|cpu: &usize| digits && *cpu < libc::CPU_SETSIZE as usize)
@@ -257,7 +257,7 @@ pub fn oom_score_adj() -> Option<i32> {
 }
 
 /// Lowers the scheduling priority of the calling thread.
-pub fn lower_thread_priority() {
+pub(crate) fn lower_thread_priority() {
     const NICE: i32 = 10;
     // SAFETY: the call takes no pointers. On Linux, ID 0 selects the calling thread. A failure changes
     // nothing.

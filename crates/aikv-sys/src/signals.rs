@@ -106,7 +106,7 @@ impl Signals {
 }
 
 /// Returns true if SIGINT or SIGTERM was received and has not been collected yet.
-pub fn is_shutdown_pending() -> bool {
+pub(crate) fn is_shutdown_pending() -> bool {
     let is_shutdown = |signal: Signal| matches!(signal, Signal::Interrupt | Signal::Terminate);
     HANDLED
         .iter()
@@ -114,7 +114,7 @@ pub fn is_shutdown_pending() -> bool {
         .any(|((signal, _), received)| is_shutdown(*signal) && received.load(Ordering::Acquire))
 }
 
-pub fn ignore(signal: libc::c_int) {
+pub(crate) fn ignore(signal: libc::c_int) {
     // SAFETY: `SIG_IGN` is always valid and installs no handler.
     unsafe { libc::signal(signal, libc::SIG_IGN) };
 }

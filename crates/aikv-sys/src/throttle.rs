@@ -16,7 +16,7 @@ thread_local! {
 }
 
 /// Enables throttling for the calling thread.
-pub fn enable_throttling() {
+pub(crate) fn enable_throttling() {
     STEPS_LEFT.set(STEPS_PER_PAUSE);
 }
 

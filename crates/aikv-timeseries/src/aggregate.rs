@@ -93,12 +93,12 @@ impl Buckets {
 /// The integral of the line that connects the samples.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Integral {
-    pub area: f64,
+    pub(crate) area: f64,
     /// The limits of the integral. Until the first sample is added, `from` is the start of the bucket.
-    pub from: u64,
-    pub to: u64,
+    pub(crate) from: u64,
+    pub(crate) to: u64,
     /// The last sample so far, which may precede the bucket.
-    pub previous: Option<Sample>,
+    pub(crate) previous: Option<Sample>,
 }
 
 impl Integral {
@@ -153,14 +153,14 @@ pub(crate) enum State {
 /// Applies an aggregator to samples that arrive in the order of their timestamps.
 #[derive(Clone, Copy)]
 pub(crate) struct Accumulator {
-    pub aggregator: Aggregator,
+    pub(crate) aggregator: Aggregator,
     /// The number of samples that the aggregator has accepted.
-    pub count: u64,
-    pub state: State,
+    pub(crate) count: u64,
+    pub(crate) state: State,
 }
 
 impl Accumulator {
-    pub fn new(aggregator: Aggregator) -> Accumulator {
+    pub(crate) fn new(aggregator: Aggregator) -> Accumulator {
         use Aggregator::*;
         let state = match aggregator {
             Count | CountNan | CountAll => State::Count,
@@ -179,7 +179,7 @@ impl Accumulator {
 
     /// Starts a time-weighted average at `start`. The value at `start` is interpolated between `previous`
     /// (the last sample before the bucket) and the bucket's first sample. Does nothing for other aggregators.
-    pub fn start_after(&mut self, previous: Option<Sample>, start: u64) {
+    pub(crate) fn start_after(&mut self, previous: Option<Sample>, start: u64) {
         if let State::Integral(integral) = &mut self.state {
             *integral = Integral { area: 0.0, from: start, to: start, previous };
         }
@@ -187,7 +187,7 @@ impl Accumulator {
 
     /// Extends a time-weighted average to `end`. The value at `end` is interpolated between the bucket's last
     /// sample and `next` (the first sample after the bucket). Does nothing for other aggregators.
-    pub fn end_before(&mut self, next: Option<Sample>, end: u64) {
+    pub(crate) fn end_before(&mut self, next: Option<Sample>, end: u64) {
         if let (Some(last), Some(next), State::Integral(integral)) =
             (self.last_sample(), next, &mut self.state)
         {
@@ -198,7 +198,7 @@ impl Accumulator {
 
     /// Returns the last sample that was added to a time-weighted average. Returns `None` for other
     /// aggregators.
-    pub fn last_sample(&self) -> Option<Sample> {
+    pub(crate) fn last_sample(&self) -> Option<Sample> {
         match self.state {
             State::Integral(integral) if self.count > 0 => integral.previous,
             _ => None,
@@ -206,7 +206,7 @@ impl Accumulator {
     }
 
     #[inline]
-    pub fn add(&mut self, sample: Sample) {
+    pub(crate) fn add(&mut self, sample: Sample) {
         let value = sample.value;
         if !self.aggregator.accepts(value) {
             return;
@@ -230,7 +230,7 @@ impl Accumulator {
     }
 
     /// Has the same result as calling [`Accumulator::add`] for each sample.
-    pub fn add_all(&mut self, samples: &[Sample]) {
+    pub(crate) fn add_all(&mut self, samples: &[Sample]) {
         if let State::Sum(total) | State::Mean { total, has_overflowed: false } = &mut self.state {
             // A finite sum proves that there was neither a NaN nor an overflow.
             let sum = samples.iter().fold(*total, |sum, sample| sum + sample.value);
@@ -245,7 +245,7 @@ impl Accumulator {
     /// Adds all samples of a block by using the block's precomputed totals. Returns false and adds nothing if
     /// the aggregator needs the samples themselves. A sum may be rounded differently than if each sample were
     /// passed to [`Accumulator::add`].
-    pub fn try_add_block(&mut self, block: &Block) -> bool {
+    pub(crate) fn try_add_block(&mut self, block: &Block) -> bool {
         let summary = block.summary();
         match &mut self.state {
             _ if !summary.sum.is_finite() => return false,
@@ -265,7 +265,7 @@ impl Accumulator {
     }
 
     /// Returns `None` if the aggregator has accepted no sample.
-    pub fn value(&self) -> Option<f64> {
+    pub(crate) fn value(&self) -> Option<f64> {
         let count = self.count as f64;
         Some(match self.state {
             _ if self.count == 0 => return None,

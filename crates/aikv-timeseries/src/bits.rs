@@ -7,22 +7,22 @@ pub(crate) struct BitWriter {
 }
 
 impl BitWriter {
-    pub fn with_capacity(words: usize) -> BitWriter {
+    pub(crate) fn with_capacity(words: usize) -> BitWriter {
         BitWriter { words: Vec::with_capacity(words), len: 0 }
     }
 
     /// Returns the number of bits.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub fn words(&self) -> &[u64] {
+    pub(crate) fn words(&self) -> &[u64] {
         &self.words
     }
 
     /// Appends the lowest `width` bits of `value`. The width is at most 64.
     #[inline]
-    pub fn write(&mut self, value: u64, width: u32) {
+    pub(crate) fn write(&mut self, value: u64, width: u32) {
         let used = (self.len % 64) as u32;
         let shifted = u128::from(value & mask(width)) << used;
         match self.words.last_mut() {
@@ -47,18 +47,18 @@ pub(crate) struct BitReader<'a> {
 }
 
 impl<'a> BitReader<'a> {
-    pub fn new(words: &'a [u64]) -> BitReader<'a> {
+    pub(crate) fn new(words: &'a [u64]) -> BitReader<'a> {
         BitReader { words, position: 0 }
     }
 
     /// Returns the number of bits that have been read.
-    pub fn position(&self) -> usize {
+    pub(crate) fn position(&self) -> usize {
         self.position
     }
 
     /// Reads `width` bits, at most 64.
     #[inline]
-    pub fn read(&mut self, width: u32) -> u64 {
+    pub(crate) fn read(&mut self, width: u32) -> u64 {
         let word = |index: usize| u128::from(self.words.get(index).copied().unwrap_or(0));
         let (index, offset) = (self.position / 64, self.position % 64);
         let bits = ((word(index + 1) << 64 | word(index)) >> offset) as u64;
@@ -67,7 +67,7 @@ impl<'a> BitReader<'a> {
     }
 
     #[inline]
-    pub fn read_flag(&mut self) -> bool {
+    pub(crate) fn read_flag(&mut self) -> bool {
         self.read(1) == 1
     }
 }

@@ -28,10 +28,10 @@ enum ValueFormat {
 #[derive(Clone, Copy)]
 pub(crate) struct Summary {
     /// The extremes ignore NaN.
-    pub min: f64,
-    pub max: f64,
+    pub(crate) min: f64,
+    pub(crate) max: f64,
     /// NaN if any value is NaN.
-    pub sum: f64,
+    pub(crate) sum: f64,
 }
 
 #[derive(Clone)]
@@ -45,7 +45,7 @@ pub(crate) struct Block {
 
 impl Block {
     /// Encodes between one and [`MAX_BLOCK_SAMPLES`] samples with ascending timestamps.
-    pub fn new(samples: &[Sample], encoding: Encoding) -> Block {
+    pub(crate) fn new(samples: &[Sample], encoding: Encoding) -> Block {
         let mut out = BitWriter::with_capacity(2 * samples.len() + 8);
         let mut buffer = [0; MAX_BLOCK_SAMPLES];
         let integers = &mut buffer[..samples.len()];
@@ -71,25 +71,25 @@ impl Block {
         Block { span, summary, words: out.words().into(), len: samples.len() as u16, format }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         usize::from(self.len)
     }
 
     /// Returns the first and the last timestamp.
-    pub fn span(&self) -> Span {
+    pub(crate) fn span(&self) -> Span {
         self.span
     }
 
-    pub fn summary(&self) -> Summary {
+    pub(crate) fn summary(&self) -> Summary {
         self.summary
     }
 
-    pub fn data_bytes(&self) -> usize {
+    pub(crate) fn data_bytes(&self) -> usize {
         size_of_val(&*self.words)
     }
 
     /// Appends the samples to `out`.
-    pub fn decode_into(&self, out: &mut Vec<Sample>) {
+    pub(crate) fn decode_into(&self, out: &mut Vec<Sample>) {
         let start = out.len();
         out.resize(start + self.len(), Sample::default());
         let (samples, mut input) = (&mut out[start..], BitReader::new(&self.words));
@@ -112,13 +112,13 @@ impl Block {
     }
 
     /// Returns the samples, with capacity for a full block and one more sample.
-    pub fn decode(&self) -> Vec<Sample> {
+    pub(crate) fn decode(&self) -> Vec<Sample> {
         let mut samples = Vec::with_capacity(MAX_BLOCK_SAMPLES + 1);
         self.decode_into(&mut samples);
         samples
     }
 
-    pub fn defrag(&mut self, defragger: &mut Defragger) {
+    pub(crate) fn defrag(&mut self, defragger: &mut Defragger) {
         defrag_slice(&mut self.words, defragger);
     }
 }

@@ -14,16 +14,16 @@ const LENGTH_BITS: u32 = 6;
 /// and the previous delta.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TimestampCodec {
-    pub previous: u64,
-    pub delta: i64,
+    pub(crate) previous: u64,
+    pub(crate) delta: i64,
 }
 
 impl TimestampCodec {
-    pub fn new(first: u64) -> TimestampCodec {
+    pub(crate) fn new(first: u64) -> TimestampCodec {
         TimestampCodec { previous: first, delta: 0 }
     }
 
-    pub fn write(&mut self, out: &mut BitWriter, timestamp: u64) {
+    pub(crate) fn write(&mut self, out: &mut BitWriter, timestamp: u64) {
         let delta = timestamp.wrapping_sub(self.previous) as i64;
         let change = delta.wrapping_sub(self.delta);
         let last = CHANGE_WIDTHS.len() - 1;
@@ -34,7 +34,7 @@ impl TimestampCodec {
         *self = TimestampCodec { previous: timestamp, delta };
     }
 
-    pub fn read(&mut self, input: &mut BitReader<'_>) -> u64 {
+    pub(crate) fn read(&mut self, input: &mut BitReader<'_>) -> u64 {
         let width = CHANGE_WIDTHS[(1..CHANGE_WIDTHS.len()).take_while(|_| input.read_flag()).count()];
         self.delta = self.delta.wrapping_add(sign_extend(input.read(width), width));
         self.previous = self.previous.wrapping_add_signed(self.delta);
@@ -50,16 +50,16 @@ fn sign_extend(bits: u64, width: u32) -> i64 {
 /// value.
 #[derive(Clone, Copy)]
 pub(crate) struct ValueCodec {
-    pub previous: u64,
+    pub(crate) previous: u64,
     /// Only a range of the bits of the XOR is stored. This range is called the window. `leading` counts the
     /// zero bits above the window, and `trailing` counts the zero bits below it. The sum of the two is at
     /// most 64.
-    pub leading: u32,
-    pub trailing: u32,
+    pub(crate) leading: u32,
+    pub(crate) trailing: u32,
 }
 
 impl ValueCodec {
-    pub fn new(first: f64) -> ValueCodec {
+    pub(crate) fn new(first: f64) -> ValueCodec {
         ValueCodec { previous: first.to_bits(), leading: 32, trailing: 32 }
     }
 
@@ -67,7 +67,7 @@ impl ValueCodec {
         64 - self.leading - self.trailing
     }
 
-    pub fn write(&mut self, out: &mut BitWriter, value: f64) {
+    pub(crate) fn write(&mut self, out: &mut BitWriter, value: f64) {
         let xor = value.to_bits() ^ self.previous;
         self.previous = value.to_bits();
         if xor == 0 {
@@ -89,7 +89,7 @@ impl ValueCodec {
 
     /// Returns `None` if the stream describes a window of more than 64 bits.
     #[inline]
-    pub fn read(&mut self, input: &mut BitReader<'_>) -> Option<f64> {
+    pub(crate) fn read(&mut self, input: &mut BitReader<'_>) -> Option<f64> {
         if input.read_flag() {
             if input.read_flag() {
                 let leading = input.read(LEADING_BITS) as u32;

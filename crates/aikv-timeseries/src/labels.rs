@@ -115,7 +115,7 @@ impl Matcher {
 
     /// Returns a list of labels such that every matching series has at least one of them, or `None` if the
     /// expression requires no specific value.
-    pub fn required_labels(&self) -> Option<impl Iterator<Item = Label<'_>>> {
+    pub(crate) fn required_labels(&self) -> Option<impl Iterator<Item = Label<'_>>> {
         let values = self.values.as_ref().filter(|_| self.is_required)?;
         Some(values.iter().map(|value| Label { name: &self.name, value }))
     }

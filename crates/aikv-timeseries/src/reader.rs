@@ -41,9 +41,9 @@ impl SampleFilter {
 /// The nearest non-NaN samples before and after a point in time.
 #[derive(Clone, Copy)]
 pub(crate) struct Neighbors {
-    pub before: Option<Sample>,
+    pub(crate) before: Option<Sample>,
     /// A sample exactly at that point in time counts as `after`.
-    pub after: Option<Sample>,
+    pub(crate) after: Option<Sample>,
 }
 
 /// Whether an aggregation may use the precomputed sums of blocks. The rounding of the result then depends on
@@ -78,17 +78,17 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(samples: &'a Samples, retained: Span) -> Reader<'a> {
+    pub(crate) fn new(samples: &'a Samples, retained: Span) -> Reader<'a> {
         let cache = Default::default();
         Reader { samples, retained, filter: &NO_FILTER, extra: None, cache, gap: None, samples_read: 0 }
     }
 
-    pub fn for_query(self, filter: &'a SampleFilter, extra: Option<Sample>) -> Reader<'a> {
+    pub(crate) fn for_query(self, filter: &'a SampleFilter, extra: Option<Sample>) -> Reader<'a> {
         Reader { filter, extra, ..self }
     }
 
     /// Returns the number of samples that were decoded, as a measure of the work so far.
-    pub fn samples_read(&self) -> usize {
+    pub(crate) fn samples_read(&self) -> usize {
         self.samples_read
     }
 
@@ -118,7 +118,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the first sample in this direction for which `is_wanted` returns true.
-    pub fn find(
+    pub(crate) fn find(
         &mut self,
         span: Span,
         direction: Direction,
@@ -133,13 +133,13 @@ impl<'a> Reader<'a> {
     }
 
     /// Visits all samples, oldest first.
-    pub fn for_each(&mut self, mut visit: impl FnMut(Sample)) {
+    pub(crate) fn for_each(&mut self, mut visit: impl FnMut(Sample)) {
         for segment in self.segments(Span::ALL) {
             self.read(segment, Span::ALL).iter().copied().for_each(&mut visit);
         }
     }
 
-    pub fn neighbors(&mut self, timestamp: u64) -> Neighbors {
+    pub(crate) fn neighbors(&mut self, timestamp: u64) -> Neighbors {
         let surrounds = |gap: &Neighbors| {
             gap.before.is_none_or(|before| before.timestamp < timestamp)
                 && gap.after.is_none_or(|after| timestamp <= after.timestamp)
@@ -156,7 +156,7 @@ impl<'a> Reader<'a> {
 
     /// Applies an aggregator to the samples in `span`. Only a time-weighted average uses `end`, which is the
     /// timestamp at which the averaged interval ends.
-    pub fn aggregate(
+    pub(crate) fn aggregate(
         &mut self,
         aggregator: Aggregator,
         span: Span,
@@ -185,7 +185,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the number of samples that `aggregator` accepts. Where possible, uses the precomputed totals
     /// of a block instead of decoding the block.
-    pub fn count(&mut self, aggregator: Aggregator) -> usize {
+    pub(crate) fn count(&mut self, aggregator: Aggregator) -> usize {
         self.aggregate(aggregator, Span::ALL, 0, Summation::Fast).count as usize
     }
 }

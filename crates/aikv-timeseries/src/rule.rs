@@ -31,8 +31,8 @@ pub struct Compaction {
 /// bucket starts.
 #[derive(Clone, Copy)]
 pub(crate) struct OpenBucket {
-    pub start: u64,
-    pub accumulator: Accumulator,
+    pub(crate) start: u64,
+    pub(crate) accumulator: Accumulator,
 }
 
 impl OpenBucket {

@@ -33,27 +33,27 @@ pub(crate) struct Samples {
 
 impl Samples {
     #[inline]
-    pub fn last(&self) -> Option<Sample> {
+    pub(crate) fn last(&self) -> Option<Sample> {
         self.tail.last().copied()
     }
 
-    pub fn blocks(&self) -> &VecDeque<Block> {
+    pub(crate) fn blocks(&self) -> &VecDeque<Block> {
         &self.blocks
     }
 
-    pub fn tail(&self) -> &[Sample] {
+    pub(crate) fn tail(&self) -> &[Sample] {
         &self.tail
     }
 
     /// Returns the positions of the blocks that overlap `span`.
-    pub fn overlapping(&self, span: Span) -> Range<usize> {
+    pub(crate) fn overlapping(&self, span: Span) -> Range<usize> {
         let start = self.blocks.partition_point(|block| block.span().to < span.from);
         start..self.blocks.partition_point(|block| block.span().from <= span.to).max(start)
     }
 
     /// Appends a sample that is newer than all others. Returns true if the blocks have changed.
     #[inline]
-    pub fn push(&mut self, sample: Sample, encoding: Encoding) -> bool {
+    pub(crate) fn push(&mut self, sample: Sample, encoding: Encoding) -> bool {
         let is_full = self.tail.len() >= MAX_TAIL_SAMPLES;
         if is_full {
             self.seal_tail(encoding);
@@ -71,14 +71,14 @@ impl Samples {
     }
 
     /// Like [`Samples::push`], but encodes each sample only once. Call [`Samples::finish_loading`] afterward.
-    pub fn push_loaded(&mut self, sample: Sample, encoding: Encoding) {
+    pub(crate) fn push_loaded(&mut self, sample: Sample, encoding: Encoding) {
         if self.tail.len() == MAX_BLOCK_SAMPLES {
             self.seal_tail(encoding);
         }
         self.tail.push(sample);
     }
 
-    pub fn finish_loading(&mut self, encoding: Encoding) {
+    pub(crate) fn finish_loading(&mut self, encoding: Encoding) {
         self.limit_tail(encoding);
         self.tail.shrink_to_fit();
     }
@@ -132,7 +132,7 @@ impl Samples {
     ///
     /// # Errors
     /// Returns the error of `resolve`. Nothing has changed in that case.
-    pub fn upsert<E>(
+    pub(crate) fn upsert<E>(
         &mut self,
         sample: Sample,
         encoding: Encoding,
@@ -159,7 +159,7 @@ impl Samples {
     }
 
     /// Deletes the samples in `span` and returns their number.
-    pub fn delete(&mut self, span: Span, encoding: Encoding) -> usize {
+    pub(crate) fn delete(&mut self, span: Span, encoding: Encoding) -> usize {
         let range = self.overlapping(span);
         let (mut examined, mut kept) = (self.tail.len(), Vec::new());
         for block in self.blocks.range(range.clone()) {
@@ -182,11 +182,11 @@ impl Samples {
     }
 
     /// Frees the blocks that have only samples before `timestamp`.
-    pub fn drop_blocks_before(&mut self, timestamp: u64) {
+    pub(crate) fn drop_blocks_before(&mut self, timestamp: u64) {
         self.remove_blocks(0..self.blocks.partition_point(|block| block.span().to < timestamp));
     }
 
-    pub fn describe_blocks(&self) -> impl Iterator<Item = BlockInfo> {
+    pub(crate) fn describe_blocks(&self) -> impl Iterator<Item = BlockInfo> {
         let describe = |block: &Block| BlockInfo {
             span: Some(block.span()),
             samples: block.len(),
@@ -202,14 +202,14 @@ impl Samples {
         self.tail.capacity() * size_of::<Sample>()
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let headers = self.blocks.capacity() * size_of::<Block>();
         let data = self.blocks.iter().map(Block::data_bytes);
         data.chain([headers, self.tail_bytes()]).map(allocated_bytes).sum()
     }
 
     /// Defragments some blocks, starting at `cursor`. Returns the next cursor, or `None` when done.
-    pub fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
+    pub(crate) fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
         let blocks = self.blocks.iter_mut().skip(cursor).take(BLOCKS_PER_DEFRAG_STEP);
         blocks.for_each(|block| block.defrag(defragger));
         defrag_vec(&mut self.tail, defragger);

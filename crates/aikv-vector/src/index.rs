@@ -55,7 +55,7 @@ impl VectorIndex {
         self.options
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.codes.rows() - self.free.len()
     }
 
@@ -64,7 +64,7 @@ impl VectorIndex {
     }
 
     #[inline]
-    pub fn contains(&self, id: NodeId) -> bool {
+    pub(crate) fn contains(&self, id: NodeId) -> bool {
         self.live.get(id.index() / 64).is_some_and(|word| (word >> (id.index() % 64)) & 1 == 1)
     }
 

@@ -17,7 +17,8 @@ mod traversal;
 pub use code::{Code, Metric, Quantization};
 pub use graph::GraphOptions;
 pub use index::{IndexOptions, VectorIndex};
-pub use rows::{Chunk, Rows, SharedRows};
+pub use rows::Chunk;
+pub use rows::{Rows, SharedRows};
 pub use saved::{GraphImport, GraphSnapshot, ImportStep, InvalidGraph, SavedNode};
 pub use search::{SCAN_LIMIT, Search, SearchOptions, Source, Strategy};
 

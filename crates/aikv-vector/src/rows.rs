@@ -80,7 +80,7 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
     }
 
     #[inline]
-    pub fn row_mut(&mut self, id: NodeId) -> &mut [T] {
+    pub(crate) fn row_mut(&mut self, id: NodeId) -> &mut [T] {
         let offset = self.offset(id);
         &mut self.chunks[id.index() >> self.shift].items_mut()[offset..][..self.width]
     }

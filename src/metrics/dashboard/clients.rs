@@ -1,7 +1,7 @@
 //! The rows of the dashboard's client list.
 
-use crate::client::{Client, ClientRole};
 use crate::metrics::HttpAccess;
+use aikv_clients::client::{Client, ClientRole};
 use aikv_sys::clock::MonoMs;
 use serde::Serialize;
 

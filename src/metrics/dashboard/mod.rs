@@ -9,7 +9,7 @@ pub(crate) use cluster::ClusterSnapshot;
 
 use super::history::{MetricsHistory, Row};
 use super::{MetricsSnapshot, info_fields};
-use crate::stats::slowlog::SlowLogEntry;
+use aikv_db::stats::slowlog::SlowLogEntry;
 use cluster::ClusterView;
 use serde::{Serialize, Serializer};
 use std::borrow::Cow;
@@ -119,7 +119,7 @@ mod tests {
             unix_seconds: 0,
             value: 0,
             args: vec![b"a\"\\\n\x00\xff\xc3\xa4</script>".to_vec()],
-            flags: crate::command::spec::SPEC.flags,
+            flags: aikv_db::command::spec::SPEC.flags,
             argc: 1,
             client_addr: String::new(),
             client_name: Vec::new(),

@@ -16,7 +16,6 @@
 use super::send_queue::SendQueue;
 use crate::net::connection::Stream;
 use crate::net::resolver::start_connect;
-use crate::tls::{TlsContext, describe_error};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::meet::auth::tags_match;
 use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};
@@ -24,6 +23,7 @@ use aikv_cluster::version::{check_greeting, greeting};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::process::os_random;
 use aikv_sys::util::digest::{hex, hmac_sha256_hex};
+use aikv_tls::{TlsContext, describe_error};
 use bytes::{Buf, Bytes, BytesMut};
 use mio::net::TcpStream;
 use std::io::{self, ErrorKind};

@@ -1,14 +1,14 @@
 //! Runs one `CLUSTER MEET` exchange with another server's client port, on a helper thread.
 
 use super::blocking::{BlockingConn, read_line};
-use crate::resp::push_request;
 use crate::server::cluster::meet::MeetId;
 use crate::server::environment::MeetExchange;
-use crate::tls::TlsContext;
 use aikv_cluster::meet::auth::{Initiator, Progress};
 use aikv_cluster::meet::{MeetError, MeetResponse};
+use aikv_db::resp::push_request;
 use aikv_sys::background;
 use aikv_sys::util::text::io_error_text;
+use aikv_tls::TlsContext;
 use mio::Waker;
 use std::io::{self, BufReader};
 use std::sync::Arc;

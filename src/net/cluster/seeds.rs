@@ -3,14 +3,14 @@
 
 use super::connection::random_token;
 use super::meet::{Timeouts, run_exchange};
-use crate::config::Seed;
 use crate::server::environment::SeedRound;
-use crate::tls::TlsContext;
 use aikv_cluster::formation::SeedReply;
 use aikv_cluster::meet::auth::Initiator;
 use aikv_cluster::meet::{MeetError, MeetRequest, MeetResponse};
+use aikv_config::Seed;
 use aikv_sys::background;
 use aikv_sys::util::text::io_error_text;
+use aikv_tls::TlsContext;
 use mio::Waker;
 use std::collections::BTreeSet;
 use std::io;

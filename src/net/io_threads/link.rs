@@ -9,12 +9,12 @@ use super::mailbox::Batch;
 use super::message::{
     Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, PeerState, Report, ToWorker,
 };
-use crate::client::{BlockReason, Client, ClientRole, CloseMode, DebugMode};
-use crate::client_id::ClientIndex;
 use crate::net::connection::{Connection, Stream};
 use crate::net::{Reactor, token_index};
-use crate::resp::reply::OutputPart;
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
+use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode, DebugMode};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::resp::reply::OutputPart;
 use aikv_sys::log;
 
 /// Minimum size of the output window. The window limits how many bytes of a client's output the worker may

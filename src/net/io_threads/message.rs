@@ -2,8 +2,8 @@
 //! connection has been closed, the token no longer matches and the message is ignored. Offsets count bytes
 //! from the start of the connection.
 
-use crate::config::TlsAuthClientsUser;
 use crate::net::connection::Connection;
+use aikv_config::TlsAuthClientsUser;
 use bytes::Bytes;
 use std::io;
 

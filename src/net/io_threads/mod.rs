@@ -14,9 +14,9 @@ mod worker;
 
 use super::Reactor;
 use super::connection::ClientTable;
-use crate::client_id::ClientIndex;
 use crate::server::Server;
-use crate::stats::IoThreadStats;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::stats::IoThreadStats;
 use aikv_sys::background::spawn_thread;
 use aikv_sys::log;
 use link::Link;

@@ -1,9 +1,9 @@
 //! The facts about a client that the leader cannot learn from a relayed socket. A follower sends them as the
 //! preamble of the connection.
 
-use crate::client::ConnInfo;
-use crate::config::TlsAuthClientsUser;
 use crate::net::connection::Stream;
+use aikv_clients::client::ConnInfo;
+use aikv_config::TlsAuthClientsUser;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;

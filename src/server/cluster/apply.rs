@@ -1,22 +1,22 @@
 //! Connects the keyspace to the shard's Raft log. A primary submits the writes that it has executed, and a
 //! replica applies committed entries. Role changes and Raft snapshots are handled here too.
 
-use crate::acl::ReplicatedUsers;
-use crate::client::{Client, ClientRole, Clients, CloseMode, HeldReply};
-use crate::command::table::Command;
-use crate::config::WriteAcks;
-use crate::persistence::rdb::load::RdbLoad;
-use crate::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
-use crate::resp::QueryBuffer;
 use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
 use crate::server::exec::held_replies::reveals_data;
 use crate::server::lifecycle::{LoadSource, Pause, PauseReason};
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
 use crate::server::replication::primary::new_repl_id;
+use aikv_clients::acl::ReplicatedUsers;
+use aikv_clients::client::{Client, ClientRole, Clients, CloseMode, HeldReply};
 use aikv_cluster::ids::{ProposalId, Term};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask, GroupSnapshot};
+use aikv_config::WriteAcks;
+use aikv_db::command::table::Command;
+use aikv_db::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
+use aikv_db::resp::QueryBuffer;
+use aikv_persistence::persistence::rdb::load::RdbLoad;
 use aikv_sys::log;
 use aikv_sys::util::hash_slot::SLOTS;
 use bytes::Bytes;

@@ -1,7 +1,6 @@
 //! Starts a cluster node: recovers its identity and Raft members from disk, chooses its cluster port and
 //! announces its address.
 
-use crate::persistence::Persistence;
 use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
 use crate::server::environment::{NetOp, RaftStartParams};
@@ -18,6 +17,7 @@ use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology};
 use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::{self, ResetMode};
+use aikv_persistence::persistence::Persistence;
 use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
 use aikv_sys::util::digest::hex;
@@ -395,7 +395,7 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
+    use aikv_config::Config;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 

@@ -2,14 +2,14 @@
 //! only its node directory, and a standalone server loads only an RDB file or an AOF. A server that finds
 //! data of the other mode must report it instead of silently starting empty.
 
-use crate::aof::manifest::Manifest;
-use crate::persistence::aof_dir_in;
-use crate::rdb::read::{ChecksumMode, RejectReason};
-use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
-use crate::search::saved::SavedCatalog;
 use crate::server::Server;
-use crate::value::{EncodingLimits, Entry};
 use aikv_cluster::node_file;
+use aikv_db::search::saved::SavedCatalog;
+use aikv_db::value::{EncodingLimits, Entry};
+use aikv_persistence::aof::manifest::Manifest;
+use aikv_persistence::persistence::aof_dir_in;
+use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
+use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
 use aikv_sys::log;
 use std::fs::File;
 use std::io::{ErrorKind, Read};

@@ -1,15 +1,15 @@
 //! Handles events from the Raft thread, and replies to the clients that wait for a proposal.
 
-use crate::client::{BlockReason, Client};
-use crate::client_id::ClientId;
-use crate::command::error::CmdError;
-use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
 use crate::server::lifecycle::{Pause, PauseReason};
+use aikv_clients::client::{BlockReason, Client};
+use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::{MemberId, ProposalId};
 use aikv_cluster::multi_raft::ClusterEvent;
 use aikv_cluster::raft_group::ApplyTask;
 use aikv_cluster::topology::{Topology, TopologyError};
+use aikv_db::client_id::ClientId;
+use aikv_db::command::error::CmdError;
 use aikv_sys::clock::MonoMs;
 use std::sync::Arc;
 

@@ -1,12 +1,12 @@
 //! The state of the cluster for CLUSTER INFO and the health checks, and the Raft statistics that the main
 //! thread collects. The Raft thread determines the health of each Raft group; see [`aikv_cluster::health`].
 
-use crate::propagation::ReplOffset;
 use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
-use crate::stats::histogram::Durations;
 use aikv_cluster::health::{ClusterHealth, group_name};
 use aikv_cluster::ids::ShardId;
+use aikv_db::propagation::ReplOffset;
+use aikv_db::stats::histogram::Durations;
 use aikv_sys::log;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;

@@ -47,12 +47,12 @@ mod wal_fsync;
 pub(crate) use bootstrap::ClusterModeSource;
 pub use bootstrap::NodeBootstrap;
 
-use crate::config::PrimaryAddress;
-use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
+use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_config::PrimaryAddress;
 
 impl Server {
     fn with_cluster(&mut self, change: impl FnOnce(&mut ClusterState)) {

@@ -1,17 +1,17 @@
 //! Switches a standalone server to cluster mode at run time, and resets a node (`CLUSTER RESET`).
 
-use crate::client::blocked::WatchedKeys;
-use crate::client::{Client, CloseMode};
-use crate::client_id::ClientIndex;
 use crate::memory::big_keys::BigKeys;
-use crate::search::FlushPolicy;
 use crate::server::Server;
 use crate::server::cluster::ClusterModeSource;
 use crate::server::environment::NetOp;
+use aikv_clients::client::blocked::WatchedKeys;
+use aikv_clients::client::{Client, CloseMode};
 use aikv_cluster::ids::ProposalId;
 use aikv_cluster::node_file;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::wal::{self, ResetMode};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::search::FlushPolicy;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::text::io_error_text;
 use std::path::PathBuf;

@@ -8,12 +8,12 @@
 //! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
 //! copy until it has caught up with the log.
 
-use crate::acl::{DEFAULT_USER, ReplicatedUsers, StoredUsers, User, Users};
-use crate::client::{Client, CloseMode};
-use crate::client_id::ClientIndex;
-use crate::resp::OwnedArgs;
 use crate::server::Server;
+use aikv_clients::acl::{DEFAULT_USER, ReplicatedUsers, StoredUsers, User, Users};
+use aikv_clients::client::{Client, CloseMode};
 use aikv_cluster::node_file::USERS_FILE;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::resp::OwnedArgs;
 use aikv_sys::{file, log};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;

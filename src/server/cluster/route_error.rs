@@ -1,6 +1,6 @@
 //! The reasons for which a cluster node does not serve a request, and their error replies.
 
-use crate::command::error::CmdError;
+use aikv_db::command::error::CmdError;
 use std::fmt;
 
 /// Why a request cannot run on this node.

@@ -2,25 +2,25 @@
 //! whether this node serves it, postpones it, or replies with MOVED, ASK, TRYAGAIN, CROSSSLOT or CLUSTERDOWN.
 //! The check is inactive outside cluster mode.
 
-use crate::client::multi::MultiQueue;
-use crate::client::{BlockReason, Client, ClientRole};
-use crate::command::error::CmdError;
-use crate::command::key_specs::{KeyRef, find_keys, single_key_index};
-use crate::command::spec::access::NOT_KEY;
-use crate::command::spec::{Flags, Spec};
-use crate::command::table::{Command, Handler};
-use crate::config::EndpointType;
-use crate::keyspace::HashedKey;
-use crate::resp::Args;
 use crate::server::Server;
 use crate::server::cluster::route_error::{Redirect, RouteError};
 use crate::server::cluster::state::ClusterState;
 use crate::server::commands::cluster::DISABLED;
 use crate::server::exec::admission::{Rejection, queued_commands};
 use crate::server::exec::held_replies::reveals_data;
-use crate::value::timeseries;
+use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::{BlockReason, Client, ClientRole};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::NodeAddress;
+use aikv_config::EndpointType;
+use aikv_db::command::error::CmdError;
+use aikv_db::command::key_specs::{KeyRef, find_keys, single_key_index};
+use aikv_db::command::spec::access::NOT_KEY;
+use aikv_db::command::spec::{Flags, Spec};
+use aikv_db::command::table::{Command, Handler};
+use aikv_db::keyspace::HashedKey;
+use aikv_db::resp::Args;
+use aikv_db::value::timeseries;
 use aikv_sys::util::hash_slot::key_slot;
 use std::iter::once;
 use std::sync::atomic::Ordering;

@@ -2,12 +2,12 @@
 //! those clients are disconnected. A follower relays the connections on its service port to the leader. The
 //! sockets are in `net::relay`.
 
-use crate::client::{Client, CloseMode};
-use crate::client_id::{ClientId, ClientIndex};
 use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
+use aikv_clients::client::{Client, CloseMode};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::{Topology, TopologyMode};
+use aikv_db::client_id::{ClientId, ClientIndex};
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Makes the data members of a shard look like Redis replicas in INFO, ROLE and WAIT. The replication itself
 //! is done by Raft.
 
-use crate::propagation::ReplOffset;
 use crate::server::Server;
 use aikv_cluster::raft_group::Follower;
+use aikv_db::propagation::ReplOffset;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 

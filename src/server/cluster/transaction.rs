@@ -2,18 +2,18 @@
 //! usual. The changes are then proposed as one batch. When the batch has been decided, the result of each
 //! change is inserted into the EXEC reply, and the reply is sent.
 
-use crate::client::multi::MultiQueue;
-use crate::client::{BlockReason, Client, CloseMode};
-use crate::client_id::ClientId;
-use crate::command::Outcome;
-use crate::command::error::CmdError;
-use crate::command::spec::Flags;
 use crate::server::Server;
 use crate::server::cluster::state::transactions::{DataAccess, DeferredReply};
 use crate::server::exec::held_replies::reveals_data;
+use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_cluster::ids::ProposalId;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::{TopologyChange, TopologyError};
+use aikv_db::client_id::ClientId;
+use aikv_db::command::Outcome;
+use aikv_db::command::error::CmdError;
+use aikv_db::command::spec::Flags;
 
 impl Server {
     /// Returns true if a transaction must run through [`Server::exec_topology_transaction`]. Always returns

@@ -2,9 +2,9 @@
 //! barrier* to the Raft log, and each member fsyncs its WAL before it acknowledges the barrier. See
 //! [`aikv_cluster::raft_group::FSYNC_BARRIER`].
 
-use crate::propagation::ReplOffset;
 use crate::server::Server;
 use aikv_cluster::raft_group::FsyncedOffsets;
+use aikv_db::propagation::ReplOffset;
 
 /// The primary's record of the fsyncs in its shard.
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub(crate) struct WalFsyncs {
 impl Server {
     /// Returns true if `appendonly` is in effect: through the AOF or, on a cluster node, through the WAL.
     pub(crate) fn has_append_only_log(&self) -> bool {
-        let has_aof = self.persistence.aof.state() != crate::persistence::AofState::Off;
+        let has_aof = self.persistence.aof.state() != aikv_persistence::persistence::AofState::Off;
         has_aof || (self.cluster.is_some() && self.config.appendonly)
     }
 

@@ -1,13 +1,13 @@
 //! The ACL command. The `acl` module implements the rules, and `server::exec::auth` applies them to clients.
 
-use crate::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
-use crate::command::Outcome;
-use crate::command::args::{int, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult, wrong_arity};
-use crate::command::spec::{ACL_NAMES, Acl, Flags, SPEC, Spec};
-use crate::resp::Reply;
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{int, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult, wrong_arity};
+use aikv_db::command::spec::{ACL_NAMES, Acl, Flags, SPEC, Spec};
+use aikv_db::resp::Reply;
 use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
 

@@ -1,18 +1,18 @@
 //! The COMMAND command, which exposes the command table to clients. redis-cli builds its help and hints from
 //! COMMAND DOCS.
 
-use crate::command::Outcome;
-use crate::command::args::{ArgCursor, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::key_specs::{find_keys, legacy_range};
-use crate::command::spec::{
+use crate::server::{ServerCtx, ServerHandler};
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{ArgCursor, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::key_specs::{find_keys, legacy_range};
+use aikv_db::command::spec::{
     ACL_NAMES, Acl, BeginSearch, FLAG_NAMES, FindKeys, Flags, KeySpec, SPEC, Spec, access,
 };
-use crate::command::table::{Command, CommandTable, subcommand};
-use crate::command::usage::{self, ArgKind, UsageArg};
-use crate::resp::Reply;
-use crate::server::{ServerCtx, ServerHandler};
-use crate::value::MODULES;
+use aikv_db::command::table::{Command, CommandTable, subcommand};
+use aikv_db::command::usage::{self, ArgKind, UsageArg};
+use aikv_db::resp::Reply;
+use aikv_db::value::MODULES;
 use aikv_sys::util::glob;
 
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];

@@ -1,14 +1,14 @@
 //! CONFIG GET, SET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
-use crate::command::Outcome;
-use crate::command::error::{CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::config::{ApplyHook, Config, ConfigCaller, ConfigSyntax, RewriteScope, SetError};
-use crate::keyspace::LazyFreeOptions;
-use crate::keyspace::lru_lfu::AccessPolicy;
-use crate::persistence::Persistence;
 use crate::server::environment::NetOp;
 use crate::server::{Server, ServerCtx, ServerHandler};
+use aikv_config::{ApplyHook, Config, ConfigCaller, ConfigSyntax, RewriteScope, SetError};
+use aikv_db::command::Outcome;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::keyspace::LazyFreeOptions;
+use aikv_db::keyspace::lru_lfu::AccessPolicy;
+use aikv_persistence::persistence::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
 use std::path::Path;
@@ -115,7 +115,7 @@ fn config_get(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.args.len() % 2 == 1 {
-        return Err(crate::command::error::wrong_arity("config|set"));
+        return Err(aikv_db::command::error::wrong_arity("config|set"));
     }
     let args: Vec<&[u8]> = ctx.args.iter().skip(2).collect();
     let pairs: Vec<(&[u8], &[u8])> = args.chunks(2).map(|pair| (pair[0], pair[1])).collect();
@@ -154,7 +154,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         && pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"requirepass"));
     if overrides_replicated || pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
         ctx.server.apply_password(Some(ctx.client));
-        ctx.server.replicate_user(ctx.client, crate::acl::DEFAULT_USER);
+        ctx.server.replicate_user(ctx.client, aikv_clients::acl::DEFAULT_USER);
     }
     // This call applies the options that have no hook, such as the lazy free and LFU settings.
     ctx.server.apply_all();

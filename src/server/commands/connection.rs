@@ -1,12 +1,12 @@
 //! Connection commands: PING, ECHO, HELLO, AUTH, SELECT, RESET, QUIT.
 
-use crate::client::{AdmissionFlags, ClientRole, ReplyMode};
-use crate::command::args::{ArgCursor, int_in};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
-use crate::command::{Outcome, error::wrong_arity};
-use crate::resp::Proto;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::{AdmissionFlags, ClientRole, ReplyMode};
+use aikv_db::command::args::{ArgCursor, int_in};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
+use aikv_db::command::{Outcome, error::wrong_arity};
+use aikv_db::resp::Proto;
 
 const CONNECTION: Flags =
     Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST).with(Flags::PAUSE_OK);

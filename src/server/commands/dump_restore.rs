@@ -1,19 +1,19 @@
 //! DUMP and RESTORE, which serialize and deserialize a value in the RDB format.
 
-use crate::budget::{Budget, Exceeded};
-use crate::client::Client;
-use crate::command::args::{self, ArgCursor};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
-use crate::command::{Outcome, Propagate};
-use crate::config::SanitizeDumpPayload;
-use crate::keyspace::change_log::{EventClass, KeyspaceEvent, event};
-use crate::keyspace::{DeleteReason, HashedKey};
-use crate::rdb::{Compression, dump};
-use crate::resp::OwnedArgs;
 use crate::server::{Server, ServerCtx, ServerHandler};
-use crate::value::module_type::module_value;
-use crate::value::{EncodingLimits, Entry};
+use aikv_clients::client::Client;
+use aikv_config::SanitizeDumpPayload;
+use aikv_db::budget::{Budget, Exceeded};
+use aikv_db::command::args::{self, ArgCursor};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, key};
+use aikv_db::command::{Outcome, Propagate};
+use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
+use aikv_db::keyspace::{DeleteReason, HashedKey};
+use aikv_db::resp::OwnedArgs;
+use aikv_db::value::module_type::module_value;
+use aikv_db::value::{EncodingLimits, Entry};
+use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::log;
 
 const RESTORE: Spec = Spec {
@@ -205,7 +205,7 @@ fn read_payload(
 /// Returns the LRU/LFU value requested by IDLETIME or FREQ, or the default for a new key.
 fn access_clock(server: &Server, options: &RestoreOptions) -> u32 {
     let access = &server.keyspace.access;
-    let lfu = matches!(access.policy, crate::keyspace::lru_lfu::AccessPolicy::Lfu { .. });
+    let lfu = matches!(access.policy, aikv_db::keyspace::lru_lfu::AccessPolicy::Lfu { .. });
     match (options.idle_seconds, options.frequency) {
         (Some(seconds), _) if !lfu => access.encode_idle_seconds(seconds),
         (_, Some(frequency)) if lfu => access.encode_frequency(frequency),
@@ -214,7 +214,7 @@ fn access_clock(server: &Server, options: &RestoreOptions) -> u32 {
 }
 
 /// Rewrites the command with an absolute expire time, for propagation.
-fn with_absolute_ttl(args: &crate::resp::Args<'_>, expiry: Option<i64>) -> OwnedArgs {
+fn with_absolute_ttl(args: &aikv_db::resp::Args<'_>, expiry: Option<i64>) -> OwnedArgs {
     let at = expiry.unwrap_or(0).to_string();
     let mut rewritten: Vec<&[u8]> = args.iter().collect();
     rewritten[2] = at.as_bytes();

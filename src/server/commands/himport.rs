@@ -1,15 +1,15 @@
 //! HIMPORT: a client declares a list of hash fields once and then sends only values. Field sets are private
 //! to the connection. The resulting hashes are ordinary hashes.
 
-use crate::client::fieldsets::DuplicateField;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::hash::set_fields;
-use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
-use crate::command::{Ctx, Outcome, Propagate};
-use crate::keyspace::{DeleteReason, HashedKey};
-use crate::resp::OwnedArgs;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::value::{ValueType, entry_type};
+use aikv_clients::client::fieldsets::DuplicateField;
+use aikv_commands::set_fields;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, key};
+use aikv_db::command::{Ctx, Outcome, Propagate};
+use aikv_db::keyspace::{DeleteReason, HashedKey};
+use aikv_db::resp::OwnedArgs;
+use aikv_db::value::{ValueType, entry_type};
 
 const HIMPORT: Spec = Spec { group: "hash", acl: Acl::HASH, since: "8.10.0", ..SPEC };
 

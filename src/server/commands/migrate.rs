@@ -2,16 +2,16 @@
 //! result, a key cannot change after it is sent and before it is deleted, and the reply describes what
 //! actually happened.
 
-use crate::command::args::{self, ArgCursor};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
-use crate::command::{Outcome, Propagate};
-use crate::keyspace::change_log::event;
-use crate::keyspace::{DeleteReason, HashedKey};
-use crate::rdb::{Compression, dump};
-use crate::resp::{Args, OwnedArgs, push_request};
 use crate::server::migrate_conn::{MigrateConn, MigrateDestination};
 use crate::server::{Server, ServerCtx, ServerHandler};
+use aikv_db::command::args::{self, ArgCursor};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
+use aikv_db::command::{Outcome, Propagate};
+use aikv_db::keyspace::change_log::event;
+use aikv_db::keyspace::{DeleteReason, HashedKey};
+use aikv_db::resp::{Args, OwnedArgs, push_request};
+use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::util::num;
 use std::io;
 use std::ops::Range;

@@ -1,10 +1,10 @@
 //! TIME and LOLWUT.
 
-use crate::command::Outcome;
-use crate::command::args::{self, ArgCursor};
-use crate::command::error::CmdResult;
-use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{self, ArgCursor};
+use aikv_db::command::error::CmdResult;
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (

@@ -24,9 +24,9 @@ pub(crate) mod shutdown;
 pub(crate) mod transaction;
 
 use super::ServerHandler;
-use crate::command::CmdError;
-use crate::command::spec::Spec;
-use crate::config::{ConfigCaller, YesNoLocal};
+use aikv_config::{ConfigCaller, YesNoLocal};
+use aikv_db::command::CmdError;
+use aikv_db::command::spec::Spec;
 
 /// The specs of all server commands, by command group.
 pub(crate) const GROUPS: &[&[(Spec, ServerHandler)]] = &[
@@ -63,7 +63,7 @@ pub(crate) const GROUPS: &[&[(Spec, ServerHandler)]] = &[
 
 /// Writes the reply of a HELP subcommand.
 pub(super) fn help(ctx: &mut super::ServerCtx<'_>, container: &str, lines: &[&str]) {
-    crate::command::help(&mut ctx.client.reply, container, lines);
+    aikv_db::command::help(&mut ctx.client.reply, container, lines);
 }
 
 /// Returns an error unless the `enable-<name>-command` option allows this client to run the command. `name`

@@ -2,13 +2,13 @@
 //! the modules whose data types are built in, because clients check that list to find out which data types
 //! are available.
 
-use crate::command::Outcome;
-use crate::command::error::{CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec};
-use crate::resp::Reply;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::value::MODULES;
-use crate::value::module_type::Module;
+use aikv_db::command::Outcome;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::resp::Reply;
+use aikv_db::value::MODULES;
+use aikv_db::value::module_type::Module;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 const LOADING: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::PROTECTED);
@@ -144,9 +144,9 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 #[cfg(test)]
 mod tests {
-    use crate::client::ConnInfo;
-    use crate::config::{Config, YesNoLocal};
     use crate::server::Server;
+    use aikv_clients::client::ConnInfo;
+    use aikv_config::{Config, YesNoLocal};
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 

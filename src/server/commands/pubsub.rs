@@ -1,12 +1,12 @@
 //! The pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB. Subscriptions are stored
 //! in the `pubsub` module, and messages are delivered in `server::notify`.
 
-use crate::client::AdmissionFlags;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, ChannelArgs, Flags, KeySpec, SPEC, Spec, access, key, range};
-use crate::command::{Outcome, Propagate};
-use crate::pubsub::SubscriptionKind;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::AdmissionFlags;
+use aikv_clients::pubsub::SubscriptionKind;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, ChannelArgs, Flags, KeySpec, SPEC, Spec, access, key, range};
+use aikv_db::command::{Outcome, Propagate};
 
 const SUBSCRIBE_FLAGS: Flags = Flags::PUBSUB
     .with(Flags::NOSCRIPT)

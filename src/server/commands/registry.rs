@@ -2,10 +2,11 @@
 //! cannot refer to the handlers of server commands. The server therefore keeps those handlers in a list, and
 //! the table stores indexes into that list.
 
-use crate::command::spec::Spec;
-use crate::command::table::{CommandTable, Handler, RenameError};
 use crate::server::commands;
 use crate::server::{ServerFn, ServerHandler};
+use aikv_commands::COMMAND_GROUPS;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::{CommandTable, Handler, RenameError};
 
 /// Returns the command table and the handler list. `renames` holds the `rename-command` directives; the error
 /// describes an invalid one.
@@ -20,12 +21,15 @@ pub(crate) fn build_table(renames: &[(String, String)]) -> Result<(CommandTable,
         ServerHandler::Script(function, source) => Handler::Script(register(function), source),
         ServerHandler::Container => Handler::Container,
     };
-    let specs = commands::GROUPS.iter().copied().flatten();
-    let specs: Vec<(&'static Spec, Handler)> = specs.map(|(spec, run)| (spec, handler(*run))).collect();
-    let table = CommandTable::new(specs.into_iter(), renames).map_err(|(name, error)| match error {
-        RenameError::Unknown => format!("No such command in rename-command: {name}"),
-        RenameError::Taken => format!("Target command name already exists: {name}"),
-    })?;
+    let data = COMMAND_GROUPS.iter().copied().flatten().map(|(spec, run)| {
+        (spec, if spec.flags.has(Flags::CONTAINER) { Handler::Container } else { Handler::Data(*run) })
+    });
+    let server = commands::GROUPS.iter().copied().flatten().map(|(spec, run)| (spec, handler(*run)));
+    let table =
+        CommandTable::new(data.chain(server).collect(), renames).map_err(|(name, error)| match error {
+            RenameError::Unknown => format!("No such command in rename-command: {name}"),
+            RenameError::Taken => format!("Target command name already exists: {name}"),
+        })?;
     Ok((table, handlers))
 }
 
@@ -36,7 +40,7 @@ pub fn command_table() -> CommandTable {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::table::subcommand;
+    use aikv_db::command::table::subcommand;
 
     #[test]
     fn every_command_is_found_by_name() {

@@ -1,15 +1,6 @@
 //! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
 //! handlers validate arguments and delegate to `server::replication`.
 
-use crate::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
-use crate::command::args::{self, ArgCursor, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
-use crate::command::{Outcome, Propagate};
-use crate::config::PrimaryAddress;
-use crate::propagation::ReplOffset;
-use crate::replication::primary_link::PrimaryLink;
-use crate::replication::replicas::SyncFilter;
 use crate::server::cluster::replicated_acl::REPLCONF_ACL_USER;
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::exec::blocking::deadline_after;
@@ -17,6 +8,15 @@ use crate::server::lifecycle::PauseReason;
 use crate::server::replication::failover;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
+use aikv_config::PrimaryAddress;
+use aikv_db::command::args::{self, ArgCursor, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
+use aikv_db::command::{Outcome, Propagate};
+use aikv_db::propagation::ReplOffset;
+use aikv_persistence::replication::primary_link::PrimaryLink;
+use aikv_persistence::replication::replicas::SyncFilter;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::{num, quote};

@@ -1,14 +1,14 @@
 //! FT.CONFIG, the older interface to the `search-*` options. It uses the names of RediSearch 2, such as
 //! `ON_TIMEOUT` for `search-on-timeout`.
 
-use crate::command::Outcome;
-use crate::command::args::is_keyword;
-use crate::command::error::{CmdError, CmdResult};
-use crate::command::search::SEARCH;
-use crate::command::spec::{Deprecated, Flags, Spec};
-use crate::config::{IMMUTABLE, OPTIONS, OptionSpec, Section, TomlValue};
-use crate::resp::{Proto, Reply};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_commands::SEARCH;
+use aikv_config::{IMMUTABLE, OPTIONS, OptionSpec, Section, TomlValue};
+use aikv_db::command::Outcome;
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Deprecated, Flags, Spec};
+use aikv_db::resp::{Proto, Reply};
 use aikv_sys::util::num::parse_i64;
 
 const ADMIN: Spec = Spec { flags: SEARCH.flags.with(Flags::ADMIN).with(Flags::NOSCRIPT), ..SEARCH };

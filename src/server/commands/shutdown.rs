@@ -1,13 +1,13 @@
 //! The SHUTDOWN command. The shutdown itself is in `server::shutdown`.
 
-use crate::client::BlockReason;
-use crate::command::Outcome;
-use crate::command::args::{ArgCursor, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec};
-use crate::config::ShutdownFlags;
 use crate::server::shutdown::{SHUTDOWN_FAILED, ShutdownResult};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::BlockReason;
+use aikv_config::ShutdownFlags;
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{ArgCursor, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec};
 use aikv_sys::log;
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(

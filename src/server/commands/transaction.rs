@@ -1,14 +1,14 @@
 //! Transactions: MULTI, EXEC, DISCARD, WATCH, UNWATCH.
 
-use crate::command::args::is_keyword;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, SPEC, Spec, access, range};
-use crate::command::{Outcome, check_type};
-use crate::keyspace::HashedKey;
-use crate::resp::Args;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::value::ValueType;
-use crate::value::string::{self, Digits};
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, range};
+use aikv_db::command::{Outcome, check_type};
+use aikv_db::keyspace::HashedKey;
+use aikv_db::resp::Args;
+use aikv_db::value::ValueType;
+use aikv_db::value::string::{self, Digits};
 
 const TRANSACTION: Flags = Flags::NOSCRIPT
     .with(Flags::LOADING)

@@ -3,16 +3,16 @@
 //! check is active.
 
 use super::auth;
-use crate::client::multi::MultiQueue;
-use crate::client::{AdmissionFlags, Client, ClientRole};
-use crate::command::error::{self, CmdError};
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::keyspace::ExpirePolicy;
-use crate::resp::{Args, Proto};
 use crate::server::Server;
 use crate::server::cluster::{formation, routing};
 use crate::server::persistence::snapshot::check_snapshot;
+use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
+use aikv_db::command::error::{self, CmdError};
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::keyspace::ExpirePolicy;
+use aikv_db::resp::{Args, Proto};
 
 /// The result of a failed admission check.
 pub(crate) enum Rejection {

@@ -2,14 +2,14 @@
 //! what happens to clients when their user changes. Users and rules are in the `acl` module.
 
 use super::admission::Rejection;
-use crate::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
-use crate::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
-use crate::client::{Client, ClientRole, CloseMode};
-use crate::command::error::{self, CmdError};
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::resp::{Args, OwnedArgs};
 use crate::server::Server;
+use aikv_clients::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
+use aikv_clients::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
+use aikv_clients::client::{Client, ClientRole, CloseMode};
+use aikv_db::command::error::{self, CmdError};
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::resp::{Args, OwnedArgs};
 use std::sync::Arc;
 
 /// The level of detail of a permission error.

@@ -4,20 +4,20 @@
 //! ends other kinds of waits, such as WAIT.
 
 use super::admission::Rejection;
-use crate::client::blocked::{BlockSeq, DbKey};
-use crate::client::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ReplyMode};
-use crate::client_id::ClientId;
-use crate::command::error::CmdError;
-use crate::command::spec::{Flags, OnTimeout};
-use crate::command::table::Command;
-use crate::command::{BlockOn, Garbage, KeyHashHint, Outcome};
-use crate::config::Appendfsync;
-use crate::keyspace::HashedKey;
-use crate::persistence::AofState;
-use crate::propagation::{Durability, DurabilityPolicy, ReplOffset};
-use crate::resp::OwnedArgs;
 use crate::server::Server;
-use crate::value::entry_type;
+use aikv_clients::client::blocked::{BlockSeq, DbKey};
+use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ReplyMode};
+use aikv_config::Appendfsync;
+use aikv_db::client_id::ClientId;
+use aikv_db::command::error::CmdError;
+use aikv_db::command::spec::{Flags, OnTimeout};
+use aikv_db::command::table::Command;
+use aikv_db::command::{BlockOn, Garbage, KeyHashHint, Outcome};
+use aikv_db::keyspace::HashedKey;
+use aikv_db::propagation::{Durability, DurabilityPolicy, ReplOffset};
+use aikv_db::resp::OwnedArgs;
+use aikv_db::value::entry_type;
+use aikv_persistence::persistence::AofState;
 use aikv_sys::clock::MonoMs;
 
 /// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.
@@ -385,9 +385,9 @@ pub(crate) fn write_would_block_reply(client: &mut Client, on_timeout: OnTimeout
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::ConnInfo;
-    use crate::client_id::ClientIndex;
-    use crate::config::Config;
+    use aikv_clients::client::ConnInfo;
+    use aikv_config::Config;
+    use aikv_db::client_id::ClientIndex;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 

@@ -2,15 +2,15 @@
 //! transaction, a script, the AOF or a primary.
 
 use super::blocking;
-use crate::client::{AdmissionFlags, Client, ClientRole};
-use crate::command::redact::redact;
-use crate::command::spec::{Acl, Flags};
-use crate::command::table::{Command, Handler};
-use crate::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate};
-use crate::resp::{Args, ReplyMark, request_len};
 use crate::server::Server;
 use crate::server::ServerCtx;
-use crate::stats::slowlog::{SlowLogEntry, truncate_args, truncate_name};
+use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
+use aikv_db::command::redact::redact;
+use aikv_db::command::spec::{Acl, Flags};
+use aikv_db::command::table::{Command, Handler};
+use aikv_db::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate};
+use aikv_db::resp::{Args, ReplyMark, request_len};
+use aikv_db::stats::slowlog::{SlowLogEntry, truncate_args, truncate_name};
 use aikv_sys::log;
 
 /// The result of a command inside a transaction or script.
@@ -328,9 +328,9 @@ const SLOW_LOG_LINE_US: u64 = 10_000;
 
 #[cfg(test)]
 mod tests {
-    use crate::client::ConnInfo;
-    use crate::config::Config;
     use crate::server::Server;
+    use aikv_clients::client::ConnInfo;
+    use aikv_config::Config;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 

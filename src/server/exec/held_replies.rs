@@ -13,14 +13,14 @@
 //!   already made or seen.
 
 use super::state::CallStart;
-use crate::client::{Client, HeldReply};
-use crate::client_id::ClientIndex;
-use crate::command::key_specs::{KeyRef, find_keys, single_key_index};
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::propagation::ReplOffset;
-use crate::resp::Args;
 use crate::server::Server;
+use aikv_clients::client::{Client, HeldReply};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::command::key_specs::{KeyRef, find_keys, single_key_index};
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::propagation::ReplOffset;
+use aikv_db::resp::Args;
 
 /// Returns true if the command's reply can reveal keys or values.
 pub(crate) fn reveals_data(command: &Command) -> bool {

@@ -1,13 +1,13 @@
-//! Applies the request budget (`crate::budget`) to every command: limits its reply, stops a transaction or
+//! Applies the request budget (`aikv_db::budget`) to every command: limits its reply, stops a transaction or
 //! script that holds too much memory, and turns an exceeded limit into an error.
 
-use crate::budget::Exceeded;
-use crate::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::command::{CmdError, CmdResult};
-use crate::resp::ReplyMark;
 use crate::server::Server;
+use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
+use aikv_db::budget::Exceeded;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::command::{CmdError, CmdResult};
+use aikv_db::resp::ReplyMark;
 
 /// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
 /// normal client is disconnected.

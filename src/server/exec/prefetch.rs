@@ -2,14 +2,14 @@
 //! members that a batch needs are prefetched together, so that their cache misses overlap.
 
 use super::state::ResolvedCommand;
-use crate::client_id::ClientIndex;
-use crate::command::KeyHashHint;
-use crate::resp::QueryBuffer;
-use crate::resp::request::Request;
 use crate::server::Server;
-use crate::value::{self, Entry, MemberTable, PrefetchStage};
 use aikv_collections::dict::{DictRef, PREFETCH_BATCH_SIZE};
 use aikv_collections::hash::{hash_bytes, hash_key};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::command::KeyHashHint;
+use aikv_db::resp::QueryBuffer;
+use aikv_db::resp::request::Request;
+use aikv_db::value::{self, Entry, MemberTable, PrefetchStage};
 
 /// Maximum number of non-pipelining clients whose keys are prefetched together.
 pub(crate) const PREFETCH_CLIENTS: usize = PREFETCH_BATCH_SIZE;

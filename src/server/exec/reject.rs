@@ -2,13 +2,13 @@
 //! and protocol errors.
 
 use super::request::RequestResult;
-use crate::client::{Client, ReplyMode};
-use crate::command::args::is_keyword;
-use crate::command::error::{CmdError, MAX_QUOTED_BYTES, clip, unknown_subcommand, wrong_arity};
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::resp::{Args, ProtocolError};
 use crate::server::Server;
+use aikv_clients::client::{Client, ReplyMode};
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::{CmdError, MAX_QUOTED_BYTES, clip, unknown_subcommand, wrong_arity};
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::resp::{Args, ProtocolError};
 use aikv_sys::log;
 
 /// Error codes that cluster and redirect-aware clients act on. EXEC returns them without wrapping them in

@@ -5,16 +5,16 @@
 use super::admission::Rejection;
 use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
-use crate::client::multi::MultiQueue;
-use crate::client::{BlockReason, Client, ClientRole, DebugMode, ReplyMode};
-use crate::client_id::ClientIndex;
-use crate::command::spec::Flags;
-use crate::command::table::{Command, Handler};
-use crate::command::{CmdError, KeyHashHint, Outcome};
-use crate::resp::request::RequestLimits;
-use crate::resp::{Args, QueryBuffer, ReplyMark};
 use crate::server::Server;
+use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::{BlockReason, Client, ClientRole, DebugMode, ReplyMode};
 use aikv_collections::hash::slot_of_hash;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::{Command, Handler};
+use aikv_db::command::{CmdError, KeyHashHint, Outcome};
+use aikv_db::resp::request::RequestLimits;
+use aikv_db::resp::{Args, QueryBuffer, ReplyMark};
 
 /// The result of processing one batch of a client's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

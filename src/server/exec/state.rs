@@ -1,10 +1,10 @@
 //! State of the current execution unit, command and event-loop iteration.
 
-use crate::client_id::{ClientId, ClientIndex};
-use crate::command::KeyHashHint;
-use crate::command::table::Command;
-use crate::propagation::ReplOffset;
-use crate::resp::ReplyMark;
+use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::command::KeyHashHint;
+use aikv_db::command::table::Command;
+use aikv_db::propagation::ReplOffset;
+use aikv_db::resp::ReplyMark;
 
 /// State of the current execution unit: one command, transaction or script, which is propagated atomically.
 #[derive(Default)]

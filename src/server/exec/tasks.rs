@@ -1,17 +1,17 @@
-//! Runs commands that work in time slices; see [`crate::command::task`]. Such a command is called a task.
+//! Runs commands that work in time slices; see [`aikv_db::command::task`]. Such a command is called a task.
 //! Between slices, the client is blocked and the task is stored in the client's [`BlockReason`], so the task
 //! is dropped if the client disconnects. One task runs per event-loop iteration, in round-robin order, so the
 //! latency of other clients does not grow with the number of tasks.
 
-use crate::client::{BlockReason, BlockedTask, Client, ClientRole};
-use crate::client_id::ClientId;
-use crate::command::cluster_scope::KeyFilter;
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::command::task::{Progress, Task, TaskRun};
-use crate::command::{CmdError, Ctx, Outcome, Propagate};
-use crate::resp::Args;
 use crate::server::Server;
+use aikv_clients::client::{BlockReason, BlockedTask, Client, ClientRole};
+use aikv_db::client_id::ClientId;
+use aikv_db::command::cluster_scope::KeyFilter;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::command::task::{Progress, Task, TaskRun};
+use aikv_db::command::{CmdError, Ctx, Outcome, Propagate};
+use aikv_db::resp::Args;
 use std::collections::VecDeque;
 use std::rc::Rc;
 

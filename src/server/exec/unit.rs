@@ -2,10 +2,10 @@
 //! commands are propagated. The change log, which lists the unit's changes to the keyspace, is then processed
 //! once: notifications are sent, watched keys are marked and blocked clients are served.
 
-use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers};
-use crate::persistence::Persistence;
-use crate::propagation::{Atomicity, SinkId, SinkKind};
 use crate::server::Server;
+use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers};
+use aikv_db::propagation::{Atomicity, SinkId, SinkKind};
+use aikv_persistence::persistence::Persistence;
 
 /// Change log capacity retained between units. During a long script, changes are processed before the log
 /// grows to this size.
@@ -156,9 +156,9 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::ConnInfo;
-    use crate::client_id::ClientIndex;
-    use crate::config::Config;
+    use aikv_clients::client::ConnInfo;
+    use aikv_config::Config;
+    use aikv_db::client_id::ClientIndex;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 

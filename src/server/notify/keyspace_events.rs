@@ -1,9 +1,9 @@
 //! Publishes keyspace events (`notify-keyspace-events`) on their pub/sub channels.
 
-use crate::config::NotifyFlags;
-use crate::keyspace::change_log::{EventClass, KeyspaceEvent};
-use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
+use aikv_clients::pubsub::SubscriptionKind;
+use aikv_config::NotifyFlags;
+use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 
 impl Server {
     /// Publishes a keyspace event on the channels enabled by `notify-keyspace-events`.

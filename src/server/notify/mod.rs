@@ -18,10 +18,10 @@ mod tests;
 mod tracking;
 
 use super::Server;
-use crate::client::push::EncodedPush;
-use crate::client::{Client, HeldReply};
-use crate::client_id::ClientIndex;
-use crate::command::spec::Flags;
+use aikv_clients::client::push::EncodedPush;
+use aikv_clients::client::{Client, HeldReply};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::command::spec::Flags;
 use aikv_sys::log;
 
 /// While sending a push, the server prefetches the client struct of the receiver this many positions ahead.

@@ -1,11 +1,11 @@
 //! Formats commands for MONITOR and sends them to the monitors.
 
-use crate::client::{Client, ClientRole};
-use crate::command::redact::redact;
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::resp::Args;
 use crate::server::Server;
+use aikv_clients::client::{Client, ClientRole};
+use aikv_db::command::redact::redact;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::resp::Args;
 use aikv_sys::util::quote::push_quoted;
 
 impl Server {

@@ -1,9 +1,9 @@
 //! Delivers pub/sub messages and ends subscriptions.
 
-use crate::client::push::{EncodedPush, Push};
-use crate::client::{AdmissionFlags, Client};
-use crate::pubsub::{ChannelName, SubscriptionKind};
 use crate::server::Server;
+use aikv_clients::client::push::{EncodedPush, Push};
+use aikv_clients::client::{AdmissionFlags, Client};
+use aikv_clients::pubsub::{ChannelName, SubscriptionKind};
 use aikv_sys::util::hash_slot::key_slot;
 
 impl Server {

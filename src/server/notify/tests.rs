@@ -1,9 +1,9 @@
 //! Tests of push delivery.
 
-use crate::client::ConnInfo;
-use crate::client_id::ClientIndex;
-use crate::config::Config;
 use crate::server::Server;
+use aikv_clients::client::ConnInfo;
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 

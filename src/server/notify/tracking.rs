@@ -1,15 +1,15 @@
 //! Client-side caching: records the keys that tracking clients read, and sends invalidations.
 
-use crate::client::Client;
-use crate::client::push::{EncodedPush, Push};
-use crate::client_id::ClientId;
-use crate::command::key_specs::find_keys;
-use crate::command::spec::{Flags, access};
-use crate::command::table::Command;
-use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, event};
-use crate::resp::Args;
 use crate::server::Server;
-use crate::tracking::TrackingMode;
+use aikv_clients::client::Client;
+use aikv_clients::client::push::{EncodedPush, Push};
+use aikv_clients::tracking::TrackingMode;
+use aikv_db::client_id::ClientId;
+use aikv_db::command::key_specs::find_keys;
+use aikv_db::command::spec::{Flags, access};
+use aikv_db::command::table::Command;
+use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange, event};
+use aikv_db::resp::Args;
 
 /// The receiver of an invalidation.
 #[derive(Clone, Copy, PartialEq, Eq)]

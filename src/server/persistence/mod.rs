@@ -10,10 +10,10 @@ mod startup;
 pub(super) mod state;
 
 use super::Server;
-use crate::client::{AdmissionFlags, BlockReason, CloseMode};
-use crate::command::error::CmdError;
-use crate::persistence::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
-use crate::propagation::ReplOffset;
+use aikv_clients::client::{AdmissionFlags, BlockReason, CloseMode};
+use aikv_db::command::error::CmdError;
+use aikv_db::propagation::ReplOffset;
+use aikv_persistence::persistence::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
 
 /// The properties of the replication stream that are compared before and after a persistence operation.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! Logs the progress of long operations: loading, receiving a full resync and saving. `INFO` reports the same
 //! values on demand.
 
-use crate::persistence::child::ChildKind;
-use crate::replication::primary_link::{LinkState, PrimaryLink};
 use crate::server::Server;
+use aikv_persistence::persistence::child::ChildKind;
+use aikv_persistence::replication::primary_link::{LinkState, PrimaryLink};
 use aikv_sys::log;
 use aikv_sys::util::memsize::human_bytes;
 

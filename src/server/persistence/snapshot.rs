@@ -2,15 +2,15 @@
 //! keyspace in short slices and passes the entries to a writer thread. A command that would have to wait for
 //! that writer is postponed, so that the command does not block all clients.
 
-use crate::client::{Client, ClientRole};
-use crate::command::key_specs::{KeyRef, find_keys};
-use crate::command::spec::{Flags, access};
-use crate::command::table::Command;
-use crate::keyspace::HashedKey;
-use crate::keyspace::snapshot::KeyChange;
-use crate::resp::Args;
 use crate::server::Server;
 use crate::server::exec::admission::{Rejection, queued_commands};
+use aikv_clients::client::{Client, ClientRole};
+use aikv_db::command::key_specs::{KeyRef, find_keys};
+use aikv_db::command::spec::{Flags, access};
+use aikv_db::command::table::Command;
+use aikv_db::keyspace::HashedKey;
+use aikv_db::keyspace::snapshot::KeyChange;
+use aikv_db::resp::Args;
 
 /// Minimum duration of one slice of the scan.
 const MIN_SLICE_NS: u64 = 250_000;

@@ -2,15 +2,15 @@
 //! load. If there are two datasets and the server cannot determine which one the operator wants, it refuses
 //! to start.
 
-use crate::aof::manifest::Manifest;
-use crate::config::{Appendfsync, Choice, Config, Engine};
-use crate::persistence::aof::load::LoadFailure;
-use crate::persistence::data_dir::has_data_files;
-use crate::persistence::kept::{KeptDir, restore_command, shell_word};
-use crate::persistence::{AofState, Persistence, aof_dir_in};
-use crate::rdb::check::has_live_key;
 use crate::server::Server;
-use crate::value::EncodingLimits;
+use aikv_config::{Appendfsync, Choice, Config, Engine};
+use aikv_db::value::EncodingLimits;
+use aikv_persistence::aof::manifest::Manifest;
+use aikv_persistence::persistence::aof::load::LoadFailure;
+use aikv_persistence::persistence::data_dir::has_data_files;
+use aikv_persistence::persistence::kept::{KeptDir, restore_command, shell_word};
+use aikv_persistence::persistence::{AofState, Persistence, aof_dir_in};
+use aikv_persistence::rdb::check::has_live_key;
 use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
 use std::collections::{BTreeSet, VecDeque};

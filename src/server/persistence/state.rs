@@ -1,11 +1,11 @@
 //! The state of a dataset load in progress: its input, its requester and its progress.
 //! `server::persistence::load` drives the load.
 
-use crate::client::Client;
-use crate::client_id::ClientId;
-use crate::keyspace::Keyspace;
-use crate::persistence::aof::load::AofLoader;
-use crate::persistence::rdb::load::RdbLoad;
+use aikv_clients::client::Client;
+use aikv_db::client_id::ClientId;
+use aikv_db::keyspace::Keyspace;
+use aikv_persistence::persistence::aof::load::AofLoader;
+use aikv_persistence::persistence::rdb::load::RdbLoad;
 
 /// The reason for a load, which determines the action taken when it completes.
 pub enum LoadRequester {

@@ -1,13 +1,13 @@
 //! Implements `FAILOVER`, a coordinated role swap between this primary and one of its replicas. Writes are
 //! paused throughout, so no write is lost unless `FORCE` promotes a lagging replica.
 
-use crate::command::error::{self, CmdError};
-use crate::config::PrimaryAddress;
-use crate::replication::Failover;
-use crate::replication::failover::ReplicaAddress;
-use crate::replication::replicas::Replica;
 use crate::server::Server;
 use crate::server::lifecycle::{Pause, PauseReason};
+use aikv_config::PrimaryAddress;
+use aikv_db::command::error::{self, CmdError};
+use aikv_persistence::replication::Failover;
+use aikv_persistence::replication::failover::ReplicaAddress;
+use aikv_persistence::replication::replicas::Replica;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 

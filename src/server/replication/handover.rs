@@ -1,10 +1,10 @@
 //! The `FAILOVER` and `SAFE` modifiers of a shutdown. A primary hands its role over to a replica before it
 //! exits: in a cluster by a Raft leadership transfer, and otherwise as the FAILOVER command does.
 
-use crate::config::ShutdownFlags;
 use crate::server::Server;
 use crate::server::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_config::ShutdownFlags;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::sync::atomic::Ordering;

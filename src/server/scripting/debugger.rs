@@ -10,16 +10,16 @@
 //! script's execution unit, so nothing is propagated.
 
 use super::state::DebugSession;
-use crate::client::{Client, CloseMode, DebugMode, ReplyMode};
-use crate::client_id::ClientIndex;
-use crate::command::Outcome;
-use crate::command::error::{CmdError, CmdResult};
-use crate::keyspace::LazyFreeHandle;
-use crate::persistence::child;
 use crate::scripting::ScriptStep;
 use crate::scripting::debugger::{Debugger, DebuggerAction, DebuggerConn};
 use crate::server::environment::OpenBlockingSocket;
 use crate::server::{Server, ServerCtx};
+use aikv_clients::client::{Client, CloseMode, DebugMode, ReplyMode};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::command::Outcome;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::keyspace::LazyFreeHandle;
+use aikv_persistence::persistence::child;
 use aikv_sys::background::Background;
 use aikv_sys::fork::{self, Pid};
 use aikv_sys::log;

@@ -1,12 +1,12 @@
 //! [`ScriptState`], the server's scripting state. The execution logic is in the parent module.
 
-use crate::client::multi::MultiQueue;
-use crate::client::{Client, ClientRole, Clients, ReplyMode};
-use crate::command::CmdError;
-use crate::command::table::Command;
-use crate::resp::{Args, OwnedArgs, ReplyMark};
 use crate::scripting::debugger::{Debugger, DebuggerConn};
 use crate::scripting::{ScriptTarget, Scripts};
+use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::{Client, ClientRole, Clients, ReplyMode};
+use aikv_db::command::CmdError;
+use aikv_db::command::table::Command;
+use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::fork::Pid;
 

@@ -1,13 +1,13 @@
 //! AOF tests on a complete server without sockets: file contents, held replies and disk errors. Injected
 //! faults and the working directory are process-wide, so these tests run serially.
 
-use crate::aof::check::{AofChecker, CheckMode, CheckResult};
-use crate::client::{CloseMode, ConnInfo};
-use crate::client_id::ClientIndex;
-use crate::config::{Config, PrimaryAddress};
-use crate::persistence::{AofFailure, AofState, Persistence};
-use crate::propagation::{Durability, DurabilityPolicy};
 use crate::server::Server;
+use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_config::{Config, PrimaryAddress};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::propagation::{Durability, DurabilityPolicy};
+use aikv_persistence::aof::check::{AofChecker, CheckMode, CheckResult};
+use aikv_persistence::persistence::{AofFailure, AofState, Persistence};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::file::{DiskFault, FileOperation, exclusive};
@@ -185,8 +185,8 @@ fn reloaded(keys: &[&str]) -> Vec<Option<Vec<u8>>> {
     assert!(ops.is_empty(), "{ops:?}");
     server.keyspace.begin(START_MS);
     let value = |key: &&str| {
-        let entry = server.keyspace.peek(0, crate::keyspace::HashedKey::new(key.as_bytes()))?;
-        Some(crate::value::string::bytes(&entry, &mut Default::default()).to_vec())
+        let entry = server.keyspace.peek(0, aikv_db::keyspace::HashedKey::new(key.as_bytes()))?;
+        Some(aikv_db::value::string::bytes(&entry, &mut Default::default()).to_vec())
     };
     keys.iter().map(value).collect()
 }
@@ -393,7 +393,7 @@ fn publish_does_not_wait_for_other_clients_writes() {
     let both = env.client();
     env.send(both, &["HELLO 3", "SUBSCRIBE own", "PUBLISH own message", "PING"]);
     assert!(text(env.take_output(both)).ends_with("\r\nmessage\r\n+PONG\r\n"));
-    env.server.publish_from_node(crate::pubsub::SubscriptionKind::Channel, b"news", b"from afar");
+    env.server.publish_from_node(aikv_clients::pubsub::SubscriptionKind::Channel, b"news", b"from afar");
     assert!(text(env.take_output(subscriber)).ends_with("\r\nfrom afar\r\n"));
     env.send(publisher, &["SET mine 1", "PUBLISH news later"]);
     assert_eq!(text(env.take_output(subscriber)), "", "a message must wait for its publisher's writes");
@@ -750,7 +750,7 @@ fn load() -> Result<Vec<u8>, String> {
     server.keyspace.begin(START_MS);
     let mut digest = vec![0; 20];
     for entry in server.keyspace.entries(0) {
-        let value = crate::value::digest::value_digest(&entry);
+        let value = aikv_db::value::digest::value_digest(&entry);
         let one = aikv_sys::util::digest::sha1(&[entry.key(), &value].concat());
         digest.iter_mut().zip(one).for_each(|(a, b)| *a ^= b);
     }

@@ -3,8 +3,8 @@
 //! match a server that never stopped. The tests use random command sequences and a fake clock.
 
 use super::aof::{START_MS, TestEnv, create_at, query, start_at};
-use crate::client::ConnInfo;
-use crate::persistence::Persistence;
+use aikv_clients::client::ConnInfo;
+use aikv_persistence::persistence::Persistence;
 use aikv_sys::background::Background;
 use aikv_sys::util::rng::{Rng, test_seed};
 

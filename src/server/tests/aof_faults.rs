@@ -2,10 +2,10 @@
 //! a full disk at startup and shutdown, and files written by Redis.
 
 use super::aof::{START_MS, TestEnv, query, start_at};
-use crate::persistence::rdb::ownership::OwnRdbFiles;
-use crate::persistence::{AofFailure, AofState, Persistence};
 use crate::server::Server;
 use crate::server::environment::NetOp;
+use aikv_persistence::persistence::rdb::ownership::OwnRdbFiles;
+use aikv_persistence::persistence::{AofFailure, AofState, Persistence};
 use aikv_sys::background::Background;
 use aikv_sys::file::{DiskFault, FileOperation};
 use aikv_sys::signals::Signal;

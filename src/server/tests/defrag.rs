@@ -1,12 +1,12 @@
 //! Differential test of active defragmentation: two servers receive the same requests, and one of them
 //! constantly moves every allocation.
 
-use crate::client::ConnInfo;
-use crate::client_id::ClientIndex;
-use crate::config::Config;
 use crate::memory::defrag::DefragPass;
 use crate::server::Server;
+use aikv_clients::client::ConnInfo;
 use aikv_collections::hash::swap_table_seed_counter;
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::defrag::{DefragSelection, Defragger};

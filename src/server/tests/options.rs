@@ -1,8 +1,8 @@
 //! Tests of CONFIG SET on a running server.
 
 use super::aof::{TestEnv, query};
-use crate::config::Config;
 use aikv_cluster::topology::{NodeAddress, TopologyChange};
+use aikv_config::Config;
 use std::io::ErrorKind;
 
 #[test]

@@ -2,9 +2,9 @@
 //! byte, whether from the backlog or from the AOF.
 
 use super::aof::TestEnv;
-use crate::client_id::ClientIndex;
-use crate::propagation::{ReplStream, SinkId, SinkKind};
-use crate::replication::replicas::ReplicaState;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::propagation::{ReplStream, SinkId, SinkKind};
+use aikv_persistence::replication::replicas::ReplicaState;
 
 /// Appends a sink's unread bytes to `stream` and lets the buffer free them.
 fn drain_sink(repl_stream: &mut ReplStream, sink: SinkId, stream: &mut Vec<u8>) {

@@ -2,13 +2,13 @@
 //! verbatim, so that the replica can continue with a partial resync after a restart.
 
 use super::aof::{START_MS, TestEnv, query, start_at};
-use crate::client::ConnInfo;
-use crate::client_id::ClientIndex;
-use crate::keyspace::HashedKey;
-use crate::persistence::Persistence;
-use crate::propagation::{Durability, DurabilityPolicy, ReplOffset};
 use crate::server::Server;
 use crate::server::environment::NetOp;
+use aikv_clients::client::ConnInfo;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::keyspace::HashedKey;
+use aikv_db::propagation::{Durability, DurabilityPolicy, ReplOffset};
+use aikv_persistence::persistence::Persistence;
 use aikv_sys::background::Background;
 use std::path::{Path, PathBuf};
 
@@ -42,7 +42,7 @@ fn feed_from_primary(server: &mut Server, index: ClientIndex, bytes: &[u8]) {
 fn encode(lines: &[&str]) -> Vec<u8> {
     let mut stream = Vec::new();
     for line in lines {
-        crate::resp::push_request(
+        aikv_db::resp::push_request(
             &mut stream,
             line.split(' ').map(str::as_bytes).collect::<Vec<_>>().into_iter(),
         );

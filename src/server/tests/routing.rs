@@ -4,27 +4,27 @@
 //! function.
 
 use super::aof::{START_MS, query};
-use crate::client::multi::MultiQueue;
-use crate::client::{AdmissionFlags, Client, ConnInfo};
-use crate::client_id::{ClientId, ClientIndex};
-use crate::command::KeyHashHint;
-use crate::command::script_flags::parse_script_shebang;
-use crate::command::table::Command;
-use crate::config::Config;
-use crate::keyspace::{HashedKey, TtlUpdate};
-use crate::resp::OwnedArgs;
 use crate::scripting::ScriptTarget;
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
 use crate::server::cluster::route_error::RouteError;
 use crate::server::cluster::routing::route;
 use crate::server::exec::admission::Rejection;
+use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::{AdmissionFlags, Client, ConnInfo};
 use aikv_cluster::ids::{MemberId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::topology::{JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
+use aikv_config::Config;
+use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::command::KeyHashHint;
+use aikv_db::command::script_flags::parse_script_shebang;
+use aikv_db::command::table::Command;
+use aikv_db::keyspace::{HashedKey, TtlUpdate};
+use aikv_db::resp::OwnedArgs;
 use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, MonoMs};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
@@ -199,16 +199,16 @@ fn node_with_unmigrated_keys_does_not_become_replica() {
     }
     cluster.set_topology(Arc::new(topology));
     cluster.replica_migration.set_last_slot_target(Some(ShardId::new(20)));
-    let payload = crate::value::string::payload(b"1", None);
+    let payload = aikv_db::value::string::payload(b"1", None);
     let key = HashedKey::new(b"key");
-    server.keyspace.set(0, key, crate::value::ValueType::String, payload, TtlUpdate::Clear);
+    server.keyspace.set(0, key, aikv_db::value::ValueType::String, payload, TtlUpdate::Clear);
     let mut migrates = || {
         server.replica_migration_cron();
         let outbox = server.cluster.as_mut().unwrap().take_outbox();
         let has_proposed = outbox.iter().any(|request| {
             matches!(request, ClusterRequest::Propose { change: TopologyChange::AddReplica { .. }, .. })
         });
-        server.keyspace.remove(0, key, crate::keyspace::DeleteReason::User);
+        server.keyspace.remove(0, key, aikv_db::keyspace::DeleteReason::User);
         has_proposed
     };
     assert!(!migrates());

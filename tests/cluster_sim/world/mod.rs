@@ -12,15 +12,15 @@ mod process;
 
 use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
-use aikv::testing::keyspace::HashedKey;
 use aikv::testing::server::cluster::MeetId;
-use aikv::testing::value::{Direction, ListpackValue, list};
 use aikv_cluster::ids::{GroupId, MemberId, NodeId};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
 use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftMessage};
 use aikv_cluster::wal::ResetMode;
+use aikv_db::keyspace::HashedKey;
+use aikv_db::value::{Direction, ListpackValue, list};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, random_hex};
 use links::Links;

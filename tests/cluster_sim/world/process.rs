@@ -5,7 +5,6 @@ use super::{
     World, WrittenBatch,
 };
 use crate::node::{LoopInput, LoopOutput, SimServer};
-use aikv::testing::config::ClusterMode;
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::environment::NetOp;
 use aikv_cluster::multi_raft::{MultiRaftReady, RecoveredMember};
@@ -13,6 +12,7 @@ use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::wal::ResetMode;
+use aikv_config::ClusterMode;
 use aikv_sys::util::rng::random_hex;
 
 impl World {

@@ -8,7 +8,7 @@
 
 use super::{aikv, can_log_in, dir_with, failure, get, run_ok, start, texts};
 use crate::common::{Client, Readiness, Reply, ServerProcess, must_have};
-use aikv::testing::config::Config;
+use aikv_config::Config;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;

@@ -5,7 +5,7 @@
 
 use super::{Session, UNORDERED, normalize, redis_8, same_numbers, words};
 use crate::common::{AIKV, Readiness, Reply, ServerProcess};
-use aikv::testing::value::value_types;
+use aikv_db::value::value_types;
 use std::collections::BTreeSet;
 use std::path::Path;
 

@@ -3,8 +3,8 @@
 //! other's data.
 
 use super::snapshot::{DATABASES, Value};
-use aikv::testing::command::spec::Spec;
-use aikv::testing::command::usage::{ArgKind, UsageArg, arguments};
+use aikv_db::command::spec::Spec;
+use aikv_db::command::usage::{ArgKind, UsageArg, arguments};
 use aikv_sys::util::digest::{hex, sha1};
 use aikv_sys::util::rng::Rng;
 

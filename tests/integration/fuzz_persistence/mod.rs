@@ -14,8 +14,8 @@ mod oracle;
 mod snapshot;
 
 use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
-use aikv::testing::command::spec::{Flags, Spec};
 use aikv::testing::server::command_table;
+use aikv_db::command::spec::{Flags, Spec};
 use aikv_sys::util::rng::test_seed;
 use generator::{Generator, Request, Timeouts};
 use snapshot::{Activity, DATABASES, Inspector, Snapshot, Value, assert_equal, call};

@@ -71,7 +71,7 @@ pub struct Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenSlot {
     pub slot: SlotRange,
-    pub target: NodeId,
+    pub(crate) target: NodeId,
     /// The keys that the source still had.
     pub covered: Vec<ByteString>,
 }

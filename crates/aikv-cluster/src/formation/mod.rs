@@ -26,7 +26,8 @@ pub(crate) use admission::provisional_member_id;
 pub use admission::{JoinDecision, Membership, provisional_members};
 pub use empty_node::{Decision, EmptyNode};
 pub use plan::Plan;
+pub(crate) use probe::JoinRequest;
 pub use probe::{
-    JoinRequest, JoinStatus, NodeProfile, NodeState, ProbeRequest, ProbeResponse, Round, SeedReply, Settings,
+    JoinStatus, NodeProfile, NodeState, ProbeRequest, ProbeResponse, Round, SeedReply, Settings,
 };
 pub use wait_reason::WaitReason;

@@ -47,7 +47,7 @@ impl Plan {
     }
 
     /// Returns the founder whose RDB file becomes the first snapshot, if there is one.
-    pub fn data_source(&self) -> Option<&NodeId> {
+    pub(crate) fn data_source(&self) -> Option<&NodeId> {
         self.founders.iter().find(|founder| founder.has_data).map(|founder| &founder.node_id)
     }
 
@@ -82,7 +82,7 @@ impl Plan {
     }
 
     /// Returns the cluster's first topology, with all slots, replicas and witnesses assigned.
-    pub fn topology(&self) -> Topology {
+    pub(crate) fn topology(&self) -> Topology {
         let mut rng = Rng::from_seed(self.cluster_id.0);
         // Assign member IDs in ascending order, so that the intended primary has the lowest ID in its shard.
         // The voter with the lowest ID tends to win the first election.

@@ -26,9 +26,9 @@ pub struct Settings {
 
 /// An option that differs between two nodes.
 pub(super) struct Difference {
-    pub option: &'static str,
-    pub mine: String,
-    pub theirs: String,
+    pub(crate) option: &'static str,
+    pub(crate) mine: String,
+    pub(crate) theirs: String,
 }
 
 impl Settings {
@@ -68,21 +68,21 @@ pub struct NodeProfile {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
     /// Set by an empty node whose previous round found a cluster.
-    pub join: Option<JoinRequest>,
+    pub(crate) join: Option<JoinRequest>,
 }
 
 /// Asks a cluster to admit an empty node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinRequest {
+pub(crate) struct JoinRequest {
     /// The member that proposes the admission. The others only report its status.
-    pub sponsor: NodeId,
-    pub profile: NodeProfile,
-    pub protocol_version: ProtocolVersion,
+    pub(crate) sponsor: NodeId,
+    pub(crate) profile: NodeProfile,
+    pub(crate) protocol_version: ProtocolVersion,
     /// The nodes that responded in the previous round. They are still running, so the sender cannot be a
     /// replacement for any of them.
-    pub responders: BTreeSet<NodeId>,
+    pub(crate) responders: BTreeSet<NodeId>,
     /// Time since the sender's first round as an empty node, in milliseconds.
-    pub waited_ms: u64,
+    pub(crate) waited_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,10 +128,10 @@ pub struct SeedReply {
 /// A node that responded to a probe.
 pub(super) struct Peer {
     /// The IP address at which it responded.
-    pub host: String,
+    pub(crate) host: String,
     /// That address with the port, for messages.
-    pub name: String,
-    pub response: ProbeResponse,
+    pub(crate) name: String,
+    pub(crate) response: ProbeResponse,
 }
 
 impl Peer {

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 pub(super) const REPORT_TIMEOUT_US: u64 = 2_000_000;
 
 pub(super) struct ReceivedReport {
-    pub report: NodeReport,
-    pub received_us: u64,
+    pub(crate) report: NodeReport,
+    pub(crate) received_us: u64,
 }
 
 /// A member and its last report.

@@ -12,7 +12,7 @@ mod monitor;
 #[cfg(test)]
 mod tests;
 
-pub use monitor::{HealthLog, HealthMonitor};
+pub(crate) use monitor::{HealthLog, HealthMonitor};
 
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, Term};
 use crate::topology::Topology;
@@ -49,18 +49,18 @@ pub struct MemberReport {
     pub term: Term,
     /// The leader, if it is in contact.
     pub leader: Option<MemberId>,
-    pub voters: Vec<MemberId>,
+    pub(crate) voters: Vec<MemberId>,
     /// The members that do not respond to this member. Empty unless this member is the leader.
-    pub silent_members: Vec<MemberId>,
+    pub(crate) silent_members: Vec<MemberId>,
     /// For each member, the number of committed entries that it has not stored. Empty unless this member
     /// leads a shard. A member that has acknowledged nothing in this term is omitted.
     #[serde(default)]
-    pub lag_entries: BTreeMap<MemberId, u64>,
+    pub(crate) lag_entries: BTreeMap<MemberId, u64>,
     pub last_index: LogIndex,
     pub commit_index: LogIndex,
     pub snapshot_index: LogIndex,
     /// The member is the leader, accepts writes and can commit them.
-    pub is_serving: bool,
+    pub(crate) is_serving: bool,
     /// The member may have lost entries that it acknowledged.
     pub is_recovering: bool,
     pub is_disk_stalled: bool,

@@ -12,9 +12,9 @@ const REPEAT_WARNING_US: u64 = 30_000_000;
 
 /// Lines for the server log.
 #[derive(Debug, Default)]
-pub struct HealthLog {
-    pub notices: Vec<String>,
-    pub warnings: Vec<String>,
+pub(crate) struct HealthLog {
+    pub(crate) notices: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The history of one group.
@@ -36,7 +36,7 @@ struct Outage {
 }
 
 #[derive(Default)]
-pub struct HealthMonitor {
+pub(crate) struct HealthMonitor {
     reports: BTreeMap<NodeId, ReceivedReport>,
     groups: BTreeMap<GroupId, GroupHistory>,
     /// The topology at the last call to `log_topology`, which logs the changes since then.
@@ -48,21 +48,21 @@ pub struct HealthMonitor {
 impl HealthMonitor {
     /// Stores a node's report. Returns true if there was no recent report from that node, because the node is
     /// new or was down.
-    pub fn record(&mut self, node_id: &NodeId, report: NodeReport, now_us: u64) -> bool {
+    pub(crate) fn record(&mut self, node_id: &NodeId, report: NodeReport, now_us: u64) -> bool {
         let old = self.reports.insert(node_id.clone(), ReceivedReport { report, received_us: now_us });
         old.is_none_or(|old| now_us >= old.received_us + REPORT_TIMEOUT_US)
     }
 
     /// Compensates for a pause of this thread, so that the pause does not make the reports of other nodes
     /// time out.
-    pub fn skip_pause(&mut self, pause_us: u64, now_us: u64) {
+    pub(crate) fn skip_pause(&mut self, pause_us: u64, now_us: u64) {
         let shift = |at_us: &mut u64| *at_us = (*at_us + pause_us).min(now_us);
         self.reports.values_mut().for_each(|report| shift(&mut report.received_us));
         self.groups.values_mut().filter_map(|history| history.last_served_us.as_mut()).for_each(shift);
     }
 
     /// Computes the health of all groups and logs the changes. `my_id` must have a recorded report.
-    pub fn assess(
+    pub(crate) fn assess(
         &mut self,
         topology: &Topology,
         my_id: &NodeId,
@@ -111,7 +111,7 @@ impl HealthMonitor {
     }
 
     /// Logs the changes since the last call: new primaries, and nodes that joined, left, failed or returned.
-    pub fn log_topology(&mut self, topology: &Arc<Topology>, log: &mut HealthLog) {
+    pub(crate) fn log_topology(&mut self, topology: &Arc<Topology>, log: &mut HealthLog) {
         let Some(old) = self.logged_topology.replace(Arc::clone(topology)) else { return };
         if Arc::ptr_eq(&old, topology) {
             return;

@@ -135,7 +135,7 @@ impl Introduction {
     ///
     /// # Errors
     /// Fails if the cluster has forgotten the node, is merging already or has no quorum.
-    pub fn check_can_merge(&self) -> Result<(), MeetError> {
+    pub(crate) fn check_can_merge(&self) -> Result<(), MeetError> {
         let node_id = &self.node_id;
         if !self.topology.nodes.contains_key(node_id) {
             return Err(MeetError::rejected(&TopologyError::NodeForgotten(node_id.clone())));

@@ -22,7 +22,7 @@ const PROBE_INTERVAL_US: u64 = 500_000;
 
 /// Records when each node was last known to be alive.
 #[derive(Debug)]
-pub struct FailureDetector {
+pub(crate) struct FailureDetector {
     /// Time without contact after which a node is marked as failed (`cluster-node-timeout`).
     node_timeout_us: u64,
     /// When this node last received a message from each node.
@@ -41,7 +41,7 @@ pub struct FailureDetector {
 }
 
 impl FailureDetector {
-    pub fn new(node_timeout_us: u64, now_us: u64) -> FailureDetector {
+    pub(crate) fn new(node_timeout_us: u64, now_us: u64) -> FailureDetector {
         FailureDetector {
             node_timeout_us,
             last_seen_us: BTreeMap::new(),
@@ -52,28 +52,28 @@ impl FailureDetector {
         }
     }
 
-    pub fn set_node_timeout(&mut self, node_timeout_us: u64) {
+    pub(crate) fn set_node_timeout(&mut self, node_timeout_us: u64) {
         self.node_timeout_us = node_timeout_us;
     }
 
     /// Records a direct message from a node.
-    pub fn record_message(&mut self, from: &NodeId, now_us: u64) {
+    pub(crate) fn record_message(&mut self, from: &NodeId, now_us: u64) {
         self.last_seen_us.insert(from.clone(), now_us);
     }
 
     /// Advances the last-seen times by `pause_us`. A pause of this thread must not count toward the timeouts
     /// of other nodes.
-    pub fn skip_pause(&mut self, pause_us: u64) {
+    pub(crate) fn skip_pause(&mut self, pause_us: u64) {
         self.last_seen_us.values_mut().for_each(|seen_us| *seen_us += pause_us);
     }
 
     /// Records that this node became the metadata leader.
-    pub fn on_meta_elected(&mut self, now_us: u64) {
+    pub(crate) fn on_meta_elected(&mut self, now_us: u64) {
         self.leader_since_us = now_us;
     }
 
     /// Returns the time of the last direct message from any node that satisfies `is_included`.
-    pub fn last_contact_us(&self, is_included: impl Fn(&NodeId) -> bool) -> Option<u64> {
+    pub(crate) fn last_contact_us(&self, is_included: impl Fn(&NodeId) -> bool) -> Option<u64> {
         self.last_seen_us
             .iter()
             .filter(|(node_id, _)| is_included(node_id))

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 
 /// This node's member of a shard.
 pub(super) struct ShardGroup {
-    pub shard_id: ShardId,
-    pub group: RaftGroup,
+    pub(crate) shard_id: ShardId,
+    pub(crate) group: RaftGroup,
 }
 
 impl ShardGroup {

@@ -18,7 +18,7 @@ const REPORT_INTERVAL_US: u64 = 500_000;
 
 #[derive(Default)]
 pub(super) struct HealthState {
-    pub monitor: HealthMonitor,
+    pub(crate) monitor: HealthMonitor,
     assessed_us: u64,
     /// The topology version at the last assessment. `None` if a node has appeared since.
     assessed_version: Option<u64>,

@@ -17,15 +17,15 @@ use std::sync::Arc;
 /// An applied proposal.
 pub(super) struct ProposalOutcome {
     /// The proposing node.
-    pub node_id: NodeId,
-    pub seq: u64,
-    pub result: Result<(), TopologyError>,
+    pub(crate) node_id: NodeId,
+    pub(crate) seq: u64,
+    pub(crate) result: Result<(), TopologyError>,
 }
 
 /// This node's member of the metadata group, together with its state machine, the topology.
 pub(super) struct MetaGroup {
-    pub id: GroupId,
-    pub group: RaftGroup,
+    pub(crate) id: GroupId,
+    pub(crate) group: RaftGroup,
     topology: Arc<Topology>,
     /// The index up to which the topology reflects the log.
     applied_index: LogIndex,

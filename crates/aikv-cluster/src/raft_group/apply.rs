@@ -122,7 +122,7 @@ struct EntryOffset {
 }
 
 /// Tracks which part of the Raft log the state machine reflects, including any uncommitted tail.
-pub struct ApplyState {
+pub(crate) struct ApplyState {
     kind: MemberKind,
     phase: ApplyPhase,
     /// Last index sent to the state machine. On a primary, the index of the last entry, because a primary
@@ -158,7 +158,7 @@ pub struct ApplyState {
 }
 
 impl ApplyState {
-    pub fn new(kind: MemberKind, snapshot_index: LogIndex) -> ApplyState {
+    pub(crate) fn new(kind: MemberKind, snapshot_index: LogIndex) -> ApplyState {
         let phase = match kind {
             MemberKind::Data | MemberKind::Meta => {
                 ApplyPhase::Loading { wait_for_ready: None, task_sent: false }
@@ -184,28 +184,28 @@ impl ApplyState {
         }
     }
 
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         format!("{:?} at {}, verified to {}", self.phase, self.applied_index, self.verified_index)
     }
 
     /// Returns true if the state machine has confirmed that it is serving as primary.
-    pub fn is_primary(&self) -> bool {
+    pub(crate) fn is_primary(&self) -> bool {
         matches!(self.phase, ApplyPhase::Leading { confirmed: true, .. })
     }
 
     /// Returns true if the state machine matches the committed log up to `index`.
-    pub fn has_applied(&self, index: LogIndex) -> bool {
+    pub(crate) fn has_applied(&self, index: LogIndex) -> bool {
         self.verified_index >= index
     }
 
     /// Returns the last index that was sent to the state machine. On a primary, returns the index of the last
     /// entry, which the state machine has already executed.
-    pub fn sent_index(&self) -> LogIndex {
+    pub(crate) fn sent_index(&self) -> LogIndex {
         self.applied_index
     }
 
     /// Returns the index up to which reads on this replica reflect the committed log.
-    pub fn readable_index(&self) -> LogIndex {
+    pub(crate) fn readable_index(&self) -> LogIndex {
         if self.phase == ApplyPhase::Following {
             self.executed_index.min(self.verified_index)
         } else {
@@ -215,7 +215,7 @@ impl ApplyState {
 
     /// Returns the replication offset after this primary's writes up to `index`. Returns 0 if `index`
     /// precedes all remembered entries, and `None` if this primary has not written anything.
-    pub fn offset_at(&self, index: LogIndex) -> Option<u64> {
+    pub(crate) fn offset_at(&self, index: LogIndex) -> Option<u64> {
         let count = self.recent_offsets.partition_point(|entry| entry.index <= index);
         match count.checked_sub(1) {
             Some(last) => Some(self.recent_offsets[last].end_offset),
@@ -223,18 +223,18 @@ impl ApplyState {
         }
     }
 
-    pub fn demote_to_witness(&mut self) {
+    pub(crate) fn demote_to_witness(&mut self) {
         self.kind = MemberKind::Witness;
         self.phase = ApplyPhase::Following;
     }
 
     /// Returns true if the state machine cannot serve now: it is loading a snapshot, or has not yet confirmed
     /// `ApplyTask::StepDown`.
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         matches!(self.phase, ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_))
     }
 
-    pub fn step_down(&mut self, out: &mut GroupReady) {
+    pub(crate) fn step_down(&mut self, out: &mut GroupReady) {
         if let ApplyPhase::Leading { term, .. } = self.phase {
             self.phase = ApplyPhase::Stopping(term);
             self.tail_term = Some(term);
@@ -246,14 +246,14 @@ impl ApplyState {
     }
 
     /// Requests that the primary pause execution. Returns false if the state machine is not serving.
-    pub fn pause(&mut self, out: &mut GroupReady) -> bool {
+    pub(crate) fn pause(&mut self, out: &mut GroupReady) -> bool {
         let ApplyPhase::Leading { term, confirmed: true } = self.phase else { return false };
         out.apply_tasks.push(ApplyTask::Pause(term));
         true
     }
 
     /// Resumes execution after [`ApplyState::pause`].
-    pub fn resume(&mut self, out: &mut GroupReady) {
+    pub(crate) fn resume(&mut self, out: &mut GroupReady) {
         if let ApplyPhase::Leading { term, .. } = self.phase {
             out.apply_tasks.push(ApplyTask::BecomePrimary(term));
         }
@@ -261,7 +261,7 @@ impl ApplyState {
 
     /// Makes the state machine load the leader's snapshot, which ends at `index`. The load starts after the
     /// WAL batch `wait_for_ready` is written.
-    pub fn install_snapshot(&mut self, index: LogIndex, wait_for_ready: u64) {
+    pub(crate) fn install_snapshot(&mut self, index: LogIndex, wait_for_ready: u64) {
         self.pending_snapshot = None;
         self.snapshot_requested = false;
         self.bytes_since_snapshot = 0;
@@ -282,7 +282,7 @@ impl ApplyState {
     }
 
     /// Unblocks a pending snapshot load once its WAL batch is written.
-    pub fn on_persisted(&mut self, ready_number: u64) {
+    pub(crate) fn on_persisted(&mut self, ready_number: u64) {
         if let ApplyPhase::Loading { wait_for_ready, .. } = &mut self.phase
             && wait_for_ready.is_some_and(|awaited| ready_number >= awaited)
         {
@@ -359,7 +359,7 @@ impl ApplyState {
 
 impl RaftGroup {
     /// Handles a report from the state machine.
-    pub fn on_apply_result(&mut self, result: ApplyResult, out: &mut GroupReady) {
+    pub(crate) fn on_apply_result(&mut self, result: ApplyResult, out: &mut GroupReady) {
         match result {
             ApplyResult::Executed { term, commands, end_offset } => {
                 self.propose_executed(term, commands, end_offset, out)
@@ -418,20 +418,20 @@ impl RaftGroup {
 
     /// Returns true if a snapshot with this `data` is about to become the log's current snapshot. Such a
     /// snapshot either waits for its last entry to be committed, or has just arrived from the leader.
-    pub fn is_snapshot_pending(&self, data: &Bytes) -> bool {
+    pub(crate) fn is_snapshot_pending(&self, data: &Bytes) -> bool {
         let saved = self.apply_state.pending_snapshot.as_ref().and_then(|(_, saved)| saved.as_ref());
         let received = self.raft.raft.raft_log.unstable.snapshot.as_ref().map(|snapshot| &snapshot.data);
         [saved, received].contains(&Some(data))
     }
 
     /// Forces the state machine to reload the newest snapshot.
-    pub fn reload_state_machine(&mut self) {
+    pub(crate) fn reload_state_machine(&mut self) {
         self.apply_state.schedule_load(None);
     }
 
     /// Proposes an entry in the metadata group, where entries take effect only after commit. Returns false if
     /// this member is not the leader or `raft` dropped the proposal.
-    pub fn propose(&mut self, payload: &[u8]) -> bool {
+    pub(crate) fn propose(&mut self, payload: &[u8]) -> bool {
         self.kind == MemberKind::Meta
             && self.is_leader()
             && self.raft.propose(Vec::new(), payload.to_vec()).is_ok()

@@ -23,7 +23,7 @@ const DISK_BYTES_PER_TICK: u64 = 100 << 10;
 /// A replica that is allowed to become primary and has caught up at least once. The primary stalls writes if
 /// even the most advanced candidate lags too far.
 #[derive(Clone, Copy)]
-pub struct FailoverCandidate {
+pub(crate) struct FailoverCandidate {
     id: MemberId,
     /// The candidate's Raft match index.
     match_index: LogIndex,
@@ -34,7 +34,7 @@ pub struct FailoverCandidate {
 /// Measures how stale a replica is. The replica samples the leader's last index from a heartbeat. The replica
 /// then measures the time until it has applied the log up to that index.
 #[derive(Default)]
-pub struct StalenessProbe {
+pub(crate) struct StalenessProbe {
     /// The term of the sampled leader.
     term: Term,
     /// The sampled last index, or 0 if there is no sample yet.
@@ -56,14 +56,14 @@ impl RaftGroup {
 
     /// Restarts the disk stall timer after a write was submitted or completed. The write may belong to
     /// another group on the same disk. The timeout grows with the amount of unpersisted data.
-    pub fn reset_disk_stall_timer(&mut self) {
+    pub(crate) fn reset_disk_stall_timer(&mut self) {
         let unpersisted = self.log().bytes_after(self.persisted_index());
         self.disk_stall_tick = self.ticks + self.stall_timeout_ticks() + unpersisted / DISK_BYTES_PER_TICK;
     }
 
     /// Returns true if a pending write has made no progress for so long that the disk is presumably full or
     /// broken.
-    pub fn is_disk_stalled(&self) -> bool {
+    pub(crate) fn is_disk_stalled(&self) -> bool {
         self.pending_write.is_some() && self.ticks >= self.disk_stall_tick
     }
 
@@ -83,7 +83,7 @@ impl RaftGroup {
     /// If this primary's disk is slow, returns the members that the primary should invite to take over. The
     /// disk is slow if it is stalled, or if the persisted index is far behind the commit index. The result is
     /// empty if the disk keeps up, or if an election would need this member's vote.
-    pub fn faster_successors(&self) -> Vec<MemberId> {
+    pub(crate) fn faster_successors(&self) -> Vec<MemberId> {
         let bytes_after = |index| self.log().bytes_after(index);
         let disk_lag = bytes_after(self.persisted_index()).saturating_sub(bytes_after(self.commit_index()));
         // Act on a stall only after two more election timeouts. Another voter may share the stalled disk. The
@@ -100,7 +100,7 @@ impl RaftGroup {
 
     /// Returns the members that this primary can transfer leadership to. A successor must be nearly up to
     /// date, because writes are paused while it catches up.
-    pub fn caught_up_successors(&self) -> Vec<MemberId> {
+    pub(crate) fn caught_up_successors(&self) -> Vec<MemberId> {
         let is_close = |matched| self.log().bytes_after(matched) <= self.config.max_pending_bytes / 32;
         let successors = self.successors().into_iter();
         successors
@@ -116,7 +116,7 @@ impl RaftGroup {
     /// Returns true if this primary should stall writes, because too much of its log is unpersisted,
     /// uncommitted or missing on the failover candidates. If writes are `already_stalled`, the limits are
     /// halved for hysteresis.
-    pub fn should_stall_writes(&self, already_stalled: bool) -> bool {
+    pub(crate) fn should_stall_writes(&self, already_stalled: bool) -> bool {
         let limit = self.config.max_pending_bytes / if already_stalled { 2 } else { 1 };
         let over_limit = self.log().bytes_after(self.reported_applied_index()) > limit;
         self.is_serving() && (over_limit || self.candidate_lag_bytes() > limit / 4)
@@ -200,13 +200,13 @@ impl RaftGroup {
     }
 
     /// Returns true if this member is the leader, or its data lags by at most the stall timeout.
-    pub fn has_caught_up(&self) -> bool {
+    pub(crate) fn has_caught_up(&self) -> bool {
         self.is_leader() || (self.staleness.was_on_time && !self.is_sample_overdue())
     }
 
     /// Discards the staleness sample after contact with the leader was lost. The old sample no longer shows
     /// how far this replica lags.
-    pub fn reset_staleness_probe(&mut self) {
+    pub(crate) fn reset_staleness_probe(&mut self) {
         self.staleness = StalenessProbe::default();
     }
 }

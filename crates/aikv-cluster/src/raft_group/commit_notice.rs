@@ -16,7 +16,7 @@ const MAX_IDLE_COMMITS_PER_TICK: u32 = 8;
 
 /// The leader's record of the notices in its term.
 #[derive(Default)]
-pub struct SentNotices {
+pub(crate) struct SentNotices {
     /// The value of the commit index at the last check.
     seen_commit: LogIndex,
     /// The commit index that was last announced, either by a notice or by a heartbeat sent instead of a
@@ -33,7 +33,7 @@ pub struct SentNotices {
 impl SentNotices {
     /// Starts a new tick. Returns true if `committed` was not announced yet, in which case a heartbeat must
     /// announce it.
-    pub fn start_tick(&mut self, committed: LogIndex) -> bool {
+    pub(crate) fn start_tick(&mut self, committed: LogIndex) -> bool {
         self.commits_last_tick = std::mem::take(&mut self.commits_this_tick);
         committed > std::mem::replace(&mut self.announced_commit, committed)
     }
@@ -41,7 +41,7 @@ impl SentNotices {
 
 /// A replica's record of the notices that it has received.
 #[derive(Default)]
-pub struct ReceivedNotices {
+pub(crate) struct ReceivedNotices {
     /// The newest entry known to be committed. A notice can overtake the append that carries its entry.
     committed: LogId,
     /// This replica must keep sending reports until it has applied the log up to this index.
@@ -52,14 +52,14 @@ pub struct ReceivedNotices {
 
 impl ReceivedNotices {
     /// Returns true if the leader has requested a report for an entry after `index`.
-    pub fn is_awaited_after(&self, index: LogIndex) -> bool {
+    pub(crate) fn is_awaited_after(&self, index: LogIndex) -> bool {
         self.requested_index > index
     }
 }
 
 impl RaftGroup {
     /// Makes each replica send a report as soon as it has applied all entries that are now in the log.
-    pub fn request_apply_reports(&mut self) {
+    pub(crate) fn request_apply_reports(&mut self) {
         let last_index = self.last_index();
         if let Some(leader_state) = &mut self.leader_state {
             leader_state.notices.awaited_index = last_index;

@@ -15,8 +15,8 @@ const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 /// The size of a run of log entries.
 #[derive(Clone, Copy)]
 pub(super) struct LogSize {
-    pub bytes: u64,
-    pub entries: u64,
+    pub(crate) bytes: u64,
+    pub(crate) entries: u64,
 }
 
 impl RaftGroup {
@@ -36,7 +36,7 @@ impl RaftGroup {
 
     /// Stops sending the snapshot with this `data`, because its file is missing or corrupt. The next follower
     /// that needs a snapshot triggers a new one.
-    pub fn reject_snapshot(&mut self, data: &[u8]) {
+    pub(crate) fn reject_snapshot(&mut self, data: &[u8]) {
         if self.log().snapshot.data == data {
             self.raft.mut_store().is_snapshot_corrupt = true;
         }

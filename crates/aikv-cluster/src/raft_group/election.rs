@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The responses to one round of PreVote or RequestVote. Granted votes are withheld from `raft` until they
 /// are safe to count.
 #[derive(Default)]
-pub struct VoteTally {
+pub(crate) struct VoteTally {
     /// Number of PreVote rounds started. PreVote does not increase the term, so this distinguishes its
     /// rounds.
-    pub pre_vote_rounds: u64,
+    pub(crate) pre_vote_rounds: u64,
     /// The round being tallied.
     round: VoteRound,
     responses: BTreeMap<MemberId, SenderStatus>,

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 /// The command `PING fsync`, which has no effect on the data. If the value of a write happens to end with
 /// these bytes, the only consequence is an extra fsync.
-pub const FSYNC_BARRIER: &[u8] = b"*2\r\n$4\r\nPING\r\n$5\r\nfsync\r\n";
+pub(crate) const FSYNC_BARRIER: &[u8] = b"*2\r\n$4\r\nPING\r\n$5\r\nfsync\r\n";
 
 /// Number of barriers that a leader remembers. A member that has not reached the oldest of these barriers is
 /// reported at offset 0.
@@ -37,7 +37,7 @@ struct Barrier {
 
 /// The most recent barriers of a leader, oldest first.
 #[derive(Default)]
-pub struct Barriers(VecDeque<Barrier>);
+pub(crate) struct Barriers(VecDeque<Barrier>);
 
 impl Barriers {
     /// Returns the offset of the last barrier at or before `index`, or 0 if there is none.
@@ -61,7 +61,7 @@ impl RaftGroup {
     }
 
     /// Returns `None` unless this member is the leader and has appended a barrier in this term.
-    pub fn fsynced_offsets(&self) -> Option<FsyncedOffsets> {
+    pub(crate) fn fsynced_offsets(&self) -> Option<FsyncedOffsets> {
         let state = self.leader_state.as_ref().filter(|state| !state.barriers.0.is_empty())?;
         let is_replica = |id: &MemberId| *id != self.id && !self.membership.is_witness(*id);
         let matched =

@@ -14,42 +14,42 @@ use std::collections::BTreeMap;
 const MEMBERSHIP_CHECK_TICKS: u64 = 5;
 
 /// State that exists only while this member is the leader of one term.
-pub struct LeaderState {
-    pub term: Term,
+pub(crate) struct LeaderState {
+    pub(crate) term: Term,
     /// Index of the no-op entry that this leader appended on election. All earlier entries are from older
     /// terms.
-    pub first_index: LogIndex,
+    pub(crate) first_index: LogIndex,
     /// The tick at which this member was elected.
     elected_tick: u64,
     /// Send time of the newest heartbeat round that a quorum acknowledged.
-    pub lease_start_us: Option<u64>,
+    pub(crate) lease_start_us: Option<u64>,
     /// Send time of the newest heartbeat round.
-    pub round_sent_us: u64,
-    pub notices: SentNotices,
+    pub(crate) round_sent_us: u64,
+    pub(crate) notices: SentNotices,
     /// Members outside the configuration that may need a removal notice. The value is `round_sent_us` at the
     /// time when the member contacted this leader.
-    pub unknown_members: BTreeMap<MemberId, u64>,
+    pub(crate) unknown_members: BTreeMap<MemberId, u64>,
     /// The commit index at the latest heartbeat. `None` until an entry of this term is committed.
     latest_heartbeat_commit: Option<LogIndex>,
     /// The value of `latest_heartbeat_commit` one heartbeat earlier.
-    pub previous_heartbeat_commit: Option<LogIndex>,
+    pub(crate) previous_heartbeat_commit: Option<LogIndex>,
     /// The leadership transfer in progress.
-    pub transfer: Option<LeaderTransfer>,
+    pub(crate) transfer: Option<LeaderTransfer>,
     /// Number of automatic transfers attempted, used to rotate through the candidates.
     transfer_attempts: usize,
     /// The replicas whose lag can stall writes.
-    pub failover_candidates: Vec<FailoverCandidate>,
-    pub barriers: Barriers,
+    pub(crate) failover_candidates: Vec<FailoverCandidate>,
+    pub(crate) barriers: Barriers,
 }
 
 /// A leadership transfer in progress (Raft dissertation, section 3.10).
 #[derive(Clone, Copy, Debug)]
-pub struct LeaderTransfer {
-    pub to: MemberId,
+pub(crate) struct LeaderTransfer {
+    pub(crate) to: MemberId,
     /// The tick at which the transfer times out.
-    pub deadline_tick: u64,
+    pub(crate) deadline_tick: u64,
     /// The state machine is paused, and all of its writes are in the log.
-    pub paused: bool,
+    pub(crate) paused: bool,
 }
 
 /// Whether the leader counts itself toward a quorum.
@@ -61,9 +61,9 @@ enum SelfVote {
 
 /// Another voter that may become primary. The derived order compares the match index first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Successor {
-    pub match_index: LogIndex,
-    pub id: MemberId,
+pub(crate) struct Successor {
+    pub(crate) match_index: LogIndex,
+    pub(crate) id: MemberId,
 }
 
 impl RaftGroup {
@@ -190,7 +190,7 @@ impl RaftGroup {
     /// If this member is the leader and `term` is later than its term, steps down and adopts `term`. The
     /// caller passes the shard's term as recorded in the topology. That term can be later than the leader's
     /// term if the shard was restored from old backups.
-    pub fn observe_term(&mut self, term: Term, out: &mut GroupReady) {
+    pub(crate) fn observe_term(&mut self, term: Term, out: &mut GroupReady) {
         if self.is_leader() && term > self.term() {
             self.raft.raft.become_follower(term.0, raft::INVALID_ID);
             self.check_role_change(out);
@@ -220,7 +220,7 @@ impl RaftGroup {
     /// Does nothing if this member is not the leader or a transfer is in progress. Also does nothing if this
     /// member's disk is stalled and the election would need this member's vote, because a stalled disk cannot
     /// persist a vote.
-    pub fn transfer_leadership(&mut self, to: MemberId, out: &mut GroupReady) {
+    pub(crate) fn transfer_leadership(&mut self, to: MemberId, out: &mut GroupReady) {
         if self.is_disk_stalled() && !self.has_quorum_without_self() {
             return;
         }
@@ -338,7 +338,7 @@ impl RaftGroup {
 
     /// Turns a data member into a witness, after its node has moved to another shard. The member keeps voting
     /// and storing the log until the group removes it.
-    pub fn demote_to_witness(&mut self) {
+    pub(crate) fn demote_to_witness(&mut self) {
         self.kind = MemberKind::Witness;
         self.raft.mut_store().kind = MemberKind::Witness;
         self.apply_state.demote_to_witness();
@@ -346,7 +346,7 @@ impl RaftGroup {
 
     /// Starts an election now. Does nothing if this member is not a voter, or is a sole voter with an
     /// incomplete log.
-    pub fn campaign(&mut self) {
+    pub(crate) fn campaign(&mut self) {
         // `raft` would let a member with an empty configuration win without any votes.
         if self.is_voter() && !self.is_incomplete_sole_voter() {
             // If `raft` rejects the campaign, there is nothing else to do.

@@ -41,7 +41,7 @@ impl RaftGroup {
     /// the election timeout minus one tick, reduced by 6% for clock drift (Raft dissertation, section 6.4.1).
     /// Returns `None` if this member is not serving as primary, if no quorum has acknowledged a heartbeat
     /// yet, or if a leadership transfer was attempted in this term.
-    pub fn lease_expiry_us(&self) -> Option<u64> {
+    pub(crate) fn lease_expiry_us(&self) -> Option<u64> {
         let lease_us = (self.config.election_ticks as u64 - 1) * self.config.tick_us * 94 / 100;
         let leader_state = self.leader_state.as_ref()?;
         if !self.apply_state.is_primary() || self.no_lease_term == Some(leader_state.term) {

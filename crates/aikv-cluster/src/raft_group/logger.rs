@@ -28,6 +28,6 @@ impl Drain for DebugDrain {
 }
 
 /// Returns the logger for a `raft::RawNode`. A record is formatted only if its lowered level is enabled.
-pub fn raft_logger() -> Logger {
+pub(crate) fn raft_logger() -> Logger {
     Logger::root(DebugDrain, slog::o!())
 }

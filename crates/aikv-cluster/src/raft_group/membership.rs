@@ -32,18 +32,18 @@ fn member_ids(ids: &[u64]) -> impl Iterator<Item = MemberId> + '_ {
 
 /// The membership that a group should have according to the topology.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DesiredMembership {
+pub(crate) struct DesiredMembership {
     /// Voters that hold the data.
-    pub data_voters: BTreeSet<MemberId>,
+    pub(crate) data_voters: BTreeSet<MemberId>,
     /// Voters that store only the log.
-    pub witnesses: BTreeSet<MemberId>,
+    pub(crate) witnesses: BTreeSet<MemberId>,
     /// Members that hold the data but do not vote.
-    pub learners: BTreeSet<MemberId>,
+    pub(crate) learners: BTreeSet<MemberId>,
     /// The topology is about to assign a witness. While this flag is set, no member is removed, and a group
     /// with one voter does not grow to two voters.
-    pub witness_pending: bool,
+    pub(crate) witness_pending: bool,
     /// Members that become primary only on `CLUSTER FAILOVER`.
-    pub no_failover: BTreeSet<MemberId>,
+    pub(crate) no_failover: BTreeSet<MemberId>,
 }
 
 /// The leader's view of another data member, used for `INFO replication` and `WAIT`.
@@ -61,7 +61,7 @@ pub struct Follower {
 
 impl DesiredMembership {
     /// Returns all voters: data voters and witnesses.
-    pub fn voters(&self) -> BTreeSet<MemberId> {
+    pub(crate) fn voters(&self) -> BTreeSet<MemberId> {
         self.data_voters.union(&self.witnesses).copied().collect()
     }
 }
@@ -78,7 +78,7 @@ pub struct Membership {
     /// empty.
     history: VecDeque<(LogIndex, ConfState)>,
     /// Index of the newest configuration change that is durably committed here.
-    pub durable_conf_index: LogIndex,
+    pub(crate) durable_conf_index: LogIndex,
     /// Configuration changes that are committed but not yet durable.
     pending_durable: VecDeque<PendingConfChange>,
     /// The latest status that this member, as leader, received from each other member.
@@ -91,7 +91,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    pub fn new(index: LogIndex, conf_state: ConfState) -> Membership {
+    pub(crate) fn new(index: LogIndex, conf_state: ConfState) -> Membership {
         Membership {
             history: VecDeque::from([(index, conf_state)]),
             durable_conf_index: index,
@@ -104,33 +104,33 @@ impl Membership {
     }
 
     /// Resets the membership to that of an installed snapshot. The desired membership is kept.
-    pub fn reset(&mut self, index: LogIndex, conf_state: ConfState) {
+    pub(crate) fn reset(&mut self, index: LogIndex, conf_state: ConfState) {
         let desired = std::mem::take(&mut self.desired);
         *self = Membership { desired, ..Membership::new(index, conf_state) };
     }
 
     /// Returns the current configuration.
-    pub fn current(&self) -> &ConfState {
+    pub(crate) fn current(&self) -> &ConfState {
         &self.history.back().expect("the history is never empty").1
     }
 
     /// Returns the configuration in effect at `index`.
-    pub fn at_index(&self, index: LogIndex) -> &ConfState {
+    pub(crate) fn at_index(&self, index: LogIndex) -> &ConfState {
         let found = self.history.iter().rev().find(|(from, _)| *from <= index);
         &found.unwrap_or(&self.history[0]).1
     }
 
     /// Returns the index of the last configuration change.
-    pub fn last_change_index(&self) -> LogIndex {
+    pub(crate) fn last_change_index(&self) -> LogIndex {
         self.history.back().expect("the history is never empty").0
     }
 
     /// Records that the last configuration change becomes durable with the batch `ready_number`.
-    pub fn mark_durable_after(&mut self, ready_number: u64) {
+    pub(crate) fn mark_durable_after(&mut self, ready_number: u64) {
         self.pending_durable.push_back(PendingConfChange { ready_number, index: self.last_change_index() });
     }
 
-    pub fn on_persisted(&mut self, ready_number: u64) {
+    pub(crate) fn on_persisted(&mut self, ready_number: u64) {
         while let Some(change) = self.pending_durable.front()
             && change.ready_number <= ready_number
         {
@@ -139,19 +139,19 @@ impl Membership {
         }
     }
 
-    pub fn push_change(&mut self, index: LogIndex, conf_state: ConfState) {
+    pub(crate) fn push_change(&mut self, index: LogIndex, conf_state: ConfState) {
         self.history.push_back((index, conf_state));
     }
 
     /// Discards the configurations that were superseded at or before `index`.
-    pub fn compact(&mut self, index: LogIndex) {
+    pub(crate) fn compact(&mut self, index: LogIndex) {
         while self.history.get(1).is_some_and(|(from, _)| *from <= index) {
             self.history.pop_front();
         }
     }
 
     /// Returns all members, including learners and outgoing voters.
-    pub fn all_ids(&self) -> BTreeSet<MemberId> {
+    pub(crate) fn all_ids(&self) -> BTreeSet<MemberId> {
         let current = self.current();
         [&current.voters, &current.learners, &current.voters_outgoing, &current.learners_next]
             .into_iter()
@@ -162,15 +162,15 @@ impl Membership {
     }
 
     /// Returns all members that the group should have. The result is empty until the topology is known.
-    pub fn desired_ids(&self) -> BTreeSet<MemberId> {
+    pub(crate) fn desired_ids(&self) -> BTreeSet<MemberId> {
         self.desired.voters().union(&self.desired.learners).copied().collect()
     }
 
-    pub fn contains(&self, id: MemberId) -> bool {
+    pub(crate) fn contains(&self, id: MemberId) -> bool {
         self.all_ids().contains(&id)
     }
 
-    pub fn is_voter(&self, id: MemberId) -> bool {
+    pub(crate) fn is_voter(&self, id: MemberId) -> bool {
         self.current().voters.contains(&id.0)
     }
 
@@ -178,15 +178,15 @@ impl Membership {
         self.current().learners.contains(&id.0)
     }
 
-    pub fn is_no_failover(&self, id: MemberId) -> bool {
+    pub(crate) fn is_no_failover(&self, id: MemberId) -> bool {
         self.desired.no_failover.contains(&id)
     }
 
-    pub fn is_witness(&self, id: MemberId) -> bool {
+    pub(crate) fn is_witness(&self, id: MemberId) -> bool {
         self.desired.witnesses.contains(&id)
     }
 
-    pub fn record_status(&mut self, id: MemberId, mut status: SenderStatus, tick: u64) {
+    pub(crate) fn record_status(&mut self, id: MemberId, mut status: SenderStatus, tick: u64) {
         let known = self.statuses.get(&id).map_or(LogIndex::ZERO, |known| known.applied_index);
         let applied_tick = self.applied_ticks.entry(id).or_default();
         if status.applied_index < known && tick < *applied_tick + REORDER_TICKS {
@@ -199,19 +199,19 @@ impl Membership {
     }
 
     /// Returns the latest status that this member, as leader, received from `id`.
-    pub fn status_of(&self, id: MemberId) -> Option<&SenderStatus> {
+    pub(crate) fn status_of(&self, id: MemberId) -> Option<&SenderStatus> {
         self.statuses.get(&id)
     }
 
     /// Returns the tick of the last message that this member, as leader, received from `id`, or 0 if there
     /// was none.
-    pub fn last_seen_tick(&self, id: MemberId) -> u64 {
+    pub(crate) fn last_seen_tick(&self, id: MemberId) -> u64 {
         self.last_seen.get(&id).copied().unwrap_or(0)
     }
 
     /// Returns the lowest snapshot index among the data members. `leader_index` is the leader's own snapshot
     /// index, which `statuses` does not contain.
-    pub fn min_snapshot_index(&self, leader: MemberId, leader_index: LogIndex) -> LogIndex {
+    pub(crate) fn min_snapshot_index(&self, leader: MemberId, leader_index: LogIndex) -> LogIndex {
         let snapshot_index = |id: MemberId| {
             if id == leader {
                 leader_index
@@ -241,12 +241,12 @@ impl Membership {
 
 impl RaftGroup {
     /// Sets the membership that the group should have. Only the leader acts on it.
-    pub fn set_desired_membership(&mut self, desired: DesiredMembership) {
+    pub(crate) fn set_desired_membership(&mut self, desired: DesiredMembership) {
         self.membership.desired = desired;
     }
 
     /// Returns true if the current configuration equals the desired one.
-    pub fn has_desired_membership(&self) -> bool {
+    pub(crate) fn has_desired_membership(&self) -> bool {
         let current = self.membership.current();
         let set = |ids: &[u64]| member_ids(ids).collect::<BTreeSet<MemberId>>();
         let desired = &self.membership.desired;
@@ -255,20 +255,20 @@ impl RaftGroup {
     }
 
     /// Returns true if this member is a voter in the current configuration.
-    pub fn is_voter(&self) -> bool {
+    pub(crate) fn is_voter(&self) -> bool {
         self.membership.is_voter(self.id)
     }
 
     /// Returns true if this member is a voter and the group has other members. During joint consensus, a
     /// voter in the outgoing configuration also counts as a voter.
-    pub fn votes_for_others(&self) -> bool {
+    pub(crate) fn votes_for_others(&self) -> bool {
         let current = self.membership.current();
         let voters = || current.voters.iter().chain(&current.voters_outgoing);
         voters().any(|id| *id == self.id.0) && voters().chain(&current.learners).any(|id| *id != self.id.0)
     }
 
     /// Returns the progress of the other data members. The result is empty unless this member is the leader.
-    pub fn followers(&self) -> Vec<Follower> {
+    pub(crate) fn followers(&self) -> Vec<Follower> {
         if !self.is_leader() {
             return Vec::new();
         }
@@ -293,7 +293,7 @@ impl RaftGroup {
     }
 
     /// Returns true if the member has acknowledged the log up to `index` to this leader.
-    pub fn has_replicated(&self, id: MemberId, index: LogIndex) -> bool {
+    pub(crate) fn has_replicated(&self, id: MemberId, index: LogIndex) -> bool {
         self.match_index(id).is_some_and(|matched| matched >= index)
     }
 

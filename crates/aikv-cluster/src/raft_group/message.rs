@@ -8,27 +8,27 @@ use raft::eraftpb::{Message, MessageType};
 
 /// The sender's log state, attached to every [`RaftMessage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SenderStatus {
+pub(crate) struct SenderStatus {
     /// The last entry of the sender's log.
-    pub last_id: LogId,
+    pub(crate) last_id: LogId,
     /// The sender may be missing entries that it acknowledged.
-    pub lost_tail: bool,
+    pub(crate) lost_tail: bool,
     /// Index of the newest configuration change that the sender has applied and durably committed.
-    pub conf_index: LogIndex,
+    pub(crate) conf_index: LogIndex,
     /// Index of the sender's newest durable snapshot.
-    pub snapshot_index: LogIndex,
+    pub(crate) snapshot_index: LogIndex,
     /// The lowest snapshot index among the data members if the sender is the leader, and 0 otherwise.
-    pub min_snapshot_index: LogIndex,
+    pub(crate) min_snapshot_index: LogIndex,
     /// Index up to which the sender's state machine has applied the log. Clients can read the writes up to
     /// this index.
-    pub applied_index: LogIndex,
+    pub(crate) applied_index: LogIndex,
     /// The sender's last compacted entry if the sender is a witness, and `None` otherwise.
-    pub witness_base: Option<LogId>,
+    pub(crate) witness_base: Option<LogId>,
 }
 
 /// The content of a [`RaftMessage`].
 #[derive(Clone, Debug)]
-pub enum MessageBody {
+pub(crate) enum MessageBody {
     /// A message of the `raft` crate.
     Raft(Box<Message>),
     /// A recovering member requests the leader's last index. The field is the request ID. A removed member
@@ -59,7 +59,7 @@ pub enum MessageBody {
 
 impl RaftMessage {
     /// Returns true if the message is an append or a snapshot.
-    pub fn has_log_data(&self) -> bool {
+    pub(crate) fn has_log_data(&self) -> bool {
         matches!(&self.body, MessageBody::Raft(message)
             if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgSnapshot))
     }
@@ -88,6 +88,6 @@ pub struct RaftMessage {
     pub from: MemberId,
 
     pub to: MemberId,
-    pub status: SenderStatus,
-    pub body: MessageBody,
+    pub(crate) status: SenderStatus,
+    pub(crate) body: MessageBody,
 }

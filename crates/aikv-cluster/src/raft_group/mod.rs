@@ -39,11 +39,14 @@ pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
 use backpressure::StalenessProbe;
 use commit_notice::ReceivedNotices;
 use election::VoteTally;
-pub use fsync_barrier::{FSYNC_BARRIER, FsyncedOffsets};
+pub(crate) use fsync_barrier::FSYNC_BARRIER;
+pub use fsync_barrier::FsyncedOffsets;
 use leader::LeaderState;
+pub(crate) use membership::DesiredMembership;
+pub use membership::Follower;
 use membership::Membership;
-pub use membership::{DesiredMembership, Follower};
-pub use message::{MessageBody, RaftMessage, SenderStatus};
+pub use message::RaftMessage;
+pub(crate) use message::{MessageBody, SenderStatus};
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, StateRole};
 use recovery::{RecoveryState, RequestBackoff};
@@ -107,39 +110,39 @@ impl Default for RaftConfig {
 /// Returns the number from which this run of the node counts its request IDs. The IDs must exceed those of
 /// earlier runs. An incarnation number identifies a run, and grows with the Unix time in milliseconds. A run
 /// can therefore use about a million IDs per millisecond of uptime without reaching the IDs of the next run.
-pub const fn request_id_base(incarnation: u64) -> u64 {
+pub(crate) const fn request_id_base(incarnation: u64) -> u64 {
     incarnation << 20
 }
 
 /// Parameters for [`RaftGroup::new`].
-pub struct GroupParams {
-    pub id: MemberId,
-    pub kind: MemberKind,
+pub(crate) struct GroupParams {
+    pub(crate) id: MemberId,
+    pub(crate) kind: MemberKind,
     /// The log as recovered from disk.
-    pub log: MemberLog,
+    pub(crate) log: MemberLog,
     /// The node's incarnation, which is 1 on its first start. See [`request_id_base`].
-    pub incarnation: u64,
-    pub config: RaftConfig,
-    pub rules: SafetyRules,
+    pub(crate) incarnation: u64,
+    pub(crate) config: RaftConfig,
+    pub(crate) rules: SafetyRules,
     /// Random seed, which makes election timeouts reproducible.
-    pub seed: u64,
+    pub(crate) seed: u64,
 }
 
 /// The work that a [`RaftGroup`] produced, like `raft::Ready`. Each list must be processed in order.
 #[derive(Debug, Default)]
-pub struct GroupReady {
+pub(crate) struct GroupReady {
     /// Messages to send immediately. Those that must wait for the disk are in [`WalBatch::messages`].
-    pub messages: Vec<RaftMessage>,
+    pub(crate) messages: Vec<RaftMessage>,
     /// Batches to persist. Report each completion to [`RaftGroup::on_persisted`].
-    pub wal_batches: Vec<WalBatch>,
+    pub(crate) wal_batches: Vec<WalBatch>,
     /// Tasks for the state machine.
-    pub apply_tasks: Vec<ApplyTask>,
-    pub events: Vec<GroupEvent>,
+    pub(crate) apply_tasks: Vec<ApplyTask>,
+    pub(crate) events: Vec<GroupEvent>,
 }
 
 /// A change in a member's role or membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GroupEvent {
+pub(crate) enum GroupEvent {
     /// This member won an election.
     Elected {
         term: Term,
@@ -158,7 +161,7 @@ pub enum GroupEvent {
 
 /// This node's member of one Raft group: a `raft::RawNode` plus the extensions listed in the module
 /// documentation.
-pub struct RaftGroup {
+pub(crate) struct RaftGroup {
     id: MemberId,
     kind: MemberKind,
     raft: RawNode<storage::RaftStorage>,
@@ -221,7 +224,7 @@ struct PendingWrite {
 
 impl RaftGroup {
     /// Creates a member from its recovered log.
-    pub fn new(params: GroupParams) -> RaftGroup {
+    pub(crate) fn new(params: GroupParams) -> RaftGroup {
         let GroupParams { id, kind, mut log, incarnation, config, rules, seed } = params;
         log.recover(kind);
         let snapshot = Arc::clone(&log.snapshot);
@@ -288,26 +291,26 @@ impl RaftGroup {
 
     // ---- status ----
 
-    pub fn id(&self) -> MemberId {
+    pub(crate) fn id(&self) -> MemberId {
         self.id
     }
 
-    pub fn kind(&self) -> MemberKind {
+    pub(crate) fn kind(&self) -> MemberKind {
         self.kind
     }
 
-    pub fn term(&self) -> Term {
+    pub(crate) fn term(&self) -> Term {
         Term(self.raft.raft.term)
     }
 
     /// Returns the member ID of the last known leader, if any.
-    pub fn leader_id(&self) -> Option<MemberId> {
+    pub(crate) fn leader_id(&self) -> Option<MemberId> {
         MemberId::from_raw(self.raft.raft.leader_id)
     }
 
     /// Returns true if this member is the leader or has had contact with one within the election timeout. The
     /// leader ID alone is not enough: a learner never campaigns, so it keeps the ID of a leader that is gone.
-    pub fn has_leader(&self) -> bool {
+    pub(crate) fn has_leader(&self) -> bool {
         let raft = &self.raft.raft;
         let in_contact =
             self.leader_id().is_some() && raft.election_elapsed <= self.config.max_election_ticks;
@@ -315,19 +318,19 @@ impl RaftGroup {
     }
 
     /// Returns the leader's member ID if the leader is in contact.
-    pub fn live_leader_id(&self) -> Option<MemberId> {
+    pub(crate) fn live_leader_id(&self) -> Option<MemberId> {
         self.leader_id().filter(|_| self.has_leader())
     }
 
     /// Returns true if this member is the Raft leader. A leader may not be serving yet; see
     /// [`RaftGroup::is_serving`].
-    pub fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.leader_state.is_some()
     }
 
     /// Returns true if this member is the leader and its state machine has applied the entries of all earlier
     /// terms. In a shard, this means that the node is the primary.
-    pub fn is_serving(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         match (&self.leader_state, self.kind) {
             (Some(leader_state), MemberKind::Meta) => self.apply_state.has_applied(leader_state.first_index),
             (leader_state, _) => leader_state.is_some() && self.apply_state.is_primary(),
@@ -335,7 +338,7 @@ impl RaftGroup {
     }
 
     /// Returns a one-line status for debugging.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let (raft, members) = (&self.raft.raft, self.membership.current());
         let (last, committed, base) =
             (raft.raft_log.last_index(), self.commit_index(), self.log().base.index);
@@ -356,30 +359,30 @@ impl RaftGroup {
     }
 
     /// Returns the in-memory log.
-    pub fn log(&self) -> &MemberLog {
+    pub(crate) fn log(&self) -> &MemberLog {
         &self.raft.store().log
     }
 
     /// Returns the membership as of the last applied configuration change.
-    pub fn conf_state(&self) -> &raft::eraftpb::ConfState {
+    pub(crate) fn conf_state(&self) -> &raft::eraftpb::ConfState {
         self.membership.current()
     }
 
     /// Returns the index of the last committed entry taken from `raft`. [`RaftGroup::conf_state`] reflects
     /// all configuration changes up to this index.
     #[cfg(test)]
-    pub fn applied_index(&self) -> LogIndex {
+    pub(crate) fn applied_index(&self) -> LogIndex {
         self.applied_index
     }
 
     /// Returns true if the leader's log conflicts with an entry committed here. The member cannot recover
     /// from this and must be replaced under a new member ID.
-    pub fn has_log_conflict(&self) -> bool {
+    pub(crate) fn has_log_conflict(&self) -> bool {
         self.log_conflict
     }
 
     /// Returns the highest index that this member knows to be committed.
-    pub fn commit_index(&self) -> LogIndex {
+    pub(crate) fn commit_index(&self) -> LogIndex {
         LogIndex(self.raft.raft.raft_log.committed)
     }
 
@@ -411,7 +414,7 @@ impl RaftGroup {
 
     /// Advances the logical clock by one tick. `now_us` must come from the clock against which the lease is
     /// checked.
-    pub fn tick(&mut self, now_us: u64, out: &mut GroupReady) {
+    pub(crate) fn tick(&mut self, now_us: u64, out: &mut GroupReady) {
         self.ticks += 1;
         self.send_recovery_requests(out);
         self.randomize_election_timeout();
@@ -481,7 +484,7 @@ impl RaftGroup {
     }
 
     /// Returns true if this follower could serve immediately after a leadership transfer.
-    pub fn is_ready_to_lead(&self) -> bool {
+    pub(crate) fn is_ready_to_lead(&self) -> bool {
         !self.is_leader() && !self.cannot_serve() && self.recovery.is_none() && !self.is_disk_stalled()
     }
 
@@ -492,7 +495,7 @@ impl RaftGroup {
     }
 
     /// Handles a message from another member.
-    pub fn step(&mut self, envelope: RaftMessage, out: &mut GroupReady) {
+    pub(crate) fn step(&mut self, envelope: RaftMessage, out: &mut GroupReady) {
         let RaftMessage { from, status, body, .. } = envelope;
         match body {
             MessageBody::Raft(message) => self.handle_raft_message(*message, status, out),
@@ -598,7 +601,7 @@ impl RaftGroup {
     }
 
     /// Reports that the [`WalBatch`] with this ready number was written.
-    pub fn on_persisted(&mut self, ready_number: Option<u64>, out: &mut GroupReady) {
+    pub(crate) fn on_persisted(&mut self, ready_number: Option<u64>, out: &mut GroupReady) {
         if let Some(ready_number) = ready_number {
             self.raft.on_persist_ready(ready_number);
             self.membership.on_persisted(ready_number);
@@ -615,19 +618,19 @@ impl RaftGroup {
     }
 
     /// Replaces entry payloads on the heap with their memory-mapped copies in the WAL.
-    pub fn offload(&mut self, payloads: Vec<(LogId, bytes::Bytes)>) {
+    pub(crate) fn offload(&mut self, payloads: Vec<(LogId, bytes::Bytes)>) {
         self.raft.mut_store().log.offload(payloads);
     }
 
     /// Records the size of the newest snapshot. That size determines the snapshot interval, and limits how
     /// much log is retained for a member that is catching up.
-    pub fn set_snapshot_bytes(&mut self, bytes: u64) {
+    pub(crate) fn set_snapshot_bytes(&mut self, bytes: u64) {
         self.snapshot_bytes = bytes;
     }
 
     /// Reports whether a snapshot transfer succeeded. Must be called for every transfer, because the leader
     /// sends no entries to the member `to` until the result is reported.
-    pub fn report_snapshot(&mut self, to: MemberId, succeeded: bool) {
+    pub(crate) fn report_snapshot(&mut self, to: MemberId, succeeded: bool) {
         use raft::SnapshotStatus::{Failure, Finish};
         self.raft.report_snapshot(to.0, if succeeded { Finish } else { Failure });
     }
@@ -635,7 +638,7 @@ impl RaftGroup {
     // ---- outputs ----
 
     /// Collects all pending work into `out`. Call this after each batch of inputs.
-    pub fn handle_ready(&mut self, now_us: u64, out: &mut GroupReady) {
+    pub(crate) fn handle_ready(&mut self, now_us: u64, out: &mut GroupReady) {
         self.commit_noticed_entries();
         if self.is_disk_stalled() {
             self.drain_without_disk(now_us, out);

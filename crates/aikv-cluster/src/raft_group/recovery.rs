@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 /// The state of a member that may be missing entries that it acknowledged.
 #[derive(Clone, Copy, Debug)]
-pub struct RecoveryState {
+pub(crate) struct RecoveryState {
     /// ID of the current recovery request.
     request_id: u64,
     /// The member that appears to be the leader. A member without a log does not know the group's membership,
@@ -36,13 +36,13 @@ struct RecoveryTarget {
 /// Spaces out recovery requests. While no leader responds, the interval doubles with each request, up to the
 /// election timeout.
 #[derive(Default)]
-pub struct RequestBackoff {
+pub(crate) struct RequestBackoff {
     next_tick: u64,
     interval_ticks: u64,
 }
 
 impl RecoveryState {
-    pub fn new(request_id: u64) -> RecoveryState {
+    pub(crate) fn new(request_id: u64) -> RecoveryState {
         RecoveryState { request_id, leader_hint: None, target: None }
     }
 }
@@ -73,7 +73,7 @@ impl RaftGroup {
     }
 
     /// Records that this member has started from a copy of its directory.
-    pub fn mark_restored(&mut self) {
+    pub(crate) fn mark_restored(&mut self) {
         self.known_non_voters = Some(BTreeSet::new());
     }
 
@@ -212,7 +212,7 @@ impl RaftGroup {
     /// Restarts a recovering witness with an empty log, under the same ID, and returns the WAL batch that
     /// persists the empty log. The witness keeps its term and vote. Discarding the log is safe, because the
     /// vote of a recovering member proves nothing about the log.
-    pub fn discard_log(&mut self, incarnation: u64) -> WalBatch {
+    pub(crate) fn discard_log(&mut self, incarnation: u64) -> WalBatch {
         let mut log = MemberLog::default();
         (log.hard_state.term, log.hard_state.vote) = (self.raft.raft.term, self.raft.raft.vote);
         log.lost_tail = true;

@@ -10,7 +10,7 @@ use raft::StateRole;
 const CONTACT_TIMEOUT_US: u64 = 2_000_000;
 
 impl RaftGroup {
-    pub fn report(&self, group_id: GroupId) -> MemberReport {
+    pub(crate) fn report(&self, group_id: GroupId) -> MemberReport {
         let current = self.membership.current();
         let since = self.ticks.saturating_sub(CONTACT_TIMEOUT_US / self.config.tick_us);
         let is_silent = |id: &MemberId| {

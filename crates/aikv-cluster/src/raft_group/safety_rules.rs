@@ -3,7 +3,7 @@
 
 /// A safety mechanism that the simulator can disable. `docs/design/cluster.md` explains why each is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SafetyRule {
+pub(crate) enum SafetyRule {
     /// A primary that steps down never sends the replies that were still waiting for a commit.
     Fence,
     /// A new leader serves only after it has applied all entries committed in earlier terms.
@@ -48,17 +48,17 @@ pub enum SafetyRule {
 pub struct SafetyRules {
     /// The rule that a test has disabled.
     #[cfg(test)]
-    pub disabled: Option<SafetyRule>,
+    pub(crate) disabled: Option<SafetyRule>,
 }
 
 impl SafetyRules {
     #[cfg(not(test))]
-    pub const fn is_enabled(self, _rule: SafetyRule) -> bool {
+    pub(crate) const fn is_enabled(self, _rule: SafetyRule) -> bool {
         true
     }
 
     #[cfg(test)]
-    pub fn is_enabled(self, rule: SafetyRule) -> bool {
+    pub(crate) fn is_enabled(self, rule: SafetyRule) -> bool {
         self.disabled != Some(rule)
     }
 }

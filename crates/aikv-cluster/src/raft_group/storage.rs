@@ -17,12 +17,12 @@ pub const MAX_ENTRY_BYTES: usize = (1 << 30) - (1 << 20);
 /// section 5.4.1), so the order of the fields matters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogId {
-    pub term: Term,
+    pub(crate) term: Term,
     pub index: LogIndex,
 }
 
 impl LogId {
-    pub fn of(entry: &Entry) -> LogId {
+    pub(crate) fn of(entry: &Entry) -> LogId {
         LogId { term: Term(entry.term), index: LogIndex(entry.index) }
     }
 }
@@ -32,7 +32,7 @@ impl LogId {
 pub struct GroupSnapshot {
     pub last_included: LogId,
     /// The membership as of `last_included`.
-    pub conf_state: ConfState,
+    pub(crate) conf_state: ConfState,
     /// Opaque to Raft. In the metadata group, this is the encoded topology. In a shard, this is the path of
     /// an RDB file. Empty for a witness and for a new shard.
     pub data: Bytes,
@@ -44,7 +44,7 @@ pub struct MemberLog {
     /// Term, vote and commit index.
     pub hard_state: HardState,
     /// The last compacted entry. May be older than the snapshot.
-    pub base: LogId,
+    pub(crate) base: LogId,
     /// The entries after `base`.
     entries: VecDeque<Entry>,
     /// For each entry, the running total of entry sizes up to and including it.
@@ -57,7 +57,7 @@ pub struct MemberLog {
     /// Entries that this member acknowledged may be missing from the end of the log.
     pub lost_tail: bool,
     /// The whole log was discarded as corrupt and has not been refetched completely. Implies `lost_tail`.
-    pub was_discarded: bool,
+    pub(crate) was_discarded: bool,
 }
 
 /// One update of a member's persistent state. Batches must be written in the order in which they are
@@ -88,7 +88,7 @@ pub struct WalBatch {
 
 impl MemberLog {
     /// Creates the initial log of a new group with these voters: an empty snapshot at term 1, index 1.
-    pub fn bootstrap(voters: &[MemberId]) -> MemberLog {
+    pub(crate) fn bootstrap(voters: &[MemberId]) -> MemberLog {
         let conf_state = ConfState { voters: voters.iter().map(|id| id.0).collect(), ..ConfState::default() };
         let last_included = LogId { term: Term(1), index: LogIndex(1) };
         let mut log = MemberLog::default();
@@ -100,7 +100,7 @@ impl MemberLog {
 
     /// Copies this log for a forced takeover, with `member` as the only voter. Configuration changes become
     /// no-ops, and all entries count as committed, even those that the old group never committed.
-    pub fn fork_for_takeover(&self, member: MemberId) -> MemberLog {
+    pub(crate) fn fork_for_takeover(&self, member: MemberId) -> MemberLog {
         let (old, conf_state) =
             (&self.snapshot, ConfState { voters: vec![member.0], ..ConfState::default() });
         let mut log = MemberLog::default();
@@ -121,7 +121,7 @@ impl MemberLog {
     }
 
     /// Returns a batch that replaces a member's persistent state with this log.
-    pub fn to_wal_batch(&self) -> WalBatch {
+    pub(crate) fn to_wal_batch(&self) -> WalBatch {
         WalBatch {
             hard_state: Some(self.hard_state.clone()),
             entries: self.entries.iter().cloned().collect(),
@@ -133,14 +133,14 @@ impl MemberLog {
     }
 
     /// Returns the heap memory used by the entries, excluding offloaded payloads.
-    pub fn heap_bytes(&self) -> u64 {
+    pub(crate) fn heap_bytes(&self) -> u64 {
         let mapped_count = self.mapped_index.entries_since(self.base.index).min(self.entries.len() as u64);
         self.bytes_after(self.mapped_index) + mapped_count * size_of::<Entry>() as u64
     }
 
     /// Replaces heap payloads with memory-mapped ones. Skips entries that were compacted or overwritten since
     /// they were written.
-    pub fn offload(&mut self, payloads: Vec<(LogId, Bytes)>) {
+    pub(crate) fn offload(&mut self, payloads: Vec<(LogId, Bytes)>) {
         for (log_id, data) in payloads {
             if let Some(entry) = self.position_of(log_id.index).and_then(|pos| self.entries.get_mut(pos))
                 && (Term(entry.term), entry.data.len()) == (log_id.term, data.len())
@@ -152,7 +152,7 @@ impl MemberLog {
     }
 
     /// Returns the total size of the entries after `index`, including offloaded payloads.
-    pub fn bytes_after(&self, index: LogIndex) -> u64 {
+    pub(crate) fn bytes_after(&self, index: LogIndex) -> u64 {
         let count = index.clamp(self.base.index, self.last_id().index).entries_since(self.base.index);
         self.cumulative_bytes_at(self.entries.len()) - self.cumulative_bytes_at(count as usize)
     }
@@ -163,7 +163,7 @@ impl MemberLog {
     }
 
     /// Returns the lowest index such that the entries from there through `last` fit in `max_bytes`.
-    pub fn first_index_within(&self, last: LogIndex, max_bytes: u64) -> LogIndex {
+    pub(crate) fn first_index_within(&self, last: LogIndex, max_bytes: u64) -> LogIndex {
         let count = last.clamp(self.base.index, self.last_id().index).entries_since(self.base.index);
         let end = self.cumulative_bytes_at(count as usize);
         let is_too_far = |sum: &u64| sum.saturating_add(max_bytes) < end;
@@ -173,13 +173,13 @@ impl MemberLog {
     }
 
     /// Returns the ID of the last entry, or `base` if there are no entries.
-    pub fn last_id(&self) -> LogId {
+    pub(crate) fn last_id(&self) -> LogId {
         let index = self.base.index + self.entries.len() as u64;
         LogId { term: self.entries.back().map_or(self.base.term, |entry| Term(entry.term)), index }
     }
 
     /// Returns the term at `index`, or `None` if the index is before `base` or after the last entry.
-    pub fn term_of(&self, index: LogIndex) -> Option<Term> {
+    pub(crate) fn term_of(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
         }
@@ -187,7 +187,7 @@ impl MemberLog {
     }
 
     /// Returns the entry at `index`, or `None` if it was compacted or does not exist.
-    pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
+    pub(crate) fn entry(&self, index: LogIndex) -> Option<&Entry> {
         self.entries.get(self.position_of(index)?)
     }
 
@@ -201,7 +201,7 @@ impl MemberLog {
     ///
     /// # Panics
     /// Panics if the entries would leave a gap.
-    pub fn append(&mut self, entries: &[Entry]) {
+    pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first().map(LogId::of) else { return };
         if first.index <= self.base.index {
             return;
@@ -218,7 +218,7 @@ impl MemberLog {
     }
 
     /// Replaces the whole log with a snapshot.
-    pub fn install_snapshot(&mut self, snapshot: Arc<GroupSnapshot>) {
+    pub(crate) fn install_snapshot(&mut self, snapshot: Arc<GroupSnapshot>) {
         self.base = snapshot.last_included;
         self.entries = VecDeque::new();
         self.cumulative_bytes = VecDeque::new();
@@ -228,7 +228,7 @@ impl MemberLog {
     }
 
     /// Discards the entries up to `index`, which becomes the new `base`.
-    pub fn compact(&mut self, index: LogIndex) {
+    pub(crate) fn compact(&mut self, index: LogIndex) {
         if index <= self.base.index || index > self.last_id().index {
             return;
         }
@@ -295,17 +295,17 @@ pub enum MemberKind {
 }
 
 /// Implements `raft::Storage` on top of a [`MemberLog`].
-pub struct RaftStorage {
-    pub log: MemberLog,
-    pub kind: MemberKind,
+pub(crate) struct RaftStorage {
+    pub(crate) log: MemberLog,
+    pub(crate) kind: MemberKind,
     /// The file of the current snapshot cannot be read, so the snapshot must not be sent.
-    pub is_snapshot_corrupt: bool,
+    pub(crate) is_snapshot_corrupt: bool,
     /// A follower needs a snapshot, but the current snapshot cannot be sent to that follower.
-    pub snapshot_needed: Cell<bool>,
+    pub(crate) snapshot_needed: Cell<bool>,
 }
 
 impl RaftStorage {
-    pub fn new(log: MemberLog, kind: MemberKind) -> RaftStorage {
+    pub(crate) fn new(log: MemberLog, kind: MemberKind) -> RaftStorage {
         RaftStorage { log, kind, is_snapshot_corrupt: false, snapshot_needed: Cell::new(false) }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 /// The kinds of faults that a run injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FaultProfile {
+pub(crate) enum FaultProfile {
     /// All kinds, in random order.
     All,
     /// Faults that could produce two primaries at once. These faults test the lease rules.
@@ -22,7 +22,7 @@ pub enum FaultProfile {
 
 /// The messages that an isolated machine loses.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Traffic {
+pub(crate) enum Traffic {
     Incoming,
     Outgoing,
     Both,

@@ -42,18 +42,18 @@ const CLIENT_TIMEOUT_US: u64 = 700_000;
 
 /// Parameters of one simulation run.
 #[derive(Clone, Copy, Debug)]
-pub struct SimConfig {
+pub(crate) struct SimConfig {
     /// Number of data members.
-    pub data_members: usize,
+    pub(crate) data_members: usize,
     /// Number of witnesses.
-    pub witnesses: usize,
-    pub faults: FaultProfile,
+    pub(crate) witnesses: usize,
+    pub(crate) faults: FaultProfile,
     /// Logs are fsynced periodically instead of before each acknowledgment.
-    pub everysec: bool,
-    pub rules: SafetyRules,
-    pub raft_config: RaftConfig,
+    pub(crate) everysec: bool,
+    pub(crate) rules: SafetyRules,
+    pub(crate) raft_config: RaftConfig,
     /// Duration of the fault injection phase.
-    pub fault_duration_us: u64,
+    pub(crate) fault_duration_us: u64,
 }
 
 /// A scheduled event. `idx` is a machine index. An `incarnation` identifies one run of that machine's
@@ -159,7 +159,7 @@ struct ClientOp {
 
 /// The current network faults.
 #[derive(Default)]
-pub struct Network {
+pub(crate) struct Network {
     /// Directed links `(from, to)` that drop all messages.
     cut_links: BTreeSet<(usize, usize)>,
     /// Loss rate. This and the next two rates are per thousand messages.
@@ -176,21 +176,21 @@ pub struct Network {
 
 /// Counters of one simulation run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SimStats {
-    pub elections: u64,
-    pub lossy_elections: u64,
-    pub loads: u64,
-    pub succeeded: u64,
-    pub unknown: u64,
-    pub snapshots: u64,
+pub(crate) struct SimStats {
+    pub(crate) elections: u64,
+    pub(crate) lossy_elections: u64,
+    pub(crate) loads: u64,
+    pub(crate) succeeded: u64,
+    pub(crate) unknown: u64,
+    pub(crate) snapshots: u64,
     /// Snapshots requested, whether or not they were adopted.
-    pub snapshot_requests: u64,
+    pub(crate) snapshot_requests: u64,
     /// Removal notices sent, whether or not they were delivered.
-    pub removal_notices: u64,
+    pub(crate) removal_notices: u64,
 }
 
 /// One simulation run. All times are in microseconds.
-pub struct Sim {
+pub(crate) struct Sim {
     now: u64,
     event_seq: u64,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
@@ -224,12 +224,12 @@ pub struct Sim {
     /// The membership at each log index, as reported by the first member that applied the log up to that
     /// index.
     membership: BTreeMap<LogIndex, Vec<BTreeSet<u64>>>,
-    pub stats: SimStats,
-    pub trace: bool,
+    pub(crate) stats: SimStats,
+    pub(crate) trace: bool,
 }
 
 impl Sim {
-    pub fn new(seed: u64, config: SimConfig) -> Sim {
+    pub(crate) fn new(seed: u64, config: SimConfig) -> Sim {
         let size = config.data_members + config.witnesses;
         let mut sim = Sim {
             now: 1_000_000,
@@ -633,7 +633,7 @@ impl Sim {
     // ---- running ----
 
     /// Runs the simulation to the end. The error describes the violated property.
-    pub fn run(&mut self) -> Result<(), String> {
+    pub(crate) fn run(&mut self) -> Result<(), String> {
         let limit = self.now + self.config.fault_duration_us + 15_000_000;
         while self.final_check_step < 2 * KEYS {
             if self.now > limit {

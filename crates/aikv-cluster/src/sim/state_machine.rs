@@ -11,7 +11,7 @@ use crate::raft_group::{ApplyResult, ApplyTask, MemberLog, SnapshotSource};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 
-pub type Lists = BTreeMap<u8, Vec<u32>>;
+pub(crate) type Lists = BTreeMap<u8, Vec<u32>>;
 
 /// A command without effect. A read without a lease appends this command to the log and waits until the
 /// command is committed.
@@ -20,9 +20,9 @@ const NOOP: u8 = 255;
 /// A client request: an append, or a read if `append` is `None`.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
-    pub op_id: usize,
-    pub key: u8,
-    pub append: Option<u32>,
+    pub(crate) op_id: usize,
+    pub(crate) key: u8,
+    pub(crate) append: Option<u32>,
 }
 
 /// A reply that is held until `offset` is committed.
@@ -34,16 +34,16 @@ struct HeldReply {
 
 /// The output of one main thread iteration.
 #[derive(Default)]
-pub struct StepOutput {
-    pub results: Vec<ApplyResult>,
-    pub replies: Vec<(usize, Reply)>,
+pub(crate) struct StepOutput {
+    pub(crate) results: Vec<ApplyResult>,
+    pub(crate) replies: Vec<(usize, Reply)>,
 }
 
 #[derive(Default)]
-pub struct TestStateMachine {
-    pub lists: Lists,
+pub(crate) struct TestStateMachine {
+    pub(crate) lists: Lists,
     /// Index of the last applied entry. Reset to `None` when this member becomes primary.
-    pub applied: Option<LogIndex>,
+    pub(crate) applied: Option<LogIndex>,
     term: Option<Term>,
     paused: bool,
     commands: Vec<u8>,
@@ -55,11 +55,11 @@ pub struct TestStateMachine {
     reads: Vec<HeldReply>,
     held: Vec<HeldReply>,
     snapshot_request: Option<u64>,
-    pub finished_snapshot: Option<(u64, Option<Bytes>)>,
-    pub rules: SafetyRules,
+    pub(crate) finished_snapshot: Option<(u64, Option<Bytes>)>,
+    pub(crate) rules: SafetyRules,
 }
 
-pub fn decode(mut bytes: &[u8], lists: &mut Lists) {
+pub(crate) fn decode(mut bytes: &[u8], lists: &mut Lists) {
     while let Some((key, rest)) = bytes.split_first() {
         bytes = rest;
         if *key == NOOP {
@@ -83,7 +83,7 @@ fn encode(key: u8, values: &[u32], bytes: &mut Vec<u8>) {
 }
 
 impl TestStateMachine {
-    pub fn apply_task(&mut self, task: ApplyTask, disk: &MemberLog, output: &mut StepOutput) {
+    pub(crate) fn apply_task(&mut self, task: ApplyTask, disk: &MemberLog, output: &mut StepOutput) {
         match task {
             ApplyTask::Apply { payloads, last_index } => {
                 payloads.iter().for_each(|commands| decode(commands, &mut self.lists));
@@ -127,7 +127,7 @@ impl TestStateMachine {
         }
     }
 
-    pub fn execute(&mut self, request: Request, output: &mut StepOutput) {
+    pub(crate) fn execute(&mut self, request: Request, output: &mut StepOutput) {
         let Request { op_id, key, append } = request;
         if self.term.is_none() || self.paused {
             return output.replies.push((op_id, Reply::Rejected));
@@ -162,7 +162,12 @@ impl TestStateMachine {
 
     /// Ends an iteration: checks the lease for the iteration's reads, reports the iteration's writes, and
     /// releases the replies whose offset is committed.
-    pub fn end_iteration(&mut self, now_us: u64, lease_expiry_us: Option<u64>, output: &mut StepOutput) {
+    pub(crate) fn end_iteration(
+        &mut self,
+        now_us: u64,
+        lease_expiry_us: Option<u64>,
+        output: &mut StepOutput,
+    ) {
         let leased = lease_expiry_us.is_some_and(|expiry_us| now_us < expiry_us)
             || !self.rules.is_enabled(SafetyRule::Lease);
         if !self.reads.is_empty() && !leased {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// How a cluster came to exist.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Origin {
+pub(crate) enum Origin {
     /// An operator built the cluster with commands, and no node has joined through `cluster-seeds`.
     #[default]
     Manual,
@@ -21,10 +21,10 @@ pub enum Origin {
 
 /// The fields of a [`ClusterNode`] that a [`JoiningNode`] lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeDetails {
-    pub machine: String,
-    pub zone: String,
-    pub secret: NodeSecret,
+pub(crate) struct NodeDetails {
+    pub(crate) machine: String,
+    pub(crate) zone: String,
+    pub(crate) secret: NodeSecret,
 }
 
 /// The contents of [`super::TopologyChange::AdmitNode`].
@@ -32,15 +32,15 @@ pub struct NodeDetails {
 pub struct Admission {
     /// The new node, with a shard of its own. The node keeps that shard only if the cluster has unassigned
     /// slots and `predecessor` is `None`. Otherwise the node becomes a replica in an existing shard.
-    pub node: JoiningNode,
-    pub details: NodeDetails,
+    pub(crate) node: JoiningNode,
+    pub(crate) details: NodeDetails,
     /// The node's member ID if it becomes a replica in an existing shard.
-    pub replica_member_id: MemberId,
+    pub(crate) replica_member_id: MemberId,
     /// The ID that this node had before it lost its disk.
-    pub predecessor: Option<NodeId>,
+    pub(crate) predecessor: Option<NodeId>,
     /// The value of [`Topology::last_joined_version`] when `predecessor` was determined. The admission is
     /// rejected if that value has changed since.
-    pub last_joined_version: u64,
+    pub(crate) last_joined_version: u64,
 }
 
 impl Topology {
@@ -58,12 +58,12 @@ impl Topology {
     }
 
     /// Returns the topology version at which the newest node joined.
-    pub fn last_joined_version(&self) -> u64 {
+    pub(crate) fn last_joined_version(&self) -> u64 {
         self.nodes.values().map(|node| node.joined_version).max().unwrap_or(0)
     }
 
     /// Returns true if the node is the only data member of a shard that may have keys.
-    pub fn has_only_copy(&self, node_id: &NodeId) -> bool {
+    pub(crate) fn has_only_copy(&self, node_id: &NodeId) -> bool {
         self.shard_of(node_id).is_some_and(|(id, shard)| shard.members.len() == 1 && self.may_have_keys(id))
     }
 

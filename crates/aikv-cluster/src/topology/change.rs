@@ -111,7 +111,7 @@ impl TopologyChange {
     /// Returns the protocol version that every node must run before this change may take effect. A new kind
     /// of change requires the version of the release that added it. Likewise, a change that sets a new field
     /// to a non-default value requires the version of the release that added the field.
-    pub fn required_version(&self) -> ProtocolVersion {
+    pub(crate) fn required_version(&self) -> ProtocolVersion {
         let first = ProtocolVersion(1);
         match self {
             TopologyChange::Batch(changes) => {
@@ -229,7 +229,7 @@ pub enum TopologyError {
 
 impl TopologyError {
     /// Returns true if a part of the change took effect despite this error.
-    pub fn is_partial(&self) -> bool {
+    pub(crate) fn is_partial(&self) -> bool {
         matches!(self, TopologyError::InBatch(results) if results.iter().any(Result::is_ok))
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// Limit for the total size of the names and contents of all definitions. The limit exists because every
 /// topology change copies the definitions.
-pub const MAX_DEFINITION_BYTES: usize = 4 << 20;
+pub(crate) const MAX_DEFINITION_BYTES: usize = 4 << 20;
 
 /// The contents of definitions, by name.
 pub type DefinitionMap = BTreeMap<ByteString, ByteString>;

@@ -15,7 +15,7 @@ pub enum FailureDomain {
 }
 
 impl FailureDomain {
-    pub fn contains(&self, node: &ClusterNode) -> bool {
+    pub(crate) fn contains(&self, node: &ClusterNode) -> bool {
         match self {
             FailureDomain::Zone(zone) => node.zone == *zone,
             FailureDomain::Host(host) => node.address.host == *host,

@@ -53,9 +53,9 @@ pub struct PendingMerge {
 /// Decides the direction of a merge: the cluster with the higher rank absorbs the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MergeRank {
-    pub nodes: usize,
+    pub(crate) nodes: usize,
     /// A random number that breaks ties.
-    pub first_member: MemberId,
+    pub(crate) first_member: MemberId,
 }
 
 impl Topology {
@@ -76,13 +76,13 @@ impl Topology {
 
     /// Returns true if both topologies list the node with the same secret. Different secrets mean that the
     /// node was reset after the older entry was made.
-    pub fn has_same_node(&self, other: &Topology, node_id: &NodeId) -> bool {
+    pub(crate) fn has_same_node(&self, other: &Topology, node_id: &NodeId) -> bool {
         let entries = self.nodes.get(node_id).zip(other.nodes.get(node_id));
         entries.is_some_and(|(mine, theirs)| mine.secret == theirs.secret)
     }
 
     /// Returns true if the two topologies have a node in common, and thus a common history.
-    pub fn shares_node_with(&self, other: &Topology) -> bool {
+    pub(crate) fn shares_node_with(&self, other: &Topology) -> bool {
         self.nodes.keys().any(|node_id| self.has_same_node(other, node_id))
     }
 
@@ -91,7 +91,7 @@ impl Topology {
     /// # Errors
     /// Fails if the cluster versions or modes differ, both clusters own the same slot, or their
     /// definitions conflict.
-    pub fn check_merge(&self, other: &Topology) -> Result<(), TopologyError> {
+    pub(crate) fn check_merge(&self, other: &Topology) -> Result<(), TopologyError> {
         self.merged_with(other, self.version).map(drop)
     }
 

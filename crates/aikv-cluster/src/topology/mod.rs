@@ -18,7 +18,8 @@ mod slots;
 mod tests;
 
 use crate::ids::{MemberId, MergeId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
-pub use admission::{Admission, NodeDetails, Origin};
+pub use admission::Admission;
+pub(crate) use admission::{NodeDetails, Origin};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
 use definitions::Definitions;
@@ -68,7 +69,7 @@ impl NodeAddress {
 pub struct ClusterNode {
     pub address: NodeAddress,
     /// The node's member ID in the metadata group.
-    pub meta_member_id: MemberId,
+    pub(crate) meta_member_id: MemberId,
     pub shard_id: ShardId,
     /// The metadata leader has seen no sign of life from the node for `cluster-node-timeout` (the `fail`
     /// flag).
@@ -79,9 +80,9 @@ pub struct ClusterNode {
     #[serde(default)]
     pub zone: String,
     /// The topology version at which the node joined.
-    pub joined_version: u64,
+    pub(crate) joined_version: u64,
     /// Sequence number of the node's last applied proposal, used to ignore retries.
-    pub last_proposal_seq: u64,
+    pub(crate) last_proposal_seq: u64,
     /// The newest protocol version that the node has reported.
     pub protocol_version: ProtocolVersion,
     #[serde(default)]
@@ -98,16 +99,16 @@ pub struct Shard {
     /// Nodes that hold the shard's data, by member ID.
     pub members: BTreeMap<MemberId, NodeId>,
     /// Nodes that vote and store the Raft log but hold no data, by member ID.
-    pub witnesses: BTreeMap<MemberId, NodeId>,
+    pub(crate) witnesses: BTreeMap<MemberId, NodeId>,
     /// Member ID of the primary.
     pub primary: MemberId,
     /// The Raft term in which the primary was elected.
-    pub term: Term,
+    pub(crate) term: Term,
     /// The topology version at which `primary` or `term` last changed. Reported as the config epoch.
     pub epoch: u64,
     /// Set if a forced takeover created this shard from the log of one member. Holds the ID that this member
     /// had in the old shard.
-    pub seeded_from: Option<MemberId>,
+    pub(crate) seeded_from: Option<MemberId>,
     /// Slots whose keys all exist on another shard, so that this shard may delete its leftover copies. If
     /// this shard has keys in a slot that it does not own and that is not listed here, the shard keeps those
     /// keys until an operator moves them.
@@ -120,7 +121,7 @@ pub struct Shard {
 
 impl Shard {
     /// Returns the node that hosts a data member or witness.
-    pub fn node_of(&self, id: MemberId) -> Option<&NodeId> {
+    pub(crate) fn node_of(&self, id: MemberId) -> Option<&NodeId> {
         self.members.get(&id).or_else(|| self.witnesses.get(&id))
     }
 }
@@ -148,11 +149,11 @@ pub struct Topology {
     pub merging_into: Option<PendingMerge>,
     /// Recently accepted or rejected merges of other clusters into this one, oldest first.
     #[serde(default)]
-    pub decided_merges: Vec<MergeId>,
+    pub(crate) decided_merges: Vec<MergeId>,
     #[serde(default)]
     pub mode: TopologyMode,
     #[serde(default)]
-    pub origin: Origin,
+    pub(crate) origin: Origin,
     #[serde(default, skip_serializing_if = "Definitions::is_initial")]
     pub definitions: Definitions,
 }
@@ -266,7 +267,7 @@ impl Topology {
     }
 
     /// Returns true if a shard may hold keys: it owns slots or is importing a slot key by key.
-    pub fn may_have_keys(&self, shard: ShardId) -> bool {
+    pub(crate) fn may_have_keys(&self, shard: ShardId) -> bool {
         self.has_slots(shard) || self.shards.get(&shard).is_some_and(|shard| !shard.importing.is_empty())
     }
 
@@ -290,7 +291,7 @@ impl Topology {
     }
 
     /// Returns the newest protocol version that all nodes support, or `None` if there are no nodes.
-    pub fn cluster_version(&self) -> Option<ProtocolVersion> {
+    pub(crate) fn cluster_version(&self) -> Option<ProtocolVersion> {
         self.nodes.values().map(|node| node.protocol_version).min()
     }
 
@@ -611,7 +612,7 @@ fn unknown_node_error(node_id: &NodeId) -> TopologyError {
 }
 
 /// Groups ascending slots into ranges.
-pub fn to_ranges(slots: impl Iterator<Item = u16>) -> Vec<SlotRange> {
+pub(crate) fn to_ranges(slots: impl Iterator<Item = u16>) -> Vec<SlotRange> {
     let mut ranges: Vec<SlotRange> = Vec::new();
     for slot in slots {
         match ranges.last_mut() {

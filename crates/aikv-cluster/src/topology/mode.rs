@@ -20,16 +20,16 @@ pub enum TopologyMode {
 }
 
 impl TopologyMode {
-    pub fn is_sharded(&self) -> bool {
+    pub(crate) fn is_sharded(&self) -> bool {
         *self == TopologyMode::Sharded
     }
 
     /// Returns the value of `cluster-mode`.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         if self.is_sharded() { "sharded" } else { "single" }
     }
 
-    pub fn databases(self) -> u32 {
+    pub(crate) fn databases(self) -> u32 {
         match self {
             TopologyMode::Sharded => 1,
             TopologyMode::Single { databases } => databases,

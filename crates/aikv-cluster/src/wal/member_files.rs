@@ -29,20 +29,20 @@ pub enum FsyncPolicy {
 /// The contents of a member's state file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct MemberState {
-    pub kind: MemberKind,
-    pub term: Term,
-    pub vote: Option<MemberId>,
+    pub(crate) kind: MemberKind,
+    pub(crate) term: Term,
+    pub(crate) vote: Option<MemberId>,
     /// See [`MemberLog::lost_tail`].
-    pub lost_tail: bool,
+    pub(crate) lost_tail: bool,
     /// See [`MemberLog::was_discarded`].
-    pub was_discarded: bool,
+    pub(crate) was_discarded: bool,
     /// `Always` only if every entry acknowledged so far has been fsynced.
-    pub policy: FsyncPolicy,
+    pub(crate) policy: FsyncPolicy,
 }
 
 impl MemberState {
     /// Returns the state of a member whose whole `log` is fsynced.
-    pub fn of(kind: MemberKind, log: &MemberLog) -> MemberState {
+    pub(crate) fn of(kind: MemberKind, log: &MemberLog) -> MemberState {
         MemberState {
             kind,
             term: Term(log.hard_state.term),
@@ -54,7 +54,7 @@ impl MemberState {
     }
 
     /// Returns the state after `batch`.
-    pub fn after(mut self, batch: &WalBatch) -> MemberState {
+    pub(crate) fn after(mut self, batch: &WalBatch) -> MemberState {
         if let Some(hard_state) = &batch.hard_state {
             self.term = Term(hard_state.term);
             self.vote = MemberId::from_raw(hard_state.vote);
@@ -65,7 +65,7 @@ impl MemberState {
     }
 
     /// Returns a log with this state and without entries.
-    pub fn to_empty_log(self) -> MemberLog {
+    pub(crate) fn to_empty_log(self) -> MemberLog {
         let mut log = MemberLog::default();
         log.hard_state.term = self.term.0;
         log.hard_state.vote = MemberId::to_raw(self.vote);
@@ -75,7 +75,7 @@ impl MemberState {
     }
 
     /// Atomically writes the state file.
-    pub fn store(self, member_dir: &Path) -> io::Result<()> {
+    pub(crate) fn store(self, member_dir: &Path) -> io::Result<()> {
         let (kind, term, vote) = (kind_name(self.kind), self.term, MemberId::to_raw(self.vote));
         let [lost_tail, was_discarded, always] =
             [self.lost_tail, self.was_discarded, self.policy == FsyncPolicy::Always].map(u8::from);
@@ -83,7 +83,7 @@ impl MemberState {
         file::write_atomically(&member_dir.join("state"), line.as_bytes())
     }
 
-    pub fn read(member_dir: &Path) -> io::Result<MemberState> {
+    pub(crate) fn read(member_dir: &Path) -> io::Result<MemberState> {
         let path = member_dir.join("state");
         MemberState::decode(&fs::read(&path)?).ok_or_else(|| corrupt(&path, "the state file is corrupt"))
     }

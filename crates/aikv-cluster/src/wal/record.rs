@@ -42,27 +42,27 @@ pub(super) enum RecordError {
 }
 
 pub(super) struct RecordHeader {
-    pub record_type: RecordType,
-    pub commit: LogIndex,
-    pub log_id: LogId,
+    pub(crate) record_type: RecordType,
+    pub(crate) commit: LogIndex,
+    pub(crate) log_id: LogId,
     /// The size up to which the segment had been fsynced when this record was written. A power loss cannot
     /// have damaged those bytes.
-    pub synced_size: u64,
+    pub(crate) synced_size: u64,
     length: usize,
     checksum: u64,
 }
 
 /// A valid record at the start of a buffer.
 pub(super) struct Record<'a> {
-    pub header: RecordHeader,
-    pub payload: &'a [u8],
+    pub(crate) header: RecordHeader,
+    pub(crate) payload: &'a [u8],
     /// The size of the header line and the payload.
-    pub size: usize,
+    pub(crate) size: usize,
 }
 
 impl RecordHeader {
     /// Creates the header for `entry`, or for a commit record if `entry` is `None`.
-    pub fn new(entry: Option<&Entry>, commit: LogIndex, synced_size: u64) -> RecordHeader {
+    pub(crate) fn new(entry: Option<&Entry>, commit: LogIndex, synced_size: u64) -> RecordHeader {
         let record_type = match entry.map(Entry::get_entry_type) {
             Some(EntryType::EntryNormal) => RecordType::Normal,
             Some(_) => RecordType::ConfChange,
@@ -80,7 +80,7 @@ impl RecordHeader {
         }
     }
 
-    pub fn encode(&self) -> String {
+    pub(crate) fn encode(&self) -> String {
         let RecordHeader {
             record_type,
             commit,

@@ -19,15 +19,15 @@ use std::sync::Arc;
 
 /// The end of a segment that a crash or a power loss left incomplete.
 pub(super) struct TornTail {
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The size of the valid part of the segment.
-    pub offset: u64,
+    pub(crate) offset: u64,
 }
 
 /// The result of reading a member's files.
 pub(super) struct ReplayedLog {
-    pub log: MemberLog,
-    pub torn_tail: Option<TornTail>,
+    pub(crate) log: MemberLog,
+    pub(crate) torn_tail: Option<TornTail>,
 }
 
 /// The contents of a segment.

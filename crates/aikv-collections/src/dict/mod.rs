@@ -203,7 +203,7 @@ impl<E: DictElement> Dict<E> {
     }
 
     /// Drops all elements. Use [`Dict::drain_some`] to do this incrementally.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         const BATCH_SIZE: usize = 1000;
         while !self.drain_some(BATCH_SIZE) {
             throttle::record_work(BATCH_SIZE);
@@ -212,7 +212,7 @@ impl<E: DictElement> Dict<E> {
 
     /// Drops up to `max` elements. Returns true once the table is empty and can be reused. Until then, do not
     /// use the table except to drain it further or drop it.
-    pub fn drain_some(&mut self, max: usize) -> bool {
+    pub(crate) fn drain_some(&mut self, max: usize) -> bool {
         let mut remaining = max;
         while let Some(&word) = self.directory.last() {
             // SAFETY: every directory word refers to a live segment, and `self` is mutably borrowed.

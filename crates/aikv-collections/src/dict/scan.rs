@@ -29,7 +29,7 @@ pub struct DictStats {
     /// Elements that are not in their home bucket.
     pub displaced: usize,
     /// Sum of all probe distances, in buckets.
-    pub total_probe_distance: usize,
+    pub(crate) total_probe_distance: usize,
     /// Longest probe distance, in buckets. 0 if every element is in its home bucket.
     pub max_chain: u32,
     /// Bytes allocated for the table, excluding the elements.

@@ -123,15 +123,15 @@ impl<V> OwnedPayload<V> {
 
 /// The owned contents of an entry, returned by [`Entry::into_parts`].
 #[derive(Debug)]
-pub struct EntryParts<V> {
-    pub key: Vec<u8>,
+pub(crate) struct EntryParts<V> {
+    pub(crate) key: Vec<u8>,
     /// The caller's type tag, below 16.
-    pub kind: u8,
+    pub(crate) kind: u8,
     /// Expire time as Unix time in ms.
-    pub expiry: Option<i64>,
+    pub(crate) expiry: Option<i64>,
     /// The 24-bit LRU or LFU field.
-    pub clock: u32,
-    pub payload: OwnedPayload<V>,
+    pub(crate) clock: u32,
+    pub(crate) payload: OwnedPayload<V>,
 }
 
 /// A key with its value and metadata. This is an 8-byte owning handle, and `V` is the type of boxed values.
@@ -318,7 +318,7 @@ impl<V> Entry<V> {
         self.replace_payload(self.kind(), NewPayload::Inline(b""))
     }
 
-    pub fn into_parts(mut self) -> EntryParts<V> {
+    pub(crate) fn into_parts(mut self) -> EntryParts<V> {
         let (kind, expiry, clock) = (self.kind(), self.expiry(), self.clock());
         EntryParts { key: self.key().to_vec(), kind, expiry, clock, payload: self.take_payload() }
     }
@@ -676,7 +676,7 @@ impl<V: fmt::Debug> fmt::Debug for Entry<V> {
 impl<'a, V> DictRef<'a, Entry<V>> {
     /// Returns the key with the lifetime of the table borrow.
     #[inline(always)]
-    pub fn into_key(self) -> &'a [u8] {
+    pub(crate) fn into_key(self) -> &'a [u8] {
         let key: *const [u8] = self.key();
         // SAFETY: the key is in the entry's block, which stays alive and unchanged for `'a`.
         unsafe { &*key }
@@ -693,7 +693,7 @@ impl<'a, V> DictRef<'a, Entry<V>> {
 impl<'a, V> DictMut<'a, Entry<V>> {
     /// Returns the value for modification, with the lifetime of the table borrow.
     #[inline(always)]
-    pub fn into_payload_mut(mut self) -> PayloadMut<'a, V> {
+    pub(crate) fn into_payload_mut(mut self) -> PayloadMut<'a, V> {
         // SAFETY: the table is mutably borrowed for `'a`, and this guard is consumed.
         unsafe { self.payload_mut_unbounded() }
     }

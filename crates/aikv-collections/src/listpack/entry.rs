@@ -73,7 +73,7 @@ impl<'a> ListpackValue<'a> {
         }
     }
 
-    pub fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         matches!(self, ListpackValue::Str(b""))
     }
 

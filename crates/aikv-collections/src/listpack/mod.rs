@@ -28,7 +28,7 @@ use entry::{
 /// An empty listpack.
 pub const EMPTY: [u8; 7] = [7, 0, 0, 0, 0, 0, END];
 /// Maximum size to which a listpack may grow, in bytes (`LISTPACK_MAX_SAFETY_SIZE` in Redis).
-pub const MAX_BYTES: usize = 1 << 30;
+pub(crate) const MAX_BYTES: usize = 1 << 30;
 
 /// Offset of the first element.
 const HEADER_BYTES: usize = 6;
@@ -58,7 +58,7 @@ pub fn declared_len(bytes: &[u8]) -> u16 {
 /// Returns the total size that the listpack's header declares. `bytes` must start with the listpack and may
 /// extend past its end.
 #[inline]
-pub fn total_bytes(bytes: &[u8]) -> usize {
+pub(crate) fn total_bytes(bytes: &[u8]) -> usize {
     u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize
 }
 
@@ -87,7 +87,7 @@ pub fn last(lp: &[u8]) -> Option<usize> {
 
 /// Returns the offset of the element after the one at `at`.
 #[inline]
-pub fn next(lp: &[u8], at: usize) -> Option<usize> {
+pub(crate) fn next(lp: &[u8], at: usize) -> Option<usize> {
     let at = after(lp, at);
     (lp[at] != END).then_some(at)
 }
@@ -281,12 +281,19 @@ pub fn splice(lp: &mut impl Buffer, at: usize, removed: usize, values: &[Listpac
 
 /// Replaces the byte range `at..tail` with `raw`, which holds encoded elements of another listpack. `removed`
 /// is the number of elements in the range, and `count` is the number of elements in `raw`.
-pub fn splice_raw(lp: &mut impl Buffer, at: usize, tail: usize, removed: usize, raw: &[u8], count: usize) {
+pub(crate) fn splice_raw(
+    lp: &mut impl Buffer,
+    at: usize,
+    tail: usize,
+    removed: usize,
+    raw: &[u8],
+    count: usize,
+) {
     resize_range(lp, at, tail, raw.len(), removed, count)[at..at + raw.len()].copy_from_slice(raw);
 }
 
 /// Returns the encoded elements without header and terminator, as [`splice_raw`] expects them.
-pub fn raw(lp: &[u8]) -> &[u8] {
+pub(crate) fn raw(lp: &[u8]) -> &[u8] {
     &lp[HEADER_BYTES..end(lp)]
 }
 
@@ -316,7 +323,7 @@ pub fn replace(lp: &mut impl Buffer, at: usize, value: ListpackValue<'_>) {
 }
 
 /// Appends several values. Cheaper than calling [`append`] for each.
-pub fn extend<'a>(lp: &mut Vec<u8>, values: impl IntoIterator<Item = ListpackValue<'a>>) {
+pub(crate) fn extend<'a>(lp: &mut Vec<u8>, values: impl IntoIterator<Item = ListpackValue<'a>>) {
     let mut appender = Appender::new(lp);
     values.into_iter().for_each(|value| appender.push(value));
     appender.finish();
@@ -369,7 +376,7 @@ pub fn delete(lp: &mut impl Buffer, at: usize, count: usize) {
 }
 
 /// Deletes the elements at the given ascending offsets in a single pass.
-pub fn delete_each(lp: &mut impl Buffer, offsets: &[usize]) {
+pub(crate) fn delete_each(lp: &mut impl Buffer, offsets: &[usize]) {
     let Some(first) = offsets.first() else { return };
     let bytes = lp.bytes();
     let end = end(bytes);

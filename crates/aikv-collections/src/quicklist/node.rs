@@ -67,7 +67,7 @@ impl QuicklistLimits {
     }
 
     /// Returns true if an element of this length needs a plain node.
-    pub fn is_large(&self, len: usize) -> bool {
+    pub(crate) fn is_large(&self, len: usize) -> bool {
         match (self.plain_threshold, self.sizes()) {
             (0, (usize::MAX, _)) => len > SIZE_SAFETY_LIMIT,
             (0, (max, _)) => len > max,
@@ -128,7 +128,7 @@ impl QuicklistNode {
     }
 
     /// Returns true if the node has no elements, which never happens within a list.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
     }
 

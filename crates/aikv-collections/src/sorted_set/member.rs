@@ -67,7 +67,7 @@ impl ScoredMember {
     }
 
     #[inline(always)]
-    pub fn score(&self) -> f64 {
+    pub(crate) fn score(&self) -> f64 {
         // SAFETY: the block lives as long as `self`; scores change only through `&mut self`.
         unsafe { self.link.score() }
     }

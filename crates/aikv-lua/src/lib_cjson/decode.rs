@@ -2,7 +2,7 @@
 
 use super::{CjsonSettings, settings};
 use crate::state::{LuaState, argument_error, buffer, c, charge, check_bytes, error, push, raise_top};
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::{CStr, c_char, c_int};
 
 /// A JSON token. The contents of a string token are in the shared buffer.

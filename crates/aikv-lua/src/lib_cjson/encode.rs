@@ -5,7 +5,7 @@ use crate::state::{
     LuaState, argument_error, buffer, bytes_at, c, charge, check_buffer, clear_buffer, error, push_buffer,
     raise_top,
 };
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::c_int;
 
 /// Bytes reserved before each value: enough for a number, a boolean or null, or for the start of a string or

@@ -1,37 +1,37 @@
 //! The `cjson` library: its function table and settings.
 
-pub mod decode;
+pub(crate) mod decode;
 mod encode;
 
 use crate::sandbox::set_module_info;
 use crate::state::{CFunction, LuaState, argument_error, c, context, push, set_field};
 use decode::decode;
 use encode::encode;
-use mlua::ffi;
+use mlua_sys as ffi;
 use std::ffi::{c_char, c_int};
 
 /// The `cjson` settings. They are reset before each run, so that scripts cannot affect each other.
 #[derive(Clone, Copy)]
 pub(super) struct CjsonSettings {
     /// Encode excessively sparse arrays as objects instead of raising an error.
-    pub sparse_convert: bool,
+    pub(crate) sparse_convert: bool,
     /// An array is excessively sparse if its highest index is greater than `sparse_ratio` times its number of
     /// elements. A ratio of 0 disables the check.
-    pub sparse_ratio: c_int,
+    pub(crate) sparse_ratio: c_int,
     /// Arrays up to this length are never considered sparse.
-    pub sparse_safe: c_int,
+    pub(crate) sparse_safe: c_int,
     /// Maximum nesting depth when encoding.
-    pub encode_depth: c_int,
+    pub(crate) encode_depth: c_int,
     /// Maximum nesting depth when decoding.
-    pub decode_depth: c_int,
+    pub(crate) decode_depth: c_int,
     /// Significant digits of encoded numbers.
-    pub precision: c_int,
+    pub(crate) precision: c_int,
     /// Stored only so that scripts can read it back. The buffer is always reused.
-    pub keep_buffer: bool,
+    pub(crate) keep_buffer: bool,
     /// The encoding of infinity and NaN.
-    pub invalid_numbers: NonFinitePolicy,
+    pub(crate) invalid_numbers: NonFinitePolicy,
     /// Accept infinity, NaN and hexadecimal numbers when decoding.
-    pub decode_invalid: bool,
+    pub(crate) decode_invalid: bool,
 }
 
 /// Default and maximum number of significant digits.

@@ -20,7 +20,7 @@ impl<'a> Arguments<'a> {
         self.rest
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 

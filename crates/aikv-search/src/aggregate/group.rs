@@ -25,8 +25,8 @@ const ALLOCATION_WORK: usize = 16;
 
 #[derive(Clone, Debug)]
 pub(super) struct Grouping {
-    pub keys: Vec<usize>,
-    pub reducers: Vec<Reducer<usize>>,
+    pub(crate) keys: Vec<usize>,
+    pub(crate) reducers: Vec<Reducer<usize>>,
 }
 
 struct Group {

@@ -30,7 +30,7 @@ use crate::expr::ExprError;
 use crate::query::ParseError;
 
 /// The name of the property that holds a document's key.
-pub const KEY_PROPERTY: &str = "__key";
+pub(crate) const KEY_PROPERTY: &str = "__key";
 /// The name of the property that holds a document's score.
 pub const SCORE_PROPERTY: &str = "__score";
 

@@ -46,8 +46,8 @@ pub struct Property {
 /// A column that the caller fills for each document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Input {
-    pub column: usize,
-    pub source: Source,
+    pub(crate) column: usize,
+    pub(crate) source: Source,
 }
 
 /// One property of a result.
@@ -59,9 +59,9 @@ pub struct Cell<'a> {
 
 #[derive(Clone, Debug)]
 pub(super) struct BoundExpr {
-    pub expr: Expr,
+    pub(crate) expr: Expr,
     /// The column of each property of `expr`.
-    pub columns: Vec<usize>,
+    pub(crate) columns: Vec<usize>,
 }
 
 #[derive(Clone, Debug)]

@@ -15,8 +15,8 @@ use std::sync::Arc;
 /// A sort criterion. `P` identifies a property: by name after parsing, and by column number after planning.
 #[derive(Clone, Debug)]
 pub(super) struct SortKey<P> {
-    pub property: P,
-    pub direction: Direction,
+    pub(crate) property: P,
+    pub(crate) direction: Direction,
 }
 
 impl SortKey<String> {
@@ -43,8 +43,8 @@ impl SortKey<String> {
 /// The rows that LIMIT keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Window {
-    pub offset: usize,
-    pub count: usize,
+    pub(crate) offset: usize,
+    pub(crate) count: usize,
 }
 
 impl Window {

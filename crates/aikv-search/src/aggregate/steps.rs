@@ -32,22 +32,22 @@ pub(super) enum Step {
 #[derive(Clone, Debug)]
 pub(super) struct Load {
     /// A property, a hash field or a JSON path.
-    pub identifier: String,
-    pub name: String,
+    pub(crate) identifier: String,
+    pub(crate) name: String,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct NamedReducer {
-    pub reducer: Reducer<String>,
-    pub name: String,
+    pub(crate) reducer: Reducer<String>,
+    pub(crate) name: String,
 }
 
 /// SORTBY and LIMIT. As in Redis, all SORTBY and LIMIT clauses between two GROUPBY steps are merged into one
 /// step. That step runs at the position of the first clause.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Arrangement {
-    pub keys: Vec<SortKey<String>>,
-    pub window: Option<Window>,
+    pub(crate) keys: Vec<SortKey<String>>,
+    pub(crate) window: Option<Window>,
 }
 
 impl Steps {

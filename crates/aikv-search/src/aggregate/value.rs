@@ -34,11 +34,11 @@ impl Value {
         Value::String(bytes.as_ref().into())
     }
 
-    pub fn from_bool(value: bool) -> Value {
+    pub(crate) fn from_bool(value: bool) -> Value {
         Value::Number(f64::from(value))
     }
 
-    pub fn is_true(&self) -> bool {
+    pub(crate) fn is_true(&self) -> bool {
         match self {
             Value::Null => false,
             Value::Number(number) => *number != 0.0,
@@ -48,7 +48,7 @@ impl Value {
         }
     }
 
-    pub fn as_bytes(&self) -> Option<&[u8]> {
+    pub(crate) fn as_bytes(&self) -> Option<&[u8]> {
         match self {
             Value::String(bytes) => Some(bytes),
             _ => None,
@@ -56,7 +56,7 @@ impl Value {
     }
 
     /// Returns the value as a number. A string is parsed.
-    pub fn to_number(&self) -> Option<f64> {
+    pub(crate) fn to_number(&self) -> Option<f64> {
         match self {
             Value::Number(number) => Some(*number),
             Value::String(bytes) => parse_f64(bytes),
@@ -65,7 +65,7 @@ impl Value {
     }
 
     /// Returns the value as text. A number is formatted as it would be in a reply.
-    pub fn to_text(&self) -> Option<Cow<'_, [u8]>> {
+    pub(crate) fn to_text(&self) -> Option<Cow<'_, [u8]>> {
         match self {
             Value::Number(number) => Some(format_number(*number).into_bytes().into()),
             Value::String(bytes) => Some(Cow::Borrowed(bytes)),
@@ -75,7 +75,7 @@ impl Value {
 
     /// Returns the size that the value would have if none of its parts were shared.
     #[inline]
-    pub fn size_bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         size_of::<Value>()
             + if matches!(self, Value::Null | Value::Number(_)) { 0 } else { self.heap_bytes() }
     }

@@ -6,14 +6,15 @@ mod tokenizer;
 
 pub use language::{Language, phonetic_code, stem};
 pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher, Matcher};
-pub use patterns::{is_within_distance, matches_wildcard};
-pub use tokenizer::{CjkRuns, Token, fold_case, is_cjk, tokenize};
+pub(crate) use patterns::{is_within_distance, matches_wildcard};
+pub(crate) use tokenizer::{CjkRuns, fold_case, is_cjk};
+pub use tokenizer::{Token, tokenize};
 pub(crate) use tokenizer::{cjk_pair, split_query_word, whole_words};
 
 use std::collections::{BTreeMap, HashSet};
 
 /// The stop words of an index that does not specify any, as in Redis.
-pub const DEFAULT_STOP_WORDS: &[&str] = &[
+pub(crate) const DEFAULT_STOP_WORDS: &[&str] = &[
     "a", "is", "the", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "it",
     "no", "not", "of", "on", "or", "such", "that", "their", "then", "there", "these", "they", "this", "to",
     "was", "will", "with",
@@ -25,7 +26,7 @@ pub struct StopWords(HashSet<Vec<u8>, foldhash::fast::RandomState>);
 
 impl StopWords {
     /// `None` selects [`DEFAULT_STOP_WORDS`].
-    pub fn new(words: Option<&[Vec<u8>]>) -> StopWords {
+    pub(crate) fn new(words: Option<&[Vec<u8>]>) -> StopWords {
         StopWords(match words {
             Some(words) => words.iter().map(|word| fold_case(word).into_owned()).collect(),
             None => DEFAULT_STOP_WORDS.iter().map(|word| word.as_bytes().to_vec()).collect(),
@@ -57,7 +58,7 @@ impl Synonyms {
         self.groups_by_word.iter().map(|(word, groups)| (word.as_slice(), groups.as_slice()))
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.groups_by_word.is_empty()
     }
 

@@ -43,7 +43,7 @@ impl Matcher {
 /// Returns true if `text` matches `pattern`. In the pattern, `?` matches one character, `*` matches any
 /// number of characters, and `\` makes the next character literal. In the worst case, the time is
 /// proportional to the pattern's length times the text's length.
-pub fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
+pub(crate) fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
     let (mut pattern_at, mut text_at) = (0, 0);
     // Holds the pattern position after the last `*`, and the text position after the characters that this `*`
     // has consumed. After a mismatch, the `*` consumes one more character, and matching resumes from there.
@@ -74,7 +74,7 @@ pub fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
 }
 
 /// Returns true if the Levenshtein distance in characters is at most `max`. A `max` above 4 is treated as 4.
-pub fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
+pub(crate) fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
     FuzzyMatcher::new(a, max).check(b) == FuzzyMatch::Yes
 }
 

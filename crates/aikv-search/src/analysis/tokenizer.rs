@@ -13,12 +13,12 @@ pub struct Token<'a> {
     /// The word in lowercase and without escapes. Invalid UTF-8 is replaced with U+FFFD.
     pub text: Cow<'a, [u8]>,
     /// The bytes of the word in the original text.
-    pub range: Range<usize>,
+    pub(crate) range: Range<usize>,
 }
 
 /// How an index treats consecutive CJK characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CjkRuns {
+pub(crate) enum CjkRuns {
     /// Each character is a term, and so is each pair of adjacent characters. A query can therefore find any
     /// part of the sequence.
     Split,
@@ -128,7 +128,7 @@ fn normalize(word: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Converts text to lowercase. If the text is not UTF-8, only ASCII letters are converted.
-pub fn fold_case(text: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn fold_case(text: &[u8]) -> Cow<'_, [u8]> {
     if text.iter().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase()) {
         return Cow::Borrowed(text);
     }
@@ -139,7 +139,7 @@ pub fn fold_case(text: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Returns true if `token` starts with a CJK character.
-pub fn is_cjk(token: &[u8]) -> bool {
+pub(crate) fn is_cjk(token: &[u8]) -> bool {
     first_char(token).is_some_and(|(c, _)| classify(c) == Class::Cjk)
 }
 

@@ -50,7 +50,11 @@ pub struct Hit {
 ///
 /// # Errors
 /// Fails if the query does not fit the schema or exceeds a limit.
-pub fn search(index: &Index, source: &dyn DocumentSource, request: Request) -> Result<Results, ExecError> {
+pub(crate) fn search(
+    index: &Index,
+    source: &dyn DocumentSource,
+    request: Request,
+) -> Result<Results, ExecError> {
     let mut execution = Execution::new(index, request)?;
     while execution.step(index, source, &mut Work::unlimited())? == Progress::Pending {}
     Ok(execution.finish(index))
@@ -133,7 +137,7 @@ impl Execution {
 
     /// Returns the names under which the query yields vector distances. The name from a KNN clause comes
     /// first.
-    pub fn distance_names(&self) -> &[Vec<u8>] {
+    pub(crate) fn distance_names(&self) -> &[Vec<u8>] {
         &self.state.plan.distance_names
     }
 

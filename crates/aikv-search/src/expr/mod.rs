@@ -16,7 +16,7 @@ use eval::Evaluation;
 use functions::Function;
 
 /// The property from which `matched_terms()` takes its result. No query can spell this name.
-pub const MATCHED_TERMS: &str = "\0matched_terms";
+pub(crate) const MATCHED_TERMS: &str = "\0matched_terms";
 
 /// Takes a position in [`Expr::properties`] and returns the value of that property in the current row.
 /// Returns `None` if the row has no such value.
@@ -43,7 +43,7 @@ impl Expr {
 
     /// # Errors
     /// Fails if a property has no value, if an operand has the wrong type or if a string grows too large.
-    pub fn evaluate(&self, lookup: Lookup<'_>, work: &mut Work) -> Result<Value, ExprError> {
+    pub(crate) fn evaluate(&self, lookup: Lookup<'_>, work: &mut Work) -> Result<Value, ExprError> {
         let mut evaluation = Evaluation::new(&self.properties, lookup);
         let result = evaluation.evaluate(&self.root);
         work.charge(evaluation.work());

@@ -12,9 +12,9 @@ const WORK_PER_BYTE: usize = 4;
 
 /// A matching word, or a run of matching CJK characters.
 pub(super) struct Match {
-    pub bytes: Range<usize>,
+    pub(crate) bytes: Range<usize>,
     /// The number of words before the match, not counting stop words.
-    pub position: usize,
+    pub(crate) position: usize,
 }
 
 /// One form of a word. A word of the query matches a word of the text if the two have a form in common.

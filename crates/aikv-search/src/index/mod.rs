@@ -138,7 +138,7 @@ impl Index {
     }
 
     /// Removes all documents. Executions in progress fail, and existing results become meaningless.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         let empty = Index::new(self.schema.clone(), self.settings);
         *self = Index { synonyms: std::mem::take(&mut self.synonyms), epoch: self.epoch + 1, ..empty };
     }
@@ -158,7 +158,7 @@ impl Index {
         self.documents.live().len() as usize
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.documents.live().is_empty()
     }
 
@@ -171,7 +171,7 @@ impl Index {
     }
 
     /// Returns false if the document was removed, or if an update gave its key a new ID.
-    pub fn is_live(&self, id: DocId) -> bool {
+    pub(crate) fn is_live(&self, id: DocId) -> bool {
         self.documents.live().contains(id.0)
     }
 
@@ -196,7 +196,7 @@ impl Index {
     /// Returns the score rounded to single precision. Redis rounds it in the same way, and replies would
     /// otherwise differ from those of Redis.
     #[inline]
-    pub fn document_score(&self, id: DocId) -> f64 {
+    pub(crate) fn document_score(&self, id: DocId) -> f64 {
         f64::from(self.documents.metadata(id).score.unwrap_or(self.schema.score as f32))
     }
 
@@ -219,13 +219,13 @@ impl Index {
 
     /// Returns the indexed words in byte order. A word whose documents were all deleted is still returned
     /// until a sweep removes its postings.
-    pub fn terms<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    pub(crate) fn terms<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         self.text.words(from)
     }
 
     /// Counts the live documents that contain `word` in `field`, or in any field if `field` is `None`. Reads
     /// the word's entire posting list.
-    pub fn term_document_count(&self, word: &[u8], field: Option<FieldId>) -> u64 {
+    pub(crate) fn term_document_count(&self, word: &[u8], field: Option<FieldId>) -> u64 {
         let mask = field.map_or(FieldMask::MAX, |field| self.field(field).text_mask());
         let entries = self.text.postings(word).into_iter().flat_map(|postings| postings.iter());
         entries.filter(|it| self.is_live(DocId(it.id)) && Posting::decode(it.body).fields & mask != 0).count()
@@ -233,7 +233,7 @@ impl Index {
     }
 
     /// Returns true if a live document has the word.
-    pub fn has_word(&self, word: &[u8]) -> bool {
+    pub(crate) fn has_word(&self, word: &[u8]) -> bool {
         self.text.postings(word).is_some_and(|postings| postings.iter().any(|it| self.is_live(DocId(it.id))))
     }
 

@@ -32,7 +32,7 @@ pub struct IndexStats {
     pub records: u64,
     pub posting_blocks: u64,
     pub positions: u64,
-    pub unlinked_vectors: u64,
+    pub(crate) unlinked_vectors: u64,
     pub text_bytes: usize,
     /// The part of `text_bytes` that holds positions, at one byte each.
     pub position_bytes: usize,
@@ -102,7 +102,7 @@ impl Index {
     }
 
     /// Returns zero if `field` is not a VECTOR field.
-    pub fn vector_bytes(&self, field: FieldId) -> usize {
+    pub(crate) fn vector_bytes(&self, field: FieldId) -> usize {
         self.field(field).vectors().map_or(0, |vectors| vectors.memory_bytes())
     }
 

@@ -35,7 +35,7 @@ impl Query {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
     pub kind: NodeKind,
-    pub attributes: Attributes,
+    pub(crate) attributes: Attributes,
 }
 
 impl Node {
@@ -53,7 +53,7 @@ impl Node {
         }
     }
 
-    pub fn children_mut(&mut self) -> &mut [Node] {
+    pub(crate) fn children_mut(&mut self) -> &mut [Node] {
         match &mut self.kind {
             NodeKind::And(children) | NodeKind::Or(children) => children,
             NodeKind::Not(child) | NodeKind::Optional(child) | NodeKind::InFields { child, .. } => {
@@ -70,7 +70,7 @@ impl Node {
     }
 
     /// Calls `visitor` for this node and then for all of its descendants.
-    pub fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a Node)) {
+    pub(crate) fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a Node)) {
         visitor(self);
         for child in self.children() {
             child.visit(visitor);
@@ -145,9 +145,9 @@ pub struct FieldName {
 /// The attributes in `=>{$weight: 2; ...}`. `None` means that an attribute was not given.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Attributes {
-    pub weight: Option<f64>,
-    pub slop: Option<u32>,
-    pub in_order: Option<bool>,
+    pub(crate) weight: Option<f64>,
+    pub(crate) slop: Option<u32>,
+    pub(crate) in_order: Option<bool>,
     pub phonetic: Option<bool>,
     /// Disables the matching of stems, synonyms and phonetic codes. The query syntax cannot set this.
     pub is_verbatim: bool,
@@ -189,11 +189,11 @@ pub struct NumericRange {
 }
 
 impl NumericRange {
-    pub fn inclusive(min: f64, max: f64) -> NumericRange {
+    pub(crate) fn inclusive(min: f64, max: f64) -> NumericRange {
         NumericRange { min, max, excludes_min: false, excludes_max: false }
     }
 
-    pub fn contains(&self, value: f64) -> bool {
+    pub(crate) fn contains(&self, value: f64) -> bool {
         let is_above = if self.excludes_min { value > self.min } else { value >= self.min };
         is_above && if self.excludes_max { value < self.max } else { value <= self.max }
     }
@@ -209,7 +209,7 @@ pub struct Circle {
 }
 
 impl Circle {
-    pub fn radius_meters(&self) -> f64 {
+    pub(crate) fn radius_meters(&self) -> f64 {
         self.radius
             * match self.unit {
                 DistanceUnit::Meters => 1.0,
@@ -234,7 +234,7 @@ impl DistanceUnit {
         units.into_iter().find(|unit| name.eq_ignore_ascii_case(unit.name().as_bytes()))
     }
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             DistanceUnit::Meters => "m",
             DistanceUnit::Kilometers => "km",
@@ -257,7 +257,7 @@ pub enum ShapeRelation {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Knn {
     pub k: usize,
-    pub search: VectorSearch,
+    pub(crate) search: VectorSearch,
 }
 
 impl Knn {
@@ -273,28 +273,28 @@ impl Knn {
 #[derive(Clone, Debug, PartialEq)]
 pub struct VectorRange {
     /// Not negative.
-    pub radius: f64,
-    pub search: VectorSearch,
+    pub(crate) radius: f64,
+    pub(crate) search: VectorSearch,
 }
 
 /// The parts that KNN and range queries have in common.
 #[derive(Clone, Debug, PartialEq)]
-pub struct VectorSearch {
-    pub field: FieldName,
+pub(crate) struct VectorSearch {
+    pub(crate) field: FieldName,
     /// The bytes of the query vector. Their length has not been checked.
-    pub blob: Vec<u8>,
+    pub(crate) blob: Vec<u8>,
     /// The name of the parameter that held the vector.
-    pub parameter: String,
-    pub distance_alias: Option<String>,
+    pub(crate) parameter: String,
+    pub(crate) distance_alias: Option<String>,
     /// EF_RUNTIME, or its SVS-VAMANA counterpart SEARCH_WINDOW_SIZE.
-    pub ef_runtime: Option<usize>,
-    pub epsilon: Option<f64>,
+    pub(crate) ef_runtime: Option<usize>,
+    pub(crate) epsilon: Option<f64>,
     /// All options as they were given, including those that are validated but have no effect.
-    pub options: Vec<VectorOption>,
+    pub(crate) options: Vec<VectorOption>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VectorOption {
-    pub name: String,
-    pub value: String,
+    pub(crate) name: String,
+    pub(crate) value: String,
 }

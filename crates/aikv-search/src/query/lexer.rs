@@ -37,10 +37,10 @@ pub(super) enum Comparison {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Token<'a> {
-    pub kind: TokenKind,
+    pub(crate) kind: TokenKind,
     /// The text with its escapes, but without quotes, `@`, `$` and `*`. A symbol has no text.
-    pub text: &'a [u8],
-    pub offset: usize,
+    pub(crate) text: &'a [u8],
+    pub(crate) offset: usize,
 }
 
 /// Returns the tokens of `input`, followed by [`TokenKind::End`].

@@ -64,7 +64,7 @@ impl Params {
 
     /// # Errors
     /// Fails if there is no such parameter.
-    pub fn get(&self, name: &[u8]) -> Result<&[u8], ParseError> {
+    pub(crate) fn get(&self, name: &[u8]) -> Result<&[u8], ParseError> {
         self.0.get(name).map(Vec::as_slice).ok_or_else(|| ParseError::UnknownParameter(lossy(name)))
     }
 }

@@ -86,7 +86,7 @@ impl Parser<'_> {
 
 impl VectorSearch {
     /// Returns a search without options.
-    pub fn new(field: FieldName, parameter: String, blob: Vec<u8>) -> VectorSearch {
+    pub(crate) fn new(field: FieldName, parameter: String, blob: Vec<u8>) -> VectorSearch {
         let options = Vec::new();
         VectorSearch {
             field,

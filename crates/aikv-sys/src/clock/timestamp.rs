@@ -57,7 +57,7 @@ impl UnixMs {
 
     /// Returns the time `ms` later, saturating on overflow.
     #[inline]
-    pub const fn plus_ms(self, ms: i64) -> UnixMs {
+    pub(crate) const fn plus_ms(self, ms: i64) -> UnixMs {
         UnixMs(self.0.saturating_add(ms))
     }
 

@@ -45,7 +45,7 @@ pub fn set_replica(is_replica: bool) {
 }
 
 impl LogFormat {
-    pub const DEFAULT: LogFormat = LogFormat { line: LineFormat::Plain, time: TimeFormat::Legacy };
+    pub(crate) const DEFAULT: LogFormat = LogFormat { line: LineFormat::Plain, time: TimeFormat::Legacy };
 
     /// Packs the format into a byte, so that it fits in an atomic.
     pub(super) const fn encode(self) -> u8 {

@@ -74,7 +74,7 @@ const LEVELS: [(&str, LevelFilter); 6] = [
 ];
 
 /// Returns AiKv's name for a level.
-pub fn level_name(level: LevelFilter) -> &'static str {
+pub(crate) fn level_name(level: LevelFilter) -> &'static str {
     LEVELS.iter().find(|(_, known)| *known == level).map_or("off", |(name, _)| name)
 }
 
@@ -146,7 +146,7 @@ pub fn reconfigure(options: LogOptions) -> io::Result<()> {
 }
 
 /// Sets the level at run time (`CONFIG SET loglevel`) and discards the `RUST_LOG` filter.
-pub fn set_level(level: LevelFilter) {
+pub(crate) fn set_level(level: LevelFilter) {
     *FILTER.write().unwrap_or_else(PoisonError::into_inner) = None;
     log::set_max_level(level);
 }
@@ -168,13 +168,13 @@ pub fn raw_fd() -> RawFd {
 }
 
 /// Writes unformatted bytes to [`raw_fd`]. Async-signal-safe.
-pub fn write_raw(bytes: &[u8]) {
+pub(crate) fn write_raw(bytes: &[u8]) {
     write_once(raw_fd(), bytes);
 }
 
 /// Logs an error line without taking a lock, falling back to standard error if logging has no destination.
 /// The panic hook uses this because the panicking thread may hold the logger's lock.
-pub fn log_without_lock(message: &str) {
+pub(crate) fn log_without_lock(message: &str) {
     let args = format_args!("{message}");
     let line =
         format_line(now_ms(), &Record::builder().level(Level::Error).target("aikv").args(args).build());

@@ -18,7 +18,7 @@ pub fn count_range(bytes: &[u8], first: u64, last: u64) -> u64 {
 }
 
 /// Counts the set bits.
-pub fn count(bytes: &[u8]) -> u64 {
+pub(crate) fn count(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<WORD>();
     let ones: u64 = words.iter().map(|word| u64::from(u64::from_ne_bytes(*word).count_ones())).sum();
     ones + rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>()

@@ -8,7 +8,7 @@ pub fn sha1(bytes: &[u8]) -> [u8; 20] {
 }
 
 /// Returns the SHA-1 digest as 40 lowercase hex digits.
-pub fn sha1_hex(bytes: &[u8]) -> String {
+pub(crate) fn sha1_hex(bytes: &[u8]) -> String {
     hex(&sha1(bytes))
 }
 

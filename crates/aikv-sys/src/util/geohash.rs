@@ -10,7 +10,7 @@
 use std::f64::consts::PI;
 
 /// Number of bits per coordinate in a score.
-pub const MAX_STEPS: u32 = 26;
+pub(crate) const MAX_STEPS: u32 = 26;
 /// Maximum longitude in degrees.
 pub const LONGITUDE_MAX: f64 = 180.0;
 /// Maximum latitude of Web Mercator in degrees.
@@ -44,18 +44,18 @@ struct Interval {
 
 /// The coordinate ranges that are divided into geohash cells.
 #[derive(Clone, Copy, Debug)]
-pub struct Grid {
+pub(crate) struct Grid {
     longitude: Interval,
     latitude: Interval,
 }
 
 /// The grid for scores, limited to Web Mercator latitudes.
-pub const MERCATOR: Grid = Grid {
+pub(crate) const MERCATOR: Grid = Grid {
     longitude: Interval { min: -LONGITUDE_MAX, max: LONGITUDE_MAX },
     latitude: Interval { min: -LATITUDE_MAX, max: LATITUDE_MAX },
 };
 /// The grid for standard geohash strings, which includes the poles.
-pub const GLOBE: Grid = Grid {
+pub(crate) const GLOBE: Grid = Grid {
     longitude: Interval { min: -LONGITUDE_MAX, max: LONGITUDE_MAX },
     latitude: Interval { min: -90.0, max: 90.0 },
 };
@@ -64,9 +64,9 @@ pub const GLOBE: Grid = Grid {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cell {
     /// The interleaved bits: latitude in even positions and longitude in odd positions.
-    pub bits: u64,
+    pub(crate) bits: u64,
     /// Number of bits per coordinate.
-    pub steps: u32,
+    pub(crate) steps: u32,
 }
 
 /// Spreads 32 bits over the even bit positions.
@@ -111,7 +111,7 @@ impl Interval {
 
 impl Grid {
     /// Returns the cell that contains a point.
-    pub fn cell(&self, point: Point, steps: u32) -> Cell {
+    pub(crate) fn cell(&self, point: Point, steps: u32) -> Cell {
         let latitude = self.latitude.division_index(point.latitude, steps);
         Cell::join(latitude, self.longitude.division_index(point.longitude, steps), steps)
     }

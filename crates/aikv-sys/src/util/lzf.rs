@@ -157,7 +157,7 @@ fn put_match(out: &mut [u8], to: usize, distance: usize, length: usize) -> usize
 
 /// Decompresses to exactly `len` bytes. Returns `None` if the input is corrupt or decompresses to a different
 /// length.
-pub fn decompress(input: &[u8], len: usize) -> Option<Vec<u8>> {
+pub(crate) fn decompress(input: &[u8], len: usize) -> Option<Vec<u8>> {
     if len > input.len().saturating_mul(MAX_EXPANSION) {
         return None;
     }

@@ -30,7 +30,7 @@ pub fn levenshtein(left: &str, right: &str) -> usize {
 
 /// Returns the known name closest to a mistyped one, for a "did you mean" hint. Returns `None` if no
 /// candidate is within `max(2, name.len() / 3)` edits. Ties go to the first candidate.
-pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let limit = (name.len() / 3).max(2);
     let near = known.into_iter().map(|candidate| (levenshtein(name, candidate), candidate));
     near.filter(|(distance, _)| *distance <= limit)
@@ -54,7 +54,7 @@ pub struct UtcTime {
     /// 0..=59. As in POSIX time, there are no leap seconds.
     pub second: u32,
     /// 0..=999.
-    pub millisecond: u32,
+    pub(crate) millisecond: u32,
 }
 
 impl UtcTime {

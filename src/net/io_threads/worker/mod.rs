@@ -8,11 +8,11 @@ mod write;
 
 use super::mailbox::{Batch, Mailbox};
 use super::message::{Adoption, FromWorker, InputWindow, PeerState, Report, ToWorker};
-use crate::client_id::ClientIndex;
-use crate::config::TlsAuthClientsUser;
 use crate::net::connection::{ClientTable, Connection};
 use crate::net::tls_handshake::{HANDSHAKE_BUDGET_NS, TlsHandshakes};
 use crate::net::{EVENTS_MAX, LOW_WATER_RESET_INTERVAL_MS, WAKER, token_index};
+use aikv_config::TlsAuthClientsUser;
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::clock::{Clock, MonoMs};
 use aikv_sys::uring::UringBatch;
 use aikv_sys::{alloc, log};

@@ -1,18 +1,18 @@
 //! Coordinates a cluster-wide command. The coordinator is the node that the client is connected to. This node
 //! sends the command to the other nodes, and replies to the client when all have responded.
 
-use crate::client::{BlockReason, Client};
-use crate::client_id::ClientId;
-use crate::command::cluster_scope::{ClusterScope, Distributed};
-use crate::command::table::Command;
-use crate::command::task::{Progress, Task};
-use crate::command::{CmdError, Ctx, Outcome};
-use crate::resp::byte_list::encode_list;
-use crate::resp::{Args, OwnedArgs, Proto};
 use crate::server::Server;
 use crate::server::exec::admission::Rejection;
+use aikv_clients::client::{BlockReason, Client};
 use aikv_cluster::fan_out::{Audience, FanOutMessage, Gather, GatherError, Outgoing};
 use aikv_cluster::ids::GatherId;
+use aikv_db::client_id::ClientId;
+use aikv_db::command::cluster_scope::{ClusterScope, Distributed};
+use aikv_db::command::table::Command;
+use aikv_db::command::task::{Progress, Task};
+use aikv_db::command::{CmdError, Ctx, Outcome};
+use aikv_db::resp::byte_list::encode_list;
+use aikv_db::resp::{Args, OwnedArgs, Proto};
 use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
 

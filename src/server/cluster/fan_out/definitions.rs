@@ -10,19 +10,20 @@
 
 use super::coordinator::{ClusterCall, Completion, Continuation};
 use super::shard::step_job;
-use crate::budget::{Budget, BudgetLimits};
-use crate::command::table::Handler;
-use crate::command::task::Progress;
-use crate::command::{CmdError, Ctx};
-use crate::resp::Reply;
-use crate::search::Catalog;
-use crate::search::saved::SavedCatalog;
 use crate::server::Server;
-use crate::server::commands::cluster::DISABLED;
+use crate::server::commands::cluster::{DISABLED, topology_error};
+use aikv_cluster::byte_string::ByteString;
 use aikv_cluster::ids::ProposalId;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::topology::definitions::DefinitionChange;
+use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap};
 use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
+use aikv_db::budget::{Budget, BudgetLimits};
+use aikv_db::command::table::Handler;
+use aikv_db::command::task::Progress;
+use aikv_db::command::{CmdError, Ctx};
+use aikv_db::resp::Reply;
+use aikv_db::search::Catalog;
+use aikv_db::search::saved::SavedCatalog;
 use aikv_sys::log;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,8 +91,7 @@ impl Server {
         };
         let definitions = &cluster.topology().definitions;
         let (mut keyspace, mut catalog) = (self.new_temp_keyspace(), Catalog::default());
-        let before =
-            SavedCatalog::from_entries(definitions.entries()).ok_or_else(|| INVALID_ENTRY.to_owned());
+        let before = decode_catalog(definitions.entries()).ok_or_else(|| INVALID_ENTRY.to_owned());
         before
             .and_then(|before| before.install(&mut catalog, &mut keyspace, &self.config))
             .map_err(|error| CmdError::text(format!("ERR {error}")))?;
@@ -103,8 +103,11 @@ impl Server {
         if catalog.iter().any(|entry| entry.schema().idle_timeout_s.is_some()) {
             return Err(TEMPORARY);
         }
-        let after = SavedCatalog::definitions_of(&catalog).to_entries();
-        let change = (after != *definitions.entries()).then(|| definitions.change_to(after)).transpose()?;
+        let after = encode_catalog(&SavedCatalog::definitions_of(&catalog));
+        let change = (after != *definitions.entries())
+            .then(|| definitions.change_to(after))
+            .transpose()
+            .map_err(topology_error)?;
         Ok(Draft { reply: reply.take(), change })
     }
 
@@ -135,7 +138,7 @@ impl Server {
             Err(TopologyError::DefinitionsChanged) if conflicts < MAX_CONFLICTS => {
                 self.resume_definition_change(call, conflicts + 1)
             }
-            Err(error) => self.complete_call(&call, Completion::Error(error.clone().into())),
+            Err(error) => self.complete_call(&call, Completion::Error(topology_error(error.clone()))),
         }
     }
 
@@ -153,7 +156,7 @@ impl Server {
         let is_sharded = self.is_sharded();
         let Some(cluster) = self.cluster.as_mut().filter(|_| is_sharded) else { return };
         let topology = Arc::clone(cluster.topology());
-        let wanted = SavedCatalog::from_entries(topology.definitions.entries());
+        let wanted = decode_catalog(topology.definitions.entries());
         cluster.definitions.applied = Some(topology);
         let result = wanted
             .ok_or_else(|| INVALID_ENTRY.to_owned())
@@ -164,4 +167,12 @@ impl Server {
             log::error!("{error}. Queries fail on this node; check that all nodes run the same release");
         }
     }
+}
+
+fn encode_catalog(catalog: &SavedCatalog) -> DefinitionMap {
+    catalog.to_entries().map(|(name, contents)| (ByteString(name), ByteString(contents))).collect()
+}
+
+fn decode_catalog(entries: &DefinitionMap) -> Option<SavedCatalog> {
+    SavedCatalog::from_entries(entries.iter().map(|(name, contents)| (&*name.0, &*contents.0)))
 }

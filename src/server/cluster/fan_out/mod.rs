@@ -12,17 +12,18 @@ mod coordinator;
 pub(super) mod definitions;
 mod shard;
 
-use crate::client::{Client, ClientRole};
-use crate::command::CmdError;
-use crate::command::cluster_scope::ClusterScope;
-use crate::command::spec::Flags;
-use crate::command::table::Command;
 use crate::server::Server;
+use crate::server::commands::cluster::topology_error;
+use aikv_clients::client::{Client, ClientRole};
 use aikv_cluster::fan_out::{Body, FanOutMessage};
 use aikv_cluster::ids::{GatherId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::version::SEARCH_VERSION;
+use aikv_db::command::CmdError;
+use aikv_db::command::cluster_scope::ClusterScope;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
 use aikv_sys::clock::MonoMs;
 use coordinator::Coordination;
 use shard::ShardWork;
@@ -92,7 +93,7 @@ impl Server {
             _ if client.multi.is_some() || client.role == ClientRole::Script => return Err(CANNOT_WAIT),
             ClusterScope::Shards(_) | ClusterScope::Definitions { .. } => {}
         }
-        Ok(cluster.topology().check_version(SEARCH_VERSION)?)
+        cluster.topology().check_version(SEARCH_VERSION).map_err(topology_error)
     }
 
     /// Handles the queued messages and continues all requests. Called once per event loop iteration.

@@ -3,17 +3,6 @@
 //! the primary must serve the requested slots during the whole computation. Second, the primary must not send
 //! the part until all writes that the part depends on are committed.
 
-use crate::budget::Exceeded;
-use crate::command::cluster_scope::KeyFilter;
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::command::task::{Progress, TaskRun};
-use crate::command::{CmdError, Ctx, DataFn, Outcome};
-use crate::config::WriteAcks;
-use crate::propagation::ReplOffset;
-use crate::resp::byte_list::decode_list;
-use crate::resp::{OwnedArgs, Proto, Reply};
-use crate::search::CatalogEntry;
 use crate::server::Server;
 use aikv_cluster::byte_string::ByteString;
 use aikv_cluster::fan_out::{
@@ -21,6 +10,17 @@ use aikv_cluster::fan_out::{
 };
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::topology::slots_in;
+use aikv_config::WriteAcks;
+use aikv_db::budget::Exceeded;
+use aikv_db::command::cluster_scope::KeyFilter;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::command::task::{Progress, TaskRun};
+use aikv_db::command::{CmdError, Ctx, DataFn, Outcome};
+use aikv_db::propagation::ReplOffset;
+use aikv_db::resp::byte_list::decode_list;
+use aikv_db::resp::{OwnedArgs, Proto, Reply};
+use aikv_db::search::CatalogEntry;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use bytes::Bytes;

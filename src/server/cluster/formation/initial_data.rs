@@ -4,13 +4,13 @@
 //! The file is copied and verified before the node helps to create the cluster. This is necessary because a
 //! cluster whose first snapshot cannot be loaded would never elect a primary.
 
-use crate::rdb::read::{ChecksumMode, RejectReason};
-use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
-use crate::search::saved::SavedCatalog;
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
-use crate::value::{EncodingLimits, Entry};
 use aikv_cluster::wal;
+use aikv_db::search::saved::SavedCatalog;
+use aikv_db::value::{EncodingLimits, Entry};
+use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
+use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
 use aikv_sys::{file, log};
 use std::fs::File;
 use std::io;

@@ -1,18 +1,18 @@
 //! Answers probes from other nodes. Also checks the client commands that arrive before this node has a
 //! cluster.
 
-use crate::client::Client;
-use crate::command::error::CmdError;
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::resp::Args;
 use crate::server::Server;
 use crate::server::exec::admission::Rejection;
+use aikv_clients::client::Client;
 use aikv_cluster::formation::{JoinDecision, Membership, NodeProfile, ProbeRequest, ProbeResponse, Settings};
 use aikv_cluster::meet::MeetError;
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_db::command::error::CmdError;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::resp::Args;
 use aikv_sys::process;
 use std::sync::atomic::Ordering;
 

@@ -1,14 +1,14 @@
 //! Runs the handshake on the server that received `CLUSTER MEET`, and replies to the client.
 
 use super::MEET_TIMEOUT_MS;
-use crate::client::{BlockReason, Client, Clients};
-use crate::client_id::ClientId;
-use crate::config::PrimaryAddress;
 use crate::server::Server;
 use crate::server::cluster::bootstrap::random_hex;
 use crate::server::environment::{MeetExchange, NetOp, RemoteAddress};
+use aikv_clients::client::{BlockReason, Client, Clients};
 use aikv_cluster::meet::auth::Initiator;
 use aikv_cluster::meet::{MeetError, MeetRequest, MeetResponse, MeetStep};
+use aikv_config::PrimaryAddress;
+use aikv_db::client_id::ClientId;
 use aikv_sys::clock::MonoMs;
 
 /// Maximum number of handshakes in progress. Each can occupy a thread.

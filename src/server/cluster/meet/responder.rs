@@ -2,9 +2,9 @@
 //! has its own challenge and response; see [`aikv_cluster::meet::auth`].
 
 use super::MEET_TIMEOUT_MS;
-use crate::acl::{RuleContext, User};
-use crate::client::Client;
 use crate::server::Server;
+use aikv_clients::acl::{RuleContext, User};
+use aikv_clients::client::Client;
 use aikv_cluster::meet::auth::{Credential, NO_COMMON_CREDENTIAL, Responder, WRONG_SECRET, challenge_reply};
 use aikv_cluster::meet::{Introduction, MeetError, MeetRequest, MeetResponse};
 use aikv_sys::log;

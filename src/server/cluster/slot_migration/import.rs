@@ -1,15 +1,15 @@
 //! The target side of an atomic slot migration: applies the stream and proposes the cutover.
 
-use crate::client::{Client, ClientRole, Clients};
-use crate::propagation::ReplOffset;
-use crate::resp::QueryBuffer;
 use crate::server::Server;
 use crate::server::lifecycle::PauseReason;
+use aikv_clients::client::{Client, ClientRole, Clients};
 use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
+use aikv_db::propagation::ReplOffset;
+use aikv_db::resp::QueryBuffer;
 use aikv_sys::{alloc, log};
 
 /// An import is rejected if it would raise this node's memory usage above this percentage of `maxmemory`.

@@ -22,12 +22,12 @@ pub(crate) mod state;
 #[cfg(test)]
 mod tests;
 
-use crate::keyspace::change_log::KeyspaceChange;
-use crate::resp::OwnedArgs;
 use crate::server::Server;
 use aikv_cluster::ids::{MigrationId, ProposalId};
 use aikv_cluster::topology::slot_migration::SlotMigration;
 use aikv_cluster::topology::{TopologyChange, TopologyError};
+use aikv_db::keyspace::change_log::KeyspaceChange;
+use aikv_db::resp::OwnedArgs;
 use import::SlotImport;
 use state::SlotMigrationState;
 use std::sync::Arc;

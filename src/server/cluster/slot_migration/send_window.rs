@@ -1,7 +1,7 @@
 //! The byte stream of a slot export, with flow control and retransmission.
 
-use crate::propagation::ReplOffset;
-use crate::resp::push_request;
+use aikv_db::propagation::ReplOffset;
+use aikv_db::resp::push_request;
 use aikv_sys::clock::MonoMs;
 use bytes::{Buf, BytesMut};
 

@@ -3,13 +3,9 @@
 use super::export_state::CUTOVER_TIMEOUT_MS;
 use super::key_cursor::KeyCursor;
 use super::state::SlotExport;
-use crate::client::{ClientRole, Clients};
-use crate::config::{Config, WriteAcks};
-use crate::keyspace::HashedKey;
-use crate::propagation::{ReplOffset, SinkAck, SinkKind};
-use crate::resp::{QueryBuffer, push_request};
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
+use aikv_clients::client::{ClientRole, Clients};
 use aikv_cluster::ids::{MigrationId, ProposalId, ShardId, SlotRange, Term};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
@@ -20,6 +16,10 @@ use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{
     Cutover, ImportStatus, MigrationChunk, MigrationEndpoint, MigrationState, SlotMigration,
 };
+use aikv_config::{Config, WriteAcks};
+use aikv_db::keyspace::HashedKey;
+use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
+use aikv_db::resp::{QueryBuffer, push_request};
 use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};

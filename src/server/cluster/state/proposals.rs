@@ -1,7 +1,7 @@
 //! Proposal IDs, and the clients that wait for the result of a topology proposal.
 
-use crate::client_id::ClientId;
 use aikv_cluster::ids::ProposalId;
+use aikv_db::client_id::ClientId;
 use std::collections::BTreeMap;
 
 /// Allocates proposal IDs and tracks the clients that wait for a result.

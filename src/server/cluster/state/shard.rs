@@ -1,8 +1,8 @@
 //! This node's role in its shard, and its progress in the shard's Raft log.
 
-use crate::propagation::{ReplOffset, SinkId};
 use aikv_cluster::ids::{LogIndex, MemberId, ProposalId, Term};
 use aikv_cluster::raft_group::{ApplyTask, SnapshotSource};
+use aikv_db::propagation::{ReplOffset, SinkId};
 use aikv_sys::clock::MonoMs;
 use std::collections::VecDeque;
 

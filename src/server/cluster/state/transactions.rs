@@ -1,13 +1,13 @@
 //! Tracks the topology changes that a transaction makes, and holds its EXEC reply until the results of those
 //! changes are known.
 
-use crate::client_id::ClientId;
-use crate::command::error::CmdError;
-use crate::propagation::ReplOffset;
-use crate::resp::{Reply, ReplyMark};
 use aikv_cluster::ids::{ProposalId, Term};
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::wal::ResetMode;
+use aikv_db::client_id::ClientId;
+use aikv_db::command::error::CmdError;
+use aikv_db::propagation::ReplOffset;
+use aikv_db::resp::{Reply, ReplyMark};
 use std::collections::BTreeMap;
 
 const CANNOT_WAIT: CmdError = CmdError::new(

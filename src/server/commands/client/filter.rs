@@ -1,11 +1,11 @@
 //! The filters of CLIENT LIST and CLIENT KILL, including Valkey's additions.
 
-use crate::client::info::{ClientType, FLAG_CHARS};
-use crate::client::{AdmissionFlags, Client};
-use crate::client_id::ClientId;
-use crate::command::args::{ArgCursor, db_index, is_keyword};
-use crate::command::error::{self, CmdError};
 use crate::server::{Server, ServerCtx};
+use aikv_clients::client::info::{ClientType, FLAG_CHARS};
+use aikv_clients::client::{AdmissionFlags, Client};
+use aikv_db::client_id::ClientId;
+use aikv_db::command::args::{ArgCursor, db_index, is_keyword};
+use aikv_db::command::error::{self, CmdError};
 use aikv_sys::util::num;
 use std::collections::HashSet;
 use std::mem::discriminant;

@@ -4,16 +4,16 @@ pub(crate) mod filter;
 pub(crate) mod tracking;
 
 use super::connection::check_name;
-use crate::client::info::RunningCommand;
-use crate::client::{AdmissionFlags, Client, CloseMode, ReplyMode};
-use crate::client_id::{ClientId, ClientIndex};
-use crate::command::Outcome;
-use crate::command::args::{int, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::server::exec::blocking::UNBLOCKED;
 use crate::server::lifecycle::{Pause, PauseReason};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::info::RunningCommand;
+use aikv_clients::client::{AdmissionFlags, Client, CloseMode, ReplyMode};
+use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{int, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_sys::util::num;
 use filter::{ClientFilter, FilterCommand};
 

@@ -1,13 +1,13 @@
 //! The CLIENT subcommands for client-side caching: TRACKING, CACHING, TRACKINGINFO and GETREDIR. The state is
 //! in the `tracking` module, and invalidations are sent in `server::notify::tracking`.
 
-use crate::client_id::ClientId;
-use crate::command::Outcome;
-use crate::command::args::{ArgCursor, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::server::{ServerCtx, ServerHandler};
-use crate::tracking::{PrefixOverlap, Tracker, TrackingMode, TrackingOptions};
+use aikv_clients::tracking::{PrefixOverlap, Tracker, TrackingMode, TrackingOptions};
+use aikv_db::client_id::ClientId;
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{ArgCursor, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 
 const BASE_SPEC: Spec = Spec {
     flags: Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::KEEPS_CACHING),

@@ -2,18 +2,18 @@
 //! to this node's copy of the topology.
 
 use super::info::parse_slot;
-use super::{DISABLED, cluster_state};
-use crate::client::BlockReason;
-use crate::command::Outcome;
-use crate::command::args::is_keyword;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::config::PrimaryAddress;
+use super::{DISABLED, cluster_state, topology_error};
 use crate::server::ServerCtx;
+use aikv_clients::client::BlockReason;
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::meet::auth::{MAX_ARGUMENT_BYTES, MAX_REQUEST_BYTES};
 use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverWait};
 use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
 use aikv_cluster::wal::ResetMode;
+use aikv_config::PrimaryAddress;
+use aikv_db::command::Outcome;
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_sys::util::num;
 
 /// Switches a standalone server to cluster mode.
@@ -38,7 +38,7 @@ pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdRes
 /// Returns this node's shard. Fails if the node was removed with `CLUSTER FORGET`, because it then belongs to
 /// no shard and cannot change slots.
 fn my_shard(ctx: &ServerCtx<'_>) -> Result<ShardId, CmdError> {
-    Ok(cluster_state(ctx)?.shard_id().ok_or(TopologyError::NodeMoved)?)
+    cluster_state(ctx)?.shard_id().ok_or_else(|| topology_error(TopologyError::NodeMoved))
 }
 
 fn node_id_arg(ctx: &ServerCtx<'_>, index: usize) -> NodeId {
@@ -249,7 +249,7 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     // TAKEOVER is also allowed on a primary, because the operator may need TAKEOVER on that node to restore
     // the quorum of the metadata group.
     if cluster.is_primary() && !is_takeover {
-        return Err(TopologyError::AlreadyPrimary.into());
+        return Err(topology_error(TopologyError::AlreadyPrimary));
     }
     if cluster.has_failed_primary() && !is_forced && !is_takeover {
         return Err(CmdError::new("ERR Master is down or failed, please use CLUSTER FAILOVER FORCE"));

@@ -1,17 +1,17 @@
 //! CLUSTER subcommands that report nodes, shards, slots and the keys in a slot.
 
 use super::cluster_state;
-use crate::client::Client;
-use crate::command::Outcome;
-use crate::command::args;
-use crate::command::error::{CmdError, CmdResult};
-use crate::config::EndpointType;
-use crate::resp::Reply;
 use crate::server::cluster::state::ClusterState;
 use crate::server::{Server, ServerCtx};
+use aikv_clients::client::Client;
 use aikv_cluster::health::NodeReport;
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::topology::{ClusterNode, NodeAddress, Shard, Topology};
+use aikv_config::EndpointType;
+use aikv_db::command::Outcome;
+use aikv_db::command::args;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::resp::Reply;
 use aikv_sys::util::hash_slot::{self, SLOTS};
 use std::fmt::Write;
 use std::sync::atomic::Ordering;

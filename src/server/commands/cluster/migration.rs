@@ -3,15 +3,16 @@
 
 use super::cluster_state;
 use super::info::{format_id, parse_slot};
-use crate::client::ClientRole;
-use crate::command::Outcome;
-use crate::command::args::is_keyword;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::resp::Reply;
+use super::topology_error;
 use crate::server::ServerCtx;
+use aikv_clients::client::ClientRole;
 use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
 use aikv_cluster::topology::slot_migration::{MigrationEndpoint, MigrationState, SlotMigration};
 use aikv_cluster::topology::{Topology, TopologyChange, slots_in};
+use aikv_db::command::Outcome;
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::resp::Reply;
 use aikv_sys::util::num;
 
 const NOT_PRIMARY: CmdError = CmdError::new("ERR Slot migrations can only be started on a primary");
@@ -258,7 +259,7 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let change = TopologyChange::StartMigrations(vec![migration]);
     // The reply is the migration ID and is sent at once, so it cannot report that the proposal was rejected.
     // Therefore validate the change on a copy of the topology first.
-    topology.apply(topology.version + 1, &change)?;
+    topology.apply(topology.version + 1, &change).map_err(topology_error)?;
     if let Some(cluster) = &mut ctx.server.cluster {
         cluster.propose(change);
     }

@@ -17,13 +17,13 @@ mod slot_stats;
 
 pub(crate) use info::{info_text, parse_slot};
 
-use crate::client::AdmissionFlags;
-use crate::command::Outcome;
-use crate::command::error::{CmdError, CmdResult};
-use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
 use crate::server::cluster::state::ClusterState;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::AdmissionFlags;
 use aikv_cluster::topology::TopologyError;
+use aikv_db::command::Outcome;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
 
 const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
 const TOPOLOGY_READ: Flags = Flags::LOADING.with(Flags::STALE);
@@ -541,10 +541,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 
 pub(crate) const DISABLED: CmdError = CmdError::new("ERR This instance has cluster support disabled");
 
-impl From<TopologyError> for CmdError {
-    fn from(error: TopologyError) -> CmdError {
-        CmdError::text(error.to_string())
-    }
+pub(crate) fn topology_error(error: TopologyError) -> CmdError {
+    CmdError::text(error.to_string())
 }
 
 /// Returns the cluster state, or an error outside cluster mode.

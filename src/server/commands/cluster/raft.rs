@@ -1,14 +1,14 @@
 //! CLUSTER RAFT and INFO raft, which report the Raft groups.
 
 use super::cluster_state;
-use crate::command::Outcome;
-use crate::command::error::CmdResult;
 use crate::server::ServerCtx;
 use crate::server::cluster::state::ClusterState;
-use crate::stats::histogram::Durations;
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, node_name};
 use aikv_cluster::ids::GroupId;
 use aikv_cluster::topology::{FailureRisk, Topology};
+use aikv_db::command::Outcome;
+use aikv_db::command::error::CmdResult;
+use aikv_db::stats::histogram::Durations;
 use std::fmt::Display;
 use std::sync::atomic::Ordering;
 

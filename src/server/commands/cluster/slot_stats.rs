@@ -2,13 +2,13 @@
 
 use super::info::parse_slot;
 use super::sharded_state;
-use crate::command::Outcome;
-use crate::command::args::{ArgCursor, int_in, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::config::SlotStats;
-use crate::resp::Args;
 use crate::server::ServerCtx;
-use crate::stats::slots::SlotUsage;
+use aikv_config::SlotStats;
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{ArgCursor, int_in, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::resp::Args;
+use aikv_db::stats::slots::SlotUsage;
 use aikv_sys::util::hash_slot::SLOTS;
 
 const NO_METRIC: CmdError = CmdError::new("ERR Unrecognized sort metric for ORDERBY.");

@@ -1,20 +1,20 @@
 //! The DEBUG subcommands that inspect data, and DEBUG POPULATE. Inspection does not update access times or
 //! statistics, and it sees expired keys that have not been deleted yet.
 
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::{Outcome, args};
-use crate::config::Config;
-use crate::keyspace::{HashedKey, Keyspace, TtlUpdate};
-use crate::resp::{Proto, Reply};
 use crate::server::ServerCtx;
-use crate::value::digest::{self, Digest, DigestBuilder};
-use crate::value::{
-    DigitBuffer, Entry, ListpackValue, Object, ValueType, array, encoding, entry_type, hash, list,
-    module_type, set, stream, string, zset,
-};
 use aikv_collections::dict::{DictRef, DictStats};
 use aikv_collections::entry::Payload;
 use aikv_collections::quicklist::QuicklistNode;
+use aikv_config::Config;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::{Outcome, args};
+use aikv_db::keyspace::{HashedKey, Keyspace, TtlUpdate};
+use aikv_db::resp::{Proto, Reply};
+use aikv_db::value::digest::{self, Digest, DigestBuilder};
+use aikv_db::value::{
+    DigitBuffer, Entry, ListpackValue, Object, ValueType, array, encoding, entry_type, hash, list,
+    module_type, set, stream, string, zset,
+};
 use aikv_sys::alloc;
 use aikv_sys::log;
 use aikv_sys::util::digest::hex;
@@ -31,7 +31,7 @@ pub(crate) fn object(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let entry = find(ctx, 2).ok_or(error::NO_SUCH_KEY)?;
     let access = &ctx.server.keyspace.access;
     // An LFU counter holds no access time, so report an idle time of 0.
-    let idle = if access.policy == crate::keyspace::lru_lfu::AccessPolicy::Lru {
+    let idle = if access.policy == aikv_db::keyspace::lru_lfu::AccessPolicy::Lru {
         access.idle_seconds(entry.clock())
     } else {
         0
@@ -404,7 +404,7 @@ pub(crate) fn string_match_test(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub(crate) fn struct_size(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    use crate::client::Client;
+    use aikv_clients::client::Client;
     let text = format!(
         "bits:64 entry:{} client:{} server:{} ",
         size_of::<Entry>(),

@@ -4,10 +4,10 @@
 pub(crate) mod inspect;
 pub(crate) mod persistence;
 
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec};
-use crate::command::{Outcome, args};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::{Outcome, args};
 use aikv_sys::log;
 use aikv_sys::util::{memsize, num};
 use std::ops::RangeInclusive;
@@ -262,7 +262,7 @@ fn reply_buffer(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if args::is_keyword(setting, "peak-reset-time") {
         ctx.server.config.debug.reply_peak_reset_ms = match value {
             _ if args::is_keyword(value, "never") => None,
-            _ if args::is_keyword(value, "reset") => Some(crate::config::REPLY_PEAK_RESET_MS),
+            _ if args::is_keyword(value, "reset") => Some(aikv_config::REPLY_PEAK_RESET_MS),
             _ => Some(args::int(value)?.max(0) as u64),
         };
     } else if args::is_keyword(setting, "resizing") {
@@ -337,7 +337,7 @@ pub(super) const NO_RELOAD_IN_CLUSTER: CmdError =
     CmdError::new("ERR Reloading the dataset is not allowed in cluster mode");
 
 fn load_aof(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    use crate::client::BlockReason;
+    use aikv_clients::client::BlockReason;
     if ctx.server.cluster.is_some() {
         return Err(NO_RELOAD_IN_CLUSTER);
     }

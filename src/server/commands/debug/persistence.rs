@@ -1,15 +1,15 @@
 //! The persistence subcommands of `DEBUG`: `RELOAD`, `DISK-FAULT` and `SNAPSHOT`.
 
 use super::NO_RELOAD_IN_CLUSTER;
-use crate::command::args::{self, ArgCursor, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::{Outcome, Propagate};
-use crate::keyspace::Db;
-use crate::keyspace::snapshot::Barrier;
-use crate::persistence::Persistence;
-use crate::persistence::rdb::load::DuplicateKeyPolicy;
 use crate::server::ServerCtx;
 use crate::server::exec::admission::LOADING;
+use aikv_db::command::args::{self, ArgCursor, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::{Outcome, Propagate};
+use aikv_db::keyspace::Db;
+use aikv_db::keyspace::snapshot::Barrier;
+use aikv_persistence::persistence::Persistence;
+use aikv_persistence::persistence::rdb::load::DuplicateKeyPolicy;
 use aikv_sys::file::{DiskFault, FileOperation};
 use aikv_sys::log;
 

@@ -1,16 +1,16 @@
 //! The HOTKEYS command, which finds the keys that use the most CPU time and network traffic during a tracking
 //! session.
 
-use crate::command::Outcome;
-use crate::command::args::{ArgCursor, int_in};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec};
-use crate::resp::Reply;
 use crate::server::cluster::state::ClusterState;
 use crate::server::commands::cluster::parse_slot;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::stats::hotkeys::{CpuTime, HotkeysOptions};
-use crate::stats::top_k::WeightedKey;
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{ArgCursor, int_in};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::resp::Reply;
+use aikv_db::stats::hotkeys::{CpuTime, HotkeysOptions};
+use aikv_db::stats::top_k::WeightedKey;
 use aikv_sys::process;
 use aikv_sys::util::hash_slot::SLOTS;
 

@@ -1,24 +1,24 @@
 //! The INFO command, with one function per section. Field names follow Redis. A field for which AiKv has no
 //! meaningful value is omitted or reported as a constant.
 
-use crate::client::limits::BufferSizes;
-use crate::client::{BlockReason, Client};
-use crate::command::Outcome;
-use crate::command::error::CmdResult;
-use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::config::PrimaryAddress;
-use crate::persistence::child::ChildKind;
-use crate::pubsub::SubscriptionKind;
-use crate::replication::Failover;
-use crate::replication::primary_link::LinkState;
-use crate::replication::replicas::ReplicaState;
-use crate::search::CatalogEntry;
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::{Server, ServerCtx, ServerHandler};
-use crate::stats::IoThreadStats;
-use crate::value::MODULES;
-use crate::value::module_type::Module;
+use aikv_clients::client::limits::BufferSizes;
+use aikv_clients::client::{BlockReason, Client};
+use aikv_clients::pubsub::SubscriptionKind;
+use aikv_config::PrimaryAddress;
+use aikv_db::command::Outcome;
+use aikv_db::command::error::CmdResult;
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::search::CatalogEntry;
+use aikv_db::stats::IoThreadStats;
+use aikv_db::value::MODULES;
+use aikv_db::value::module_type::Module;
+use aikv_persistence::persistence::child::ChildKind;
+use aikv_persistence::replication::Failover;
+use aikv_persistence::replication::primary_link::LinkState;
+use aikv_persistence::replication::replicas::ReplicaState;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::version::AIKV_VERSION;
 use aikv_sys::{alloc, process};
@@ -262,7 +262,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("used_memory_functions", functions_bytes);
     f.size("used_memory_scripts", scripts_bytes + functions_bytes);
     f.size("maxmemory", s.config.maxmemory);
-    f.add("maxmemory_policy", crate::config::Choice::name(s.config.maxmemory_policy));
+    f.add("maxmemory_policy", aikv_config::Choice::name(s.config.maxmemory_policy));
     let (fragmented, allocated) = (m.allocator.fragmented as u64, m.allocator.allocated as u64);
     ratios(allocated + fragmented, allocated, "allocator_frag", f);
     ratios(m.allocator.resident as u64, m.allocator.active as u64, "allocator_rss", f);
@@ -384,7 +384,7 @@ fn loading(s: &Server, f: &mut Fields) {
 
 fn aof(s: &Server, f: &mut Fields) {
     let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
-    let on = aof.state() != crate::persistence::AofState::Off;
+    let on = aof.state() != aikv_persistence::persistence::AofState::Off;
     let ok = |ok: bool| if ok { "ok" } else { "err" };
     f.add("aof_enabled", u8::from(s.has_append_only_log()));
     f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));

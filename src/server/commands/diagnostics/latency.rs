@@ -1,11 +1,11 @@
 //! LATENCY: the spikes that the latency monitor recorded, and the histograms of commands.
 
-use crate::command::Outcome;
-use crate::command::error::{CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec};
-use crate::command::table::Command;
 use crate::server::{Server, ServerCtx, ServerHandler};
-use crate::stats::latency::LatencySeries;
+use aikv_db::command::Outcome;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::table::Command;
+use aikv_db::stats::latency::LatencySeries;
 use aikv_sys::util::text::lowercase;
 use std::fmt::Write;
 
@@ -250,7 +250,7 @@ fn commands_named(server: &Server, name: &[u8]) -> Vec<&'static Command> {
         let Some(command) = server.table.get(name) else { return Vec::new() };
         return std::iter::once(command).chain(command.subcommands.iter().map(|(_, c)| *c)).collect();
     };
-    let found = server.table.get(container).and_then(|c| crate::command::table::subcommand(c, sub));
+    let found = server.table.get(container).and_then(|c| aikv_db::command::table::subcommand(c, sub));
     found.into_iter().collect()
 }
 

@@ -1,12 +1,12 @@
 //! MEMORY: USAGE, STATS, DOCTOR, PURGE, MALLOC-STATS.
 
 use super::info::{backlog_bytes, replica_bytes};
-use crate::command::Outcome;
-use crate::command::args::ArgCursor;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec, access, key};
-use crate::keyspace::HashedKey;
 use crate::server::{Server, ServerCtx, ServerHandler};
+use aikv_db::command::Outcome;
+use aikv_db::command::args::ArgCursor;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec, access, key};
+use aikv_db::keyspace::HashedKey;
 use aikv_sys::alloc;
 
 /// Builds the spec of a MEMORY subcommand.
@@ -86,7 +86,7 @@ fn usage(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
     }
     let found = ctx.server.keyspace.peek(ctx.client.db, HashedKey::new(ctx.args.get(2)));
-    match found.map(|entry| crate::value::memory_bytes(&entry) + TABLE_BYTES_PER_KEY) {
+    match found.map(|entry| aikv_db::value::memory_bytes(&entry) + TABLE_BYTES_PER_KEY) {
         Some(bytes) => ctx.client.reply.len_int(bytes),
         None => ctx.client.reply.null(),
     }

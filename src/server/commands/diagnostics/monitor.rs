@@ -1,10 +1,10 @@
 //! The MONITOR command. The lines are formatted and delivered in `server::notify::monitor`.
 
-use crate::client::ClientRole;
-use crate::command::Outcome;
-use crate::command::error::{CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::ClientRole;
+use aikv_db::command::Outcome;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec};
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {

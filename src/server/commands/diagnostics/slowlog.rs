@@ -1,12 +1,12 @@
 //! SLOWLOG, and Valkey's COMMANDLOG, which adds logs of large requests and large replies.
 
-use crate::command::Outcome;
-use crate::command::args::is_keyword;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec};
-use crate::resp::Args;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::stats::{SlowLog, Stats};
+use aikv_db::command::Outcome;
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::resp::Args;
+use aikv_db::stats::{SlowLog, Stats};
 use aikv_sys::util::num;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::LOADING).with(Flags::STALE);

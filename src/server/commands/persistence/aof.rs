@@ -1,14 +1,14 @@
 //! `BGREWRITEAOF` and `WAITAOF`.
 
-use crate::client::{AckWait, AckWaitKind, BlockReason};
-use crate::command::args::ArgCursor;
-use crate::command::error::{CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::command::{Outcome, args};
-use crate::persistence::{Persistence, RewriteStatus};
 use crate::server::commands::replication::parse_wait_deadline;
 use crate::server::persistence::rewrite_status_reply;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::{AckWait, AckWaitKind, BlockReason};
+use aikv_db::command::args::ArgCursor;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::{Outcome, args};
+use aikv_persistence::persistence::{Persistence, RewriteStatus};
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
@@ -68,7 +68,7 @@ fn waitaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     let replicas = match args::int(cursor.take()?)? {
         n @ 0.. => n as u64,
-        _ => return Err(crate::command::error::OUT_OF_RANGE_POSITIVE),
+        _ => return Err(aikv_db::command::error::OUT_OF_RANGE_POSITIVE),
     };
     let timeout = cursor.take()?;
     let deadline = parse_wait_deadline(timeout, ctx)?;

@@ -1,10 +1,10 @@
 //! The `BACKUP` subcommands. `persistence::backup` describes the mechanism.
 
-use crate::command::Outcome;
-use crate::command::error::{CmdError, CmdResult};
-use crate::command::spec::{Flags, SPEC, Spec};
-use crate::persistence::Persistence;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_db::command::Outcome;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_persistence::persistence::Persistence;
 
 const BACKUP: Spec =
     Spec { flags: Flags::ADMIN.with(Flags::NOSCRIPT), group: "server", since: "8.10.0", arity: 2, ..SPEC };

@@ -1,12 +1,12 @@
 //! SAVE, BGSAVE and LASTSAVE.
 
-use crate::command::args::ArgCursor;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::command::{Outcome, Propagate};
-use crate::persistence::Persistence;
-use crate::persistence::child::{ChildKind, error_text};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_db::command::args::ArgCursor;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::{Outcome, Propagate};
+use aikv_persistence::persistence::Persistence;
+use aikv_persistence::persistence::child::{ChildKind, error_text};
 
 const SAVE_FLAGS: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING);
 

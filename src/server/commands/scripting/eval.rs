@@ -1,16 +1,16 @@
 //! EVAL, EVALSHA, their read-only variants and the SCRIPT subcommands. Execution is in `server::scripting`,
 //! and compiled scripts are stored in `ScriptCache`.
 
-use crate::client::DebugMode;
-use crate::command::Outcome;
-use crate::command::args::{self, is_keyword};
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access};
-use crate::command::table::ScriptSource;
 use crate::scripting::ScriptTarget;
 use crate::scripting::cache::{ScriptId, ScriptOrigin};
 use crate::server::scripting::NOT_ALLOWED;
 use crate::server::{Server, ServerCtx, ServerHandler};
+use aikv_clients::client::DebugMode;
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{self, is_keyword};
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access};
+use aikv_db::command::table::ScriptSource;
 
 /// Flags shared by all commands that run scripts.
 const EVAL_FLAGS: Flags = Flags::NOSCRIPT

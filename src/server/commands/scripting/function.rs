@@ -1,18 +1,18 @@
 //! FCALL, FCALL_RO and the FUNCTION subcommands. Libraries are stored in [`Functions`].
 
 use super::eval::{EVAL_RO_SPEC, EVAL_SPEC, ScriptMode, feed_monitors_early, flush_is_async, key_count};
-use crate::client::{Client, ClientRole};
-use crate::client_id::ClientIndex;
-use crate::command::args::is_keyword;
-use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::command::table::ScriptSource;
-use crate::command::{Outcome, Propagate};
-use crate::rdb::{Compression, dump};
-use crate::resp::Reply;
 use crate::scripting::ScriptTarget;
 use crate::scripting::functions::{FunctionInfo, Functions, Library, RestorePolicy};
 use crate::server::{Server, ServerCtx, ServerHandler};
+use aikv_clients::client::{Client, ClientRole};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::table::ScriptSource;
+use aikv_db::command::{Outcome, Propagate};
+use aikv_db::resp::Reply;
+use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::util::glob::{self, Case};
 
 const USAGE: &str = "function numkeys [key [key ...]] [arg [arg ...]]";

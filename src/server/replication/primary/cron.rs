@@ -1,12 +1,12 @@
 //! The primary's periodic tasks: pinging replicas, handling slow or unresponsive ones, and freeing the
 //! backlog.
 
-use crate::aof::catch_up::AofCatchUp;
-use crate::client::CloseMode;
-use crate::client_id::ClientId;
-use crate::propagation::SinkAck;
-use crate::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use crate::server::Server;
+use aikv_clients::client::CloseMode;
+use aikv_db::client_id::ClientId;
+use aikv_db::propagation::SinkAck;
+use aikv_persistence::aof::catch_up::AofCatchUp;
+use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 

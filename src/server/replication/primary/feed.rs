@@ -5,14 +5,14 @@
 //! the same stream bytes.
 
 use super::full_resync::StreamStart;
-use crate::aof::catch_up::AofCatchUp;
-use crate::client::Client;
-use crate::client_id::ClientId;
-use crate::config::Appendfsync;
-use crate::persistence::Aof;
-use crate::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkKind};
-use crate::replication::replicas::{Replica, ReplicaState};
 use crate::server::Server;
+use aikv_clients::client::Client;
+use aikv_config::Appendfsync;
+use aikv_db::client_id::ClientId;
+use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkKind};
+use aikv_persistence::aof::catch_up::AofCatchUp;
+use aikv_persistence::persistence::Aof;
+use aikv_persistence::replication::replicas::{Replica, ReplicaState};
 use aikv_sys::log;
 use bytes::Bytes;
 use std::fs::File;

@@ -3,16 +3,16 @@
 
 use super::feed::OUTPUT_HIGH_WATER_BYTES;
 use super::new_repl_id;
-use crate::client::CloseMode;
-use crate::client_id::ClientId;
-use crate::persistence::Persistence;
-use crate::persistence::child::ChildKind;
-use crate::propagation::{ReplOffset, SinkKind};
-use crate::rdb::RdbContent;
-use crate::replication::rdb_pipe::{PipeRead, RdbPipe};
-use crate::replication::replicas::{RdbTarget, Replica, ReplicaState, SyncFilter};
 use crate::server::Server;
 use crate::server::environment::NetOp;
+use aikv_clients::client::CloseMode;
+use aikv_db::client_id::ClientId;
+use aikv_db::propagation::{ReplOffset, SinkKind};
+use aikv_persistence::persistence::Persistence;
+use aikv_persistence::persistence::child::ChildKind;
+use aikv_persistence::rdb::RdbContent;
+use aikv_persistence::replication::rdb_pipe::{PipeRead, RdbPipe};
+use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState, SyncFilter};
 use aikv_sys::file;
 use aikv_sys::log;
 use std::fs::File;

@@ -1,12 +1,12 @@
 //! Serves `PSYNC` and `SYNC`: turns a client into a replica and chooses between a partial and a full resync.
 
 use super::new_repl_id;
-use crate::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
-use crate::command::error::CmdError;
-use crate::propagation::{ReplIds, ReplOffset, SinkId, SinkKind};
-use crate::replication::replicas::{Replica, ReplicaState};
 use crate::server::Server;
 use crate::server::environment::NetOp;
+use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
+use aikv_db::command::error::CmdError;
+use aikv_db::propagation::{ReplIds, ReplOffset, SinkId, SinkKind};
+use aikv_persistence::replication::replicas::{Replica, ReplicaState};
 use aikv_sys::log;
 
 /// The error for `SYNC` or `PSYNC` while replies are unsent. The replica would mistake those replies for

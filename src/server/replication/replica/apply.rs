@@ -5,17 +5,17 @@
 //! chain has the same stream and offsets.
 
 use super::input::LinkStep;
-use crate::client::{AdmissionFlags, Client, ClientRole};
-use crate::command::Outcome;
-use crate::command::args::{db_index, is_keyword};
-use crate::command::error::DB_OUT_OF_RANGE;
-use crate::command::spec::Flags;
-use crate::command::table::Command;
-use crate::config::PropagationErrorBehavior;
-use crate::resp::request::RequestLimits;
-use crate::resp::{Args, QueryBuffer};
 use crate::server::Server;
 use crate::server::exec::state::ResolvedCommand;
+use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
+use aikv_config::PropagationErrorBehavior;
+use aikv_db::command::Outcome;
+use aikv_db::command::args::{db_index, is_keyword};
+use aikv_db::command::error::DB_OUT_OF_RANGE;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::resp::request::RequestLimits;
+use aikv_db::resp::{Args, QueryBuffer};
 use aikv_sys::log;
 
 impl Server {

@@ -4,19 +4,19 @@
 //! whether clients can read the old dataset in the meantime.
 
 use super::input::{LinkStep, take_line};
-use crate::client::Client;
-use crate::config::DisklessLoadMode;
-use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use crate::keyspace::{Db, ExpirePolicy, Keyspace, LazyFreeHandle};
-use crate::persistence::Persistence;
-use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
-use crate::propagation::{ReplId, ReplIds, ReplOffset};
-use crate::rdb::RdbLoadStatus;
-use crate::replication::primary_link::PrimaryLink;
-use crate::replication::rdb_receiver::{HeaderLine, RdbFraming, ReceiveProgress};
 use crate::server::Server;
 use crate::server::lifecycle::LoadSource;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
+use aikv_clients::client::Client;
+use aikv_config::DisklessLoadMode;
+use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use aikv_db::keyspace::{Db, ExpirePolicy, Keyspace, LazyFreeHandle};
+use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
+use aikv_persistence::persistence::Persistence;
+use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use aikv_persistence::rdb::RdbLoadStatus;
+use aikv_persistence::replication::primary_link::PrimaryLink;
+use aikv_persistence::replication::rdb_receiver::{HeaderLine, RdbFraming, ReceiveProgress};
 use aikv_sys::file;
 use aikv_sys::log;
 use aikv_sys::process;
@@ -342,7 +342,7 @@ impl Server {
         }
         link.mark_down(self.time.now.mono());
         if let Some(index) = link.client.take().and_then(|id| self.clients.index_of(id)) {
-            self.close_client(index, crate::client::CloseMode::Now);
+            self.close_client(index, aikv_clients::client::CloseMode::Now);
         }
         self.refresh_derived_state();
     }

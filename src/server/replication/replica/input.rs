@@ -1,12 +1,12 @@
 //! Dispatches the input from the primary according to the state of the link, and handles handshake replies.
 
-use crate::client::{AdmissionFlags, BlockReason, Client};
-use crate::persistence::Persistence;
-use crate::propagation::{ReplId, ReplIds};
-use crate::replication::handshake::HandshakeEvent;
-use crate::replication::primary_link::LinkState;
 use crate::server::Server;
 use crate::server::exec::request::BatchResult;
+use aikv_clients::client::{AdmissionFlags, BlockReason, Client};
+use aikv_db::propagation::{ReplId, ReplIds};
+use aikv_persistence::persistence::Persistence;
+use aikv_persistence::replication::handshake::HandshakeEvent;
+use aikv_persistence::replication::primary_link::LinkState;
 use aikv_sys::log;
 
 /// Length limit for a handshake reply or RDB header.

@@ -7,18 +7,18 @@ pub(crate) mod full_resync;
 mod input;
 
 use super::primary::new_repl_id;
-use crate::client::{BlockReason, Client, ClientRole, CloseMode, ConnInfo};
-use crate::client_id::{ClientId, ClientIndex};
-use crate::command::error::CmdError;
-use crate::config::PrimaryAddress;
-use crate::persistence::{AofState, Persistence};
-use crate::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset};
-use crate::replication::PrimaryLink;
-use crate::replication::handshake::HandshakeParams;
-use crate::replication::primary_link::{LinkState, RECONNECT_INTERVAL_MS};
 use crate::server::Server;
 use crate::server::environment::{NetOp, RemoteAddress};
 use crate::server::lifecycle::{Pause, PauseReason};
+use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode, ConnInfo};
+use aikv_config::PrimaryAddress;
+use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::command::error::CmdError;
+use aikv_db::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset};
+use aikv_persistence::persistence::{AofState, Persistence};
+use aikv_persistence::replication::PrimaryLink;
+use aikv_persistence::replication::handshake::HandshakeParams;
+use aikv_persistence::replication::primary_link::{LinkState, RECONNECT_INTERVAL_MS};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
@@ -314,7 +314,7 @@ impl Server {
             args.extend([&b"FACK"[..], synced.as_bytes()]);
         }
         let mut bytes = Vec::new();
-        crate::resp::push_request(&mut bytes, args.into_iter());
+        aikv_db::resp::push_request(&mut bytes, args.into_iter());
         bytes
     }
 

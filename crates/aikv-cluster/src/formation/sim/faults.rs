@@ -7,7 +7,7 @@ use aikv_sys::util::rng::Rng;
 
 /// The faults of one run. Each probability is in percent.
 pub(super) struct Faults {
-    pub end_us: u64,
+    pub(crate) end_us: u64,
     /// Probability of a crash or a pause in each tick.
     tick_percent: u64,
     /// Probability of a crash before and after each durable step.

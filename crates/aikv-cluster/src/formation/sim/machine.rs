@@ -16,13 +16,13 @@ pub(super) const PORT: u16 = 6379;
 #[derive(Default)]
 pub(super) struct Disk {
     /// Empty before the first start.
-    pub node_id: NodeId,
-    pub incarnation: u64,
-    pub plans: Vec<Plan>,
-    pub members: MemberFiles,
+    pub(crate) node_id: NodeId,
+    pub(crate) incarnation: u64,
+    pub(crate) plans: Vec<Plan>,
+    pub(crate) members: MemberFiles,
     /// The cluster to which the members belong.
-    pub cluster_id: Option<ClusterId>,
-    pub has_rdb_file: bool,
+    pub(crate) cluster_id: Option<ClusterId>,
+    pub(crate) has_rdb_file: bool,
 }
 
 impl Disk {
@@ -45,28 +45,28 @@ pub(super) enum Role {
 
 /// A round of probes in progress.
 pub(super) struct OpenRound {
-    pub request: ProbeRequest,
-    pub unprobed_hosts: Vec<String>,
-    pub replies: Vec<SeedReply>,
+    pub(crate) request: ProbeRequest,
+    pub(crate) unprobed_hosts: Vec<String>,
+    pub(crate) replies: Vec<SeedReply>,
 }
 
 pub(super) struct Process {
-    pub role: Role,
-    pub started_us: u64,
-    pub round: Option<OpenRound>,
-    pub next_round_us: u64,
+    pub(crate) role: Role,
+    pub(crate) started_us: u64,
+    pub(crate) round: Option<OpenRound>,
+    pub(crate) next_round_us: u64,
     /// The process does nothing until this time.
-    pub paused_until_us: u64,
+    pub(crate) paused_until_us: u64,
 }
 
 pub(super) struct Machine {
-    pub name: String,
-    pub zone: String,
-    pub host: String,
-    pub disk: Disk,
+    pub(crate) name: String,
+    pub(crate) zone: String,
+    pub(crate) host: String,
+    pub(crate) disk: Disk,
     /// `None` while the machine is down.
-    pub process: Option<Process>,
-    pub boot_us: u64,
+    pub(crate) process: Option<Process>,
+    pub(crate) boot_us: u64,
 }
 
 impl Machine {

@@ -27,25 +27,25 @@ enum DiskJob {
 
 /// A write that a shard has committed.
 pub(super) struct AcceptedWrite {
-    pub cluster_id: ClusterId,
-    pub shard_id: ShardId,
+    pub(crate) cluster_id: ClusterId,
+    pub(crate) shard_id: ShardId,
 }
 
 pub(super) struct Member {
     node_id: NodeId,
-    pub raft: MultiRaft,
-    pub status: SharedRaftStatus,
+    pub(crate) raft: MultiRaft,
+    pub(crate) status: SharedRaftStatus,
     /// The main thread's copy of the topology.
-    pub topology: Arc<Topology>,
+    pub(crate) topology: Arc<Topology>,
     /// The hosts at which probes have found other nodes.
-    pub found_at: BTreeMap<NodeId, String>,
+    pub(crate) found_at: BTreeMap<NodeId, String>,
     ready: MultiRaftReady,
     disk_jobs: VecDeque<DiskJob>,
     primary_term: Option<Term>,
     applied_index: LogIndex,
     written_offset: u64,
     /// Writes that have committed since the simulator last took them.
-    pub accepted_writes: Vec<AcceptedWrite>,
+    pub(crate) accepted_writes: Vec<AcceptedWrite>,
 }
 
 impl Member {

@@ -60,7 +60,7 @@ impl Topology {
     /// nodes, every zone gets one voter before any zone gets a second, and likewise for hosts and subnets.
     /// Remaining ties go to the oldest node. If one zone would hold a majority of the voters, the count is
     /// reduced, provided that a smaller count avoids such a majority.
-    pub fn meta_voters(&self) -> Vec<MemberId> {
+    pub(crate) fn meta_voters(&self) -> Vec<MemberId> {
         let sites = self.sites();
         let mut ranked: Vec<(usize, &Site<'_>)> = sites.iter().map(|site| (0, site)).collect();
         ranked
@@ -83,7 +83,7 @@ impl Topology {
     /// that they replace are removed. `new_member_id` is the ID for a new witness.
     ///
     /// This runs on the Raft thread four times per second, so it must be cheap.
-    pub fn next_placement_change(&self, new_member_id: MemberId) -> Option<TopologyChange> {
+    pub(crate) fn next_placement_change(&self, new_member_id: MemberId) -> Option<TopologyChange> {
         let planner = WitnessPlanner::new(self);
         self.shards.iter().find_map(|(&shard_id, shard)| {
             let mut planned = planner.plan(shard);
@@ -99,7 +99,7 @@ impl Topology {
 
     /// Returns the node that should become the shard's next witness. Returns `None` if the shard needs
     /// neither an additional witness nor a better placed one, or if no node qualifies.
-    pub fn next_witness(&self, shard: &Shard) -> Option<&NodeId> {
+    pub(crate) fn next_witness(&self, shard: &Shard) -> Option<&NodeId> {
         first_missing(&WitnessPlanner::new(self).plan(shard), shard)
     }
 
@@ -111,7 +111,7 @@ impl Topology {
     /// Returns the data members of a shard that should vote. All healthy members vote. If fewer than two are
     /// healthy, failed members bring the count up to two. The other failed members become learners, so that
     /// the remaining voters can tolerate another failure.
-    pub fn data_voters(&self, shard: &Shard) -> Vec<MemberId> {
+    pub(crate) fn data_voters(&self, shard: &Shard) -> Vec<MemberId> {
         let mut members: Vec<_> =
             shard.members.iter().map(|(id, node_id)| (self.is_failed(node_id), *id)).collect();
         members.sort_unstable();

@@ -1,0 +1,375 @@
+//! Access control lists: users, their permissions and the ACL log. Rule syntax and error texts follow Redis
+//! 7.4. The caller reads and writes ACL files; this module only parses and formats their text.
+
+mod catalog;
+mod foreign;
+mod log;
+mod replicated;
+mod save;
+mod selector;
+#[cfg(test)]
+mod tests;
+mod user;
+
+pub use catalog::CommandCatalog;
+pub use log::{AclLog, DenialContext, DenialEvent, DenialReason};
+pub use replicated::{ReplicatedUsers, StoredUsers};
+pub use selector::Selector;
+pub use user::{RuleContext, User};
+
+use aikv_sys::util::quote::split_args;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+/// The user that a new connection starts as.
+pub const DEFAULT_USER: &[u8] = b"default";
+
+/// The result of a failed permission check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Denial {
+    pub reason: DenialReason,
+    /// Argument index of the denied key or channel, or 0 if the command itself is denied.
+    pub index: usize,
+}
+
+/// The reason why one ACL rule is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RuleError {
+    /// Unknown command or category.
+    Unknown,
+    Syntax,
+    /// A key pattern follows `allkeys`.
+    AfterAllKeys,
+    /// A channel pattern follows `allchannels`.
+    AfterAllChannels,
+    /// The password to remove does not exist.
+    NoSuchPassword,
+    /// A password hash is not 64 lowercase hex digits.
+    InvalidHash,
+    /// A first-argument rule on a subcommand, such as `+config|get|x`.
+    FirstArgOfSubcommand,
+    /// One of Valkey's rules that limit a user to some databases.
+    DatabaseRestriction,
+}
+
+impl fmt::Display for RuleError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            RuleError::Unknown => "Unknown command or category name in ACL",
+            RuleError::Syntax => "Syntax error",
+            RuleError::AfterAllKeys => {
+                "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have \
+                 any effect. Try 'resetkeys' to start with an empty list of patterns"
+            }
+            RuleError::AfterAllChannels => {
+                "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not \
+                 have any effect. Try 'resetchannels' to start with an empty list of channels"
+            }
+            RuleError::NoSuchPassword => "The password you are trying to remove from the user does not exist",
+            RuleError::InvalidHash => {
+                "The password hash must be exactly 64 characters and contain only lowercase hexadecimal \
+                 characters"
+            }
+            RuleError::FirstArgOfSubcommand => "Allowing first-arg of a subcommand is not supported",
+            RuleError::DatabaseRestriction => {
+                "AiKv cannot limit a user to some databases. Use key patterns instead, or replace the rule \
+                 with 'alldbs' to allow all databases"
+            }
+        })
+    }
+}
+
+/// The reason why a list of ACL rules was rejected. The user is left unchanged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RuleListError {
+    /// The selector that starts with this argument has no closing parenthesis.
+    Unmatched(Vec<u8>),
+    /// The invalid rule and its error.
+    Rule(Vec<u8>, RuleError),
+}
+
+/// Users by name.
+pub type Users = BTreeMap<Vec<u8>, Arc<User>>;
+
+/// The server's ACL state: users, the command catalog and the ACL log.
+pub struct Acl {
+    users: Users,
+    /// The users from the configuration or the ACL file, without later changes.
+    configured: Users,
+    /// The users that were changed on the service port (the client port that makes a cluster look like one
+    /// standalone server). `users` already includes these changes.
+    pub replicated: ReplicatedUsers,
+    pub stored: StoredUsers,
+    catalog: CommandCatalog,
+    /// Recent denials, for ACL LOG.
+    pub log: AclLog,
+}
+
+impl Acl {
+    /// Creates the state with only the `default` user, which has all permissions and no password.
+    pub fn new(catalog: CommandCatalog) -> Acl {
+        let mut acl = Acl {
+            users: Users::new(),
+            configured: Users::new(),
+            replicated: ReplicatedUsers::default(),
+            stored: StoredUsers::Current,
+            catalog,
+            log: AclLog::default(),
+        };
+        let user = acl.unrestricted_default_user();
+        acl.users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
+        acl
+    }
+
+    fn rule_context(&self, all_channels: bool) -> RuleContext<'_> {
+        RuleContext { catalog: &self.catalog, all_channels }
+    }
+
+    fn unrestricted_default_user(&self) -> User {
+        let rules = self.rule_context(false);
+        let mut user = User::new(DEFAULT_USER, rules);
+        for rule in ["+@all", "~*", "&*", "on", "nopass"] {
+            user.apply(rule.as_bytes(), rules).expect("the default user's rules are valid");
+        }
+        user
+    }
+
+    pub fn catalog(&self) -> &CommandCatalog {
+        &self.catalog
+    }
+
+    pub fn users(&self) -> &Users {
+        &self.users
+    }
+
+    pub fn user(&self, name: &[u8]) -> Option<&Arc<User>> {
+        self.users.get(name)
+    }
+
+    pub fn default_user(&self) -> &Arc<User> {
+        &self.users[DEFAULT_USER]
+    }
+
+    /// Returns true if the default user has a password or is disabled, so that new connections must
+    /// authenticate.
+    pub fn must_authenticate(&self) -> bool {
+        let default = self.default_user();
+        !default.nopass || !default.enabled
+    }
+
+    /// Returns the user if it is enabled and the password matches.
+    pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
+        self.users.get(name).filter(|user| user.check_password(password))
+    }
+
+    /// Applies the rules in `args` to a copy of the named user and returns the copy. If there is no such
+    /// user, starts from a new one. The stored user is not modified.
+    pub fn user_with_rules(
+        &self,
+        name: &[u8],
+        args: &[&[u8]],
+        all_channels: bool,
+    ) -> Result<User, RuleListError> {
+        let rules = self.rule_context(all_channels);
+        let mut user = self.users.get(name).map_or_else(|| User::new(name, rules), |u| User::clone(u));
+        for rule in merge_selector_args(args).map_err(|at| RuleListError::Unmatched(args[at].to_vec()))? {
+            user.apply(&rule, rules).map_err(|error| RuleListError::Rule(rule, error))?;
+        }
+        Ok(user)
+    }
+
+    /// Stores a user, replacing any user of the same name.
+    pub fn replace(&mut self, user: User) -> Arc<User> {
+        let user = Arc::new(user);
+        self.users.insert(user.name.clone(), user.clone());
+        user
+    }
+
+    /// Replaces all users. If `users` has no default user, adds one that has all permissions and uses
+    /// `password` as its password.
+    pub fn replace_all(&mut self, users: Users, password: &[u8]) {
+        self.users = self.with_default_user(users, password);
+    }
+
+    /// Returns `users` with the default user that [`Acl::replace_all`] would add.
+    pub fn with_default_user(&self, mut users: Users, password: &[u8]) -> Users {
+        if !users.contains_key(DEFAULT_USER) {
+            let user = self.with_password(self.unrestricted_default_user(), password);
+            users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
+        }
+        users
+    }
+
+    /// Removes a user and returns true if it existed.
+    ///
+    /// # Panics
+    /// Panics if `name` is the default user.
+    pub fn remove(&mut self, name: &[u8]) -> bool {
+        assert_ne!(name, DEFAULT_USER, "the default user cannot be removed");
+        self.users.remove(name).is_some()
+    }
+
+    /// Returns a copy of the default user with `password` as its only password, or with `nopass` if
+    /// `password` is empty. Implements `requirepass`.
+    pub fn default_with_password(&self, password: &[u8]) -> User {
+        self.with_password(User::clone(self.default_user()), password)
+    }
+
+    fn with_password(&self, mut user: User, password: &[u8]) -> User {
+        let rules = self.rule_context(false);
+        let rule = if password.is_empty() { b"nopass".to_vec() } else { [b">", password].concat() };
+        for rule in [b"resetpass", rule.as_slice()] {
+            user.apply(rule, rules).expect("password rules are always valid");
+        }
+        user
+    }
+
+    /// Returns one `user <name> <rules>` line per user, in the format of ACL files.
+    pub fn lines(&self) -> Vec<Vec<u8>> {
+        let line = |u: &Arc<User>| [b"user ", u.name.as_slice(), b" ", &u.describe()].concat();
+        self.users.values().map(line).collect()
+    }
+
+    /// Adds the users declared by `user` directives. Each line holds a name followed by rules.
+    pub fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), String> {
+        let mut seen: Vec<Vec<u8>> = Vec::new();
+        for line in lines {
+            let args = split_args(line.as_bytes()).unwrap_or_default();
+            let [name, rules @ ..] = args.as_slice() else { return Err("user: missing name".into()) };
+            let display_name = String::from_utf8_lossy(name);
+            if has_spaces(name) {
+                return Err("Spaces not allowed in ACL usernames".into());
+            }
+            if seen.contains(name) {
+                return Err(format!("Error in user declaration '{display_name}': {DUPLICATE_USER}"));
+            }
+            seen.push(name.clone());
+            let mut args: Vec<&[u8]> = if name == DEFAULT_USER { vec![b"reset"] } else { Vec::new() };
+            args.extend(rules.iter().map(Vec::as_slice));
+            let user = self.user_with_rules(name, &args, all_channels).map_err(|error| match error {
+                RuleListError::Unmatched(arg) => {
+                    let arg = String::from_utf8_lossy(&arg);
+                    format!("Unmatched parenthesis in acl selector starting at '{arg}'.")
+                }
+                // A rule may contain a password, so the message quotes the rule only if it names an unknown
+                // command or category.
+                RuleListError::Rule(rule, RuleError::Unknown) => {
+                    let rule = String::from_utf8_lossy(&rule);
+                    let error = RuleError::Unknown;
+                    format!("Error loading ACL rule '{rule}' for the user named '{display_name}': {error}")
+                }
+                RuleListError::Rule(_, error) => {
+                    format!("Error in user declaration '{display_name}': {error}")
+                }
+            })?;
+            if !user.enabled {
+                aikv_sys::log::info!(
+                    "The user '{display_name}' is disabled (there is no 'on' modifier in the user \
+                     description). Make sure this is not a configuration error."
+                );
+            }
+            self.replace(user);
+        }
+        Ok(())
+    }
+
+    /// Parses the text of an ACL file. The error lists every invalid line.
+    pub fn parse_file(&self, file: &str, text: &[u8], all_channels: bool) -> Result<Users, String> {
+        let rules = self.rule_context(all_channels);
+        let mut users = Users::new();
+        let mut errors = String::new();
+        for (i, line) in text.split(|b| *b == b'\n').enumerate() {
+            let line = line.trim_ascii();
+            if !line.is_empty() && !line.starts_with(b"#") {
+                parse_line(&format!("{file}:{}", i + 1), i + 1, line, rules, &mut users, &mut errors);
+            }
+        }
+        if errors.is_empty() {
+            return Ok(users);
+        }
+        errors.push_str(
+            "WARNING: ACL errors detected, no change to the previously active ACL rules was performed",
+        );
+        Err(errors)
+    }
+}
+
+const DUPLICATE_USER: &str = "Duplicate user found. A user can only be defined once in config files";
+
+fn parse_line(
+    location: &str,
+    line_number: usize,
+    line: &[u8],
+    rules: RuleContext<'_>,
+    users: &mut Users,
+    errors: &mut String,
+) {
+    let args: Vec<&[u8]> = line.split(|b| *b == b' ').filter(|arg| !arg.is_empty()).collect();
+    let [b"user", name, args @ ..] = args.as_slice() else {
+        errors.push_str(&format!("{location} should start with user keyword followed by the username. "));
+        return;
+    };
+    let display_name = String::from_utf8_lossy(name);
+    if has_spaces(name) {
+        errors.push_str(&format!("'{location}: username '{display_name}' contains invalid characters. "));
+        return;
+    }
+    if users.contains_key(*name) {
+        errors.push_str(&format!("WARNING: Duplicate user '{display_name}' found on line {line_number}. "));
+        return;
+    }
+    let mut user = User::new(name, rules);
+    let Ok(merged) = merge_selector_args(args) else {
+        errors.push_str(&format!("{location}: Unmatched parenthesis in selector definition."));
+        return;
+    };
+    let mut reported = false;
+    for rule in merged {
+        match user.apply(rule.trim_ascii(), rules) {
+            Ok(()) => {}
+            Err(RuleError::Unknown) => {
+                let rule = String::from_utf8_lossy(&rule);
+                let error = RuleError::Unknown;
+                errors.push_str(&format!("{location}: Error in applying operation '{rule}': {error}. "));
+            }
+            // For all other kinds of error, report only the first on each line, because the later errors may
+            // be caused by the first.
+            Err(error) if !reported => {
+                errors.push_str(&format!("{location}: {error}. "));
+                reported = true;
+            }
+            Err(_) => {}
+        }
+    }
+    users.insert(name.to_vec(), Arc::new(user));
+}
+
+/// Joins the arguments of each parenthesized selector into one rule, like `ACLMergeSelectorArguments` in
+/// Redis. The error is the index of an unmatched opening parenthesis.
+fn merge_selector_args(args: &[&[u8]]) -> Result<Vec<Vec<u8>>, usize> {
+    let mut merged: Vec<Vec<u8>> = Vec::new();
+    let mut open: Option<usize> = None;
+    for (i, arg) in args.iter().enumerate() {
+        match open {
+            Some(_) => {
+                let selector = merged.last_mut().expect("a selector is open");
+                selector.push(b' ');
+                selector.extend_from_slice(arg);
+                if arg.ends_with(b")") {
+                    open = None;
+                }
+            }
+            None => {
+                open = (arg.starts_with(b"(") && !arg.ends_with(b")")).then_some(i);
+                merged.push(arg.to_vec());
+            }
+        }
+    }
+    open.map_or(Ok(merged), Err)
+}
+
+/// Returns true if `text` contains whitespace or NUL, which an ACL line cannot represent.
+pub fn has_spaces(text: &[u8]) -> bool {
+    text.iter().any(|b| b.is_ascii_whitespace() || matches!(b, 0 | 0x0b))
+}

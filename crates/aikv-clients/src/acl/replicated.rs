@@ -1,0 +1,112 @@
+//! The users that were changed on the service port. With `cluster-mode single`, that port makes the cluster
+//! look like one standalone server. The changed users are part of the replicated state. A changed user
+//! overrides the user of the same name from the configuration or the ACL file.
+
+use super::{Acl, DEFAULT_USER, User, Users, merge_selector_args};
+use aikv_sys::log;
+use aikv_sys::util::quote::{join_args, split_args};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The complete rules of each changed user, by name. The rules are those of ACL LIST, so they contain
+/// password hashes and no passwords. A deleted user has a record without rules, so that the user stays
+/// deleted even if a configuration file still declares it.
+#[derive(Clone, Default)]
+pub struct ReplicatedUsers(BTreeMap<Vec<u8>, Vec<u8>>);
+
+/// Each node keeps a copy of the replicated users in a file in its directory. This enum describes how that
+/// copy compares with the user changes that the node has applied.
+pub enum StoredUsers {
+    /// The node has started and not yet caught up with its cluster. The users in the copy take precedence
+    /// over the users in the replicated state. Otherwise, older versions of the users would take effect while
+    /// the node loads the snapshot and replays the log.
+    Recovering(ReplicatedUsers),
+    Outdated,
+    Current,
+}
+
+impl ReplicatedUsers {
+    /// Decodes the lines of [`ReplicatedUsers::encode`].
+    pub fn decode(lines: &[String]) -> ReplicatedUsers {
+        let decode = |line: &String| {
+            let [name, rules] = <[Vec<u8>; 2]>::try_from(split_args(line.as_bytes())?).ok()?;
+            Some((name, rules))
+        };
+        ReplicatedUsers(lines.iter().filter_map(decode).collect())
+    }
+
+    /// Returns one line per user, for a Raft snapshot.
+    pub fn encode(&self) -> Vec<String> {
+        let encode = |(name, rules): (&Vec<u8>, &Vec<u8>)| {
+            String::from_utf8(join_args([&name[..], &rules[..]])).expect("non-ASCII bytes are escaped")
+        };
+        self.0.iter().map(encode).collect()
+    }
+
+    pub fn insert(&mut self, name: &[u8], rules: &[u8]) {
+        self.0.insert(name.to_vec(), rules.to_vec());
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.0.keys()
+    }
+}
+
+impl Acl {
+    pub fn mark_stored_users_outdated(&mut self) {
+        if matches!(self.stored, StoredUsers::Current) {
+            self.stored = StoredUsers::Outdated;
+        }
+    }
+
+    /// Returns true if the default user was changed on the service port. This node's `requirepass` may then
+    /// differ from the default user's password, because the change may have been made while another node was
+    /// the leader.
+    pub fn is_default_user_replicated(&self) -> bool {
+        self.replicated.0.contains_key(DEFAULT_USER)
+    }
+
+    /// Returns the rules that replicate the current state of the user `name`.
+    pub fn rules_to_replicate(&self, name: &[u8]) -> Vec<u8> {
+        self.users.get(name).map_or_else(Vec::new, |user| user.describe())
+    }
+
+    /// Records the users from the configuration or the ACL file. If the replicated change of a user is
+    /// undone, the user reverts to this definition.
+    pub fn set_configured_users(&mut self, users: Users) {
+        self.configured = users;
+    }
+
+    /// Returns the user `name`, built from its replicated rules or, if it has not been changed, taken from
+    /// the configuration. Returns `None` if the user was deleted or is not defined.
+    pub fn resolve_user(&self, name: &[u8]) -> Option<Arc<User>> {
+        let stored = match &self.stored {
+            StoredUsers::Recovering(users) => users.0.get(name),
+            StoredUsers::Outdated | StoredUsers::Current => None,
+        };
+        match stored.or_else(|| self.replicated.0.get(name)) {
+            None => self.configured.get(name).cloned(),
+            Some(rules) if rules.is_empty() && name != DEFAULT_USER => None,
+            Some(rules) => Some(Arc::new(self.parse_replicated(name, rules))),
+        }
+    }
+
+    /// Builds a user from replicated rules. Rules from a newer release may name unknown commands. The user is
+    /// then disabled, because skipping a rule could grant a permission that the rule denies.
+    fn parse_replicated(&self, name: &[u8], rules: &[u8]) -> User {
+        let context = self.rule_context(false);
+        let args: Vec<&[u8]> = rules.split(|byte| *byte == b' ').collect();
+        let mut user = User::new(name, context);
+        let is_valid = merge_selector_args(&args)
+            .is_ok_and(|merged| merged.iter().all(|rule| user.apply(rule, context).is_ok()));
+        if is_valid {
+            return user;
+        }
+        log::warn!(
+            "Disabling the replicated user '{}', because this release does not support its rules. Upgrade \
+             this node",
+            name.escape_ascii()
+        );
+        User::new(name, context)
+    }
+}

@@ -1,0 +1,181 @@
+//! Tests of ACL rules, permission checks and ACL files, using a small command table.
+
+use super::*;
+use aikv_db::command::spec::ChannelArgs;
+use aikv_db::command::spec::{Flags, SPEC, Spec, access, key, range};
+use aikv_db::resp::OwnedArgs;
+use aikv_sys::clock::UnixMs;
+
+static SPECS: &[Spec] = &[
+    Spec { name: "get", flags: Flags::READONLY, keys: &[key(1, access::RO | access::ACCESS)], ..SPEC },
+    Spec { name: "set", flags: Flags::WRITE, keys: &[key(1, access::OW | access::UPDATE)], ..SPEC },
+    Spec { name: "del", flags: Flags::WRITE, keys: &[range(1, -1, 1, access::RM | access::DELETE)], ..SPEC },
+    Spec { name: "type", flags: Flags::READONLY, keys: &[key(1, access::RO)], ..SPEC },
+    Spec { name: "config|get", flags: Flags::ADMIN, ..SPEC },
+    Spec { name: "config|set", flags: Flags::ADMIN, ..SPEC },
+    Spec { name: "config", flags: Flags::CONTAINER, ..SPEC },
+    Spec { name: "select", flags: Flags::FAST, ..SPEC },
+    Spec { name: "publish", flags: Flags::PUBSUB, channels: ChannelArgs::First, ..SPEC },
+    Spec { name: "psubscribe", flags: Flags::PUBSUB, channels: ChannelArgs::Patterns, ..SPEC },
+    Spec { name: "auth", flags: Flags::NO_AUTH, ..SPEC },
+];
+
+fn acl() -> Acl {
+    Acl::new(CommandCatalog::new(SPECS.iter().collect()))
+}
+
+fn user(rules: &str) -> User {
+    let argv: Vec<&[u8]> = rules.split(' ').map(str::as_bytes).collect();
+    acl().user_with_rules(b"u", &argv, false).unwrap()
+}
+
+/// Returns the denial reason and argument index, or `None` if the user may run the request.
+fn denial(user: &User, request: &str) -> Option<(DenialReason, usize)> {
+    let acl = acl();
+    let argv: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+    let args = OwnedArgs::from_slices(&argv);
+    let sub = argv.get(1).map(|sub| [argv[0], b"|", *sub].concat());
+    let id = sub.and_then(|name| acl.catalog().find(&name)).or_else(|| acl.catalog().find(argv[0]));
+    let id = id.unwrap();
+    user.check(id, acl.catalog().spec(id), &args.as_args()).err().map(|d| (d.reason, d.index))
+}
+
+#[test]
+fn key_patterns_distinguish_read_and_write() {
+    let u = user("+@all %R~r* %W~w* ~b*");
+    for allowed in ["get r1", "set w1 x", "get b", "set b x", "type r", "type w", "del w1 b2", "auth x"] {
+        assert_eq!(denial(&u, allowed), None, "{allowed}");
+    }
+    assert_eq!(denial(&u, "set r1 x"), Some((DenialReason::Key, 1)));
+    assert_eq!(denial(&u, "get w1"), Some((DenialReason::Key, 1)));
+    assert_eq!(denial(&u, "type x"), Some((DenialReason::Key, 1)));
+    assert_eq!(denial(&u, "del b1 w r"), Some((DenialReason::Key, 3)));
+}
+
+#[test]
+fn selectors_do_not_combine_and_closest_match_is_reported() {
+    let u = user("+get ~a (+set ~b) (+@all %W~c)");
+    assert_eq!(denial(&u, "get a"), None);
+    assert_eq!(denial(&u, "set b x"), None);
+    assert_eq!(denial(&u, "set a x"), Some((DenialReason::Key, 1)));
+    assert_eq!(denial(&u, "del c a"), Some((DenialReason::Key, 2)));
+    assert_eq!(denial(&user("+get ~a (+set ~b)"), "del a"), Some((DenialReason::Command, 0)));
+    assert!(!u.is_unrestricted() && user("(+@all ~* &*)").is_unrestricted());
+}
+
+#[test]
+fn channels_match_by_glob_and_patterns_by_equality() {
+    let u = user("+@all &news.* &x");
+    assert_eq!(denial(&u, "publish news.1 m"), None);
+    assert_eq!(denial(&u, "psubscribe news.* x"), None);
+    assert_eq!(denial(&u, "publish other m"), Some((DenialReason::Channel, 1)));
+    assert_eq!(denial(&u, "psubscribe x news.1"), Some((DenialReason::Channel, 2)));
+}
+
+#[test]
+fn subcommand_and_first_arg_rules() {
+    let u = user("+config|get +select|0");
+    assert_eq!(denial(&u, "config get x"), None);
+    assert_eq!(denial(&u, "config set x y"), Some((DenialReason::Command, 0)));
+    assert_eq!(denial(&u, "select 0"), None);
+    assert_eq!(denial(&u, "select 1"), Some((DenialReason::Command, 0)));
+    assert_eq!(denial(&user("+@all -config|set ~*"), "config get x"), None);
+    let rules = |rules: &[&str]| {
+        let argv: Vec<&[u8]> = rules.iter().map(|r| r.as_bytes()).collect();
+        acl().user_with_rules(b"u", &argv, false).map(|u| u.selectors()[0].commands_text())
+    };
+    assert_eq!(rules(&["+config|get", "+@all", "-config|set"]).unwrap(), "+@all -config|set");
+    assert_eq!(rules(&["+CONFIG|get", "+config", "-config|set", "+config"]).unwrap(), "-@all +config");
+    assert_eq!(rules(&["+@admin", "-@ADMIN", "+get"]).unwrap(), "-@all -@admin +get");
+    let error = |rule: &str| match rules(&[rule]).unwrap_err() {
+        RuleListError::Rule(_, error) => error,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(error("+config|get|x"), RuleError::FirstArgOfSubcommand);
+    assert_eq!(error("+get|a|b"), RuleError::Unknown);
+    assert_eq!(error("+config|nosuch"), RuleError::Unknown);
+    assert_eq!(error("-config|nosuch"), RuleError::Unknown);
+    assert_eq!(error("+@nosuch"), RuleError::Unknown);
+    assert_eq!(error("+select|"), RuleError::Syntax);
+    assert_eq!(error("%X~a"), RuleError::Syntax);
+    assert_eq!(error("%~a"), RuleError::Syntax);
+    assert_eq!(error("<x"), RuleError::NoSuchPassword);
+    assert_eq!(error("#abc"), RuleError::InvalidHash);
+    assert_eq!(rules(&["(+get", "~x"]), Err(RuleListError::Unmatched(b"(+get".to_vec())));
+}
+
+#[test]
+fn described_rules_recreate_the_same_user() {
+    let mut acl = acl();
+    for rules in [
+        "on >secret +@all -config|set ~a %R~b &c",
+        "off nopass allkeys allchannels +@read -type (+set %W~x &y) (+@all ~*)",
+        "skip-sanitize-payload",
+        "on >a >b >a <b reset >c",
+    ] {
+        let argv: Vec<&[u8]> = rules.split(' ').map(str::as_bytes).collect();
+        let user = acl.user_with_rules(b"u", &argv, false).unwrap();
+        acl.replace(user);
+        let text = acl.lines().join(&b'\n');
+        let users = acl.parse_file("f", &text, false).unwrap();
+        assert_eq!(users, *acl.users(), "{}", String::from_utf8_lossy(&text));
+        acl.remove(b"u");
+    }
+}
+
+#[test]
+fn acl_file_reports_every_invalid_line() {
+    let acl = acl();
+    let text = b"user a on\n\ngarbage\nuser a off\nuser b +nosuch >p ~* ~x &x\nuser c (+get\n";
+    let errors = acl.parse_file("f", text, false).unwrap_err();
+    for part in [
+        "f:3 should start with user keyword",
+        "Duplicate user 'a' found on line 4",
+        "f:5: Error in applying operation '+nosuch': Unknown command",
+        "f:5: Adding a pattern after the *",
+        "f:6: Unmatched parenthesis",
+        "no change to the previously active ACL rules",
+    ] {
+        assert!(errors.contains(part), "{part}: {errors}");
+    }
+}
+
+#[test]
+fn authentication_follows_password_changes() {
+    let mut acl = acl();
+    assert!(!acl.must_authenticate());
+    let user = acl.default_with_password(b"one");
+    acl.replace(user);
+    assert!(acl.must_authenticate());
+    assert!(acl.authenticate(b"default", b"one").is_some());
+    assert!(acl.authenticate(b"default", b"two").is_none());
+    assert!(acl.authenticate(b"unknown", b"one").is_none());
+    let user = acl.user_with_rules(b"default", &[b">two", b"<one"], false).unwrap();
+    acl.replace(user);
+    assert!(acl.authenticate(b"default", b"two").is_some());
+    let user = acl.user_with_rules(b"default", &[b"off"], false).unwrap();
+    acl.replace(user);
+    assert!(acl.authenticate(b"default", b"two").is_none());
+}
+
+#[test]
+fn similar_denials_share_a_log_entry() {
+    let mut log = AclLog::default();
+    let event = |object: &str| DenialEvent {
+        reason: DenialReason::Key,
+        context: DenialContext::Multi,
+        object: object.into(),
+        user: b"u".to_vec(),
+        client: Vec::new(),
+    };
+    for (object, at_ms) in [("a", 0), ("b", 1), ("a", 2), ("a", 70_000)] {
+        log.add(event(object), UnixMs::from_ms(at_ms), 3);
+    }
+    let entries: Vec<_> =
+        log.iter().map(|e| (e.id, e.count, e.created_at.as_ms(), e.updated_at.as_ms())).collect();
+    assert_eq!(entries, [(2, 1, 70_000, 70_000), (0, 2, 0, 2), (1, 1, 1, 1)]);
+    log.add(event("c"), UnixMs::from_ms(70_001), 1);
+    assert_eq!(log.len(), 1);
+    log.add(event("c"), UnixMs::from_ms(70_001), 0);
+    assert!(log.is_empty());
+}

@@ -1,0 +1,249 @@
+//! ACL users. A stored user is never modified. Rules are applied to a copy, which then replaces the stored
+//! user, so an invalid rule changes nothing.
+
+use super::catalog::{CommandCatalog, CommandId};
+use super::selector::{ChannelMatch, READ, Selector, WRITE};
+use super::{Denial, RuleError};
+use crate::pubsub::{SubscriptionKind, Subscriptions};
+use aikv_db::command::spec::Spec;
+use aikv_db::resp::Args;
+use aikv_sys::util::digest::sha256_hex;
+use aikv_sys::util::quote::split_args;
+
+/// An ACL user: credentials and one or more selectors.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct User {
+    pub name: Vec<u8>,
+    /// The `on` flag. Clients cannot authenticate as a disabled user.
+    pub enabled: bool,
+    /// Whether any password is accepted.
+    pub nopass: bool,
+    /// The `sanitize-payload` flag. RESTORE payloads are always validated, so the flag only affects the
+    /// statistics. When the `sanitize-dump-payload` option is `clients`, this user's payloads are counted as
+    /// sanitized only if the flag is set.
+    pub sanitize_payload: bool,
+    /// SHA-256 hashes of the passwords, in hex.
+    passwords: Vec<String>,
+    /// Never empty. The first one is the root selector.
+    selectors: Vec<Selector>,
+}
+
+/// The inputs needed to apply ACL rules.
+#[derive(Clone, Copy)]
+pub struct RuleContext<'a> {
+    pub catalog: &'a CommandCatalog,
+    /// `acl-pubsub-default`: whether new selectors allow all channels.
+    pub all_channels: bool,
+}
+
+impl User {
+    /// Creates a disabled user that has no passwords and may not run any command.
+    pub fn new(name: &[u8], rules: RuleContext<'_>) -> User {
+        User {
+            name: name.to_vec(),
+            enabled: false,
+            nopass: false,
+            sanitize_payload: true,
+            passwords: Vec::new(),
+            selectors: vec![Selector::new(rules)],
+        }
+    }
+
+    /// Returns the selectors, starting with the root selector.
+    pub fn selectors(&self) -> &[Selector] {
+        &self.selectors
+    }
+
+    pub fn passwords(&self) -> &[String] {
+        &self.passwords
+    }
+
+    /// Returns true if permission checks can be skipped for this user.
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.selectors.iter().any(Selector::is_unrestricted)
+    }
+
+    /// Returns true if a selector allows the command regardless of its arguments. Key and channel permissions
+    /// are not checked.
+    pub fn has_command(&self, id: CommandId) -> bool {
+        self.selectors.iter().any(|selector| selector.has_command(id))
+    }
+
+    /// Returns true if the user is enabled and `password` is valid. Hashes are compared in constant time.
+    pub(crate) fn check_password(&self, password: &[u8]) -> bool {
+        if !self.enabled {
+            return false;
+        }
+        if self.nopass {
+            return true;
+        }
+        let given = sha256_hex(password);
+        let same = |known: &String| {
+            known.bytes().zip(given.bytes()).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
+                && known.len() == given.len()
+        };
+        self.passwords.iter().filter(|known| same(known)).count() > 0
+    }
+
+    /// Returns true if replacing this user with `new` would make a currently valid password stop working.
+    pub fn loses_password(&self, new: &User) -> bool {
+        let keeps_all = !self.nopass && self.passwords.iter().all(|digest| new.passwords.contains(digest));
+        self.enabled && !(new.enabled && (new.nopass || keeps_all))
+    }
+
+    // ---- Permission checks ----
+
+    /// Checks whether any selector allows the command. If none does, returns the denial of the selector that
+    /// passed the most checks.
+    pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
+        let mut closest: Option<Denial> = None;
+        for selector in &self.selectors {
+            let Err(denied) = selector.check(id, spec, args) else { return Ok(()) };
+            if closest.is_none_or(|old| (denied.reason, denied.index) > (old.reason, old.index)) {
+                closest = Some(denied);
+            }
+        }
+        Err(closest.expect("a user has a selector"))
+    }
+
+    /// Returns true if a selector allows reading the key, regardless of which commands that selector allows.
+    pub fn can_read_key(&self, key: &[u8]) -> bool {
+        self.selectors.iter().any(|selector| selector.can_read_key(key))
+    }
+
+    /// Returns true if a selector allows reading every key. Diagnostics show the key names and arguments of
+    /// other clients only to such a user.
+    pub fn can_read_all_keys(&self) -> bool {
+        self.selectors.iter().any(Selector::can_read_all_keys)
+    }
+
+    /// Returns true if a single selector allows the command and also allows access to all keys of a search
+    /// index. The index covers the keys that start with one of `prefixes`. `may_delete` is true if the
+    /// command can cause those keys to be deleted.
+    pub fn can_use_index(
+        &self,
+        id: CommandId,
+        spec: &Spec,
+        args: &Args<'_>,
+        prefixes: &[Vec<u8>],
+        may_delete: bool,
+    ) -> bool {
+        let permissions = if may_delete { READ | WRITE } else { READ };
+        let covers = |s: &Selector| prefixes.iter().all(|prefix| s.covers_prefix(prefix, permissions));
+        self.selectors.iter().any(|s| covers(s) && s.check(id, spec, args).is_ok())
+    }
+
+    /// Returns true if a selector allows every channel.
+    pub(crate) fn has_all_channels(&self) -> bool {
+        self.selectors.iter().any(Selector::has_all_channels)
+    }
+
+    /// Returns true if a single selector allows the command and also allows reading every key. SORT with BY
+    /// or GET requires this permission.
+    pub fn can_read_all_keys_in(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
+        self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(id, spec, args).is_ok())
+    }
+
+    /// Returns true if replacing this user with `new` revokes one of `subscriptions`. The client with that
+    /// subscription must then be disconnected.
+    pub fn loses_channels(&self, new: &User, subscriptions: &Subscriptions) -> bool {
+        if new.has_all_channels() {
+            return false;
+        }
+        let is_still_allowed =
+            |channel: &Vec<u8>| new.selectors.iter().any(|s| s.channels().contains(channel));
+        let is_unaffected =
+            |old: &Selector| !old.has_all_channels() && old.channels().iter().all(is_still_allowed);
+        if self.selectors.iter().all(is_unaffected) {
+            return false;
+        }
+        let allowed = |name: &[u8], kind: SubscriptionKind| {
+            let match_as =
+                if kind == SubscriptionKind::Pattern { ChannelMatch::Pattern } else { ChannelMatch::Literal };
+            new.selectors.iter().any(|s| s.allows_channel(name, match_as))
+        };
+        let is_denied = |kind: SubscriptionKind| subscriptions.iter(kind).any(|name| !allowed(name, kind));
+        [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard]
+            .into_iter()
+            .any(is_denied)
+    }
+
+    // ---- Applying rules ----
+
+    /// Applies one rule. A parenthesized selector counts as one rule.
+    pub(crate) fn apply(&mut self, rule: &[u8], rules: RuleContext<'_>) -> Result<(), RuleError> {
+        match rule.to_ascii_lowercase().as_slice() {
+            b"" => {}
+            b"on" => self.enabled = true,
+            b"off" => self.enabled = false,
+            b"sanitize-payload" => self.sanitize_payload = true,
+            b"skip-sanitize-payload" => self.sanitize_payload = false,
+            b"nopass" => {
+                self.nopass = true;
+                self.passwords.clear();
+            }
+            b"resetpass" => {
+                self.nopass = false;
+                self.passwords.clear();
+            }
+            b"clearselectors" => self.selectors.truncate(1),
+            b"reset" => *self = User::new(&self.name, rules),
+            _ => match rule {
+                [b'>', password @ ..] => self.add_password(sha256_hex(password)),
+                [b'#', digest @ ..] => self.add_password(check_digest(digest)?),
+                [b'<', password @ ..] => return self.remove_password(&sha256_hex(password)),
+                [b'!', digest @ ..] => return self.remove_password(&check_digest(digest)?),
+                [b'(', inner @ .., b')'] => {
+                    let mut selector = Selector::new(rules);
+                    for token in split_args(inner).ok_or(RuleError::Syntax)? {
+                        selector.apply(&token, rules.catalog)?;
+                    }
+                    self.selectors.push(selector);
+                }
+                _ => return self.selectors[0].apply(rule, rules.catalog),
+            },
+        }
+        Ok(())
+    }
+
+    fn add_password(&mut self, digest: String) {
+        if !self.passwords.contains(&digest) {
+            self.passwords.push(digest);
+        }
+        self.nopass = false;
+    }
+
+    fn remove_password(&mut self, digest: &str) -> Result<(), RuleError> {
+        let at = self.passwords.iter().position(|known| known == digest).ok_or(RuleError::NoSuchPassword)?;
+        self.passwords.remove(at);
+        Ok(())
+    }
+
+    // ---- Formatting ----
+
+    /// Returns the `flags` field of ACL GETUSER.
+    pub fn flags(&self) -> impl Iterator<Item = &'static str> {
+        let flags = [
+            (self.enabled, "on"),
+            (!self.enabled, "off"),
+            (self.nopass, "nopass"),
+            (!self.sanitize_payload, "skip-sanitize-payload"),
+            (self.sanitize_payload, "sanitize-payload"),
+        ];
+        flags.into_iter().filter(|(set, _)| *set).map(|(_, name)| name)
+    }
+
+    /// Returns a line of rules that recreates this user.
+    pub(crate) fn describe(&self) -> Vec<u8> {
+        let mut parts: Vec<Vec<u8>> = self.flags().map(|flag| flag.into()).collect();
+        parts.extend(self.passwords.iter().map(|digest| format!("#{digest}").into_bytes()));
+        parts.push(self.selectors[0].describe());
+        parts.extend(self.selectors[1..].iter().map(Selector::describe_in_parentheses));
+        parts.join(&b' ')
+    }
+}
+
+fn check_digest(digest: &[u8]) -> Result<String, RuleError> {
+    let is_valid = digest.len() == 64 && digest.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    if is_valid { Ok(String::from_utf8_lossy(digest).into_owned()) } else { Err(RuleError::InvalidHash) }
+}

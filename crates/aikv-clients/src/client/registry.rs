@@ -1,0 +1,577 @@
+//! The client registry. To modify a client, the caller first *checks it out*, which moves the client out of
+//! the registry, and afterward *checks it in* again. Checking in is the one place that schedules the
+//! resulting I/O, by adding the client to up to three lists: clients with output to write, clients with
+//! requests to resume, and clients to close. The `net` module drains these lists, and skips any entry that
+//! has become stale.
+
+use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
+use super::push::{EncodedPush, PendingPush};
+use super::{Client, ClientRole, CloseMode, ConnInfo, HeldReply};
+use crate::acl::User;
+use aikv_collections::prefetch;
+use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::propagation::ReplOffset;
+use aikv_sys::clock::MonoMs;
+use slab::Slab;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+/// One entry of the client slab.
+struct SlabEntry {
+    /// `None` while the client is checked out.
+    client: Option<Box<Client>>,
+    /// Whether the client is in `PendingIo::write`.
+    write_pending: bool,
+}
+
+/// Client indexes that need attention from the network layer.
+#[derive(Default)]
+struct PendingIo {
+    /// Clients with output to write.
+    write: Vec<ClientIndex>,
+    /// Unblocked clients whose buffered requests can run.
+    resume: Vec<ClientIndex>,
+    /// Clients to close.
+    close: Vec<ClientIndex>,
+}
+
+/// All connected clients, addressed by slab index or by ID.
+#[derive(Default)]
+pub struct Clients {
+    slab: Slab<SlabEntry>,
+    by_id: HashMap<ClientId, ClientIndex>,
+    /// The ID of the most recently added client.
+    last_id: ClientId,
+    pending_io: PendingIo,
+    /// Pushes for clients that are checked out.
+    pending_pushes: Vec<PendingPush>,
+    pending_push_bytes: u64,
+    /// Checked-out clients whose pending pushes exceeded the output limit. Pending pushes need a limit,
+    /// because a script can generate any number of them.
+    push_overflows: Vec<ClientIndex>,
+    /// Clients with held output.
+    held: BTreeSet<ClientIndex>,
+    monitors: BTreeSet<ClientIndex>,
+    /// The ACL user of each client whose read access is restricted to certain keys. Before a client-side
+    /// caching invalidation is sent, its keys are checked against the user in this map. The map is separate
+    /// from `Client`, so that the user can be found while the client is checked out.
+    key_restrictions: HashMap<ClientId, Arc<User>>,
+    pub limits: ClientLimits,
+    pub limit_stats: ClientLimitStats,
+    pub peaks: BufferPeaks,
+    pub memory: ClientMemory,
+    /// Index at which the next `cron` call continues.
+    pub(super) cron_cursor: usize,
+    pub(super) sample: super::sample::ClientSample,
+}
+
+impl Clients {
+    /// Adds a client and returns its index.
+    pub fn add(&mut self, conn: ConnInfo, now: MonoMs) -> ClientIndex {
+        self.last_id = ClientId::new(self.last_id.get() + 1);
+        let entry = self.slab.vacant_entry();
+        let id = self.last_id;
+        let index = ClientIndex::new(entry.key());
+        self.by_id.insert(id, index);
+        let client = Some(Box::new(Client::new(id, index, conn, now)));
+        entry.insert(SlabEntry { client, write_pending: false });
+        index
+    }
+
+    /// Creates an internal client, which has no connection and is not registered.
+    pub fn internal(now: MonoMs) -> Box<Client> {
+        let mut client = Client::new(ClientId::INTERNAL, ClientIndex::INTERNAL, ConnInfo::default(), now);
+        client.role = ClientRole::Internal;
+        client.set_authenticated(true);
+        Box::new(client)
+    }
+
+    pub fn len(&self) -> usize {
+        self.slab.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slab.is_empty()
+    }
+
+    /// Returns the client at an index, or `None` if there is none or it is checked out.
+    pub fn get(&self, index: ClientIndex) -> Option<&Client> {
+        self.slab.get(index.get())?.client.as_deref()
+    }
+
+    /// Mutable version of [`Clients::get`]. Does not schedule any I/O.
+    pub fn get_mut(&mut self, index: ClientIndex) -> Option<&mut Client> {
+        self.slab.get_mut(index.get())?.client.as_deref_mut()
+    }
+
+    /// Returns the index of the client with this ID.
+    pub fn index_of(&self, id: ClientId) -> Option<ClientIndex> {
+        self.by_id.get(&id).copied()
+    }
+
+    /// Iterates over all clients that are not checked out.
+    pub fn iter(&self) -> impl Iterator<Item = &Client> {
+        self.slab.iter().filter_map(|(_, entry)| entry.client.as_deref())
+    }
+
+    /// Mutable version of [`Clients::iter`]. Unlike checking a client in, this does not schedule any I/O.
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Client> {
+        self.slab.iter_mut().filter_map(|(_, entry)| entry.client.as_deref_mut())
+    }
+
+    /// Returns a copy of all indexes in use, so that the caller can modify clients while iterating.
+    pub fn indexes(&self) -> Vec<ClientIndex> {
+        self.slab.iter().map(|(index, _)| ClientIndex::new(index)).collect()
+    }
+
+    /// Returns up to `max` indexes in use, starting at `from` and wrapping around.
+    pub(super) fn next_indexes(&self, from: usize, max: usize) -> Vec<ClientIndex> {
+        let end = self.slab.capacity();
+        let wrapped = (from..end).chain(0..from.min(end));
+        wrapped.filter(|index| self.slab.contains(*index)).take(max).map(ClientIndex::new).collect()
+    }
+
+    /// Prefetches the `Client` fields that are accessed when a push message is delivered.
+    #[inline]
+    pub fn prefetch(&self, index: ClientIndex) {
+        if let Some(client) = self.get(index) {
+            prefetch(&raw const client.close);
+            prefetch(&raw const client.reply);
+            prefetch(&raw const client.subscriptions);
+            prefetch(&raw const client.bytes_out);
+            prefetch(&raw const client.buffer_stats.reply_peak);
+        }
+    }
+
+    /// Prefetches the end of the client's output buffer. Call this some time after [`Clients::prefetch`],
+    /// because finding the address reads a field that the earlier call prefetches.
+    #[inline]
+    pub fn prefetch_output(&self, index: ClientIndex) {
+        if let Some(client) = self.get(index) {
+            let end = client.reply.write_ptr();
+            prefetch(end);
+            prefetch(end.wrapping_add(64));
+        }
+    }
+
+    // ---- Checking out and in ----
+
+    /// Moves a client out of the registry. The caller must check it in again or remove it.
+    #[inline]
+    pub fn check_out(&mut self, index: ClientIndex) -> Option<Box<Client>> {
+        self.slab.get_mut(index.get())?.client.take()
+    }
+
+    /// Checks out a client by ID.
+    pub fn check_out_by_id(&mut self, id: ClientId) -> Option<Box<Client>> {
+        self.check_out(self.index_of(id)?)
+    }
+
+    /// Returns a client to the registry and schedules the I/O that it needs.
+    #[inline]
+    pub fn check_in(&mut self, mut client: Box<Client>) {
+        self.schedule_io(&mut client);
+        let entry = &mut self.slab[client.index.get()];
+        assert!(entry.client.is_none(), "a client is checked in only once");
+        entry.client = Some(client);
+    }
+
+    /// Adds the client to the pending lists and enforces its output limit.
+    #[inline]
+    fn schedule_io(&mut self, client: &mut Client) {
+        if !client.reply.is_empty() {
+            self.mark_write_pending(client.index);
+            self.check_output(client);
+        }
+        if client.woken {
+            client.woken = false;
+            self.pending_io.resume.push(client.index);
+        }
+        if client.close.is_some() {
+            self.schedule_close(client);
+        }
+        self.mark_memory_dirty(client.index);
+    }
+
+    #[inline]
+    fn mark_write_pending(&mut self, index: ClientIndex) {
+        if !std::mem::replace(&mut self.slab[index.get()].write_pending, true) {
+            self.pending_io.write.push(index);
+        }
+    }
+
+    /// Adds the client to the list of clients to close. A client that must get its reply first is added once
+    /// its output is empty.
+    #[cold]
+    fn schedule_close(&mut self, client: &mut Client) {
+        if client.close == Some(CloseMode::Now) || client.reply.is_empty() {
+            client.close_now();
+            self.pending_io.close.push(client.index);
+        }
+    }
+
+    /// Removes a client that is checked out.
+    pub fn remove(&mut self, client: Box<Client>) {
+        let entry = self.slab.remove(client.index.get());
+        assert!(entry.client.is_none(), "the client is checked out");
+        self.by_id.remove(&client.id);
+        self.key_restrictions.remove(&client.id);
+        self.monitors.remove(&client.index);
+        if !client.held.is_empty() {
+            self.held.remove(&client.index);
+        }
+        self.memory.bytes -= client.buffer_stats.accounted_bytes();
+    }
+
+    // ---- Users ----
+
+    /// Sets the ACL user of a client that is checked out.
+    pub fn set_user(&mut self, client: &mut Client, user: Arc<User>) {
+        if user.can_read_all_keys() || client.index == ClientIndex::INTERNAL {
+            self.key_restrictions.remove(&client.id);
+        } else {
+            self.key_restrictions.insert(client.id, Arc::clone(&user));
+        }
+        client.set_user(user);
+    }
+
+    /// Returns the client's ACL user if that user is restricted to certain keys. Returns `None` if the client
+    /// may read every key.
+    #[inline]
+    pub fn key_restriction(&self, id: ClientId) -> Option<&Arc<User>> {
+        self.key_restrictions.get(&id)
+    }
+
+    // ---- Interface for the network layer ----
+
+    /// Returns true if any client has output to write or requests to resume.
+    pub fn has_work(&self) -> bool {
+        !self.pending_io.write.is_empty() || !self.pending_io.resume.is_empty()
+    }
+
+    /// Takes the list of clients with output to write. The empty vector `spare` becomes the new list, so that
+    /// the allocation of `spare` is reused.
+    pub fn take_pending_writes(&mut self, spare: Vec<ClientIndex>) -> Vec<ClientIndex> {
+        std::mem::replace(&mut self.pending_io.write, spare)
+    }
+
+    /// Clears a client's pending-write mark and returns the client. Returns `None` for a checked-out client,
+    /// whose write is scheduled again when it is checked in.
+    #[inline]
+    pub fn client_for_write(&mut self, index: ClientIndex) -> Option<&mut Client> {
+        let entry = self.slab.get_mut(index.get())?;
+        entry.write_pending = false;
+        entry.client.as_deref_mut()
+    }
+
+    /// Schedules another write for a client, if it still exists.
+    pub fn schedule_write(&mut self, index: ClientIndex) {
+        if self.slab.contains(index.get()) {
+            self.mark_write_pending(index);
+        }
+    }
+
+    /// Returns true if the client's output will be written in this iteration, as opposed to waiting for a
+    /// writable socket.
+    pub fn is_write_pending(&self, index: ClientIndex) -> bool {
+        self.slab.get(index.get()).is_some_and(|entry| entry.write_pending)
+    }
+
+    /// Takes the list of unblocked clients whose requests can run.
+    pub fn take_woken(&mut self) -> Vec<ClientIndex> {
+        std::mem::take(&mut self.pending_io.resume)
+    }
+
+    /// Takes the list of clients to close.
+    pub fn take_closing(&mut self) -> Vec<ClientIndex> {
+        std::mem::take(&mut self.pending_io.close)
+    }
+
+    // ---- Pushes ----
+
+    /// Writes a push to a client and returns the output offset at which it starts, or `None` if nothing was
+    /// written. For a checked-out client, the push is queued until its current command has replied.
+    pub fn push(&mut self, index: ClientIndex, push: &mut EncodedPush<'_>) -> Option<u64> {
+        let Some(mut client) = self.check_out(index) else {
+            let pending = push.encode_pending(index);
+            // Invalidations count toward the normal limit, messages toward the pub/sub limit.
+            let output = &self.limits.output;
+            let hard = if pending.needs_subscription { output.normal.hard } else { output.pubsub.hard };
+            if hard == 0 || self.pending_push_bytes <= hard {
+                self.pending_push_bytes += pending.bytes();
+                self.pending_pushes.push(pending);
+            } else if !self.push_overflows.contains(&index) {
+                self.push_overflows.push(index);
+            }
+            return None;
+        };
+        let start = client.output_end();
+        if client.close.is_none() {
+            push.write_to(&mut client);
+        }
+        let written = client.output_end() > start;
+        self.check_in(client);
+        written.then_some(start)
+    }
+
+    /// Appends bytes to a client's output, unless it is checked out or closing.
+    pub fn send(&mut self, index: ClientIndex, bytes: &[u8]) {
+        if let Some(mut client) = self.check_out(index) {
+            if client.close.is_none() {
+                client.reply.raw(bytes);
+            }
+            self.check_in(client);
+        }
+    }
+
+    /// Returns true if any checked-out client has pending pushes.
+    #[inline]
+    pub fn has_pending_pushes(&self) -> bool {
+        !self.pending_pushes.is_empty()
+    }
+
+    /// Takes the pushes queued for a checked-out client. Returns `None` if they exceeded its output limit.
+    #[cold]
+    pub fn take_pending_pushes(&mut self, index: ClientIndex) -> Option<Vec<PendingPush>> {
+        let pushes: Vec<PendingPush> =
+            self.pending_pushes.extract_if(.., |pending| pending.index == index).collect();
+        self.pending_push_bytes -= pushes.iter().map(PendingPush::bytes).sum::<u64>();
+        let overflowed = self.push_overflows.extract_if(.., |other| *other == index).count() > 0;
+        (!overflowed).then_some(pushes)
+    }
+
+    // ---- Held replies ----
+
+    /// Holds back a range of a client's output until `held.repl_offset` is durable. Does nothing for internal
+    /// clients.
+    pub fn hold(&mut self, client: &mut Client, held: HeldReply) {
+        if client.index == ClientIndex::INTERNAL {
+            return;
+        }
+        if client.held.is_empty() {
+            self.held.insert(client.index);
+        }
+        client.hold(held);
+    }
+
+    /// Returns the number of clients with held output.
+    pub fn held_count(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Releases the output that waits for a replication offset of at most `durable`, and schedules that
+    /// output for writing.
+    pub fn release_held_replies(&mut self, durable: ReplOffset) {
+        let mut held = std::mem::take(&mut self.held);
+        held.retain(|index| {
+            let Some(entry) = self.slab.get_mut(index.get()) else { return false };
+            // A checked-out client stays in the set.
+            let Some(client) = &mut entry.client else { return true };
+            let held_before = client.held.len();
+            client.sendable_bytes(durable);
+            let (released, still_held) = (client.held.len() < held_before, !client.held.is_empty());
+            if released {
+                self.mark_write_pending(*index);
+            }
+            still_held
+        });
+        self.held = held;
+    }
+
+    /// Returns the indexes of the clients with held output.
+    pub fn held_indexes(&self) -> Vec<ClientIndex> {
+        self.held.iter().copied().collect()
+    }
+
+    /// Returns the clients with an unacknowledged write. `durable` is the replication offset up to which
+    /// writes are durable, and `written` is the offset up to which the AOF has been written. A client is
+    /// included if the reply to one of its writes waits for an offset past `durable`. A client with unsent
+    /// output is also included if its last write is past `written`.
+    pub fn unacknowledged_writers(&self, durable: ReplOffset, written: ReplOffset) -> Vec<ClientIndex> {
+        let is_unacknowledged = |client: &&Client| {
+            let held = client.held.iter().any(|range| range.wrote && range.repl_offset > durable);
+            held || (client.write_offset > written && !client.reply.is_empty())
+        };
+        self.iter().filter(is_unacknowledged).map(|client| client.index).collect()
+    }
+
+    /// Lowers each client's write offset to at most `offset`. Called after the dataset and the replication
+    /// stream were replaced. A client's earlier writes are not in the new dataset or stream, so WAIT must not
+    /// wait for their offsets.
+    pub fn clamp_write_offsets(&mut self, offset: ReplOffset) {
+        for client in self.iter_mut() {
+            client.write_offset = client.write_offset.min(offset);
+        }
+    }
+
+    // ---- Monitors ----
+
+    #[inline]
+    pub fn has_monitors(&self) -> bool {
+        !self.monitors.is_empty()
+    }
+
+    pub fn monitors(&self) -> Vec<ClientIndex> {
+        self.monitors.iter().copied().collect()
+    }
+
+    /// Makes a client a monitor, or a normal client again.
+    pub fn set_monitor(&mut self, client: &mut Client, on: bool) {
+        if on {
+            client.role = ClientRole::Monitor;
+            self.monitors.insert(client.index);
+        } else if client.role == ClientRole::Monitor {
+            client.role = ClientRole::Normal;
+            self.monitors.remove(&client.index);
+        }
+    }
+
+    /// Clears the monitor set. Used in a fork child, which has no client connections.
+    pub fn clear_monitors(&mut self) {
+        self.monitors.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::BlockedClients;
+    use crate::client::limits::BufferSizes;
+    use crate::client::multi::MultiQueue;
+    use crate::tracking::Tracking;
+    use aikv_db::command::KeyHashHint;
+    use aikv_db::command::table::placeholder_command;
+    use aikv_db::resp::{OwnedArgs, QueryBuffer};
+
+    fn pending_writes(clients: &mut Clients) -> Vec<ClientIndex> {
+        clients
+            .take_pending_writes(Vec::new())
+            .into_iter()
+            .filter(|index| clients.client_for_write(*index).is_some())
+            .collect()
+    }
+
+    #[test]
+    fn checked_out_client_is_rescheduled_for_write() {
+        let mut clients = Clients::default();
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
+        let mut client = clients.check_out(index).unwrap();
+        client.reply.ok();
+        clients.check_in(client);
+        let client = clients.check_out(index).unwrap();
+        assert!(pending_writes(&mut clients).is_empty());
+        clients.check_in(client);
+        assert_eq!(pending_writes(&mut clients), [index]);
+        // Repeated check-ins schedule only one write.
+        (0..3).for_each(|_| {
+            let client = clients.check_out(index).unwrap();
+            clients.check_in(client);
+        });
+        assert_eq!(pending_writes(&mut clients), [index]);
+    }
+
+    #[test]
+    fn held_output_is_released_when_index_is_reused() {
+        let mut clients = Clients::default();
+        for round in 1..4 {
+            let index = clients.add(ConnInfo::default(), MonoMs::default());
+            let mut client = clients.check_out(index).unwrap();
+            client.reply.ok();
+            clients.hold(
+                &mut client,
+                HeldReply { output_offset: 0, repl_offset: ReplOffset(round), wrote: true },
+            );
+            clients.check_in(client);
+            assert_eq!(pending_writes(&mut clients), [index]);
+            clients.release_held_replies(ReplOffset(round - 1));
+            let unacknowledged =
+                |clients: &Clients| clients.unacknowledged_writers(ReplOffset(round - 1), ReplOffset::MAX);
+            assert_eq!((pending_writes(&mut clients), unacknowledged(&clients)), (vec![], vec![index]));
+            if round < 3 {
+                let client = clients.check_out(index).unwrap();
+                clients.remove(client);
+                continue;
+            }
+            clients.release_held_replies(ReplOffset(round));
+            assert_eq!((pending_writes(&mut clients), unacknowledged(&clients)), (vec![index], vec![]));
+        }
+    }
+
+    #[test]
+    fn wider_hold_covers_later_output() {
+        let mut clients = Clients::default();
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
+        let mut client = clients.check_out(index).unwrap();
+        client.reply.ok();
+        let start = client.output_end();
+        client.reply.ok();
+        clients
+            .hold(&mut client, HeldReply { output_offset: start, repl_offset: ReplOffset(1), wrote: true });
+        clients.hold(&mut client, HeldReply { output_offset: 0, repl_offset: ReplOffset(2), wrote: false });
+        assert_eq!(
+            (client.sendable_bytes(ReplOffset(1)), client.sendable_bytes(ReplOffset(2))),
+            (0, usize::MAX)
+        );
+    }
+
+    #[test]
+    fn close_after_reply_waits_for_empty_output() {
+        let mut clients = Clients::default();
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
+        let mut client = clients.check_out(index).unwrap();
+        client.reply.ok();
+        client.close = Some(CloseMode::AfterReply);
+        clients.check_in(client);
+        assert!(clients.take_closing().is_empty());
+        let mut client = clients.check_out(index).unwrap();
+        client.reply.clear();
+        clients.check_in(client);
+        assert_eq!(clients.take_closing(), [index]);
+    }
+
+    #[test]
+    fn client_with_held_reply_is_not_idle() {
+        let mut clients = Clients::default();
+        let [idle, waiting] = [(); 2].map(|()| clients.add(ConnInfo::default(), MonoMs::default()));
+        let mut client = clients.check_out(waiting).unwrap();
+        client.reply.ok();
+        clients.hold(&mut client, HeldReply { output_offset: 0, repl_offset: ReplOffset(9), wrote: true });
+        clients.check_in(client);
+        clients.limits.idle_timeout_s = 1;
+        clients.limits.now = MonoMs::from_ms(5000);
+        clients.cron(&Tracking::default(), &BlockedClients::default());
+        assert_eq!(clients.take_closing(), [idle]);
+    }
+
+    #[test]
+    fn buffer_peak_expires_after_two_periods() {
+        let (tracking, blocked) = (Tracking::default(), BlockedClients::default());
+        let mut clients = Clients::default();
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
+        clients.get_mut(index).unwrap().query_buf.feed(&[b'x'; 100]);
+        clients.check_query_buffer(index, usize::MAX);
+        for (now_ms, largest) in [(5000, 100), (10_000, 100), (15_000, 0)] {
+            if now_ms == 10_000 {
+                clients.get_mut(index).unwrap().query_buf = QueryBuffer::default();
+            }
+            clients.limits.now = MonoMs::from_ms(now_ms);
+            clients.cron(&tracking, &blocked);
+            assert_eq!(clients.peaks.largest(), BufferSizes { input: largest, output: 0 }, "{now_ms}");
+        }
+    }
+
+    #[test]
+    fn query_buffer_limit_ignores_spare_multi_capacity() {
+        const KIB: usize = 1024;
+        let set = placeholder_command();
+        let args = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; KIB]]);
+        let (mut clients, mut queue) = (Clients::default(), MultiQueue::default());
+        (0..900).for_each(|_| queue.push(set, &args.as_args(), KeyHashHint::default()));
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
+        clients.get_mut(index).unwrap().begin_multi(queue);
+        clients.check_query_buffer(index, KIB * KIB);
+        assert!(clients.take_closing().is_empty());
+        clients.check_query_buffer(index, 900 * KIB);
+        assert_eq!(clients.take_closing(), [index]);
+    }
+}

@@ -1,0 +1,725 @@
+//! Hash field expiration: HEXPIRE, HTTL and their variants, HPERSIST, HGETEX, HGETDEL and HSETEX.
+//!
+//! Relative times are propagated as absolute times, and only for the fields that changed. An expire time in
+//! the past deletes the field and is propagated as HDEL.
+
+use std::collections::BTreeMap;
+
+use super::{HASH, HDEL, HSET, UPDATES, WRITE_DENYOOM_FAST, modify_existing, modify_or_create};
+use aikv_db::command::args::{ArgCursor, int, is_keyword};
+use aikv_db::command::error::{CmdError, CmdResult, invalid_expire, wrong_arity};
+use aikv_db::command::spec::{Flags, KeySpec, READS_FAST, READS_KEY, Spec, access, key};
+use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
+use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
+use aikv_db::keyspace::{DeleteReason, HashedKey};
+use aikv_db::resp::{Args, OwnedArgs};
+use aikv_db::value::hash::{self, FieldTtl};
+use aikv_db::value::{self, Entry, ValueType};
+
+const HEXPIRE: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpire");
+const HPERSIST: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hpersist");
+
+/// The latest expire time that a client may set, as Unix time in ms. Redis has the same limit.
+const MAX_EXPIRE_TIME_MS: i64 = (1 << 46) - 1;
+
+/// Per-field reply: the field does not exist.
+const NO_FIELD: i64 = -2;
+/// Per-field reply: the field has no TTL.
+const NO_TTL: i64 = -1;
+/// Per-field reply: the NX, XX, GT or LT condition was not met.
+const NOT_MET: i64 = 0;
+/// Per-field reply: the TTL was set or removed.
+const DONE: i64 = 1;
+/// Per-field reply: the expire time is in the past, so the field was deleted.
+const REMOVED: i64 = 2;
+
+const SET_TTL: Spec = Spec {
+    arity: -6,
+    flags: Flags::WRITE.with(Flags::FAST),
+    keys: UPDATES,
+    since: "7.4.0",
+    complexity: "O(N) for N specified fields.",
+    ..HASH
+};
+const GET_TTL: Spec = Spec {
+    arity: -5,
+    flags: READS_FAST,
+    keys: READS_KEY,
+    since: "7.4.0",
+    complexity: "O(N) for N specified fields.",
+    usage: "key FIELDS numfields field [field ...]",
+    ..HASH
+};
+const GET_REMAINING: Spec = Spec { tips: &["nondeterministic_output"], ..GET_TTL };
+const GET_AND_MODIFY: Spec = Spec {
+    arity: -5,
+    flags: Flags::WRITE.with(Flags::FAST),
+    since: "8.0.0",
+    complexity: "O(N) for N specified fields.",
+    ..HASH
+};
+const GETEX_KEY: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
+
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
+    (
+        Spec {
+            name: "hexpire",
+            summary: "Sets the time to live of fields in seconds.",
+            usage: "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
+            ..SET_TTL
+        },
+        |ctx| with_options_first(ctx, 1, |ctx| expire(ctx, SECONDS_FROM_NOW)),
+    ),
+    (
+        Spec {
+            name: "hpexpire",
+            summary: "Sets the time to live of fields in milliseconds.",
+            usage: "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
+            ..SET_TTL
+        },
+        |ctx| with_options_first(ctx, 1, |ctx| expire(ctx, MILLISECONDS_FROM_NOW)),
+    ),
+    (
+        Spec {
+            name: "hexpireat",
+            summary: "Sets the Unix time in seconds at which fields expire.",
+            usage: "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
+            ..SET_TTL
+        },
+        |ctx| with_options_first(ctx, 1, |ctx| expire(ctx, UNIX_SECONDS)),
+    ),
+    (
+        Spec {
+            name: "hpexpireat",
+            summary: "Sets the Unix time in milliseconds at which fields expire.",
+            usage: "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
+            ..SET_TTL
+        },
+        |ctx| with_options_first(ctx, 1, |ctx| expire(ctx, UNIX_MILLISECONDS)),
+    ),
+    (
+        Spec { name: "httl", summary: "Returns the time to live of fields in seconds.", ..GET_REMAINING },
+        |ctx| reply_ttls(ctx, SECONDS_FROM_NOW),
+    ),
+    (
+        Spec {
+            name: "hpttl",
+            summary: "Returns the time to live of fields in milliseconds.",
+            ..GET_REMAINING
+        },
+        |ctx| reply_ttls(ctx, MILLISECONDS_FROM_NOW),
+    ),
+    (
+        Spec {
+            name: "hexpiretime",
+            summary: "Returns the Unix time in seconds at which fields expire.",
+            ..GET_TTL
+        },
+        |ctx| reply_ttls(ctx, UNIX_SECONDS),
+    ),
+    (
+        Spec {
+            name: "hpexpiretime",
+            summary: "Returns the Unix time in milliseconds at which fields expire.",
+            ..GET_TTL
+        },
+        |ctx| reply_ttls(ctx, UNIX_MILLISECONDS),
+    ),
+    (
+        Spec {
+            name: "hpersist",
+            flags: Flags::WRITE.with(Flags::FAST),
+            keys: UPDATES,
+            summary: "Removes the time to live of fields.",
+            ..GET_TTL
+        },
+        hpersist,
+    ),
+    (
+        Spec {
+            name: "hgetex",
+            keys: GETEX_KEY,
+            summary: "Returns the values of fields and sets or removes their time to live.",
+            usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
+                    PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field [field ...]",
+            ..GET_AND_MODIFY
+        },
+        |ctx| with_options_first(ctx, 1, hgetex),
+    ),
+    (
+        Spec {
+            name: "hgetdel",
+            keys: &[key(1, access::RW | access::ACCESS | access::DELETE)],
+            summary: "Returns the values of fields and deletes them. Deletes the hash if no fields remain.",
+            usage: "key FIELDS numfields field [field ...]",
+            ..GET_AND_MODIFY
+        },
+        hgetdel,
+    ),
+    (
+        Spec {
+            name: "hsetex",
+            arity: -6,
+            flags: WRITE_DENYOOM_FAST,
+            keys: UPDATES,
+            summary: "Sets the values of fields and optionally their time to live.",
+            usage: "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
+                    PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields field value [field value ...]",
+            ..GET_AND_MODIFY
+        },
+        |ctx| with_options_first(ctx, 2, hsetex),
+    ),
+];
+
+// ---- arguments ----
+
+/// The format of a time argument: its unit, and whether it is relative to now.
+#[derive(Clone, Copy)]
+struct TimeFormat {
+    unit_ms: i64,
+    from_now: bool,
+}
+
+const SECONDS_FROM_NOW: TimeFormat = TimeFormat { unit_ms: 1000, from_now: true };
+const MILLISECONDS_FROM_NOW: TimeFormat = TimeFormat { unit_ms: 1, from_now: true };
+const UNIX_SECONDS: TimeFormat = TimeFormat { unit_ms: 1000, from_now: false };
+const UNIX_MILLISECONDS: TimeFormat = TimeFormat { unit_ms: 1, from_now: false };
+
+/// The expiration options of HGETEX and HSETEX.
+const TIME_OPTIONS: &[(&str, TimeFormat)] = &[
+    ("ex", SECONDS_FROM_NOW),
+    ("px", MILLISECONDS_FROM_NOW),
+    ("exat", UNIX_SECONDS),
+    ("pxat", UNIX_MILLISECONDS),
+];
+
+const NEGATIVE_TIME: CmdError = CmdError::new("ERR invalid expire time, must be >= 0");
+const FIELDS_MISSING: CmdError =
+    CmdError::new("ERR Mandatory argument FIELDS is missing or not at the right position");
+const COUNT_MISMATCH: CmdError =
+    CmdError::new("ERR The `numfields` parameter must match the number of arguments");
+const BAD_EXPIRE_NUMFIELDS: CmdError = CmdError::new("ERR Parameter `numFields` should be greater than 0");
+const BAD_NUMFIELDS: CmdError = CmdError::new("ERR Number of fields must be a positive integer");
+
+impl TimeFormat {
+    fn base_ms(self, ctx: &Ctx<'_>) -> i64 {
+        if self.from_now { ctx.now_ms() } else { 0 }
+    }
+
+    /// Parses a time argument and returns the expire time as Unix time in ms.
+    fn parse_expire_time(self, ctx: &Ctx<'_>, argument: &[u8]) -> Result<i64, CmdError> {
+        let time = int(argument)?;
+        if ctx.is_applying {
+            // Clamp a time from the AOF or the primary instead of rejecting it. The command may come from
+            // Valkey, which accepts later expire times than Redis does.
+            let at = time.saturating_mul(self.unit_ms).saturating_add(self.base_ms(ctx));
+            return Ok(at.clamp(1, hash::EXPIRY_MAX));
+        }
+        if time < 0 {
+            return Err(NEGATIVE_TIME);
+        }
+        let ms = time.checked_mul(self.unit_ms).filter(|ms| *ms <= MAX_EXPIRE_TIME_MS - self.base_ms(ctx));
+        // Use 1 instead of 0, because a stored expire time of 0 means that the field has no TTL.
+        Ok((ms.ok_or_else(|| invalid_expire(ctx.name))? + self.base_ms(ctx)).max(1))
+    }
+}
+
+/// Validates `FIELDS numfields field ...`, which must run from argument `at` to the end. Returns the index of
+/// the first field.
+fn parse_fields(args: Args<'_>, at: usize, bad_count: CmdError) -> Result<usize, CmdError> {
+    if !args.try_get(at).is_some_and(|keyword| is_keyword(keyword, "fields")) {
+        return Err(FIELDS_MISSING);
+    }
+    let count = int(args.try_get(at + 1).unwrap_or(b"")).ok().filter(|count| *count > 0).ok_or(bad_count)?;
+    if usize::try_from(count) != Ok(args.len() - at - 2) {
+        return Err(COUNT_MISMATCH);
+    }
+    Ok(at + 2)
+}
+
+/// Runs `handler`, which expects the options to come before FIELDS. If any options follow the fields, first
+/// moves them to that position. Redis 8.4 and later accept options after the fields, and propagate such a
+/// command without reordering its arguments. `width` is the number of arguments per field.
+fn with_options_first(ctx: &mut Ctx<'_>, width: usize, handler: DataFn) -> CmdResult {
+    let Some(args) = move_trailing_options(ctx.args, width) else { return handler(ctx) };
+    ctx.with_args(args.as_args(), handler)
+}
+
+/// Returns the arguments with the options moved before FIELDS, or `None` if no option follows the fields.
+fn move_trailing_options(args: Args<'_>, width: usize) -> Option<OwnedArgs> {
+    const OPTIONS: [&str; 12] =
+        ["nx", "xx", "gt", "lt", "ex", "px", "exat", "pxat", "persist", "keepttl", "fnx", "fxx"];
+    let start = (2..args.len()).find(|at| is_keyword(args.get(*at), "fields"))?;
+    let count = usize::try_from(int(args.try_get(start + 1)?).ok()?).ok()?;
+    let end = count.checked_mul(width)?.checked_add(start + 2)?;
+    args.try_get(end).filter(|arg| OPTIONS.iter().any(|option| is_keyword(arg, option)))?;
+    let mut moved = OwnedArgs::default();
+    (0..start).chain(end..args.len()).chain(start..end).for_each(|at| moved.push_from(&args, at));
+    Some(moved)
+}
+
+/// The NX, XX, GT or LT option of HEXPIRE.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Condition {
+    Always,
+    /// The field has no TTL.
+    Nx,
+    /// The field has a TTL.
+    Xx,
+    /// The field has a TTL, and the new expire time is later.
+    Gt,
+    /// The field has no TTL, or the new expire time is earlier.
+    Lt,
+}
+
+impl Condition {
+    fn parse(keyword: &[u8]) -> Condition {
+        let keywords =
+            [("nx", Condition::Nx), ("xx", Condition::Xx), ("gt", Condition::Gt), ("lt", Condition::Lt)];
+        keywords
+            .iter()
+            .find(|(name, _)| is_keyword(keyword, name))
+            .map_or(Condition::Always, |(_, condition)| *condition)
+    }
+
+    fn is_met(self, old: Option<i64>, new: i64) -> bool {
+        match self {
+            Condition::Always => true,
+            Condition::Nx => old.is_none(),
+            Condition::Xx => old.is_some(),
+            Condition::Gt => old.is_some_and(|old| old < new),
+            Condition::Lt => old.is_none_or(|old| old > new),
+        }
+    }
+}
+
+// ---- setting TTLs ----
+
+/// Checks that the key is a hash or is missing, and returns true if it exists. Call this function before
+/// parsing the arguments, because WRONGTYPE takes precedence over argument errors.
+fn check_hash_type(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<bool, CmdError> {
+    Ok(check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)?.is_some())
+}
+
+/// A new expire time to apply to fields.
+struct ExpireUpdate {
+    at: i64,
+    /// True if the time is in the past, so that the fields are deleted instead.
+    is_past: bool,
+}
+
+impl ExpireUpdate {
+    /// A time in the past deletes fields, except during AOF loading and on a replica.
+    fn new(ctx: &Ctx<'_>, at: i64) -> ExpireUpdate {
+        ExpireUpdate { at, is_past: ctx.ks.should_expire_now(at) }
+    }
+
+    /// Sets the expire time of a field or deletes the field. Returns the per-field reply.
+    fn apply(&self, entry: &mut Entry, field: &[u8]) -> i64 {
+        if self.is_past {
+            hash::remove(entry, field);
+            REMOVED
+        } else {
+            hash::set_expiry(entry, field, Some(self.at));
+            DONE
+        }
+    }
+
+    /// Records the changes made by [`ExpireUpdate::apply`] and sets the commands to propagate.
+    fn report(&self, ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], condition: Option<&[u8]>) {
+        if fields.is_empty() {
+            return;
+        }
+        if self.is_past {
+            ctx.ks.stats.expired_fields += fields.len() as u64;
+            ctx.ks.record_writes(ctx.db, key, HDEL, fields.len());
+            ctx.ks.record_field_event(ctx.db, key, HDEL, fields.iter().copied());
+        } else {
+            ctx.ks.record_writes(ctx.db, key, HEXPIRE, fields.len());
+            ctx.ks.record_field_event(ctx.db, key, HEXPIRE, fields.iter().copied());
+        }
+        if !ctx.is_propagating() {
+            return;
+        }
+        if self.is_past {
+            let removals = fields.iter().map(|field| OwnedArgs::from_slices(&[b"HDEL", key, field]));
+            ctx.propagate = Propagate::As(removals.collect());
+        } else {
+            let (at, count) = (self.at.to_string(), fields.len().to_string());
+            let mut argv: Vec<&[u8]> = vec![b"HPEXPIREAT", key, at.as_bytes()];
+            argv.extend(condition);
+            argv.extend([&b"FIELDS"[..], count.as_bytes()]);
+            argv.extend(fields);
+            ctx.propagate_as(&argv);
+        }
+    }
+}
+
+fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
+    let (args, key) = (ctx.args, ctx.key(1));
+    check_hash_type(ctx, key)?;
+    let at = format.parse_expire_time(ctx, args.get(2))?;
+    let condition = Condition::parse(args.get(3));
+    let condition_arg = (condition != Condition::Always).then(|| args.get(3));
+    let first = parse_fields(args, if condition_arg.is_some() { 4 } else { 3 }, BAD_EXPIRE_NUMFIELDS)?;
+    let (update, cutoff_ms) = (ExpireUpdate::new(ctx, at), ctx.expiry_cutoff_ms());
+    let mut results = Vec::with_capacity(args.len() - first);
+    let mut changed: Vec<&[u8]> = Vec::new();
+    let found = modify_existing(ctx, key, |entry, _| {
+        for field in args.iter().skip(first) {
+            results.push(match hash::view(entry, cutoff_ms).item(field) {
+                None => NO_FIELD,
+                Some(item) if !condition.is_met(item.expiry, at) => NOT_MET,
+                Some(_) => {
+                    changed.push(field);
+                    update.apply(entry, field)
+                }
+            });
+        }
+    })?;
+    results.resize(args.len() - first, NO_FIELD);
+    ctx.reply.array(results.len());
+    results.iter().for_each(|result| ctx.reply.int(*result));
+    update.report(ctx, key.bytes, &changed, condition_arg);
+    if found.is_some_and(|((), empty)| empty) {
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
+    }
+    Ok(Outcome::Done)
+}
+
+fn hpersist(ctx: &mut Ctx<'_>) -> CmdResult {
+    let (args, key, cutoff_ms) = (ctx.args, ctx.key(1), ctx.expiry_cutoff_ms());
+    check_hash_type(ctx, key)?;
+    let first = parse_fields(args, 2, BAD_NUMFIELDS)?;
+    let mut results = Vec::with_capacity(args.len() - first);
+    let mut changed: Vec<&[u8]> = Vec::new();
+    modify_existing(ctx, key, |entry, _| {
+        for field in args.iter().skip(first) {
+            results.push(match hash::view(entry, cutoff_ms).item(field).map(|item| item.expiry) {
+                None => NO_FIELD,
+                Some(None) => NO_TTL,
+                Some(Some(_)) => {
+                    hash::set_expiry(entry, field, None);
+                    changed.push(field);
+                    DONE
+                }
+            });
+        }
+    })?;
+    results.resize(args.len() - first, NO_FIELD);
+    ctx.reply.array(results.len());
+    results.iter().for_each(|result| ctx.reply.int(*result));
+    if !changed.is_empty() {
+        if changed.len() < args.len() - first && ctx.is_propagating() {
+            // Propagate only the changed fields. A field that has expired here may still exist on a replica,
+            // where the original command would make it persistent.
+            let mut count = itoa::Buffer::new();
+            let head: [&[u8]; 4] =
+                [b"HPERSIST", key.bytes, b"FIELDS", count.format(changed.len()).as_bytes()];
+            let argv: Vec<&[u8]> = head.into_iter().chain(changed.iter().copied()).collect();
+            ctx.propagate = Propagate::As(vec![OwnedArgs::from_slices(&argv)]);
+        }
+        ctx.ks.record_writes(ctx.db, key.bytes, HPERSIST, changed.len());
+        ctx.ks.record_field_event(ctx.db, key.bytes, HPERSIST, changed);
+    }
+    Ok(Outcome::Done)
+}
+
+// ---- reading TTLs ----
+
+/// Implements HTTL, HPTTL, HEXPIRETIME and HPEXPIRETIME. Seconds are rounded up.
+fn reply_ttls(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
+    let (args, key, cutoff_ms) = (ctx.args, ctx.key(1), ctx.expiry_cutoff_ms());
+    let base_ms = format.base_ms(ctx);
+    let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)?;
+    let first = parse_fields(args, 2, BAD_NUMFIELDS)?;
+    ctx.reply.array(args.len() - first);
+    for field in args.iter().skip(first) {
+        let item = entry.as_ref().and_then(|entry| hash::view(entry, cutoff_ms).item(field));
+        ctx.reply.int(match item.map(|item| item.expiry) {
+            None => NO_FIELD,
+            Some(None) => NO_TTL,
+            Some(Some(at)) => (at - base_ms + format.unit_ms - 1) / format.unit_ms,
+        });
+    }
+    Ok(Outcome::Done)
+}
+
+// ---- HGETDEL and HGETEX ----
+
+/// Replies with the values of the requested fields, which start at argument `first`. Calls `change` for each
+/// requested field that exists. Deletes the requested fields that have expired. Returns the fields for which
+/// `change` returned true, and whether the hash became empty and was deleted.
+fn get_and_modify<'a>(
+    ctx: &mut Ctx<'a>,
+    key: HashedKey<'_>,
+    first: usize,
+    mut change: impl FnMut(&mut Entry, &[u8]) -> bool,
+) -> Result<(Vec<&'a [u8]>, bool), CmdError> {
+    let (args, cutoff_ms) = (ctx.args, ctx.expiry_cutoff_ms());
+    ctx.reply.array(args.len() - first);
+    let mut reply = std::mem::take(ctx.reply);
+    let (mut changed, mut has_expired) = (Vec::new(), false);
+    let found = modify_existing(ctx, key, |entry, _| {
+        has_expired = hash::view(entry, cutoff_ms).has_expired_fields();
+        for field in args.iter().skip(first) {
+            match hash::view(entry, cutoff_ms).get(field) {
+                None => {
+                    reply.null();
+                    continue;
+                }
+                Some(value) => value::reply(value, &mut reply),
+            }
+            if change(entry, field) {
+                changed.push(field);
+            }
+        }
+    });
+    *ctx.reply = reply;
+    let Some(((), empty)) = found? else {
+        (first..args.len()).for_each(|_| ctx.reply.null());
+        return Ok((changed, false));
+    };
+    if has_expired && !empty {
+        ctx.ks.expire_fields(ctx.db, key, args.iter().skip(first));
+    }
+    Ok((changed, empty))
+}
+
+fn hgetdel(ctx: &mut Ctx<'_>) -> CmdResult {
+    let key = ctx.key(1);
+    check_hash_type(ctx, key)?;
+    let first = parse_fields(ctx.args, 2, BAD_NUMFIELDS)?;
+    let (removed, empty) = get_and_modify(ctx, key, first, hash::remove)?;
+    if removed.is_empty() {
+        return Ok(Outcome::Done);
+    }
+    ctx.ks.record_writes(ctx.db, key.bytes, HDEL, removed.len());
+    ctx.ks.record_field_event(ctx.db, key.bytes, HDEL, removed.iter().copied());
+    if empty {
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
+    }
+    let mut argv: Vec<&[u8]> = vec![b"HDEL", key.bytes];
+    argv.extend(removed);
+    ctx.propagate_as(&argv);
+    Ok(Outcome::Done)
+}
+
+fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
+    let (args, key) = (ctx.args, ctx.key(1));
+    check_hash_type(ctx, key)?;
+    let format = TIME_OPTIONS.iter().find(|(keyword, _)| is_keyword(args.get(2), keyword));
+    let persist = is_keyword(args.get(2), "persist");
+    let update = match format {
+        Some((_, format)) => Some(ExpireUpdate::new(ctx, format.parse_expire_time(ctx, args.get(3))?)),
+        None => None,
+    };
+    let at = 2 + 2 * usize::from(update.is_some()) + usize::from(persist);
+    let first = parse_fields(args, at, BAD_NUMFIELDS)?;
+    if let Some(entry) = ctx.ks.peek(ctx.db, key).filter(|_| args.len() - first > 1) {
+        // Check that the reply fits in the budget before the first change. Repeating a field can make the
+        // reply much larger than the hash.
+        let view = hash::view(&entry, ctx.expiry_cutoff_ms());
+        let values = args.iter().skip(first).filter_map(|field| view.get(field));
+        ctx.budget.reserve(values.map(value::reply_bytes).sum())?;
+    }
+    let (changed, empty) = get_and_modify(ctx, key, first, |entry, field| match &update {
+        Some(update) => {
+            update.apply(entry, field);
+            true
+        }
+        None => {
+            let volatile = hash::view(entry, i64::MIN).item(field).is_some_and(|item| item.expiry.is_some());
+            persist && volatile && hash::set_expiry(entry, field, None)
+        }
+    })?;
+    if let Some(update) = &update {
+        update.report(ctx, key.bytes, &changed, None);
+    } else if !changed.is_empty() {
+        ctx.ks.record_writes(ctx.db, key.bytes, HPERSIST, changed.len());
+        ctx.ks.record_field_event(ctx.db, key.bytes, HPERSIST, changed.iter().copied());
+        let count = changed.len().to_string();
+        let mut argv: Vec<&[u8]> = vec![b"HPERSIST", key.bytes, b"FIELDS", count.as_bytes()];
+        argv.extend(changed);
+        ctx.propagate_as(&argv);
+    }
+    if empty {
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
+    }
+    Ok(Outcome::Done)
+}
+
+// ---- HSETEX ----
+
+/// The FNX or FXX option of HSETEX.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FieldCondition {
+    /// FNX: set the fields only if none of them exists.
+    None,
+    /// FXX: set the fields only if all of them exist.
+    All,
+}
+
+/// The parsed arguments of HSETEX.
+struct SetExArgs {
+    condition: Option<FieldCondition>,
+    keep_ttl: bool,
+    expire_at: Option<i64>,
+    /// Index of the first field.
+    first: usize,
+}
+
+const ONE_CONDITION: CmdError = CmdError::new("ERR Only one of FXX or FNX arguments can be specified");
+const ONE_TIME: CmdError =
+    CmdError::new("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified");
+const NO_TIME: CmdError = CmdError::new("ERR missing expire time");
+const BAD_COUNT: CmdError = CmdError::new("ERR invalid number of fields");
+
+impl SetExArgs {
+    fn parse(ctx: &Ctx<'_>) -> Result<SetExArgs, CmdError> {
+        let mut set = SetExArgs { condition: None, keep_ttl: false, expire_at: None, first: 0 };
+        let mut cursor = ArgCursor::new(ctx.args, 2);
+        while let Some(keyword) = cursor.peek() {
+            if cursor.take_keyword("fields") {
+                set.first = SetExArgs::parse_pairs(ctx, &mut cursor)?;
+                return Ok(set);
+            }
+            let exist = [("fnx", FieldCondition::None), ("fxx", FieldCondition::All)];
+            if let Some((_, condition)) = exist.into_iter().find(|(name, _)| is_keyword(keyword, name)) {
+                if set.condition.replace(condition).is_some() {
+                    return Err(ONE_CONDITION);
+                }
+                cursor.take()?;
+                continue;
+            }
+            let format = TIME_OPTIONS.iter().find(|(name, _)| is_keyword(keyword, name));
+            if format.is_none() && !is_keyword(keyword, "keepttl") {
+                let mut text = b"ERR unknown argument: ".to_vec();
+                text.extend_from_slice(keyword);
+                return Err(CmdError::text(text));
+            }
+            if set.keep_ttl || set.expire_at.is_some() {
+                return Err(ONE_TIME);
+            }
+            cursor.take()?;
+            match format {
+                Some((_, format)) => {
+                    let time = cursor.take().map_err(|_| NO_TIME)?;
+                    set.expire_at = Some(format.parse_expire_time(ctx, time)?);
+                }
+                None => set.keep_ttl = true,
+            }
+        }
+        Err(wrong_arity(ctx.name))
+    }
+
+    /// Validates the count and the field-value pairs after FIELDS. Returns the index of the first field.
+    fn parse_pairs(ctx: &Ctx<'_>, cursor: &mut ArgCursor<'_>) -> Result<usize, CmdError> {
+        if cursor.remaining() < 3 {
+            return Err(wrong_arity(ctx.name));
+        }
+        let count = int(cursor.take()?).ok().and_then(|count| i32::try_from(count).ok());
+        let count = count.filter(|count| *count > 0).ok_or(BAD_COUNT)?;
+        if cursor.remaining() != 2 * count as usize {
+            return Err(wrong_arity(ctx.name));
+        }
+        Ok(cursor.index())
+    }
+}
+
+fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
+    let (args, key, cutoff_ms) = (ctx.args, ctx.key(1), ctx.expiry_cutoff_ms());
+    let set = SetExArgs::parse(ctx)?;
+    let fields: Vec<&[u8]> = args.iter().skip(set.first).step_by(2).collect();
+    let entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)?;
+    let hash = entry.as_ref().map(|entry| hash::view(entry, cutoff_ms));
+    let exists = |field: &&[u8]| hash.is_some_and(|hash| hash.item(field).is_some());
+    let condition_met = match set.condition {
+        None => true,
+        Some(FieldCondition::None) => !fields.iter().any(exists),
+        Some(FieldCondition::All) => fields.iter().all(exists),
+    };
+    let has_expired = hash.is_some_and(|hash| hash.has_expired_fields());
+    drop(entry);
+    if has_expired {
+        ctx.ks.expire_fields(ctx.db, key, fields.iter().copied());
+    }
+    ctx.reply.int(i64::from(condition_met));
+    if !condition_met {
+        return Ok(Outcome::Done);
+    }
+    let update = set.expire_at.map(|at| ExpireUpdate::new(ctx, at));
+    let ttl = match &update {
+        _ if set.keep_ttl => FieldTtl::Keep,
+        Some(ExpireUpdate { at, is_past: false }) => FieldTtl::At(*at),
+        _ => FieldTtl::Clear,
+    };
+    let empty = modify_or_create(ctx, key, |entry, limits| {
+        hash::prepare(entry, limits, fields.len(), args.iter().skip(set.first));
+        for (i, field) in fields.iter().enumerate() {
+            hash::set(entry, limits, field, args.get(set.first + 2 * i + 1), ttl);
+            if let Some(update @ ExpireUpdate { is_past: true, .. }) = &update {
+                update.apply(entry, field);
+            }
+        }
+        hash::view(entry, i64::MIN).is_empty()
+    })?;
+    ctx.ks.record_writes(ctx.db, key.bytes, HSET, fields.len());
+    ctx.ks.record_field_event(ctx.db, key.bytes, HSET, fields.iter().copied());
+    report_set(ctx, key, &set, &update, &fields);
+    if empty {
+        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
+    }
+    Ok(Outcome::Done)
+}
+
+/// Emits the expiration event of HSETEX. Propagates HSETEX as commands that older servers support. If the
+/// expire time is in the past, propagates HDEL. Otherwise propagates HSET, followed by HPEXPIREAT for the
+/// fields that have a TTL.
+fn report_set(
+    ctx: &mut Ctx<'_>,
+    key: HashedKey<'_>,
+    set: &SetExArgs,
+    update: &Option<ExpireUpdate>,
+    fields: &[&[u8]],
+) {
+    if let Some(update) = update {
+        let event = if update.is_past { HDEL } else { HEXPIRE };
+        ctx.ks.record_event(ctx.db, key.bytes, event);
+        ctx.ks.record_field_event(ctx.db, key.bytes, event, fields.iter().copied());
+        if update.is_past {
+            ctx.ks.stats.expired_fields += fields.len() as u64;
+            let removals = fields.iter().map(|field| OwnedArgs::from_slices(&[b"HDEL", key.bytes, field]));
+            ctx.propagate = Propagate::As(removals.collect());
+            return;
+        }
+    }
+    if !ctx.is_propagating() {
+        return;
+    }
+    let mut argv: Vec<&[u8]> = vec![b"HSET", key.bytes];
+    argv.extend(ctx.args.iter().skip(set.first));
+    let mut commands = vec![OwnedArgs::from_slices(&argv)];
+    // The propagated HSET clears the TTLs of its fields, so further commands must set the TTLs.
+    let mut fields_by_expire_time: BTreeMap<i64, Vec<&[u8]>> = BTreeMap::new();
+    if let Some(update) = update {
+        fields_by_expire_time.insert(update.at, fields.to_vec());
+    } else if set.keep_ttl
+        && let Some(entry) = ctx.ks.peek(ctx.db, key)
+    {
+        let hash = hash::view(&entry, i64::MIN);
+        for field in fields {
+            if let Some(at) = hash.item(field).and_then(|item| item.expiry) {
+                fields_by_expire_time.entry(at).or_default().push(field);
+            }
+        }
+    }
+    for (at, fields) in fields_by_expire_time {
+        let (at, count) = (at.to_string(), fields.len().to_string());
+        let mut argv: Vec<&[u8]> = vec![b"HPEXPIREAT", key.bytes, at.as_bytes(), b"FIELDS", count.as_bytes()];
+        argv.extend(fields);
+        commands.push(OwnedArgs::from_slices(&argv));
+    }
+    ctx.propagate = Propagate::As(commands);
+}

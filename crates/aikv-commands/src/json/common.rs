@@ -1,0 +1,271 @@
+//! Helpers shared by the JSON commands: argument parsing, document lookup, modification by path, and the
+//! error texts of RedisJSON.
+
+use aikv_collections::entry::{Payload, PayloadMut};
+use aikv_db::budget::{Budget, Estimate, Exceeded};
+use aikv_db::command::Ctx;
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::CmdError;
+use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
+use aikv_db::value::json::NodeExt;
+use aikv_db::value::json::{self, DEPTH_MAX, JsonError, JsonPath, Node, NodeLocation};
+use aikv_db::value::{Entry, Object};
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+const OTHER_TYPE: CmdError = CmdError::new("Existing key has wrong Redis type");
+pub(super) const NO_KEY: CmdError =
+    CmdError::new("ERR could not perform this operation on a key that doesn't exist");
+const NO_UTF8: CmdError = CmdError::new("Couldn't parse as UTF-8 string");
+const TOO_DEEP: CmdError = CmdError::new("ERR recursion limit exceeded");
+
+/// Returns the keyspace event with this name, in the module event class.
+pub(super) const fn event(name: &'static str) -> KeyspaceEvent {
+    KeyspaceEvent::new(EventClass::MODULE, name)
+}
+
+/// Converts a JSON error and prefixes it with `ERR`, as RedisJSON does for some commands.
+pub(super) fn with_code(error: JsonError) -> CmdError {
+    CmdError::text(format!("ERR {}", error.0))
+}
+
+/// Validates an argument as UTF-8.
+pub(super) fn text(bytes: &[u8]) -> Result<&str, CmdError> {
+    std::str::from_utf8(bytes).map_err(|_| NO_UTF8)
+}
+
+/// A path argument. A path that does not start with `$` uses the legacy syntax, for which commands return a
+/// single value instead of an array of matches.
+pub(super) struct PathArg<'a> {
+    /// The path as the client sent it.
+    pub(crate) raw: &'a str,
+    /// The equivalent JSONPath.
+    pub(crate) path: Cow<'a, str>,
+    pub(crate) legacy: bool,
+}
+
+impl<'a> PathArg<'a> {
+    /// The root as a legacy path, which is the default for an omitted path.
+    pub(super) const ROOT: PathArg<'static> = PathArg { raw: ".", path: Cow::Borrowed("$"), legacy: true };
+
+    pub(super) fn new(bytes: &'a [u8]) -> Result<PathArg<'a>, CmdError> {
+        let raw = text(bytes)?;
+        let path = json::path::from_any_syntax(raw);
+        Ok(PathArg { raw, legacy: path != raw, path })
+    }
+
+    /// Parses an optional path argument, defaulting to the root.
+    pub(crate) fn or_root(bytes: Option<&'a [u8]>) -> Result<PathArg<'a>, CmdError> {
+        bytes.map_or(Ok(PathArg::ROOT), PathArg::new)
+    }
+
+    pub(crate) fn is_root(&self) -> bool {
+        self.path == "$"
+    }
+
+    pub(crate) fn compile(&self) -> Result<JsonPath, CmdError> {
+        Ok(JsonPath::parse(&self.path)?)
+    }
+
+    /// Returns the "does not exist" error, quoting the JSONPath form of the path.
+    pub(crate) fn missing(&self) -> CmdError {
+        missing(&self.path)
+    }
+
+    /// Returns the error for a path that matches nothing or only values of the wrong type.
+    pub(crate) fn missing_or(&self, other: &str) -> CmdError {
+        missing_or(&self.path, other)
+    }
+}
+
+pub(super) fn missing(path: &str) -> CmdError {
+    CmdError::text(format!("ERR Path '{path}' does not exist"))
+}
+
+pub(super) fn missing_or(path: &str, other: &str) -> CmdError {
+    CmdError::text(format!("ERR Path '{path}' does not exist or {other}"))
+}
+
+/// Returns the error for a value of the wrong JSON type.
+pub(super) fn expected(expected_type: &str, found: &str) -> CmdError {
+    CmdError::text(format!("WRONGTYPE wrong type of path value - expected {expected_type} but found {found}"))
+}
+
+/// Returns the document in an entry, or an error if the key has another type.
+pub(super) fn of(entry: &Entry) -> Result<&Node, CmdError> {
+    match entry.payload() {
+        Payload::Object(Object::Json(document)) => Ok(document),
+        _ => Err(OTHER_TYPE),
+    }
+}
+
+/// Like [`of`], but for modifying the document.
+pub(super) fn of_mut(entry: &mut Entry) -> Result<&mut Node, CmdError> {
+    match entry.payload_mut() {
+        PayloadMut::Object(Object::Json(document)) => Ok(document),
+        _ => Err(OTHER_TYPE),
+    }
+}
+
+/// Parses argument `at` as JSON. The FORMAT option does not affect parsing. JSON from the AOF or the primary
+/// may be nested more deeply than JSON from a client, because an AOF rewrite stores a whole document in one
+/// argument.
+pub(super) fn value(ctx: &Ctx<'_>, at: usize) -> Result<Node, CmdError> {
+    let parse = if ctx.is_applying { json::parse::parse_stored } else { json::parse };
+    Ok(parse(text(ctx.args.get(at))?)?)
+}
+
+/// Validates the argument of the FORMAT option. BSON is not supported.
+pub(super) fn check_format(bytes: Option<&[u8]>, name: &str) -> Result<(), CmdError> {
+    match bytes {
+        None => Err(aikv_db::command::error::wrong_arity(name)),
+        Some(b"JSON" | b"STRING") => Ok(()),
+        Some(_) => Err(CmdError::new("ERR wrong format")),
+    }
+}
+
+/// Checks that inserting the values at all the locations stays within the nesting limit.
+pub(super) fn check_depth<'l>(
+    mut locations: impl Iterator<Item = &'l NodeLocation>,
+    values: &[Node],
+) -> Result<(), CmdError> {
+    let value_depth = values.iter().map(Node::depth).max().unwrap_or(0);
+    if locations.any(|location| location.depth() + 1 + value_depth > DEPTH_MAX) {
+        Err(TOO_DEEP)
+    } else {
+        Ok(())
+    }
+}
+
+/// The order in which the matches of a path are modified.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum VisitOrder {
+    /// In the order in which the path finds the matches. Modifying a value can remove a later match that is
+    /// nested inside it. Such a match is skipped.
+    MatchOrder,
+    /// Deepest first, so that every location is still valid when it is modified.
+    InnermostFirst,
+}
+
+/// Adds the cost of modifying a node to the estimate. A path can match the same node several times. The
+/// command modifies the node once per match, so the last argument is the number of modifications that will
+/// precede this one on the same node.
+pub(super) type CostFn<'c> = &'c dyn Fn(&mut Estimate<'_>, &Node, usize) -> Result<(), Exceeded>;
+
+/// Describes which matches of a path a command modifies, and at what cost.
+pub(super) struct Update<'u> {
+    pub(crate) event: &'static str,
+    pub(crate) order: VisitOrder,
+    /// Returns true for the matches to modify.
+    pub(crate) filter: &'u dyn Fn(&Node) -> bool,
+    /// `None` if a modification takes constant time and memory.
+    pub(crate) cost: Option<CostFn<'u>>,
+}
+
+/// Finds the matches of the path and applies a closure to each match that passes the filter. Returns one
+/// result per match, with `None` for those that were skipped.
+///
+/// # Errors
+/// Fails before the first change if the budget is exceeded. If the closure fails, scalar values that were
+/// already modified are restored. Arrays and objects are not restored, so the closure must not fail for them.
+pub(super) fn modify_each<T>(
+    document: &mut Node,
+    path: &JsonPath,
+    budget: &Budget,
+    update: &Update<'_>,
+    mut modify: impl FnMut(&mut Node) -> Result<T, CmdError>,
+) -> Result<Vec<Option<T>>, CmdError> {
+    if let Some(found) = path.resolve_definite_mut(document) {
+        let one = |node: &mut Node| {
+            if !(update.filter)(node) {
+                return Ok(None);
+            }
+            if let Some(cost) = update.cost {
+                budget.free_pass(|| cost(&mut Estimate::new(budget), node, 0))?;
+            }
+            modify(node).map(Some)
+        };
+        return found.map(one).into_iter().collect();
+    }
+    let locations = path.locate(document, budget, update.filter)?;
+    let mut indexes: Vec<usize> = (0..locations.len()).filter(|at| locations[*at].1).collect();
+    if let Some(cost) = update.cost {
+        let nodes = indexes.iter().filter_map(|at| locations[*at].0.resolve(document));
+        charge_matches(nodes, budget, cost)?;
+    }
+    if update.order == VisitOrder::InnermostFirst {
+        indexes.reverse();
+        indexes.sort_by_key(|at| Reverse(locations[*at].0.depth()));
+    }
+    let mut results: Vec<Option<T>> = Vec::new();
+    results.resize_with(locations.len(), || None);
+    let mut old = Vec::new();
+    for at in indexes {
+        let location = &locations[at].0;
+        let Some(node) = location.resolve_mut(document) else { continue };
+        if !node.is_container() {
+            old.push((location, node.clone()));
+        }
+        match modify(node) {
+            Ok(result) => results[at] = Some(result),
+            Err(error) => {
+                for (location, node) in old.into_iter().rev() {
+                    location.resolve_mut(document).into_iter().for_each(|now| *now = node.clone());
+                }
+                return Err(error);
+            }
+        }
+    }
+    Ok(results)
+}
+
+/// Charges for modifying each of the nodes. A path can match the same node many times.
+fn charge_matches<'d>(
+    nodes: impl Iterator<Item = &'d Node>,
+    budget: &Budget,
+    cost: CostFn<'_>,
+) -> Result<(), Exceeded> {
+    let mut estimate = Estimate::new(budget);
+    let mut matches: HashMap<*const Node, usize, foldhash::fast::RandomState> = HashMap::default();
+    for node in nodes {
+        let earlier = matches.entry(std::ptr::from_ref(node)).or_default();
+        cost(&mut estimate, node, *earlier)?;
+        *earlier += 1;
+    }
+    Ok(())
+}
+
+/// The FORMAT option for replies: serialized JSON or native RESP3 types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReplyFormat {
+    /// One JSON text for the entire result (JSON.GET).
+    String,
+    /// One JSON text per value (JSON.ARRPOP).
+    Strings,
+    /// Native types for numbers, Booleans and null; JSON text for other values.
+    Expand1,
+    /// Native types at every level.
+    Expand,
+}
+
+impl ReplyFormat {
+    pub(super) fn parse(bytes: &[u8]) -> Result<ReplyFormat, CmdError> {
+        match bytes {
+            b"STRING" => Ok(ReplyFormat::String),
+            b"STRINGS" => Ok(ReplyFormat::Strings),
+            b"EXPAND1" => Ok(ReplyFormat::Expand1),
+            b"EXPAND" => Ok(ReplyFormat::Expand),
+            _ => Err(WRONG_FORMAT),
+        }
+    }
+
+    /// Returns true if the argument is the FORMAT keyword.
+    pub(crate) fn is_keyword(bytes: &[u8]) -> bool {
+        is_keyword(bytes, "FORMAT")
+    }
+}
+
+pub(super) const WRONG_FORMAT: CmdError = CmdError::new("ERR wrong reply format");
+/// The expanded formats require RESP3.
+pub(super) const NOT_ON_RESP2: CmdError = CmdError::new("ERR FORMAT argument is not supported on RESP2");

@@ -1,0 +1,122 @@
+//! The commands for the vocabulary of an index: FT.TAGVALS, FT.SYNUPDATE and FT.SYNDUMP.
+
+use crate::search::rows::EncodedRows;
+use crate::search::{READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, prepare_index};
+use aikv_db::command::args::ArgCursor;
+use aikv_db::command::cluster_scope::ClusterScope;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::spec::{Acl, Flags, Spec};
+use aikv_db::command::task::{self, Progress, Task};
+use aikv_db::command::{Ctx, DataFn, Outcome};
+use aikv_db::search::{IndexId, Readiness};
+use aikv_search::schema::{FieldId, FieldKind};
+
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
+    (
+        Spec {
+            name: "ft.tagvals",
+            arity: 3,
+            acl: Acl::SEARCH.with(Acl::SLOW).with(Acl::DANGEROUS),
+            summary: "Returns the distinct values of a tag field.",
+            complexity: "O(N) where N is the number of distinct values",
+            usage: "index field",
+            ..READS_INDEX
+        },
+        tagvals,
+    ),
+    (
+        Spec {
+            name: "ft.synupdate",
+            arity: -4,
+            flags: WRITES_INDEX.flags.with(Flags::DENYOOM),
+            since: "1.2.0",
+            summary: "Adds words to a group of synonyms.",
+            complexity: "O(N) where N is the number of words, plus a background scan of all keys",
+            usage: "index group [SKIPINITIALSCAN] word [word ...]",
+            ..WRITES_INDEX
+        },
+        synupdate,
+    ),
+    (
+        Spec {
+            name: "ft.syndump",
+            arity: 2,
+            since: "1.2.0",
+            summary: "Returns each word that has synonyms, with its groups.",
+            complexity: "O(N) where N is the number of words",
+            usage: "index",
+            cluster_scope: ClusterScope::Node,
+            ..READS_INDEX
+        },
+        syndump,
+    ),
+];
+
+/// Redis capitalizes this error differently for different commands.
+pub(super) const UNKNOWN_INDEX_CAPITALIZED: CmdError = CmdError::new("Unknown Index name");
+
+fn tagvals(ctx: &mut Ctx<'_>) -> CmdResult {
+    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_CAPITALIZED)?;
+    let schema = ctx.search.get(id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.schema();
+    let field = schema.field_id(ctx.args.get(2)).ok_or(CmdError::new("No such field"))?;
+    if !matches!(schema.field(field).kind, FieldKind::Tag(_)) {
+        return Err(CmdError::new("Not a tag field"));
+    }
+    task::continue_with(TagValues { id, field, from: Vec::new(), rows: EncodedRows::new(ctx) })
+}
+
+/// The task of FT.TAGVALS. Waits until the index has scanned the existing keys, and then lists the values.
+struct TagValues {
+    id: IndexId,
+    field: FieldId,
+    /// The next tag to list.
+    from: Vec<u8>,
+    rows: EncodedRows,
+}
+
+impl Task for TagValues {
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        if prepare_index(ctx, self.id)? == Readiness::Building {
+            return Ok(Progress::Pending);
+        }
+        let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.index();
+        let (from, mut work) = (std::mem::take(&mut self.from), ctx.search.work());
+        for value in index.tag_values(self.field, &from) {
+            if work.is_exhausted() {
+                self.from = value.to_vec();
+                return Ok(Progress::Pending);
+            }
+            self.rows.push(ctx.budget, &mut work, |reply| reply.bulk(value))?;
+        }
+        ctx.reply.set(self.rows.len());
+        self.rows.write(ctx.reply);
+        Ok(Progress::Done)
+    }
+}
+
+fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
+    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
+    let mut cursor = ArgCursor::new(ctx.args, 3);
+    let skips_scan = cursor.take_keyword("SKIPINITIALSCAN");
+    let words: Vec<&[u8]> = ctx.args.iter().skip(cursor.index()).collect();
+    ctx.search.get_mut(id).ok_or(UNKNOWN_INDEX)?.index_mut().add_synonyms(ctx.args.get(2), &words);
+    if !skips_scan {
+        ctx.search.rescan(id);
+    }
+    ctx.ks.changes.dirty += 1;
+    ctx.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
+    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
+    let mut words: Vec<_> = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.index().synonyms().iter().collect();
+    words.sort_unstable();
+    ctx.reply.map(words.len());
+    for (word, groups) in words {
+        ctx.reply.bulk(word);
+        ctx.reply.array(groups.len());
+        groups.iter().for_each(|group| ctx.reply.bulk(group));
+    }
+    Ok(Outcome::Done)
+}

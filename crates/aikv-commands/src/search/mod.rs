@@ -1,0 +1,100 @@
+//! The commands of the query engine (FT.*). Replies and errors follow RediSearch 2.10.
+//!
+//! A query has three parts: a request is parsed, a [`Task`](super::task::Task) runs it on the local index and
+//! produces plain data, and a reply is written from that data. If the index is still scanning the existing
+//! keys, the query waits, so that it does not miss the keys that the scan has yet to reach.
+
+pub(crate) mod aggregate;
+mod deletion;
+mod distributed;
+mod distributed_pipeline;
+pub(crate) mod explain;
+pub(crate) mod extras;
+pub(crate) mod hybrid;
+pub(crate) mod info;
+pub(crate) mod manage;
+mod merge;
+pub(crate) mod options;
+mod pipeline;
+pub(crate) mod query;
+pub(crate) mod reply;
+pub(crate) mod request;
+mod rows;
+
+use aikv_config::{Config, OnTimeout};
+use aikv_db::command::cluster_scope::ClusterScope;
+use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::task::TIMED_OUT;
+use aikv_db::command::{CmdError, Ctx};
+use aikv_db::search::{CatalogEntry, IndexId, Readiness, quoted};
+
+/// Spec defaults for all search commands.
+pub const SEARCH: Spec = Spec { flags: Flags::MODULE, acl: Acl::SEARCH, group: "search", ..SPEC };
+pub(crate) const READS: Spec = Spec { flags: SEARCH.flags.with(Flags::READONLY), ..SEARCH };
+/// Spec defaults for commands that change definitions, such as index schemas and aliases.
+pub(crate) const WRITES: Spec = Spec {
+    flags: SEARCH.flags.with(Flags::WRITE),
+    cluster_scope: ClusterScope::Definitions { prepare: |_| None },
+    ..SEARCH
+};
+/// Spec defaults for commands whose first argument is an index or an alias. By default, a sharded cluster
+/// rejects such a command, which could otherwise return the result of only one shard by mistake. A command
+/// that supports sharding overrides `cluster_scope`.
+pub(crate) const READS_INDEX: Spec = Spec {
+    flags: READS.flags.with(Flags::NAMES_INDEX).with(Flags::YIELDS),
+    cluster_scope: ClusterScope::Unsupported,
+    ..SEARCH
+};
+pub(crate) const WRITES_INDEX: Spec = Spec { flags: WRITES.flags.with(Flags::NAMES_INDEX), ..WRITES };
+
+/// The RESP3 warning of a partial result.
+pub(crate) const TIMEOUT_WARNING: &str = "Timeout limit was reached";
+/// The error for an unknown index, in commands other than queries.
+pub(crate) const UNKNOWN_INDEX: CmdError = CmdError::new("Unknown index name");
+const INDEX_DROPPED: CmdError = CmdError::new("The index was dropped while the query was running");
+
+/// Finds an index of the selected database by its name or an alias, and counts the use.
+///
+/// # Errors
+/// Fails if there is no such index. The error text is the one that FT.SEARCH uses.
+pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdError> {
+    ctx.search.sync(ctx.ks);
+    let Some(entry) = ctx.search.find(ctx.db, name).and_then(|id| ctx.search.get_mut(id)) else {
+        return Err(CmdError::text(format!("{}: no such index", quoted(name))));
+    };
+    entry.record_use();
+    Ok(entry.id())
+}
+
+/// Brings an index up to date. Each step of a query must start with this call, and must return at once if the
+/// index is still building.
+///
+/// # Errors
+/// Fails if the index has been dropped.
+pub(crate) fn prepare_index(ctx: &mut Ctx<'_>, id: IndexId) -> Result<Readiness, CmdError> {
+    ctx.budget.without_counting_memory(|| ctx.search.prepare(ctx.ks, id)).ok_or(INDEX_DROPPED)
+}
+
+/// # Errors
+/// Fails if the index has been dropped.
+pub(crate) fn index_entry<'c>(ctx: &'c Ctx<'_>, id: IndexId) -> Result<&'c CatalogEntry, CmdError> {
+    ctx.search.get(id).ok_or(INDEX_DROPPED)
+}
+
+/// Returns the time limit of a query. `explicit` is the TIMEOUT argument, which overrides the configured
+/// default. A value of 0 means no limit and is returned as `None`.
+pub(crate) fn timeout_ms(config: &Config, explicit: Option<u64>) -> Option<u64> {
+    Some(explicit.unwrap_or(config.search_timeout)).filter(|ms| *ms > 0)
+}
+
+/// Records in the statistics that a query has run out of time.
+///
+/// # Errors
+/// Fails if `search-on-timeout` forbids partial results.
+pub(crate) fn allow_partial_result(ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
+    ctx.search.stats.timeouts += 1;
+    match ctx.config.search_on_timeout {
+        OnTimeout::Return => Ok(()),
+        OnTimeout::Fail => Err(TIMED_OUT),
+    }
+}

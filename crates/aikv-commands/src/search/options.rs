@@ -1,0 +1,178 @@
+//! The options that all query commands share, and their translation into a request for the engine.
+
+use aikv_config::Config;
+use aikv_db::command::args::ArgCursor;
+use aikv_db::command::{CmdError, Ctx};
+use aikv_db::search::{ArgError, JsonFormat, SearchError, parse_count, quoted};
+use aikv_search::exec::{Limits, Request, Scorer};
+use aikv_search::index::Index;
+use aikv_search::query::{self, Dialect, Params, ParseOptions, Query};
+use aikv_search::schema::Language;
+use std::fmt::Display;
+
+const INVALID_DIALECT: CmdError = CmdError::new("DIALECT requires a non negative integer >=1 and <= 4");
+const REPEATED_PARAMS: CmdError =
+    CmdError::new("Multiple PARAMS are not allowed. Parameters can be defined only once");
+
+/// The FORMAT option: how a reply shows JSON values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ValueFormat {
+    #[default]
+    String,
+    /// Native RESP3 types.
+    Expand,
+}
+
+/// The options that determine which documents a query matches and how they are scored. `None` selects the
+/// default from the configuration or the index.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct QueryOptions {
+    /// From 1 to 4.
+    pub(crate) dialect: Option<u8>,
+    pub(crate) params: Option<Params>,
+    pub(crate) timeout_ms: Option<u64>,
+    pub(crate) verbatim: bool,
+    /// NOSTOPWORDS: stop words remain in the query.
+    pub(crate) keeps_stop_words: bool,
+    pub(crate) language: Option<Language>,
+    pub(crate) scorer: Option<Scorer>,
+    pub(crate) slop: Option<u32>,
+    pub(crate) in_order: bool,
+    pub(crate) format: ValueFormat,
+}
+
+impl QueryOptions {
+    /// Consumes the next option. Returns false if the next argument is not one of these options.
+    pub(crate) fn parse_option(&mut self, cursor: &mut ArgCursor<'_>) -> Result<bool, CmdError> {
+        if cursor.take_keyword("VERBATIM") {
+            self.verbatim = true;
+        } else if cursor.take_keyword("NOSTOPWORDS") {
+            self.keeps_stop_words = true;
+        } else if cursor.take_keyword("INORDER") {
+            self.in_order = true;
+        } else if cursor.take_keyword("PARAMS") {
+            let params = Params::from_pairs(&take_list(cursor, "PARAMS")?).map_err(engine_error)?;
+            if self.params.replace(params).is_some() {
+                return Err(REPEATED_PARAMS);
+            }
+        } else if cursor.take_keyword("DIALECT") {
+            let arg = cursor.take().map_err(|_| CmdError::new("Need an argument for DIALECT"))?;
+            let dialect = parse_count(Some(arg), 1).ok().filter(|number| *number <= 4);
+            self.dialect = Some(dialect.ok_or(INVALID_DIALECT)? as u8);
+        } else if cursor.take_keyword("TIMEOUT") {
+            let arg = cursor.take().map_err(|_| CmdError::new("Need argument for TIMEOUT"))?;
+            let ms = parse_count(Some(arg), 0);
+            self.timeout_ms =
+                Some(ms.map_err(|_| CmdError::new("TIMEOUT requires a non negative integer"))? as u64);
+        } else if cursor.take_keyword("SCORER") {
+            let name = take_value(cursor, "SCORER")?;
+            let unknown = || CmdError::text(format!("No such scorer {}", quoted(name)));
+            self.scorer = Some(Scorer::parse(name).ok_or_else(unknown)?);
+        } else if cursor.take_keyword("LANGUAGE") {
+            let language = Language::parse(take_value(cursor, "LANGUAGE")?);
+            self.language = Some(language.ok_or(CmdError::new("No such language"))?);
+        } else if cursor.take_keyword("SLOP") {
+            self.slop = match parse_count(cursor.take().ok(), 0) {
+                Ok(slop) => Some(slop.try_into().unwrap_or(u32::MAX)),
+                // A negative slop sets no limit.
+                Err(ArgError::OutOfRange) => None,
+                Err(error) => return Err(error.for_option("SLOP").into()),
+            };
+        } else if cursor.take_keyword("FORMAT") {
+            self.format = parse_format(take_value(cursor, "FORMAT")?)?;
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    pub(crate) fn dialect_number(&self, config: &Config) -> u8 {
+        self.dialect.unwrap_or(config.search_default_dialect)
+    }
+
+    fn syntax(&self, config: &Config) -> Dialect {
+        Dialect::from_number(self.dialect_number(config).into()).expect("the dialect was validated")
+    }
+
+    pub(crate) fn json_format(&self, config: &Config) -> JsonFormat {
+        let has_all = self.dialect_number(config) >= 3 || self.format == ValueFormat::Expand;
+        if has_all { JsonFormat::AllValues } else { JsonFormat::FirstValue }
+    }
+
+    /// Parses the text of a query, using the stop words of `index`.
+    pub(crate) fn parse_query(&self, text: &[u8], index: &Index, config: &Config) -> Result<Query, CmdError> {
+        self.with_parse_options(index, config, |options| query::parse(text, options))
+    }
+
+    pub(super) fn with_parse_options<E: Display>(
+        &self,
+        index: &Index,
+        config: &Config,
+        parse: impl FnOnce(&ParseOptions<'_>) -> Result<Query, E>,
+    ) -> Result<Query, CmdError> {
+        let no_params = Params::default();
+        let options = ParseOptions {
+            dialect: self.syntax(config),
+            params: self.params.as_ref().unwrap_or(&no_params),
+            is_stop_word: &|word| !self.keeps_stop_words && index.stop_words().contains(word.as_bytes()),
+            max_depth: config.search_max_query_depth,
+        };
+        let mut query = parse(&options).map_err(engine_error)?;
+        if !config.is_announced_at_least(8, 0) {
+            query.make_operands_verbatim();
+        }
+        Ok(query)
+    }
+
+    /// Returns a request with these options, the limits of the server and the current time.
+    pub(crate) fn engine_request(&self, query: Query, ctx: &Ctx<'_>) -> Request {
+        Request {
+            scorer: self.scorer.unwrap_or_else(|| default_scorer(ctx.config)),
+            tanh_factor: ctx.config.search_bm25std_tanh_factor.into(),
+            dialect: self.syntax(ctx.config),
+            verbatim: self.verbatim,
+            language: self.language,
+            slop: self.slop,
+            in_order: self.in_order,
+            key_filter: ctx.key_filter.cloned().map(|filter| Box::new(move |key: &[u8]| filter(key)) as _),
+            expiry_cutoff_ms: ctx.expiry_cutoff_ms(),
+            limits: Limits {
+                max_expansions: ctx.config.search_max_prefix_expansions,
+                min_prefix_len: ctx.config.search_min_prefix,
+                max_memory_bytes: ctx.budget.bytes_left(),
+                max_pause_work: ctx.budget.steps_left(),
+            },
+            ..Request::new(query)
+        }
+    }
+}
+
+/// Redis changed its default from TFIDF to BM25STD in version 8.
+fn default_scorer(config: &Config) -> Scorer {
+    Scorer::parse(config.search_default_scorer.as_bytes())
+        .unwrap_or_else(|| if config.is_announced_at_least(8, 0) { Scorer::Bm25Std } else { Scorer::TfIdf })
+}
+
+fn parse_format(name: &[u8]) -> Result<ValueFormat, CmdError> {
+    match name.to_ascii_uppercase().as_slice() {
+        b"STRING" => Ok(ValueFormat::String),
+        b"EXPAND" => Ok(ValueFormat::Expand),
+        _ => Err(CmdError::text(format!("FORMAT {} is not supported", quoted(name)))),
+    }
+}
+
+/// Converts an engine error to a command error. The error's text becomes the reply, with no prefix added.
+pub(crate) fn engine_error(error: impl Display) -> CmdError {
+    SearchError::text(error).into()
+}
+
+/// Consumes the argument of an option.
+pub(crate) fn take_value<'a>(cursor: &mut ArgCursor<'a>, option: &str) -> Result<&'a [u8], CmdError> {
+    cursor.take().map_err(|_| ArgError::Missing.for_option(option).into())
+}
+
+/// Consumes a count and that many arguments.
+pub(crate) fn take_list<'a>(cursor: &mut ArgCursor<'a>, option: &str) -> Result<Vec<&'a [u8]>, CmdError> {
+    let count = parse_count(cursor.take().ok(), 0).map_err(|error| error.for_option(option))?;
+    (0..count).map(|_| take_value(cursor, option)).collect()
+}

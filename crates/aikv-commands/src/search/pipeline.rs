@@ -1,0 +1,330 @@
+//! The parts that FT.AGGREGATE, FT.HYBRID and FT.CURSOR share: parsing the options, running a query, and
+//! splitting a result into pages.
+
+use super::options::{QueryOptions, ValueFormat, engine_error};
+use super::rows::EncodedRows;
+use super::{TIMEOUT_WARNING, index_entry, prepare_index, timeout_ms};
+use aikv_config::Config;
+use aikv_db::budget::BYTES_PER_STEP;
+use aikv_db::command::args::ArgCursor;
+use aikv_db::command::task::Progress;
+use aikv_db::command::{CmdError, Ctx};
+use aikv_db::resp::{Args, Proto, Reply};
+use aikv_db::search::aggregation::{Aggregation, Dataset, HitRow, Hits};
+use aikv_db::search::cursors::{Cursor, CursorId, CursorOptions};
+use aikv_db::search::{IndexId, JsonFormat, Readiness, quoted};
+use aikv_search::aggregate::{
+    Arguments, Limits, Output, Plan, Property, Row, Steps, Value, format_number, row_bytes,
+};
+use aikv_search::exec::{Execution, Request};
+
+const TOO_MANY_CURSORS: CmdError = CmdError::new("Too many cursors allocated for index");
+
+/// The arguments that follow the query.
+#[derive(Default)]
+pub(super) struct PipelineRequest {
+    pub(crate) options: QueryOptions,
+    pub(crate) steps: Steps,
+    pub(crate) adds_scores: bool,
+    pub(crate) cursor: Option<CursorOptions>,
+}
+
+impl PipelineRequest {
+    /// Parses the last `count` arguments in `args`. The first argument in `args` must be the query.
+    pub(super) fn parse(args: Args<'_>, count: usize, config: &Config) -> Result<PipelineRequest, CmdError> {
+        let all: Vec<&[u8]> = args.iter().collect();
+        let mut rest = Arguments::new(&all[all.len() - count..]);
+        let mut request = PipelineRequest::default();
+        while let Some(keyword) = rest.rest().first() {
+            let position = all.len() - rest.rest().len();
+            let mut cursor = ArgCursor::new(args, position);
+            if request.options.parse_option(&mut cursor)? {
+                rest = Arguments::new(&all[all.len() - cursor.remaining()..]);
+            } else if rest.eat("ADDSCORES") {
+                request.adds_scores = true;
+            } else if rest.eat("WITHCURSOR") {
+                request.cursor = Some(parse_cursor_options(&mut rest, config)?);
+            } else if rest.eat("WITHCOUNT") || rest.eat("WITHOUTCOUNT") {
+                // Ignore both options, because the total is always exact.
+            } else if !request.steps.parse_step(&mut rest).map_err(engine_error)? {
+                let keyword = quoted(keyword);
+                return Err(CmdError::text(format!(
+                    "Unknown argument `{keyword}` at position {position} for <main>"
+                )));
+            }
+        }
+        if request.options.format == ValueFormat::Expand {
+            return Err(CmdError::new("EXPAND format is only supported by FT.SEARCH"));
+        }
+        let timeout_ms = request.timeout_ms(config);
+        request.cursor = request.cursor.map(|options| CursorOptions { timeout_ms, ..options });
+        Ok(request)
+    }
+
+    pub(super) fn timeout_ms(&self, config: &Config) -> Option<u64> {
+        timeout_ms(config, self.options.timeout_ms)
+    }
+
+    pub(super) fn plan(&self, ctx: &Ctx<'_>, id: IndexId, properties: &[Property]) -> Result<Plan, CmdError> {
+        Plan::new(&self.steps, index_entry(ctx, id)?.schema(), properties).map_err(engine_error)
+    }
+
+    /// Counts the query in the statistics.
+    pub(super) fn record(&self, ctx: &mut Ctx<'_>, id: IndexId) {
+        ctx.search.stats.queries += 1;
+        if let Some(entry) = ctx.search.get_mut(id) {
+            entry.record_dialect(self.options.dialect_number(ctx.config));
+        }
+    }
+}
+
+fn parse_cursor_options(args: &mut Arguments<'_>, config: &Config) -> Result<CursorOptions, CmdError> {
+    let (mut page_rows, mut max_idle_ms) = (config.search_cursor_read_size, config.search_cursor_max_idle);
+    loop {
+        if args.eat("COUNT") {
+            page_rows = args.positive_count("COUNT").map_err(engine_error)?;
+        } else if args.eat("MAXIDLE") {
+            max_idle_ms = max_idle_ms.min(args.positive_count("MAXIDLE").map_err(engine_error)? as u64);
+        } else {
+            return Ok(CursorOptions { page_rows, max_idle_ms, timeout_ms: None });
+        }
+    }
+}
+
+pub(super) fn new_aggregation(ctx: &Ctx<'_>, id: IndexId, plan: Plan) -> Result<Aggregation, CmdError> {
+    let limits = Limits {
+        max_rows: ctx.config.search_max_aggregate_results,
+        max_groups: ctx.config.search_max_aggregate_groups,
+        max_memory_bytes: ctx.budget.bytes_left(),
+        seed: ctx.now_ms().cast_unsigned() ^ ctx.search.stats.queries,
+    };
+    Aggregation::new(id, plan, &limits).map_err(engine_error)
+}
+
+fn dataset<'c>(ctx: &'c Ctx<'_>, id: IndexId) -> Result<Dataset<'c>, CmdError> {
+    let entry = index_entry(ctx, id)?;
+    Ok(Dataset { entry, ks: ctx.ks, budget: ctx.budget, expiry_cutoff_ms: ctx.expiry_cutoff_ms() })
+}
+
+/// A query on the keys that this server holds.
+pub(super) struct LocalQuery {
+    id: IndexId,
+    format: JsonFormat,
+    distance_names: Vec<String>,
+    /// The request waits here until the index is ready.
+    request: Option<Request>,
+    execution: Option<Execution>,
+    hits: Option<Hits>,
+}
+
+impl LocalQuery {
+    pub(super) fn new(id: IndexId, request: Request, format: JsonFormat) -> LocalQuery {
+        let distance_names = request.query.distance_names();
+        LocalQuery { id, format, distance_names, request: Some(request), execution: None, hits: None }
+    }
+
+    /// Does one step of matching. Returns `Done` when the hits are known.
+    pub(super) fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        if prepare_index(ctx, self.id)? == Readiness::Building {
+            return Ok(Progress::Pending);
+        }
+        let entry = index_entry(ctx, self.id)?;
+        if let Some(request) = self.request.take() {
+            self.execution = Some(Execution::new(entry.index(), request).map_err(engine_error)?);
+        }
+        if let Some(execution) = &mut self.execution {
+            execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
+            let progress = execution.step(entry.index(), &entry.documents(ctx.ks), &mut ctx.search.work());
+            if progress.map_err(engine_error)? == Progress::Pending {
+                return Ok(Progress::Pending);
+            }
+        }
+        self.stop(ctx).map(|()| Progress::Done)
+    }
+
+    /// Ends the matching and keeps the hits found so far. Must be called right after a step.
+    pub(super) fn stop(&mut self, ctx: &Ctx<'_>) -> Result<(), CmdError> {
+        if let Some(execution) = self.execution.take() {
+            let results = execution.finish(index_entry(ctx, self.id)?.index());
+            self.hits = Some(Hits::new(results, &self.distance_names, self.format));
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the query was stopped before it had started.
+    pub(super) fn into_hits(self) -> Option<Hits> {
+        self.hits
+    }
+
+    /// Does one step of reading the hits. Returns `Done` when all hits have been passed to `visit`.
+    pub(super) fn read_rows(
+        &mut self,
+        ctx: &Ctx<'_>,
+        plan: &Plan,
+        mut visit: impl FnMut(HitRow<'_>),
+    ) -> Result<Progress, CmdError> {
+        let Some(hits) = &mut self.hits else { return Ok(Progress::Done) };
+        let (dataset, mut work) = (dataset(ctx, self.id)?, ctx.search.work());
+        while hits.remaining() > 0 && !work.is_exhausted() {
+            if let Some(hit) = hits.read(plan, dataset, &mut work) {
+                work.charge(row_bytes(&hit.row) / BYTES_PER_STEP);
+                visit(hit);
+            }
+            ctx.budget.status()?;
+        }
+        Ok(if hits.remaining() == 0 { Progress::Done } else { Progress::Pending })
+    }
+}
+
+/// The results of an aggregation for one reply.
+pub(super) struct Page {
+    pub(crate) aggregation: Aggregation,
+    pub(crate) rows: EncodedRows,
+    /// The WITHCURSOR options. `None` if there is no cursor, in which case this page holds the entire result.
+    cursor: Option<CursorOptions>,
+    /// The ID of the cursor that is being read, or `None` for the first page.
+    cursor_id: Option<CursorId>,
+    is_last: bool,
+}
+
+impl Page {
+    pub(super) fn first(ctx: &Ctx<'_>, aggregation: Aggregation, cursor: Option<CursorOptions>) -> Page {
+        Page { aggregation, rows: EncodedRows::new(ctx), cursor, cursor_id: None, is_last: false }
+    }
+
+    pub(super) fn next(ctx: &Ctx<'_>, id: CursorId, cursor: Cursor) -> Page {
+        Page { cursor_id: Some(id), ..Page::first(ctx, cursor.aggregation, Some(cursor.options)) }
+    }
+
+    /// Does one step of work. Returns `Done` when the page is complete.
+    pub(super) fn fill(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        write: fn(&mut Reply, &Plan, &Row),
+    ) -> Result<Progress, CmdError> {
+        if prepare_index(ctx, self.aggregation.index())? == Readiness::Building {
+            return Ok(Progress::Pending);
+        }
+        let (dataset, mut work) = (dataset(ctx, self.aggregation.index())?, ctx.search.work());
+        while self.rows.len() < self.cursor.map_or(usize::MAX, |options| options.page_rows) && !self.is_last {
+            let output = self.aggregation.poll(dataset, &mut work);
+            ctx.budget.status()?;
+            match output.map_err(engine_error)? {
+                Output::Row(row) => {
+                    self.rows
+                        .push(ctx.budget, &mut work, |reply| write(reply, self.aggregation.plan(), &row))?;
+                }
+                Output::Pending => return Ok(Progress::Pending),
+                Output::Done => self.is_last = true,
+            }
+        }
+        Ok(Progress::Done)
+    }
+
+    /// Writes the reply of FT.AGGREGATE or FT.CURSOR READ, and stores the cursor if there are more pages.
+    pub(super) fn reply(self, ctx: &mut Ctx<'_>, completeness: Completeness) -> Result<(), CmdError> {
+        let Some(options) = self.cursor else {
+            self.write_rows(ctx.reply, self.aggregation.total(), completeness);
+            return Ok(());
+        };
+        let id = match self.cursor_id {
+            _ if self.is_last => None,
+            Some(id) => Some(id),
+            None => Some(allocate_cursor_id(ctx, self.aggregation.index(), 1)?),
+        };
+        ctx.reply.array(2);
+        self.write_rows(ctx.reply, self.rows.len(), completeness);
+        ctx.reply.int(id.map_or(0, |id| id.0));
+        if let Some(id) = id {
+            store_cursor(ctx, id, Cursor { aggregation: self.aggregation, options });
+        }
+        Ok(())
+    }
+
+    fn write_rows(&self, reply: &mut Reply, total: usize, completeness: Completeness) {
+        if reply.proto != Proto::Resp3 {
+            reply.array(1 + self.rows.len());
+            reply.len_int(total);
+            return self.rows.write(reply);
+        }
+        reply.map(5);
+        reply.simple("attributes");
+        reply.array(0);
+        reply.simple("total_results");
+        reply.len_int(total);
+        reply.simple("format");
+        reply.simple("STRING");
+        reply.simple("results");
+        reply.array(self.rows.len());
+        self.rows.write(reply);
+        reply.simple("warning");
+        reply.array(usize::from(completeness == Completeness::TimedOut));
+        if completeness == Completeness::TimedOut {
+            reply.simple(TIMEOUT_WARNING);
+        }
+    }
+}
+
+/// Writes a row of FT.AGGREGATE or FT.CURSOR READ.
+pub(super) fn write_aggregate_row(reply: &mut Reply, plan: &Plan, row: &Row) {
+    if reply.proto != Proto::Resp3 {
+        return write_cells(reply, plan, row);
+    }
+    reply.map(2);
+    reply.simple("extra_attributes");
+    write_cells(reply, plan, row);
+    reply.simple("values");
+    reply.array(0);
+}
+
+pub(super) fn write_cells(reply: &mut Reply, plan: &Plan, row: &Row) {
+    let cells = plan.cells(row);
+    reply.map(cells.len());
+    for cell in cells {
+        reply.bulk(cell.name);
+        write_value(reply, cell.value);
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Completeness {
+    Complete,
+    TimedOut,
+}
+
+/// Returns the ID of a new cursor, if the index has room for `needed` more cursors.
+pub(super) fn allocate_cursor_id(
+    ctx: &mut Ctx<'_>,
+    index: IndexId,
+    needed: usize,
+) -> Result<CursorId, CmdError> {
+    if ctx.search.cursors.count_of(index) + needed > ctx.config.search_index_cursor_limit {
+        return Err(TOO_MANY_CURSORS);
+    }
+    let now_ms = ctx.now_ms();
+    Ok(ctx.search.cursors.allocate_id(now_ms))
+}
+
+pub(super) fn store_cursor(ctx: &mut Ctx<'_>, id: CursorId, cursor: Cursor) {
+    ctx.search.cursors.insert(id, cursor, ctx.ks.now_ms());
+}
+
+/// The recursion is limited by the number of steps in a pipeline.
+fn write_value(reply: &mut Reply, value: &Value) {
+    match value {
+        Value::Null => reply.null(),
+        Value::Number(number) => reply.bulk_str(&format_number(*number)),
+        Value::String(bytes) => reply.bulk(bytes),
+        Value::Array(items) => {
+            reply.array(items.len());
+            items.iter().for_each(|item| write_value(reply, item));
+        }
+        Value::Map(entries) => {
+            reply.map(entries.len());
+            for entry in entries.iter() {
+                reply.bulk(&entry.name);
+                write_value(reply, &entry.value);
+            }
+        }
+    }
+}

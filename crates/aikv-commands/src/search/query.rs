@@ -1,0 +1,485 @@
+//! FT.SEARCH on the local index. A search has three phases: it finds the hits, reads their documents and
+//! writes the reply. Each phase takes as many steps as it needs. A document that has changed since it matched
+//! is not read.
+
+use super::options::{ValueFormat, engine_error};
+use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
+use super::request::{Content, SearchRequest};
+use super::{READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, timeout_ms};
+use aikv_db::budget::BYTES_PER_STEP;
+use aikv_db::command::cluster_scope::ClusterScope;
+use aikv_db::command::spec::Spec;
+use aikv_db::command::task::{Progress, Task, continue_with};
+use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn};
+use aikv_db::resp::Proto;
+use aikv_db::search::{CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness, ReturnedField, quoted};
+use aikv_search::aggregate::format_number;
+use aikv_search::exec::{Execution, Explanation, Hit, Order, Request, Results, SortKey};
+use aikv_search::highlight::{Allowance, Highlighter};
+use aikv_search::index::DocId;
+use aikv_search::query::{Node, NodeKind, Query};
+use aikv_search::schema::{KeyType, Schema};
+use aikv_search::work::Work;
+use foldhash::HashMap;
+
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
+    Spec {
+        name: "ft.search",
+        arity: -3,
+        summary: "Returns the documents that match a query.",
+        complexity: "O(N) where N is the number of documents that match a part of the query.",
+        usage: "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] [WITHSORTKEYS] \
+            [FILTER field min max] [GEOFILTER field longitude latitude radius unit] \
+            [INKEYS count name [name ...]] [INFIELDS count field [field ...]] \
+            [RETURN count field [field ...]] \
+            [SUMMARIZE [FIELDS count field [field ...]] [FRAGS count] [LEN count] [SEPARATOR separator]] \
+            [HIGHLIGHT [FIELDS count field [field ...]] [TAGS open close]] \
+            [SLOP slop] [TIMEOUT milliseconds] [INORDER] [LANGUAGE language] [SCORER scorer] [EXPLAINSCORE] \
+            [PAYLOAD payload] [SORTBY field [ASC | DESC]] [LIMIT offset count] \
+            [PARAMS count name value [name value ...]] [DIALECT dialect] [FORMAT <STRING | EXPAND>]",
+        cluster_scope: ClusterScope::Shards(&super::distributed::SEARCH),
+        ..READS_INDEX
+    },
+    search,
+)];
+
+/// The work of looking up one field of a document.
+const FIELD_STEPS: usize = 4;
+/// The work of opening a key and allocating its row.
+const ROW_WORK: usize = 80;
+
+/// The requested part of a result.
+#[derive(Debug, Default)]
+pub(crate) struct SearchPage {
+    /// Number of matches, including those outside the page.
+    pub(crate) total: u64,
+    pub(crate) rows: Vec<SearchRow>,
+    /// True if the query ran out of time.
+    pub(crate) is_partial: bool,
+}
+
+/// One document of a result.
+#[derive(Debug, Default)]
+pub(crate) struct SearchRow {
+    pub(crate) key: Vec<u8>,
+    pub(crate) score: f64,
+    /// The vector distance that the KNN clause computed. Meaningless if the query has no KNN clause.
+    pub(crate) knn_distance: f64,
+    pub(crate) explanation: Option<Explanation>,
+    pub(crate) payload: Option<Vec<u8>>,
+    pub(crate) sort_key: Option<SortKey>,
+    pub(crate) fields: Vec<ReturnedField>,
+}
+
+pub(super) fn search(ctx: &mut Ctx<'_>) -> CmdResult {
+    let (id, request) = parse_search(ctx)?;
+    start_search(ctx, id, request, &FOR_CLIENT)
+}
+
+pub(super) fn parse_search(ctx: &mut Ctx<'_>) -> Result<(IndexId, SearchRequest), CmdError> {
+    let id = find_index(ctx, ctx.args.get(1))?;
+    let request = SearchRequest::parse(ctx.args.skip(2), ctx.config)?;
+    if request.options.format == ValueFormat::Expand {
+        if ctx.reply.proto != Proto::Resp3 {
+            return Err(CmdError::new("EXPAND format is only supported with RESP3"));
+        }
+        if index_entry(ctx, id)?.schema().key_type != KeyType::Json {
+            return Err(CmdError::new("EXPAND format is only supported with JSON"));
+        }
+    }
+    Ok((id, request))
+}
+
+pub(super) fn start_search(
+    ctx: &mut Ctx<'_>,
+    id: IndexId,
+    request: SearchRequest,
+    format: &'static PageFormat,
+) -> CmdResult {
+    ctx.search.stats.queries += 1;
+    if let Some(entry) = ctx.search.get_mut(id) {
+        entry.record_dialect(request.options.dialect_number(ctx.config));
+    }
+    let timeout_ms = timeout_ms(ctx.config, request.options.timeout_ms);
+    let phase = Phase::Waiting;
+    continue_with(SearchTask {
+        id,
+        request,
+        timeout_ms,
+        format,
+        phase,
+        first_attempt: None,
+        is_partial: false,
+    })
+}
+
+/// A search of the keys that this server holds.
+struct SearchTask {
+    id: IndexId,
+    request: SearchRequest,
+    timeout_ms: Option<u64>,
+    format: &'static PageFormat,
+    phase: Phase,
+    /// The rows that the first attempt loaded. Set if the query is running a second time because some
+    /// documents changed before the first attempt could read them.
+    first_attempt: Option<Box<PageLoader>>,
+    is_partial: bool,
+}
+
+enum Phase {
+    /// The query starts when the index is ready.
+    Waiting,
+    Matching(Box<Execution>),
+    Loading(Box<PageLoader>),
+    Writing(PageWriter),
+}
+
+impl Task for SearchTask {
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        let needs_index = !matches!(self.phase, Phase::Writing(_));
+        if needs_index && prepare_index(ctx, self.id)? == Readiness::Building {
+            return Ok(Progress::Pending);
+        }
+        loop {
+            let progress = match &mut self.phase {
+                Phase::Waiting => Progress::Done,
+                Phase::Matching(execution) => {
+                    let entry = index_entry(ctx, self.id)?;
+                    execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
+                    let progress =
+                        execution.step(entry.index(), &entry.documents(ctx.ks), &mut ctx.search.work());
+                    progress.map_err(engine_error)?
+                }
+                Phase::Loading(loader) => loader.step(ctx, index_entry(ctx, self.id)?, &self.request)?,
+                Phase::Writing(writer) => return writer.step(ctx, &self.request),
+            };
+            if progress == Progress::Pending {
+                return Ok(Progress::Pending);
+            }
+            self.enter_next_phase(ctx)?;
+        }
+    }
+
+    fn timeout_ms(&self) -> Option<u64> {
+        self.timeout_ms
+    }
+
+    /// Ends the matching. The hits that are known by then are still read and written.
+    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        if matches!(self.phase, Phase::Writing(_)) {
+            return Ok(Progress::Pending);
+        }
+        allow_partial_result(ctx)?;
+        self.is_partial = true;
+        match (std::mem::replace(&mut self.phase, Phase::Waiting), self.first_attempt.take()) {
+            (Phase::Loading(loader), _) | (_, Some(loader)) => self.start_writing(ctx, loader.into_page()),
+            (Phase::Matching(execution), None) => self.phase = Phase::Loading(self.loader(ctx, *execution)?),
+            _ => self.start_writing(ctx, SearchPage::default()),
+        }
+        Ok(Progress::Pending)
+    }
+}
+
+impl SearchTask {
+    fn enter_next_phase(&mut self, ctx: &Ctx<'_>) -> Result<(), CmdError> {
+        let entry = index_entry(ctx, self.id)?;
+        match std::mem::replace(&mut self.phase, Phase::Waiting) {
+            Phase::Waiting => {
+                let execution = Execution::new(entry.index(), self.engine_request(ctx, entry)?);
+                self.phase = Phase::Matching(Box::new(execution.map_err(engine_error)?));
+            }
+            Phase::Matching(execution) => {
+                let mut loader = self.loader(ctx, *execution)?;
+                if let Some(first_attempt) = self.first_attempt.take() {
+                    loader.complete_with(*first_attempt, ctx, entry, &self.request)?;
+                }
+                self.phase = Phase::Loading(loader);
+            }
+            Phase::Loading(loader) if loader.has_lost_hits && !self.is_partial => {
+                self.first_attempt = Some(loader);
+            }
+            Phase::Loading(loader) => self.start_writing(ctx, loader.into_page()),
+            writing @ Phase::Writing(_) => self.phase = writing,
+        }
+        Ok(())
+    }
+
+    fn start_writing(&mut self, ctx: &Ctx<'_>, page: SearchPage) {
+        let page = SearchPage { is_partial: self.is_partial, ..page };
+        self.phase = Phase::Writing(PageWriter::new(ctx, page, self.format));
+    }
+
+    fn loader(&self, ctx: &Ctx<'_>, execution: Execution) -> Result<Box<PageLoader>, CmdError> {
+        let (request, index) = (&self.request, index_entry(ctx, self.id)?.index());
+        let mut highlighter = None;
+        if request.markup.is_active() {
+            request.markup.validate(index.schema()).map_err(engine_error)?;
+            let query = request.options.parse_query(&request.query, index, ctx.config)?;
+            let language = request.options.language.unwrap_or(index.schema().language);
+            let language = (!request.options.verbatim).then_some(language);
+            highlighter = Some(Highlighter::new(request.markup.clone(), query, language));
+        }
+        let results = execution.finish(index);
+        let len = results.hits().len().saturating_sub(request.offset);
+        Ok(Box::new(PageLoader {
+            results,
+            highlighter,
+            position: request.offset,
+            ids: Vec::with_capacity(len),
+            rows: Vec::with_capacity(len),
+            has_lost_hits: false,
+        }))
+    }
+
+    fn engine_request(&self, ctx: &Ctx<'_>, entry: &CatalogEntry) -> Result<Request, CmdError> {
+        let (request, schema) = (&self.request, entry.schema());
+        let mut query = request.options.parse_query(&request.query, entry.index(), ctx.config)?;
+        if !request.filters.is_empty() && query.root.kind != NodeKind::Empty {
+            let clauses = std::iter::once(query.root).chain(request.filters.iter().cloned());
+            query.root = Node::new(NodeKind::And(clauses.collect()));
+        }
+        let field_ids =
+            |names: &Vec<Vec<u8>>| names.iter().filter_map(|name| schema.field_id(name)).collect();
+        Ok(Request {
+            order: self.order(&query, schema)?,
+            limit: if request.limit == 0 { 0 } else { request.offset + request.limit },
+            with_scores: request.with_scores,
+            explain_scores: request.explains_scores,
+            in_keys: request.in_keys.clone(),
+            in_fields: request.in_fields.as_ref().filter(|names| !names.is_empty()).map(field_ids),
+            payload: request.payload.clone(),
+            ..request.options.engine_request(query, ctx)
+        })
+    }
+
+    fn order(&self, query: &Query, schema: &Schema) -> Result<Order, CmdError> {
+        let Some(sort_by) = &self.request.sort_by else { return Ok(Order::Score) };
+        let (name, direction) = (&sort_by.name, sort_by.direction);
+        if let Some(field) = schema.field_id(name) {
+            Ok(Order::Field { field, direction })
+        } else if query.distance_names().iter().any(|distance| distance.as_bytes() == name) {
+            Ok(Order::Distance { name: name.clone(), direction })
+        } else {
+            Err(CmdError::text(format!("Property `{}` not loaded nor in schema", quoted(name))))
+        }
+    }
+}
+
+/// Reads the documents of a page in steps.
+struct PageLoader {
+    /// While `results` exists, the index does not assign the IDs in `ids` to other documents.
+    results: Results,
+    highlighter: Option<Highlighter>,
+    /// The position of the next hit in `results`.
+    position: usize,
+    /// Parallel to `rows`.
+    ids: Vec<DocId>,
+    rows: Vec<SearchRow>,
+    /// True if a matching document has no row, because the document was changed or deleted, or had expired,
+    /// before it could be read.
+    has_lost_hits: bool,
+}
+
+impl PageLoader {
+    fn step(
+        &mut self,
+        ctx: &Ctx<'_>,
+        entry: &CatalogEntry,
+        request: &SearchRequest,
+    ) -> Result<Progress, CmdError> {
+        self.load(ctx, entry, request, &mut ctx.search.work(), |_| None)
+    }
+
+    /// Reads the entire page without yielding, so that writes cannot force yet another attempt. Reuses the
+    /// rows that `earlier` has loaded, and opens only the other documents.
+    fn complete_with(
+        &mut self,
+        mut earlier: PageLoader,
+        ctx: &Ctx<'_>,
+        entry: &CatalogEntry,
+        request: &SearchRequest,
+    ) -> Result<(), CmdError> {
+        let positions: HashMap<DocId, usize> = earlier.ids.into_iter().zip(0..).collect();
+        let reuse = |id| Some(std::mem::take(&mut earlier.rows[*positions.get(&id)?]));
+        self.load(ctx, entry, request, &mut Work::unlimited(), reuse).map(|_| ())
+    }
+
+    fn load(
+        &mut self,
+        ctx: &Ctx<'_>,
+        entry: &CatalogEntry,
+        request: &SearchRequest,
+        work: &mut Work,
+        mut reuse: impl FnMut(DocId) -> Option<SearchRow>,
+    ) -> Result<Progress, CmdError> {
+        let (index, results) = (entry.index(), &self.results);
+        let columns = plan_columns(request, entry.schema(), results.distance_names());
+        let loader = RowLoader { ctx, entry, results, format: request.options.json_format(ctx.config) };
+        while let Some(hit) = results.hits().get(self.position) {
+            if work.is_exhausted() {
+                return Ok(Progress::Pending);
+            }
+            let (position, steps_left) = (self.position, ctx.budget.steps_left());
+            self.position += 1;
+            work.charge(ROW_WORK);
+            let row = match reuse(hit.id) {
+                Some(row) => SearchRow { score: hit.score, ..row },
+                None if index.is_visible(hit.id, ctx.expiry_cutoff_ms()) => {
+                    let mut row = loader.load_row(position, request, &columns, work)?;
+                    self.highlighter.iter_mut().try_for_each(|it| loader.highlight(it, &mut row))?;
+                    row
+                }
+                None => {
+                    self.has_lost_hits = true;
+                    continue;
+                }
+            };
+            work.charge(steps_left.saturating_sub(ctx.budget.steps_left()));
+            self.ids.push(hit.id);
+            self.rows.push(row);
+        }
+        Ok(Progress::Done)
+    }
+
+    fn into_page(self) -> SearchPage {
+        SearchPage { total: self.results.total(), rows: self.rows, is_partial: false }
+    }
+}
+
+/// Specifies where one field of each row comes from. `Remaining` can produce several fields.
+enum Column<'a> {
+    /// The distance at this position of [`Results::distance_names`].
+    Distance {
+        position: usize,
+        name: &'a [u8],
+    },
+    Key {
+        name: &'a [u8],
+    },
+    /// A hash field or a JSON path.
+    Value {
+        identifier: &'a [u8],
+        name: &'a [u8],
+    },
+    /// All fields that no earlier column has produced.
+    Remaining,
+}
+
+/// Returns the columns in the order that Redis uses: distances, the SORTBY field, and then the others.
+fn plan_columns<'a>(
+    request: &'a SearchRequest,
+    schema: &'a Schema,
+    distances: &'a [Vec<u8>],
+) -> Vec<Column<'a>> {
+    let resolve = |source: &'a [u8], name: &'a [u8]| {
+        if let Some(position) = distances.iter().position(|distance| distance == source) {
+            Some(Column::Distance { position, name })
+        } else if let Some(id) = schema.field_id(source) {
+            Some(Column::Value { identifier: &schema.field(id).path, name })
+        } else if source == b"__key" {
+            Some(Column::Key { name })
+        } else {
+            let is_path = schema.key_type == KeyType::Hash || source.starts_with(b"$");
+            is_path.then_some(Column::Value { identifier: source, name })
+        }
+    };
+    let sort_name = request.sort_by.as_ref().map(|sort_by| &sort_by.name);
+    match &request.content {
+        Content::None => Vec::new(),
+        Content::All => {
+            let names = distances.iter().chain(sort_name.filter(|name| !distances.contains(name)));
+            names.filter_map(|name| resolve(name, name)).chain([Column::Remaining]).collect()
+        }
+        Content::Fields(fields) => {
+            let mut fields: Vec<_> = fields.iter().collect();
+            fields.sort_by_key(|field| (!distances.contains(&field.name), Some(&field.name) != sort_name));
+            fields.iter().filter_map(|field| resolve(&field.source, &field.name)).collect()
+        }
+    }
+}
+
+/// Reads the fields of the documents on a page.
+struct RowLoader<'a> {
+    ctx: &'a Ctx<'a>,
+    entry: &'a CatalogEntry,
+    results: &'a Results,
+    format: JsonFormat,
+}
+
+impl RowLoader<'_> {
+    /// Reads the hit at `position`. The work of reading its fields is charged to the request budget.
+    fn load_row(
+        &self,
+        position: usize,
+        request: &SearchRequest,
+        columns: &[Column<'_>],
+        work: &mut Work,
+    ) -> Result<SearchRow, CmdError> {
+        let (index, results) = (self.entry.index(), self.results);
+        let hit = &results.hits()[position];
+        // If the query has a KNN clause, its distance comes first in `distance_names`.
+        let knn_position = (!results.distance_names().is_empty()).then_some(0);
+        Ok(SearchRow {
+            key: index.key(hit.id).to_vec(),
+            score: hit.score,
+            knn_distance: knn_position.and_then(|at| results.distance(at, hit.id)).unwrap_or_default(),
+            explanation: request.explains_scores.then(|| results.explain(index, hit.id, work)),
+            payload: index.payload(hit.id).filter(|_| request.with_payloads).map(<[u8]>::to_vec),
+            sort_key: results.sort_key(position).cloned(),
+            fields: self.load_fields(hit, columns)?,
+        })
+    }
+
+    fn highlight(&self, highlighter: &mut Highlighter, row: &mut SearchRow) -> Result<(), CmdError> {
+        let (budget, index) = (self.ctx.budget, self.entry.index());
+        let mut allowance = Allowance { work: budget.steps_left(), bytes: budget.bytes_left() };
+        for field in &mut row.fields {
+            if let Some(text) = &mut field.value {
+                highlighter.apply(index, &field.name, text, &mut allowance).map_err(engine_error)?;
+            }
+        }
+        Ok(budget.charge(budget.steps_left() - allowance.work)?)
+    }
+
+    fn load_fields(&self, hit: &Hit, columns: &[Column<'_>]) -> Result<Vec<ReturnedField>, CmdError> {
+        let (mut fields, budget) = (Vec::new(), self.ctx.budget);
+        if columns.is_empty() {
+            return Ok(fields);
+        }
+        let key = self.entry.index().key(hit.id);
+        let document = self.entry.document(self.ctx.ks, key).map(|it| it.with_budget(budget));
+        for column in columns {
+            let loaded = fields.len();
+            let field =
+                |name: &[u8], value: Vec<u8>| ReturnedField { name: name.to_vec(), value: Some(value) };
+            match *column {
+                Column::Distance { position, name } => {
+                    let distance = self.results.distance(position, hit.id);
+                    fields.extend(distance.map(|distance| field(name, format_number(distance).into_bytes())));
+                }
+                Column::Key { name } => fields.push(field(name, key.to_vec())),
+                Column::Value { identifier, name } => {
+                    fields.extend(
+                        document
+                            .as_ref()
+                            .and_then(|document| document.load_as(identifier, name, self.format)),
+                    );
+                }
+                Column::Remaining => document.iter().for_each(|it| self.load_remaining(it, &mut fields)),
+            }
+            let size = |field: &ReturnedField| field.name.len() + field.value.as_ref().map_or(0, Vec::len);
+            budget.charge(FIELD_STEPS + fields[loaded..].iter().map(size).sum::<usize>() / BYTES_PER_STEP)?;
+            budget.status()?;
+        }
+        Ok(fields)
+    }
+
+    fn load_remaining(&self, document: &KeyDocument<'_>, fields: &mut Vec<ReturnedField>) {
+        let schema = self.entry.schema();
+        let mut remaining = document.load_all(self.format);
+        remaining.retain(|field| {
+            !schema.is_metadata_field(&field.name) && fields.iter().all(|earlier| earlier.name != field.name)
+        });
+        fields.append(&mut remaining);
+    }
+}

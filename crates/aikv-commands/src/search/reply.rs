@@ -1,0 +1,182 @@
+//! The reply of FT.SEARCH, which is a flat array in RESP2 and a map in RESP3.
+
+use super::TIMEOUT_WARNING;
+use super::options::ValueFormat;
+use super::query::{SearchPage, SearchRow};
+use super::request::{Content, SearchRequest};
+use super::rows::EncodedRows;
+use crate::json::write_expanded;
+use aikv_db::command::task::Progress;
+use aikv_db::command::{CmdError, Ctx};
+use aikv_db::resp::{Proto, Reply};
+use aikv_db::search::ReturnedField;
+use aikv_db::value::json;
+use aikv_search::exec::{Explanation, SortKey};
+use aikv_sys::util::num;
+
+/// One element of a row.
+#[derive(Clone, Copy)]
+enum RowPart {
+    Key,
+    Score,
+    Payload,
+    SortKey,
+    Fields,
+}
+
+impl RowPart {
+    /// Returns the name of the element in RESP3.
+    fn name(self) -> &'static str {
+        match self {
+            RowPart::Key => "id",
+            RowPart::Score => "score",
+            RowPart::Payload => "payload",
+            RowPart::SortKey => "sortkey",
+            RowPart::Fields => "extra_attributes",
+        }
+    }
+
+    fn write(self, reply: &mut Reply, row: &SearchRow, format: ValueFormat) {
+        match self {
+            RowPart::Key => reply.bulk(&row.key),
+            RowPart::Score => {
+                row.explanation.iter().for_each(|_| reply.array(2));
+                reply.double(row.score);
+                row.explanation.iter().for_each(|explanation| write_explanation(reply, explanation));
+            }
+            RowPart::Payload => write_optional(reply, row.payload.as_deref()),
+            RowPart::SortKey => write_optional(reply, row.sort_key.as_ref().map(format_sort_key).as_deref()),
+            RowPart::Fields => {
+                reply.map(row.fields.len());
+                row.fields.iter().for_each(|field| write_field(reply, field, format));
+            }
+        }
+    }
+}
+
+/// The functions that encode a page. There is one format for clients and another for the coordinator of a
+/// cluster.
+pub(super) struct PageFormat {
+    pub(crate) write_row: fn(&mut Reply, &SearchRequest, &SearchRow),
+    /// Writes the entire reply. The rows are in the `EncodedRows` argument, and `SearchPage::rows` is empty.
+    pub(crate) write_page: fn(&mut Reply, &SearchRequest, &SearchPage, &EncodedRows),
+}
+
+pub(super) const FOR_CLIENT: PageFormat = PageFormat { write_row, write_page };
+
+/// Writes a page in steps.
+pub(super) struct PageWriter {
+    page: SearchPage,
+    rows: std::vec::IntoIter<SearchRow>,
+    encoded: EncodedRows,
+    format: &'static PageFormat,
+}
+
+impl PageWriter {
+    pub(super) fn new(ctx: &Ctx<'_>, mut page: SearchPage, format: &'static PageFormat) -> PageWriter {
+        let rows = std::mem::take(&mut page.rows).into_iter();
+        PageWriter { page, rows, encoded: EncodedRows::new(ctx), format }
+    }
+
+    pub(super) fn step(&mut self, ctx: &mut Ctx<'_>, request: &SearchRequest) -> Result<Progress, CmdError> {
+        let mut work = ctx.search.work();
+        while !work.is_exhausted()
+            && let Some(row) = self.rows.next()
+        {
+            self.encoded
+                .push(ctx.budget, &mut work, |reply| (self.format.write_row)(reply, request, &row))?;
+        }
+        if self.rows.len() > 0 {
+            return Ok(Progress::Pending);
+        }
+        (self.format.write_page)(ctx.reply, request, &self.page, &self.encoded);
+        Ok(Progress::Done)
+    }
+}
+
+fn row_parts(request: &SearchRequest) -> impl Iterator<Item = RowPart> + use<> {
+    let parts = [
+        (RowPart::Key, true),
+        (RowPart::Score, request.with_scores),
+        (RowPart::Payload, request.with_payloads),
+        (RowPart::SortKey, request.with_sort_keys),
+        (RowPart::Fields, !matches!(request.content, Content::None)),
+    ];
+    parts.into_iter().filter_map(|(part, is_on)| is_on.then_some(part))
+}
+
+fn write_row(reply: &mut Reply, request: &SearchRequest, row: &SearchRow) {
+    let format = request.options.format;
+    if reply.proto != Proto::Resp3 {
+        return row_parts(request).for_each(|part| part.write(reply, row, format));
+    }
+    reply.map(row_parts(request).count() + 1);
+    for part in row_parts(request) {
+        reply.simple(part.name());
+        part.write(reply, row, format);
+    }
+    reply.simple("values");
+    reply.array(0);
+}
+
+fn write_page(reply: &mut Reply, request: &SearchRequest, page: &SearchPage, rows: &EncodedRows) {
+    if reply.proto != Proto::Resp3 {
+        reply.array(1 + rows.len() * row_parts(request).count());
+        reply.len_int(page.total as usize);
+        return rows.write(reply);
+    }
+    reply.map(5);
+    reply.simple("attributes");
+    reply.array(0);
+    reply.simple("total_results");
+    reply.len_int(page.total as usize);
+    reply.simple("format");
+    reply.simple(if request.options.format == ValueFormat::Expand { "EXPAND" } else { "STRING" });
+    reply.simple("results");
+    reply.array(rows.len());
+    rows.write(reply);
+    reply.simple("warning");
+    reply.array(page.is_partial.into());
+    if page.is_partial {
+        reply.simple(TIMEOUT_WARNING);
+    }
+}
+
+fn write_optional(reply: &mut Reply, value: Option<&[u8]>) {
+    match value {
+        Some(bytes) => reply.bulk(bytes),
+        None => reply.null(),
+    }
+}
+
+fn write_field(reply: &mut Reply, field: &ReturnedField, format: ValueFormat) {
+    reply.bulk(&field.name);
+    // With EXPAND, the values from the document are JSON arrays. A distance remains a string.
+    let array = field.value.as_deref().filter(|text| format == ValueFormat::Expand && text.starts_with(b"["));
+    match array.and_then(|text| json::parse::parse_stored(std::str::from_utf8(text).ok()?).ok()) {
+        Some(node) => write_expanded(&node, reply),
+        None => write_optional(reply, field.value.as_deref()),
+    }
+}
+
+fn format_sort_key(key: &SortKey) -> Vec<u8> {
+    match key {
+        SortKey::Number(number) => {
+            let mut text = vec![b'#'];
+            num::push_f64(&mut text, *number);
+            text
+        }
+        SortKey::String(text) => [b"$", text.as_slice()].concat(),
+    }
+}
+
+/// The recursion is limited by the maximum depth of a query.
+fn write_explanation(reply: &mut Reply, explanation: &Explanation) {
+    if explanation.children.is_empty() {
+        return reply.status(explanation.text.as_bytes());
+    }
+    reply.array(2);
+    reply.status(explanation.text.as_bytes());
+    reply.array(explanation.children.len());
+    explanation.children.iter().for_each(|child| write_explanation(reply, child));
+}

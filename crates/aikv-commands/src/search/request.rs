@@ -1,0 +1,206 @@
+//! The arguments of FT.SEARCH. Parsing needs no index; field names are resolved when the query starts.
+
+use super::options::{QueryOptions, engine_error, take_list, take_value};
+use aikv_config::Config;
+use aikv_db::command::CmdError;
+use aikv_db::command::args::{ArgCursor, is_keyword};
+use aikv_db::resp::Args;
+use aikv_db::search::{parse_count, parse_number, quoted};
+use aikv_search::exec::Direction;
+use aikv_search::highlight::Markup;
+use aikv_search::query::{Circle, DistanceUnit, FieldName, Node, NodeKind, NumericRange, ParseError};
+use aikv_sys::util::num;
+use std::collections::HashSet;
+
+const DEFAULT_LIMIT: usize = 10;
+
+/// The fields of each document in the reply.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Content {
+    /// NOCONTENT or `RETURN 0`.
+    None,
+    #[default]
+    All,
+    Fields(Vec<Projection>),
+}
+
+/// One field of RETURN.
+#[derive(Clone, Debug)]
+pub(crate) struct Projection {
+    /// An attribute of the schema, the name of a distance, a hash field or a JSON path.
+    pub(crate) source: Vec<u8>,
+    /// The name in the reply.
+    pub(crate) name: Vec<u8>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct SortBy {
+    /// An attribute of the schema or the name of a distance.
+    pub(crate) name: Vec<u8>,
+    pub(crate) direction: Direction,
+}
+
+/// A parsed FT.SEARCH command, without the name of the index.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SearchRequest {
+    pub(crate) query: Vec<u8>,
+    pub(crate) options: QueryOptions,
+    /// Number of results to skip.
+    pub(crate) offset: usize,
+    /// Maximum number of results in the reply.
+    pub(crate) limit: usize,
+    pub(crate) sort_by: Option<SortBy>,
+    pub(crate) content: Content,
+    pub(crate) with_scores: bool,
+    pub(crate) explains_scores: bool,
+    pub(crate) with_payloads: bool,
+    pub(crate) with_sort_keys: bool,
+    pub(crate) in_keys: Option<Vec<Vec<u8>>>,
+    pub(crate) in_fields: Option<Vec<Vec<u8>>>,
+    /// The argument of the HAMMING scorer.
+    pub(crate) payload: Option<Vec<u8>>,
+    /// The FILTER and GEOFILTER options, which a document must match in addition to the query.
+    pub(crate) filters: Vec<Node>,
+    pub(crate) markup: Markup,
+}
+
+impl SearchRequest {
+    /// Parses the query, which must be present, and the options after it.
+    pub(crate) fn parse(args: Args<'_>, config: &Config) -> Result<SearchRequest, CmdError> {
+        let mut cursor = ArgCursor::new(args, 0);
+        let query = cursor.take()?.to_vec();
+        let mut request = SearchRequest { query, limit: DEFAULT_LIMIT, ..SearchRequest::default() };
+        while !cursor.is_done() {
+            if cursor.peek().is_some_and(Markup::is_keyword) {
+                let mut rest = (cursor.index()..args.len()).map(|i| args.get(i)).peekable();
+                request.markup.parse_option(&mut rest).map_err(engine_error)?;
+                cursor = ArgCursor::new(args, args.len() - rest.len());
+            } else if !request.options.parse_option(&mut cursor)? {
+                request.parse_option(&mut cursor, config)?;
+            }
+        }
+        if request.explains_scores && !request.with_scores {
+            return Err(CmdError::new("EXPLAINSCORE must be accompanied with WITHSCORES"));
+        }
+        if let Content::Fields(fields) = &mut request.content {
+            let mut names = HashSet::new();
+            fields.retain(|field| names.insert(field.name.clone()));
+        }
+        Ok(request)
+    }
+
+    fn parse_option(&mut self, cursor: &mut ArgCursor<'_>, config: &Config) -> Result<(), CmdError> {
+        let owned = |list: Vec<&[u8]>| list.into_iter().map(<[u8]>::to_vec).collect::<Vec<_>>();
+        let (position, option) = (cursor.index(), cursor.take()?);
+        match option.to_ascii_uppercase().as_slice() {
+            b"NOCONTENT" => self.content = Content::None,
+            b"RETURN" => self.add_projections(&take_list(cursor, "RETURN")?)?,
+            b"WITHSCORES" => self.with_scores = true,
+            b"EXPLAINSCORE" => self.explains_scores = true,
+            b"WITHPAYLOADS" => self.with_payloads = true,
+            b"WITHSORTKEYS" => self.with_sort_keys = true,
+            b"LIMIT" => self.parse_limit(cursor, config.search_max_search_results)?,
+            b"SORTBY" => self.sort_by = Some(parse_sort_by(cursor)?),
+            b"INKEYS" => self.in_keys = Some(owned(take_list(cursor, "INKEYS")?)),
+            b"INFIELDS" => self.in_fields = Some(owned(take_list(cursor, "INFIELDS")?)),
+            b"PAYLOAD" => self.payload = Some(take_value(cursor, "PAYLOAD")?.to_vec()),
+            b"FILTER" => self.filters.push(parse_numeric_filter(cursor)?),
+            b"GEOFILTER" => self.filters.push(parse_geo_filter(cursor)?),
+            // Ignore EXPANDER. Custom query expanders come from extensions, which AiKv does not have, and
+            // Redis also ignores an expander that it does not know.
+            b"EXPANDER" => _ = take_value(cursor, "EXPANDER")?,
+            // Ignore both options, because the total is always exact.
+            b"WITHCOUNT" | b"WITHOUTCOUNT" => {}
+            _ => {
+                let text = format!("Unknown argument `{}` at position {position} for <main>", quoted(option));
+                return Err(CmdError::text(text));
+            }
+        }
+        Ok(())
+    }
+
+    fn parse_limit(&mut self, cursor: &mut ArgCursor<'_>, max: usize) -> Result<(), CmdError> {
+        if cursor.remaining() < 2 {
+            return Err(CmdError::new("LIMIT requires two arguments"));
+        }
+        let mut number = || {
+            parse_count(cursor.take().ok(), 0).map_err(|_| CmdError::new("LIMIT needs two numeric arguments"))
+        };
+        (self.offset, self.limit) = (number()?, number()?);
+        if self.limit > max {
+            return Err(CmdError::text(format!("LIMIT exceeds maximum of {max}")));
+        }
+        if self.offset > max {
+            return Err(CmdError::text(format!("OFFSET exceeds maximum of {max}")));
+        }
+        Ok(())
+    }
+
+    /// RETURN may be repeated, and NOCONTENT overrides it.
+    fn add_projections(&mut self, mut args: &[&[u8]]) -> Result<(), CmdError> {
+        let mut fields = match std::mem::replace(&mut self.content, Content::None) {
+            Content::None => return Ok(()),
+            Content::All => Vec::new(),
+            Content::Fields(fields) => fields,
+        };
+        while let Some(source) = args.split_off_first() {
+            let mut name = source;
+            if args.first().is_some_and(|arg| is_keyword(arg, "AS")) {
+                let missing = CmdError::new("RETURN path AS name - must be accompanied with NAME");
+                name = &args.split_off(..2).ok_or(missing)?[1];
+            }
+            fields.push(Projection { source: source.to_vec(), name: name.to_vec() });
+        }
+        if !fields.is_empty() {
+            self.content = Content::Fields(fields);
+        }
+        Ok(())
+    }
+}
+
+fn parse_sort_by(cursor: &mut ArgCursor<'_>) -> Result<SortBy, CmdError> {
+    let name = cursor.take().map_err(|_| CmdError::new("Bad SORTBY arguments"))?.to_vec();
+    let is_descending = !cursor.take_keyword("ASC") && cursor.take_keyword("DESC");
+    Ok(SortBy { name, direction: if is_descending { Direction::Descending } else { Direction::Ascending } })
+}
+
+fn take_field_name(cursor: &mut ArgCursor<'_>) -> Result<FieldName, CmdError> {
+    Ok(FieldName { name: String::from_utf8_lossy(cursor.take()?).into_owned(), offset: 0 })
+}
+
+fn parse_numeric_filter(cursor: &mut ArgCursor<'_>) -> Result<Node, CmdError> {
+    if cursor.remaining() < 3 {
+        return Err(CmdError::new("FILTER requires 3 arguments"));
+    }
+    let (field, lower, upper) = (take_field_name(cursor)?, cursor.take()?, cursor.take()?);
+    let bound = |arg: &[u8], error: fn(String) -> ParseError| {
+        let number = num::parse_f64(arg.strip_prefix(b"(").unwrap_or(arg));
+        number.ok_or_else(|| CmdError::text(error(quoted(arg).into_owned()).to_string()))
+    };
+    let range = NumericRange {
+        min: bound(lower, ParseError::LowerBound)?,
+        max: bound(upper, ParseError::UpperBound)?,
+        excludes_min: lower.starts_with(b"("),
+        excludes_max: upper.starts_with(b"("),
+    };
+    Ok(Node::new(NodeKind::Numeric { field, range }))
+}
+
+fn parse_geo_filter(cursor: &mut ArgCursor<'_>) -> Result<Node, CmdError> {
+    if cursor.remaining() < 5 {
+        return Err(CmdError::new("GEOFILTER requires 5 arguments"));
+    }
+    let field = take_field_name(cursor)?;
+    let mut number = |name: &str| parse_number(cursor.take().ok()).map_err(|error| error.for_option(name));
+    let (longitude, latitude, radius) = (number("<lon>")?, number("<lat>")?, number("<radius>")?);
+    let unit = cursor.take()?;
+    let unit = DistanceUnit::parse(unit)
+        .ok_or_else(|| CmdError::text(format!("Unknown distance unit {}", quoted(unit))))?;
+    if longitude.abs() > 180.0 || latitude.abs() > 90.0 {
+        return Err(CmdError::text(ParseError::GeoCoordinates.to_string()));
+    }
+    if radius <= 0.0 {
+        return Err(CmdError::text(ParseError::GeoRadius.to_string()));
+    }
+    Ok(Node::new(NodeKind::Geo { field, circle: Circle { longitude, latitude, radius, unit } }))
+}

@@ -1,0 +1,195 @@
+//! Commands on parts of a string: APPEND, STRLEN, SETRANGE and GETRANGE.
+
+use super::STRING;
+use aikv_collections::entry::NewPayload;
+use aikv_db::budget::Budget;
+use aikv_db::command::args::int;
+use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key};
+use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
+use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
+use aikv_db::keyspace::{HashedKey, Keyspace};
+use aikv_db::value::{ValueType, string};
+use std::ops::Range;
+
+const APPEND_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "append");
+const SETRANGE_EVENT: KeyspaceEvent = KeyspaceEvent::new(EventClass::STRING, "setrange");
+
+/// Spec defaults for GETRANGE and its deprecated alias SUBSTR.
+const GETRANGE: Spec = Spec {
+    arity: 4,
+    flags: Flags::READONLY,
+    keys: READS_KEY,
+    complexity: "O(N) where N is the length of the returned string.",
+    usage: "key start end",
+    ..STRING
+};
+
+pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
+    (
+        Spec {
+            name: "append",
+            arity: 3,
+            flags: WRITE_DENYOOM.with(Flags::FAST),
+            keys: &[key(1, access::RW | access::INSERT)],
+            since: "2.0.0",
+            summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.",
+            complexity: "O(1) amortized, because spare capacity grows in proportion to the length.",
+            usage: "key value",
+            ..STRING
+        },
+        append,
+    ),
+    (
+        Spec {
+            name: "strlen",
+            arity: 2,
+            flags: READS_FAST,
+            keys: &[key(1, access::RO)],
+            since: "2.2.0",
+            summary: "Returns the length of a string value.",
+            usage: "key",
+            ..STRING
+        },
+        strlen,
+    ),
+    (
+        Spec {
+            name: "setrange",
+            arity: 4,
+            flags: WRITE_DENYOOM,
+            keys: &[key(1, access::RW | access::UPDATE)],
+            since: "2.2.0",
+            summary: "Overwrites a part of a string value with another by an offset. Creates the key if it \
+                      doesn't exist.",
+            complexity: "O(M) where M is the length of the value argument, plus the time to copy a string \
+                that has to grow.",
+            usage: "key offset value",
+            ..STRING
+        },
+        setrange,
+    ),
+    (
+        Spec {
+            name: "getrange",
+            since: "2.4.0",
+            summary: "Returns a substring of the string stored at a key.",
+            ..GETRANGE
+        },
+        getrange,
+    ),
+    (
+        Spec {
+            name: "substr",
+            summary: "Returns a substring from a string value.",
+            deprecated: Some(Deprecated { since: "2.0.0", replaced_by: "`GETRANGE`" }),
+            ..GETRANGE
+        },
+        getrange,
+    ),
+];
+
+fn append(ctx: &mut Ctx<'_>) -> CmdResult {
+    let (key, tail, max_len) = (ctx.key(1), ctx.args.get(2), ctx.max_value_bytes());
+    let len = if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::String)? {
+        check_len(string::len(&entry), tail.len(), max_len)?;
+        string::append(&mut entry, tail)
+    } else {
+        let payload = string::payload(tail, ctx.args.blob(2));
+        ctx.ks.insert(ctx.db, key, ValueType::String, payload, None);
+        tail.len()
+    };
+    ctx.ks.record_write(ctx.db, key.bytes, APPEND_EVENT);
+    ctx.reply.len_int(len);
+    Ok(Outcome::Done)
+}
+
+fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::String)?;
+    ctx.reply.len_int(entry.map_or(0, |entry| string::len(&entry)));
+    Ok(Outcome::Done)
+}
+
+fn setrange(ctx: &mut Ctx<'_>) -> CmdResult {
+    let offset = usize::try_from(ctx.int(2)?).map_err(|_| error::OFFSET_OUT_OF_RANGE)?;
+    let (key, part) = (ctx.key(1), ctx.args.get(3));
+    let fits = check_len(offset, part.len(), ctx.max_value_bytes());
+    if part.is_empty() || fits.is_err() {
+        let found = check_type(ctx.ks.write(ctx.db, key), ValueType::String)?;
+        if !part.is_empty() {
+            fits?;
+        }
+        // An empty value changes nothing and does not create the key.
+        ctx.reply.len_int(found.map_or(0, |entry| string::len(&entry)));
+        return Ok(Outcome::Done);
+    }
+    let len = modify_padded(ctx.ks, ctx.budget, ctx.db, key, offset + part.len(), |bytes, _| {
+        bytes[offset..offset + part.len()].copy_from_slice(part);
+        bytes.len()
+    })?;
+    ctx.ks.record_write(ctx.db, key.bytes, SETRANGE_EVENT);
+    ctx.reply.len_int(len);
+    Ok(Outcome::Done)
+}
+
+/// Whether a write had to extend the string.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LengthChange {
+    Unchanged,
+    /// The string was created or padded with zeros.
+    Grown,
+}
+
+/// Calls `write` with the bytes of the string. Before that, creates the string if it is missing, and pads it
+/// with zeros to at least `len` bytes. The caller must record the change.
+pub(crate) fn modify_padded<R>(
+    ks: &mut Keyspace,
+    budget: &Budget,
+    db: usize,
+    key: HashedKey<'_>,
+    len: usize,
+    write: impl FnOnce(&mut [u8], LengthChange) -> R,
+) -> Result<R, CmdError> {
+    if let Some(mut entry) = check_type(ks.write(db, key), ValueType::String)? {
+        let length = if string::len(&entry) < len { LengthChange::Grown } else { LengthChange::Unchanged };
+        if length == LengthChange::Grown {
+            budget.reserve(len - string::len(&entry))?;
+        }
+        return Ok(string::change(&mut entry, len, |bytes| write(bytes, length)));
+    }
+    budget.reserve(len)?;
+    let mut entry = ks.insert(db, key, ValueType::String, NewPayload::Inline(b""), None);
+    Ok(string::change(&mut entry, len, |bytes| write(bytes, LengthChange::Grown)))
+}
+
+/// Returns an error if the new length would exceed `max`, the largest string that a client can send.
+fn check_len(len: usize, more: usize, max: usize) -> Result<(), CmdError> {
+    match len.checked_add(more) {
+        Some(total) if total <= max => Ok(()),
+        _ => Err(error::STRING_TOO_LONG),
+    }
+}
+
+fn getrange(ctx: &mut Ctx<'_>) -> CmdResult {
+    let (start, end) = (int(ctx.args.get(2))?, int(ctx.args.get(3))?);
+    match check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::String)? {
+        Some(entry) => {
+            let range = resolve_range(start, end, string::len(&entry)).unwrap_or(0..0);
+            string::reply_range(&entry, range, ctx.reply);
+        }
+        None => ctx.reply.bulk(b""),
+    }
+    Ok(Outcome::Done)
+}
+
+/// Resolves an inclusive range in a string of `len` bytes. Negative indexes count from the end. Returns
+/// `None` if the range is empty.
+fn resolve_range(start: i64, end: i64, len: usize) -> Option<Range<usize>> {
+    let len = len as i64;
+    if start < 0 && end < 0 && start > end {
+        return None;
+    }
+    let normalize = |i: i64| if i < 0 { (len + i).max(0) } else { i };
+    let (start, end) = (normalize(start), normalize(end).min(len - 1));
+    if start > end { None } else { Some(start as usize..end as usize + 1) }
+}

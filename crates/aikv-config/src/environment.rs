@@ -1,0 +1,214 @@
+//! Reads options from environment variables.
+//!
+//! A variable such as `AIKV_MAXMEMORY` overrides the configuration file. A variable such as
+//! `AIKV_DEFAULT_MAXMEMORY` replaces only the built-in default, so a container image can set defaults that
+//! the user's file overrides. A secret can also be read from a file: for example, `AIKV_REQUIREPASS_FILE`
+//! names a file that contains the password.
+//!
+//! Other programs use the same prefix. Kubernetes sets `AIKV_SERVICE_PORT` and `AIKV_PORT=tcp://...` in every
+//! pod of a namespace that has a Service named `aikv`. An unknown name, or a value such as `tcp://...`, is
+//! therefore not an error.
+
+use super::error::{ConfigError, Location, edit_distance};
+use super::load::Loader;
+use super::spec::{OptionSpec, SENSITIVE};
+use super::{Config, OPTIONS, Secret, redis_conf};
+use aikv_sys::util::text::io_error_text;
+use std::ffi::OsString;
+use std::path::Path;
+
+const PREFIX: &str = "AIKV_";
+const DEFAULT_PREFIX: &str = "AIKV_DEFAULT_";
+const FILE_SUFFIX: &str = "_FILE";
+
+/// An unknown variable is reported as a typo if its name is at most this many edits away from the name of an
+/// option.
+const MAX_TYPO_EDITS: usize = 2;
+
+/// The environment variables whose names start with `AIKV_`, sorted by name.
+#[derive(Default)]
+pub(super) struct Variables(Vec<Variable>);
+
+struct Variable {
+    name: String,
+    value: OsString,
+}
+
+/// Whether the configuration file overrides a variable, or the variable overrides the file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Precedence {
+    BelowFile,
+    AboveFile,
+}
+
+impl Variables {
+    pub(super) fn new(all: impl Iterator<Item = (OsString, OsString)>) -> Variables {
+        let named = all.filter_map(|(name, value)| Some(Variable { name: name.into_string().ok()?, value }));
+        let mut variables: Vec<Variable> = named
+            .filter(|variable| variable.name.starts_with(PREFIX) && !variable.is_service_link())
+            .collect();
+        // For a Service named `aikv`, Kubernetes sets `AIKV_SERVICE_HOST` and `AIKV_SERVICE_PORT`. Drop both,
+        // so that the latter is not mistaken for the option `service-port`.
+        if variables.iter().any(|variable| variable.name == "AIKV_SERVICE_HOST") {
+            variables
+                .retain(|variable| !["AIKV_SERVICE_HOST", "AIKV_SERVICE_PORT"].contains(&&*variable.name));
+        }
+        variables.sort_by(|one, other| one.name.cmp(&other.name));
+        Variables(variables)
+    }
+
+    /// Reads the variables that have the given precedence, and sets the corresponding options.
+    pub(super) fn read(&self, loader: &mut Loader, precedence: Precedence) -> Result<(), ConfigError> {
+        let mut seen: Vec<(&OptionSpec, &str)> = Vec::new();
+        for variable in self.0.iter().filter(|variable| variable.precedence() == precedence) {
+            let location = Location::named(format!("environment variable {}", variable.name));
+            let Some((option, value)) = variable.resolve(loader, &location)? else { continue };
+            if let Some((_, other)) = seen.iter().find(|(other, _)| other.name == option.name) {
+                return Err(ConfigError::at(
+                    &location,
+                    format!("{other} sets the same option; unset one of them"),
+                ));
+            }
+            seen.push((option, &variable.name));
+            // Repeated directives for an option such as `save` accumulate, but a variable must replace the
+            // earlier value.
+            loader.forget(option);
+            redis_conf::set(loader, option, option.name, &[&value], &location)?;
+            loader.external_options.push(option);
+            if precedence == Precedence::BelowFile {
+                loader.forget(option);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Variable {
+    /// Returns true for the address of a Kubernetes Service or a linked Docker container.
+    fn is_service_link(&self) -> bool {
+        let has_scheme = |scheme: &&str| self.value.as_encoded_bytes().starts_with(scheme.as_bytes());
+        self.name.ends_with("_PORT") && ["tcp://", "udp://", "sctp://"].iter().any(has_scheme)
+    }
+
+    fn precedence(&self) -> Precedence {
+        if self.name.starts_with(DEFAULT_PREFIX) { Precedence::BelowFile } else { Precedence::AboveFile }
+    }
+
+    /// Returns the name without its prefix.
+    fn key(&self) -> &str {
+        self.name.strip_prefix(DEFAULT_PREFIX).unwrap_or(&self.name[PREFIX.len()..])
+    }
+
+    /// Returns the option that this variable sets and the option's new value, or `None` if the variable is
+    /// ignored.
+    fn resolve(
+        &self,
+        loader: &mut Loader,
+        location: &Location,
+    ) -> Result<Option<(&'static OptionSpec, Vec<u8>)>, ConfigError> {
+        let file_of = || self.key().strip_suffix(FILE_SUFFIX).and_then(by_key);
+        let reason = match (by_key(self.key()), file_of()) {
+            // Ignore an empty secret, because it would remove the password that the configuration file sets.
+            // A deployment template produces an empty value when one of its variables is undefined.
+            (Some(option), _) | (_, Some(option)) if option.has(SENSITIVE) && self.value.is_empty() => {
+                "the variable is empty".to_owned()
+            }
+            (Some(option), _) => return Ok(Some((option, self.value.as_encoded_bytes().to_vec()))),
+            (_, Some(option)) if option.has(SENSITIVE) => {
+                let secret = read_secret(&loader.config.start_dir.join(&self.value));
+                return Ok(Some((option, secret.map_err(|reason| ConfigError::at(location, reason))?)));
+            }
+            (_, Some(option)) => {
+                format!("only secrets can be read from a file; set {}", variable_name(option))
+            }
+            (None, None) => match intended_key(self.key()) {
+                Some(key) => format!("unknown option, did you mean {PREFIX}{key}?"),
+                None => return Ok(None),
+            },
+        };
+        loader.warn(location, "ignored", reason);
+        Ok(None)
+    }
+}
+
+/// Returns the variable that sets `option`.
+pub(super) fn variable_name(option: &OptionSpec) -> String {
+    format!("{PREFIX}{}", key_of(option.flag.unwrap_or(option.name)))
+}
+
+fn key_of(name: &str) -> String {
+    name.to_ascii_uppercase().replace('-', "_")
+}
+
+fn keys(option: &OptionSpec) -> impl Iterator<Item = String> {
+    option.names().chain(option.flag).map(key_of)
+}
+
+fn by_key(key: &str) -> Option<&'static OptionSpec> {
+    OPTIONS.iter().find(|option| keys(option).any(|known| known == key))
+}
+
+/// Returns the option key that the operator probably meant by the unknown `key`. Typos are worth reporting,
+/// because an unnoticed one could leave the server without its password.
+fn intended_key(key: &str) -> Option<String> {
+    if let Some(stem) = key.strip_suffix(FILE_SUFFIX)
+        && let Some(intended) = intended_key(stem)
+    {
+        return Some(intended + FILE_SUFFIX);
+    }
+    if key == "PASSWORD" {
+        return Some("REQUIREPASS".to_owned());
+    }
+    let (edits, closest) =
+        OPTIONS.iter().flat_map(keys).map(|known| (edit_distance(key, &known), known)).min()?;
+    // Allow fewer edits for a short name. A short variable of another program, such as `AIKV_PORTS`, can
+    // resemble an option by chance.
+    (edits <= MAX_TYPO_EDITS.min(key.len() / 6)).then_some(closest)
+}
+
+/// Returns the contents of a file without the line break that editors and `echo` append.
+fn read_secret(path: &Path) -> Result<Vec<u8>, String> {
+    let text =
+        std::fs::read(path).map_err(|error| format!("{}: {}", path.display(), io_error_text(&error)))?;
+    let line = text.strip_suffix(b"\n").map_or(&text[..], |line| line.strip_suffix(b"\r").unwrap_or(line));
+    if line.is_empty() { Err(format!("{}: the file is empty", path.display())) } else { Ok(line.to_vec()) }
+}
+
+/// The value that an option received from the environment or the operating system. CONFIG REWRITE leaves the
+/// option alone while it has this value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ExternalValue {
+    option: &'static str,
+    args: Secret,
+}
+
+impl ExternalValue {
+    fn of(option: &OptionSpec, config: &Config) -> ExternalValue {
+        let args = (option.conf_args)(&config.for_next_start()).join("\n");
+        ExternalValue { option: option.name, args: Secret::from(args.as_str()) }
+    }
+}
+
+impl Config {
+    /// Marks the current value of the option `name` as external, so that CONFIG REWRITE does not save it.
+    pub fn mark_external(&mut self, name: &str) {
+        let value = super::lookup(name.as_bytes()).map(|option| ExternalValue::of(option, self));
+        self.external_values.extend(value);
+    }
+
+    /// Returns true if `option` had an external value at startup.
+    pub(super) fn was_external(&self, option: &OptionSpec) -> bool {
+        self.external_values.iter().any(|value| value.option == option.name)
+    }
+
+    /// Returns true if `option` still has the external value that it had at startup.
+    pub(super) fn is_external(&self, option: &OptionSpec) -> bool {
+        self.was_external(option) && self.external_values.contains(&ExternalValue::of(option, self))
+    }
+
+    /// Returns true if `requirepass` comes from the environment. That password overrides the passwords that
+    /// files declare for the default user. It is never saved, not even as a hash.
+    pub fn has_external_password(&self) -> bool {
+        super::lookup(b"requirepass").is_some_and(|option| self.is_external(option))
+    }
+}

@@ -1,0 +1,466 @@
+//! Server configuration: the option table and the code that parses, stores, prints and rewrites option
+//! values.
+//!
+//! [`Config::get`] and [`Config::set`] implement CONFIG GET and CONFIG SET. The `options` module declares
+//! every option, and `load` reads the configuration at startup. This crate never acts on a change itself: it
+//! returns an [`ApplyHook`] that the caller must run. Options know no server state, and a rejected change
+//! leaves every option as it was.
+#![forbid(unsafe_code)]
+
+mod command_line;
+pub mod completion;
+mod compound;
+mod data_files;
+mod debug;
+pub mod docs;
+mod enums;
+mod environment;
+mod error;
+mod ignored;
+mod load;
+mod oom;
+mod options;
+mod process;
+mod redis_conf;
+mod rewrite;
+mod setting;
+mod spec;
+mod text;
+mod toml_file;
+
+pub use command_line::CliAction;
+pub use command_line::CommandLine;
+pub use compound::{
+    BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, Seed, ShutdownFlags, SlotStats,
+};
+pub use data_files::{KEPT_DIR_PREFIX, LOCK_FILE};
+pub(crate) use debug::DebugSettings;
+pub use debug::REPLY_PEAK_RESET_MS;
+pub use enums::*;
+pub(crate) use environment::ExternalValue;
+pub use error::{ConfigError, ConfigWarning};
+pub use load::ConfigSyntax;
+pub use oom::OomClass;
+pub use options::Config;
+pub use options::OPTIONS;
+pub use rewrite::RewriteScope;
+pub use setting::{Choice, MemoryOrPercent, Secret, TomlValue};
+pub(crate) use setting::{Occurrence, ValueError};
+pub use spec::*;
+
+use aikv_sys::util::glob::{Case, matches};
+use std::fmt::{self, Display};
+
+/// Looks up an option by name or alias, ignoring case.
+pub fn lookup(name: &[u8]) -> Option<&'static OptionSpec> {
+    OPTIONS.iter().find(|option| option.names().any(|known| name.eq_ignore_ascii_case(known.as_bytes())))
+}
+
+/// The client and server state during a CONFIG SET. This state determines whether protected and
+/// `DENY_LOADING` options may be set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ConfigCaller {
+    /// The client is connected through the Unix socket or loopback.
+    pub local: bool,
+    /// The server is loading the dataset.
+    pub loading: bool,
+}
+
+/// A side effect of a successful [`Config::set`] that the caller still has to apply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PendingApply {
+    pub apply: ApplyHook,
+    /// The first option that triggered the hook. The error reply names this option if the hook fails.
+    pub option: &'static str,
+}
+
+/// The reason CONFIG SET was rejected. `Display` produces the error reply without the `ERR ` prefix.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SetError {
+    /// No option has this name.
+    Unknown(String),
+    /// The option cannot be set while the dataset is loading. The client gets the LOADING error.
+    Loading,
+    /// The value was rejected or could not be applied.
+    Failed {
+        /// The option name, either canonical or as the client spelled it.
+        option: String,
+        reason: String,
+    },
+}
+
+impl SetError {
+    /// Builds the error for an apply hook that failed.
+    pub fn not_applied(pending: PendingApply, reason: &str) -> SetError {
+        SetError::Failed { option: pending.option.to_owned(), reason: reason.to_owned() }
+    }
+}
+
+impl Display for SetError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SetError::Unknown(name) => {
+                write!(f, "Unknown option or number of arguments for CONFIG SET - '{name}'")
+            }
+            SetError::Loading => f.write_str("LOADING Redis is loading the dataset in memory"),
+            SetError::Failed { option, reason } => {
+                write!(f, "CONFIG SET failed (possibly related to argument '{option}') - {reason}")
+            }
+        }
+    }
+}
+
+impl Config {
+    /// Returns true if the server keeps an AOF. On a cluster node, the Raft WAL takes its place.
+    pub fn writes_aof(&self) -> bool {
+        self.appendonly && !self.cluster_enabled
+    }
+
+    /// Returns true for `cluster-mode single`.
+    #[inline]
+    pub fn is_single_mode(&self) -> bool {
+        self.cluster_mode == ClusterMode::Single
+    }
+
+    /// Returns true if keys are divided into hash slots.
+    pub fn uses_slots(&self) -> bool {
+        self.cluster_enabled && !self.is_single_mode()
+    }
+
+    /// Returns the maximum number of file descriptors per client. With `cluster-mode single`, a follower
+    /// needs a second connection to relay a client's requests to the leader.
+    pub fn files_per_client(&self) -> u64 {
+        if self.is_single_mode() { 2 } else { 1 }
+    }
+
+    /// Checks that `service-port` and `service-tls-port` do not conflict with other options.
+    pub fn check_service_ports(&self) -> Result<(), data_files::Conflict> {
+        let mut in_use = vec![self.port, self.tls_port, self.cluster_port, self.metrics_port];
+        let ports = [("service-port", self.service_port), ("service-tls-port", self.service_tls_port)];
+        for (option, port) in ports.into_iter().filter(|(_, port)| *port != 0) {
+            let reason = if !self.is_single_mode() {
+                "a service port requires cluster-mode single"
+            } else if in_use.contains(&port) {
+                "another option uses the same port. The node's own port and the service port must differ"
+            } else if port == self.service_tls_port && !self.tls_cluster {
+                "a TLS service port requires tls-cluster yes, because a follower relays its clients' data"
+            } else {
+                in_use.push(port);
+                continue;
+            };
+            return Err(data_files::Conflict { option, reason: reason.to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Returns the Redis version reported to clients in INFO and HELLO.
+    pub fn announced_version(&self) -> &str {
+        match &*self.announce_redis_version {
+            "" => aikv_sys::version::REDIS_VERSION,
+            version => version,
+        }
+    }
+
+    /// Returns true if the announced Redis version is at least `major.minor`. Clients then expect the replies
+    /// of that version.
+    pub fn is_announced_at_least(&self, major: u32, minor: u32) -> bool {
+        let mut numbers = self.announced_version().split('.').map(|number| number.parse().unwrap_or(0));
+        (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (major, minor)
+    }
+
+    /// Returns true if `acl-pubsub-default` grants all channels to new users and selectors.
+    pub fn new_users_have_all_channels(&self) -> bool {
+        self.acl_pubsub_default == AclPubsubDefault::Allchannels
+    }
+
+    /// Returns true if `min-replicas-to-write` is in effect, so that writes need enough good replicas.
+    pub fn requires_replicas(&self) -> bool {
+        self.min_replicas_to_write > 0 && self.min_replicas_max_lag > 0
+    }
+
+    /// Returns the name and value of every option that matches the glob `pattern`. An option with the
+    /// `HIDDEN` flag is returned only if `pattern` is its exact name. If `pattern` matches an alias, the
+    /// result lists the option under that alias.
+    pub fn get(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
+        self.get_all(&[pattern])
+    }
+
+    /// Returns the name and value of every option that matches any of `patterns`, without duplicates.
+    pub fn get_all(&self, patterns: &[&[u8]]) -> Vec<(&'static str, String)> {
+        self.get_bytes(patterns).into_iter().map(|(name, value)| (name, lossy(&value))).collect()
+    }
+
+    /// Like [`Config::get_all`], but returns the values as bytes, so that a password that is not valid UTF-8
+    /// stays intact.
+    pub fn get_bytes(&self, patterns: &[&[u8]]) -> Vec<(&'static str, Vec<u8>)> {
+        let is_match = |name: &str, hidden: bool| {
+            patterns.iter().any(|pattern| {
+                if pattern.iter().any(|byte| b"*?[".contains(byte)) {
+                    !hidden && matches(pattern, name.as_bytes(), Case::Insensitive)
+                } else {
+                    pattern.eq_ignore_ascii_case(name.as_bytes())
+                }
+            })
+        };
+        let mut found = Vec::new();
+        for option in OPTIONS {
+            for name in option.names().filter(|name| is_match(name, option.has(HIDDEN))) {
+                found.push((name, (option.format_bytes)(self)));
+            }
+        }
+        found
+    }
+
+    /// Sets several options atomically and returns the hooks that the caller must apply, without duplicates.
+    /// If a hook fails, roll back with [`Config::restore`]. [`Config::set_for`] also checks that the client
+    /// may set the options.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SetError`] if an option or a value is rejected. No option is changed in that case.
+    pub fn set(&mut self, pairs: &[(&[u8], &[u8])]) -> Result<Vec<PendingApply>, SetError> {
+        let mut options = Vec::with_capacity(pairs.len());
+        for (name, _) in pairs {
+            options.push(lookup(name).ok_or_else(|| SetError::Unknown(lossy(name)))?);
+        }
+        let mut next = self.clone();
+        let mut pending: Vec<PendingApply> = Vec::new();
+        for (option, (_, value)) in options.into_iter().zip(pairs) {
+            let args: Vec<&[u8]> = if !option.has(MULTI_ARG) {
+                vec![value]
+            } else if value.is_empty() {
+                Vec::new()
+            } else {
+                value.split(|byte| *byte == b' ').collect()
+            };
+            let set = (option.set)(&mut next, &args, Occurrence::First);
+            let changed = set.map_err(|error| SetError::Failed {
+                option: option.name.to_owned(),
+                reason: error.redis_text,
+            })?;
+            let needs_apply = option.apply != ApplyHook::None && (changed || option.has(VOLATILE));
+            if needs_apply && !pending.iter().any(|earlier| earlier.apply == option.apply) {
+                pending.push(PendingApply { apply: option.apply, option: option.name });
+            }
+        }
+        next.expand_dir();
+        next.check_distinct_files().map_err(|conflict| SetError::Failed {
+            option: pairs.first().map_or_else(|| conflict.option.to_owned(), |(name, _)| lossy(name)),
+            reason: conflict.reason,
+        })?;
+        *self = next;
+        Ok(pending)
+    }
+
+    /// Implements CONFIG SET: checks that `caller` may set each option and that none is given twice, then
+    /// calls [`Config::set`].
+    pub fn set_for(
+        &mut self,
+        pairs: &[(&[u8], &[u8])],
+        caller: ConfigCaller,
+    ) -> Result<Vec<PendingApply>, SetError> {
+        self.check_settable(pairs, caller)?;
+        self.set(pairs)
+    }
+
+    /// Rolls back to a configuration saved before a [`Config::set`] whose hooks failed.
+    pub fn restore(&mut self, saved: Config) {
+        *self = saved;
+    }
+
+    fn check_settable(&self, pairs: &[(&[u8], &[u8])], caller: ConfigCaller) -> Result<(), SetError> {
+        let mut seen: Vec<&str> = Vec::new();
+        for (name, value) in pairs {
+            let option = lookup(name).ok_or_else(|| SetError::Unknown(lossy(name)))?;
+            let reject = |reason: &str| SetError::Failed { option: lossy(name), reason: reason.to_owned() };
+            let is_same_value =
+                || option.has(ALLOW_SAME_VALUE) && (option.format_value)(self).as_bytes() == *value;
+            if option.has(IMMUTABLE) && !is_same_value() {
+                return Err(reject("can't set immutable config"));
+            }
+            if option.has(PROTECTED) && !self.enable_protected_configs.allows(caller) {
+                return Err(reject("can't set protected config"));
+            }
+            if option.has(DENY_LOADING) && caller.loading {
+                return Err(SetError::Loading);
+            }
+            if seen.contains(&option.name) {
+                return Err(reject("duplicate parameter"));
+            }
+            seen.push(option.name);
+        }
+        Ok(())
+    }
+}
+
+impl YesNoLocal {
+    /// Returns true if this setting permits `caller` to use the guarded feature.
+    pub fn allows(self, caller: ConfigCaller) -> bool {
+        self == YesNoLocal::Yes || (self == YesNoLocal::Local && caller.local)
+    }
+}
+
+fn lossy(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::HashSet;
+
+    const REDIS_DEFAULTS: &str = include_str!("../../../tests/fixtures/config-defaults.tsv");
+
+    fn value(config: &Config, name: &str) -> String {
+        let found = config.get(name.as_bytes());
+        assert_eq!(found.len(), 1, "{name}");
+        found[0].1.clone()
+    }
+
+    #[test]
+    fn option_names_are_unique_and_match_config_fields() {
+        let mut seen = HashSet::new();
+        let config = format!("{:?}", Config::default());
+        for option in OPTIONS {
+            for name in option.names().chain(option.flag) {
+                assert!(seen.insert(name), "{name} is used by two options");
+                let is_valid = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+                assert!(name.bytes().all(is_valid), "{name}");
+            }
+            let field = option.name.replace('-', "_");
+            assert!(config.contains(&format!(" {field}: ")), "{field} is not a field");
+            assert!(!option.doc.is_empty() && option.doc.iter().all(|line| line.starts_with(' ')));
+            assert!(option.doc.last().unwrap().ends_with('.'), "{}", option.name);
+            assert!(!(option.describe)().is_empty());
+        }
+        let mut keys = HashSet::new();
+        for option in OPTIONS {
+            assert!(keys.insert((option.section.name(), option.toml_key())), "{}", option.name);
+        }
+    }
+
+    #[test]
+    fn default_values_round_trip() {
+        let default = Config::default();
+        for option in OPTIONS {
+            let mut config = default.clone();
+            let text = (option.format_value)(&default);
+            let args: Vec<&[u8]> = if option.has(MULTI_ARG) && !text.is_empty() {
+                text.split(' ').map(str::as_bytes).collect()
+            } else {
+                vec![text.as_bytes()]
+            };
+            assert_eq!((option.set)(&mut config, &args, Occurrence::First), Ok(false), "{}", option.name);
+            assert!(config == default, "{}", option.name);
+        }
+    }
+
+    #[test]
+    fn defaults_match_redis_except_listed_differences() {
+        let config = Config::default();
+        for line in REDIS_DEFAULTS.lines().skip(1) {
+            let columns: Vec<&str> = line.split('\t').collect();
+            let [name, redis, ours, reason] = columns[..] else { panic!("four columns: {line}") };
+            assert_eq!(
+                ours != redis,
+                !reason.is_empty(),
+                "a default needs a reason exactly when it differs from Redis: {line}"
+            );
+            assert_eq!(value(&config, name), ours, "{name}");
+        }
+    }
+
+    #[test]
+    fn get_supports_globs_aliases_and_hidden_options() {
+        let config = Config::default();
+        let names: Vec<_> = config.get(b"maxmemory*").into_iter().map(|(name, _)| name).collect();
+        assert!(names.contains(&"maxmemory") && names.contains(&"maxmemory-clients"));
+        assert_eq!(config.get(b"LUA-time-limit"), [("lua-time-limit", "5000".to_owned())]);
+        assert_eq!(config.get(b"*of").len(), 2);
+        assert!(config.get(b"*").iter().all(|(name, _)| *name != "key-load-delay"));
+        assert_eq!(config.get(b"key-load-delay").len(), 1);
+        assert_eq!(config.get_all(&[b"maxmemory", b"max*memory", b"maxmemory"]).len(), 1);
+        assert!(config.get(b"nothing").is_empty());
+    }
+
+    #[test]
+    fn set_is_atomic() {
+        let mut config = Config::default();
+        let before = config.clone();
+        let pairs: &[(&[u8], &[u8])] =
+            &[(b"maxmemory", b"10000001"), (b"maxmemory-clients", b"200%"), (b"hz", b"x")];
+        assert_eq!(
+            config.set(pairs).unwrap_err().to_string(),
+            "CONFIG SET failed (possibly related to argument 'maxmemory-clients') - \
+             percentage argument must be less or equal to 100"
+        );
+        assert!(config == before);
+        let pairs: &[(&[u8], &[u8])] = &[
+            (b"MAXMEMORY", b"1mb"),
+            (b"maxmemory-policy", b"allkeys-LRU"),
+            (b"save", b"3000 5"),
+            (b"hz", b"100000"),
+            (b"timeout", b"5"),
+            (b"port", b"6379"),
+        ];
+        let pending = config.set(pairs).unwrap();
+        let applies: Vec<_> = pending.iter().map(|pending| (pending.apply, pending.option)).collect();
+        assert_eq!(
+            applies,
+            [(ApplyHook::Maxmemory, "maxmemory"), (ApplyHook::Save, "save"), (ApplyHook::Hz, "hz")]
+        );
+        assert_eq!((config.maxmemory, config.hz, config.timeout), (1 << 20, 500, 5));
+        assert_eq!(value(&config, "save"), "3000 5");
+        config.set(&[(b"save", b"")]).unwrap();
+        assert_eq!(value(&config, "save"), "");
+        config.restore(before.clone());
+        assert!(config == before);
+    }
+
+    #[test]
+    fn set_for_rejects_immutable_protected_and_duplicate_options() {
+        let mut config = Config::default();
+        let caller = ConfigCaller { local: true, loading: false };
+        let mut set = |pairs: &[(&[u8], &[u8])], caller| match config.set_for(pairs, caller) {
+            Ok(_) => String::new(),
+            Err(error) => error.to_string(),
+        };
+        assert_eq!(
+            set(&[(b"no-such", b"1")], caller),
+            "Unknown option or number of arguments for CONFIG SET - 'no-such'"
+        );
+        assert!(
+            set(&[(b"daemonize", b"yes")], caller).ends_with("'daemonize') - can't set immutable config")
+        );
+        let engine = |value: &'static [u8]| [(&b"storage-engine"[..], value)];
+        assert!(set(&engine(b"aidb"), caller).ends_with("can't set immutable config"));
+        assert_eq!(set(&engine(b"memory"), caller), "");
+        assert!(set(&[(b"dir", b"/")], caller).ends_with("'dir') - can't set protected config"));
+        let twice: &[(&[u8], &[u8])] =
+            &[(b"hash-max-listpack-value", b"1"), (b"hash-max-ziplist-value", b"2")];
+        assert!(set(twice, caller).ends_with("'hash-max-ziplist-value') - duplicate parameter"));
+        let loading = ConfigCaller { loading: true, ..caller };
+        assert!(set(&[(b"appendonly", b"yes")], loading).starts_with("LOADING "));
+        assert_eq!(set(&[(b"loglevel", b"warn")], loading), "");
+        config.enable_protected_configs = YesNoLocal::Local;
+        let pending = config.set_for(&[(b"dir", b"/")], caller).unwrap();
+        assert_eq!(pending, [PendingApply { apply: ApplyHook::Dir, option: "dir" }]);
+        assert!(config.set_for(&[(b"dir", b"/")], ConfigCaller { local: false, ..caller }).is_err());
+        let error = SetError::not_applied(pending[0], "No such file or directory");
+        assert_eq!(
+            error.to_string(),
+            "CONFIG SET failed (possibly related to argument 'dir') - No such file or directory"
+        );
+    }
+
+    #[test]
+    fn loglevel_accepts_redis_and_conventional_names() {
+        let mut config = Config::default();
+        for (name, shown) in
+            [("info", "notice"), ("warn", "warning"), ("trace", "trace"), ("VERBOSE", "verbose")]
+        {
+            config.set(&[(b"loglevel", name.as_bytes())]).unwrap();
+            assert_eq!(value(&config, "loglevel"), shown);
+        }
+    }
+}

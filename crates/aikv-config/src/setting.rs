@@ -1,0 +1,678 @@
+//! The [`Setting`] trait, which parses and prints an option's value, and its implementations for simple
+//! values: booleans, bounded integers, memory sizes, octal modes, strings and enums. Compound values are in
+//! the `compound` module.
+
+use super::text;
+use aikv_sys::util::memsize::parse_memory;
+use aikv_sys::util::num::{parse_f64, parse_i64};
+use std::fmt::{self, Display};
+use std::path::{Component, Path, PathBuf};
+
+/// Parses and prints option values of type `V`. Each entry of the option table contains a `Setting` that
+/// carries the bounds, while the `Config` field holds the plain value.
+pub(super) trait Setting<V> {
+    /// Parses `args`, the arguments after the option name. `old` is the current value. For example,
+    /// `client-output-buffer-limit` updates only part of `old`, and a relative `dir` is resolved against
+    /// `old`.
+    fn parse(&self, args: &[&[u8]], old: &V, occurrence: Occurrence) -> Result<V, ValueError>;
+
+    /// Formats the value for CONFIG GET.
+    fn show(&self, value: &V) -> String;
+
+    /// Returns the exact bytes of the value. Unlike [`Setting::show`], this preserves bytes that are not
+    /// valid UTF-8.
+    fn bytes(&self, value: &V) -> Vec<u8> {
+        self.show(value).into_bytes()
+    }
+
+    /// Converts the value for a TOML file.
+    fn literal(&self, value: &V) -> TomlValue {
+        TomlValue::Text(self.show(value))
+    }
+
+    /// Formats the arguments for redis.conf, one string per line. An empty list means that no line is needed.
+    fn conf(&self, value: &V) -> Vec<String> {
+        vec![match self.literal(value) {
+            TomlValue::Bool(_) | TomlValue::Int(_) => self.show(value),
+            TomlValue::Text(text) => text::quoted(&text),
+            TomlValue::List(items) if items.is_empty() => "\"\"".to_owned(),
+            TomlValue::List(items) => items.join(" "),
+        }]
+    }
+
+    /// Describes the accepted values, for the generated documentation.
+    fn describe(&self) -> String;
+}
+
+/// Whether a directive is the first for its option. Some options, such as `save`, accumulate repeated
+/// directives.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Occurrence {
+    /// The first directive, or a CONFIG SET. Replaces the old value.
+    First,
+    /// A later directive for the same option during startup.
+    Repeated,
+}
+
+/// An option value as written in TOML.
+#[derive(Clone, PartialEq, Debug)]
+pub enum TomlValue {
+    Bool(bool),
+    Int(i64),
+    Text(String),
+    List(Vec<String>),
+}
+
+/// The reason an option value was rejected.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ValueError {
+    /// The text for error replies and the Redis-style report. Clients and the Redis test suite match it.
+    pub(crate) redis_text: String,
+    /// A clearer text for the startup error, if it differs from `redis_text`.
+    pub(crate) startup_text: Option<String>,
+}
+
+impl ValueError {
+    /// Creates an error with the same text for replies and startup.
+    pub(crate) fn new(reply: impl Into<String>) -> ValueError {
+        ValueError { redis_text: reply.into(), startup_text: None }
+    }
+
+    /// Returns the reason for a startup error such as `port = 70000: <reason>`. The leading word "argument"
+    /// is dropped, because the message already names the option.
+    pub(crate) fn startup_message(&self) -> String {
+        if let Some(plain) = &self.startup_text {
+            return plain.clone();
+        }
+        let bare = self.redis_text.strip_prefix("argument ").unwrap_or(&self.redis_text);
+        bare.strip_suffix(" inclusive").unwrap_or(bare).to_owned()
+    }
+
+    pub(super) fn wrong_arg_count() -> ValueError {
+        ValueError::new("wrong number of arguments")
+    }
+
+    fn range(min: impl Display, max: impl Display) -> ValueError {
+        ValueError::new(format!("argument must be between {min} and {max} inclusive"))
+    }
+}
+
+impl Display for ValueError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.redis_text)
+    }
+}
+
+/// Returns the only argument, or an error if there is not exactly one.
+pub(super) fn single<'a>(args: &[&'a [u8]]) -> Result<&'a [u8], ValueError> {
+    match args {
+        [arg] => Ok(arg),
+        _ => Err(ValueError::wrong_arg_count()),
+    }
+}
+
+/// Validates `arg` as UTF-8, so that every configuration value is printable.
+pub(super) fn utf8(arg: &[u8]) -> Result<&str, ValueError> {
+    std::str::from_utf8(arg).map_err(|_| ValueError::new("argument must be valid UTF-8"))
+}
+
+/// A boolean written as `yes` or `no`.
+pub(super) struct YesNo;
+
+impl Setting<bool> for YesNo {
+    fn parse(&self, args: &[&[u8]], _old: &bool, _occurrence: Occurrence) -> Result<bool, ValueError> {
+        let arg = single(args)?;
+        if arg.eq_ignore_ascii_case(b"yes") {
+            Ok(true)
+        } else if arg.eq_ignore_ascii_case(b"no") {
+            Ok(false)
+        } else {
+            Err(ValueError {
+                redis_text: "argument must be 'yes' or 'no'".to_owned(),
+                startup_text: Some("must be yes or no (in TOML: true or false)".to_owned()),
+            })
+        }
+    }
+
+    fn show(&self, value: &bool) -> String {
+        if *value { "yes" } else { "no" }.to_owned()
+    }
+
+    fn literal(&self, value: &bool) -> TomlValue {
+        TomlValue::Bool(*value)
+    }
+
+    fn describe(&self) -> String {
+        "yes or no".to_owned()
+    }
+}
+
+/// C's `INT_MAX`, the upper bound of many options.
+pub(super) const INT_MAX: i128 = i32::MAX as i128;
+/// C's `UINT_MAX`.
+pub(super) const UINT_MAX: i128 = u32::MAX as i128;
+/// C's `LONG_MAX` and `LLONG_MAX`.
+pub(super) const LONG_MAX: i128 = i64::MAX as i128;
+
+/// A bounded integer, stored in any primitive integer type that can hold the bounds.
+pub(super) struct Int {
+    /// Smallest accepted value.
+    pub(crate) min: i128,
+    /// Largest accepted value.
+    pub(crate) max: i128,
+    /// A narrower range. A value that is within `min..=max` but outside this range is accepted and silently
+    /// clamped.
+    pub(crate) clamp: Option<(i128, i128)>,
+    /// The minimum shown in the startup error. Used for options such as `port`, where 0 is valid but disables
+    /// the feature.
+    pub(crate) displayed_min: Option<i128>,
+}
+
+/// Creates a setting for an integer in `min..=max`.
+pub(super) const fn int(min: i128, max: i128) -> Int {
+    Int { min, max, clamp: None, displayed_min: None }
+}
+
+/// A TCP port. 0 disables the listener.
+pub(super) const PORT: Int = Int { displayed_min: Some(1), ..int(0, 65535) };
+
+/// An integer in a range, or 0 to let the server choose the value.
+pub(super) struct ZeroOr(pub Int);
+
+impl Setting<u16> for ZeroOr {
+    fn parse(&self, args: &[&[u8]], old: &u16, occurrence: Occurrence) -> Result<u16, ValueError> {
+        if single(args)? == b"0" { Ok(0) } else { self.0.parse(args, old, occurrence) }
+    }
+
+    fn show(&self, value: &u16) -> String {
+        value.to_string()
+    }
+
+    fn literal(&self, value: &u16) -> TomlValue {
+        self.0.literal(value)
+    }
+
+    fn describe(&self) -> String {
+        format!("0, or an integer from {} to {}", self.0.min, self.0.max)
+    }
+}
+
+/// The value of `array-slice-size`: a power of two in a range.
+pub(super) struct SliceSize(pub Int);
+
+impl Setting<u32> for SliceSize {
+    fn parse(&self, args: &[&[u8]], old: &u32, occurrence: Occurrence) -> Result<u32, ValueError> {
+        let size = Some(self.0.parse(args, old, occurrence)?).filter(|size| size.is_power_of_two());
+        size.ok_or_else(|| ValueError::new("array-slice-size must be a power of two"))
+    }
+
+    fn show(&self, value: &u32) -> String {
+        value.to_string()
+    }
+
+    fn literal(&self, value: &u32) -> TomlValue {
+        self.0.literal(value)
+    }
+
+    fn describe(&self) -> String {
+        format!("a power of two from {} to {}", self.0.min, self.0.max)
+    }
+}
+
+fn narrow<T: TryFrom<i128>>(value: i128) -> T {
+    T::try_from(value).ok().expect("the option's bounds fit its field type")
+}
+
+fn widen<T: Copy + TryInto<i128>>(value: &T) -> i128 {
+    (*value).try_into().ok().expect("option integers fit in i128")
+}
+
+impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Int {
+    fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
+        let value = parse_i64(single(args)?).ok_or_else(|| ValueError {
+            redis_text: "argument couldn't be parsed into an integer".to_owned(),
+            startup_text: Some("must be an integer".to_owned()),
+        })?;
+        let value = i128::from(value);
+        if !(self.min..=self.max).contains(&value) {
+            let named = self
+                .displayed_min
+                .map(|min| format!("must be between {min} and {}, or 0 to disable it", self.max));
+            return Err(ValueError { startup_text: named, ..ValueError::range(self.min, self.max) });
+        }
+        let (low, high) = self.clamp.unwrap_or((self.min, self.max));
+        Ok(narrow(value.clamp(low, high)))
+    }
+
+    fn show(&self, value: &T) -> String {
+        widen(value).to_string()
+    }
+
+    fn literal(&self, value: &T) -> TomlValue {
+        TomlValue::Int(narrow(widen(value)))
+    }
+
+    fn describe(&self) -> String {
+        let (min, max) = self.clamp.unwrap_or((self.min, self.max));
+        if max >= INT_MAX {
+            format!("integer, {min} or more")
+        } else {
+            format!("integer from {min} to {max}")
+        }
+    }
+}
+
+/// A number that is greater than 0 and less than 1.
+pub(super) struct Fraction;
+
+impl Setting<f64> for Fraction {
+    fn parse(&self, args: &[&[u8]], _old: &f64, _occurrence: Occurrence) -> Result<f64, ValueError> {
+        let number = parse_f64(single(args)?).filter(|number| *number > 0.0 && *number < 1.0);
+        number.ok_or_else(|| ValueError::new("argument must be a number between 0 and 1, exclusive"))
+    }
+
+    fn show(&self, value: &f64) -> String {
+        value.to_string()
+    }
+
+    fn describe(&self) -> String {
+        "number between 0 and 1, exclusive".to_owned()
+    }
+}
+
+/// A size in bytes with an optional unit (`1k` = 1000, `1kb` = 1024, likewise m, mb, g, gb).
+pub(super) struct Memory {
+    /// Smallest accepted size in bytes.
+    pub(crate) min: u64,
+    /// Largest accepted size in bytes.
+    pub(crate) max: u64,
+}
+
+/// Upper bound for sizes that Redis stores in a signed 64-bit integer.
+pub(super) const SIGNED_MAX: u64 = i64::MAX as u64;
+
+impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
+    fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
+        let bytes =
+            parse_memory(single(args)?).ok_or_else(|| ValueError::new("argument must be a memory value"))?;
+        if !(self.min..=self.max).contains(&bytes) {
+            return Err(ValueError::range(self.min, self.max));
+        }
+        Ok(narrow(i128::from(bytes)))
+    }
+
+    fn show(&self, value: &T) -> String {
+        widen(value).to_string()
+    }
+
+    fn literal(&self, value: &T) -> TomlValue {
+        bytes_literal(narrow(widen(value)))
+    }
+
+    fn conf(&self, value: &T) -> Vec<String> {
+        vec![text::with_unit(narrow(widen(value)))]
+    }
+
+    fn describe(&self) -> String {
+        match self.min {
+            0 => "bytes, with an optional unit (kb, mb, gb)".to_owned(),
+            min => format!("bytes, with an optional unit (kb, mb, gb); at least {}", text::with_unit(min)),
+        }
+    }
+}
+
+fn bytes_literal(bytes: u64) -> TomlValue {
+    let text = text::with_unit(bytes);
+    match text.parse() {
+        Ok(number) => TomlValue::Int(number),
+        Err(_) => TomlValue::Text(text),
+    }
+}
+
+/// A memory limit, either absolute or relative to `maxmemory`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MemoryOrPercent {
+    /// A size in bytes. 0 means no limit.
+    Bytes(u64),
+    /// A percentage of `maxmemory`, from 1 to 100.
+    Percent(u8),
+}
+
+/// Parses a [`MemoryOrPercent`], such as `100mb` or `5%`.
+pub(super) struct SizeOrPercent;
+
+impl Setting<MemoryOrPercent> for SizeOrPercent {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &MemoryOrPercent,
+        _occurrence: Occurrence,
+    ) -> Result<MemoryOrPercent, ValueError> {
+        let arg = single(args)?;
+        if let Some(bytes) = parse_memory(arg) {
+            return match bytes {
+                0..=SIGNED_MAX => Ok(MemoryOrPercent::Bytes(bytes)),
+                _ => Err(ValueError::range(-100, SIGNED_MAX)),
+            };
+        }
+        match arg.strip_suffix(b"%").and_then(parse_i64) {
+            Some(0) => Ok(MemoryOrPercent::Bytes(0)),
+            Some(percent @ 1..=100) => Ok(MemoryOrPercent::Percent(narrow(i128::from(percent)))),
+            Some(101..) => Err(ValueError::new("percentage argument must be less or equal to 100")),
+            _ => Err(ValueError::new("argument must be a memory or percent value")),
+        }
+    }
+
+    fn show(&self, value: &MemoryOrPercent) -> String {
+        match value {
+            MemoryOrPercent::Bytes(bytes) => bytes.to_string(),
+            MemoryOrPercent::Percent(percent) => format!("{percent}%"),
+        }
+    }
+
+    fn literal(&self, value: &MemoryOrPercent) -> TomlValue {
+        match value {
+            MemoryOrPercent::Bytes(bytes) => bytes_literal(*bytes),
+            MemoryOrPercent::Percent(_) => TomlValue::Text(self.show(value)),
+        }
+    }
+
+    fn describe(&self) -> String {
+        "bytes with an optional unit, or a percentage of maxmemory such as 5%".to_owned()
+    }
+}
+
+/// A file mode in octal digits, 0 to 777.
+pub(super) struct OctalMode;
+
+impl Setting<u32> for OctalMode {
+    fn parse(&self, args: &[&[u8]], _old: &u32, _occurrence: Occurrence) -> Result<u32, ValueError> {
+        let mode = std::str::from_utf8(single(args)?).ok().and_then(|arg| u32::from_str_radix(arg, 8).ok());
+        match mode {
+            Some(mode @ 0..=0o777) => Ok(mode),
+            Some(_) => Err(ValueError::range(0, 777)),
+            None => Err(ValueError {
+                redis_text: "argument couldn't be parsed as an octal number".to_owned(),
+                startup_text: Some("must be octal digits, such as 700".to_owned()),
+            }),
+        }
+    }
+
+    fn show(&self, value: &u32) -> String {
+        format!("{value:o}")
+    }
+
+    fn describe(&self) -> String {
+        "octal digits, 0 to 777".to_owned()
+    }
+}
+
+/// A string that must not appear in logs or `Debug` output. CONFIG GET returns it, as in Redis.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Secret(String);
+
+impl Secret {
+    /// Returns the secret in plain text.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl From<&str> for Secret {
+    fn from(text: &str) -> Secret {
+        Secret(text.to_owned())
+    }
+}
+
+impl AsRef<str> for Secret {
+    fn as_ref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+/// A password of the Redis protocol. Like [`Secret`], but a password can contain any bytes.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Password(Vec<u8>);
+
+impl Password {
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl From<&str> for Password {
+    fn from(text: &str) -> Password {
+        Password(text.into())
+    }
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Password(..)")
+    }
+}
+
+/// Parses a [`Password`].
+pub(super) struct AnyBytes;
+
+impl Setting<Password> for AnyBytes {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &Password,
+        _occurrence: Occurrence,
+    ) -> Result<Password, ValueError> {
+        Ok(Password(single(args)?.to_vec()))
+    }
+
+    fn show(&self, value: &Password) -> String {
+        String::from_utf8_lossy(&value.0).into_owned()
+    }
+
+    fn bytes(&self, value: &Password) -> Vec<u8> {
+        value.0.clone()
+    }
+
+    fn conf(&self, value: &Password) -> Vec<String> {
+        vec![text::quoted(&value.0)]
+    }
+
+    fn describe(&self) -> String {
+        "text".to_owned()
+    }
+}
+
+/// A string accepted by `check`, stored in a `String` or a [`Secret`].
+pub(super) struct TextSetting {
+    check: fn(&str) -> Result<(), &'static str>,
+    form: &'static str,
+}
+
+/// Accepts any string.
+pub(super) const TEXT: TextSetting = TextSetting { check: |_| Ok(()), form: "text" };
+
+/// Creates a setting for strings that `check` accepts. `form` describes them in the documentation.
+pub(super) const fn checked(form: &'static str, check: fn(&str) -> Result<(), &'static str>) -> TextSetting {
+    TextSetting { check, form }
+}
+
+impl<T: AsRef<str> + for<'a> From<&'a str>> Setting<T> for TextSetting {
+    fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
+        let value = utf8(single(args)?)?;
+        (self.check)(value).map_err(ValueError::new)?;
+        Ok(T::from(value))
+    }
+
+    fn show(&self, value: &T) -> String {
+        value.as_ref().to_owned()
+    }
+
+    fn describe(&self) -> String {
+        self.form.to_owned()
+    }
+}
+
+/// A directory path. As with `cd`, a relative path is resolved against the previous value, which is initially
+/// the working directory.
+pub(super) struct Directory;
+
+impl Setting<PathBuf> for Directory {
+    fn parse(&self, args: &[&[u8]], old: &PathBuf, _occurrence: Occurrence) -> Result<PathBuf, ValueError> {
+        match utf8(single(args)?)? {
+            "" => Err(ValueError::new("No such file or directory")),
+            path => Ok(normalize(&old.join(path))),
+        }
+    }
+
+    fn show(&self, value: &PathBuf) -> String {
+        value.display().to_string()
+    }
+
+    fn describe(&self) -> String {
+        "a directory".to_owned()
+    }
+}
+
+/// Removes `.` components from `path`. `..` is kept because the preceding component may be a symbolic link.
+fn normalize(path: &Path) -> PathBuf {
+    let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
+    if path.as_os_str().is_empty() { PathBuf::from(".") } else { path }
+}
+
+/// An enum whose values have names in the configuration.
+pub trait Choice: Copy + PartialEq + 'static {
+    /// All names with their values. The first name of a value is the canonical one.
+    const NAMES: &'static [(&'static str, Self)];
+
+    /// Returns the canonical name.
+    fn name(self) -> &'static str {
+        let found = Self::NAMES.iter().find(|(_, value)| *value == self);
+        found.expect("every value of a choice has a name").0
+    }
+
+    /// Looks up a value by name, ignoring case.
+    fn by_name(arg: &[u8]) -> Option<Self> {
+        let found = Self::NAMES.iter().find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes()));
+        found.map(|(_, value)| *value)
+    }
+}
+
+/// Builds the error for an argument that is not one of `names`.
+pub(super) fn not_one_of(names: impl Iterator<Item = &'static str>) -> ValueError {
+    let names: Vec<_> = names.collect();
+    let plain = match names.as_slice() {
+        [rest @ .., last] if !rest.is_empty() => format!("must be {} or {last}", rest.join(", ")),
+        _ => format!("must be {}", names.concat()),
+    };
+    let redis_text = format!("argument(s) must be one of the following: {}", names.join(", "));
+    ValueError { redis_text, startup_text: Some(plain) }
+}
+
+/// Parses an enum that implements [`Choice`].
+pub(super) struct OneOf;
+
+impl<T: Choice> Setting<T> for OneOf {
+    fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
+        T::by_name(single(args)?).ok_or_else(|| not_one_of(T::NAMES.iter().map(|(name, _)| *name)))
+    }
+
+    fn show(&self, value: &T) -> String {
+        value.name().to_owned()
+    }
+
+    fn conf(&self, value: &T) -> Vec<String> {
+        vec![self.show(value)]
+    }
+
+    fn describe(&self) -> String
+    where
+        T: Choice,
+    {
+        T::NAMES.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse<V, S: Setting<V>>(kind: &S, text: &str, old: V) -> Result<String, String> {
+        let parsed = kind.parse(&[text.as_bytes()], &old, Occurrence::First);
+        parsed.map(|value| kind.show(&value)).map_err(|error| error.redis_text)
+    }
+
+    #[test]
+    fn integers_are_checked_against_bounds() {
+        let kind = int(0, 100);
+        assert_eq!(parse(&kind, "0", 7u32), Ok("0".to_owned()));
+        assert_eq!(parse(&kind, "100", 7u32), Ok("100".to_owned()));
+        let range = "argument must be between 0 and 100 inclusive";
+        for bad in ["-1", "101", "9223372036854775807"] {
+            assert_eq!(parse(&kind, bad, 7u32), Err(range.to_owned()), "{bad}");
+        }
+        for bad in ["", "1 ", "+1", "01", "1k", "0x1", "9223372036854775808"] {
+            let text = "argument couldn't be parsed into an integer";
+            assert_eq!(parse(&kind, bad, 7u32), Err(text.to_owned()), "{bad}");
+        }
+        let port = Setting::<u16>::parse(&PORT, &[b"70000"], &0, Occurrence::First).unwrap_err();
+        assert_eq!(port.redis_text, "argument must be between 0 and 65535 inclusive");
+        assert_eq!(port.startup_message(), "must be between 1 and 65535, or 0 to disable it");
+    }
+
+    #[test]
+    fn memory_sizes_accept_units_and_percentages() {
+        let kind = Memory { min: 1024, max: u64::MAX };
+        assert_eq!(
+            parse(&kind, "1k", 0u64),
+            Err(format!("argument must be between 1024 and {} inclusive", u64::MAX))
+        );
+        assert_eq!(parse(&kind, "1KB", 0u64), Ok("1024".to_owned()));
+        assert_eq!(parse(&kind, "18446744073709551615", 0u64), Ok(u64::MAX.to_string()));
+        assert_eq!(parse(&kind, "-1", 0u64), Err("argument must be a memory value".to_owned()));
+        assert_eq!(Setting::<u64>::conf(&kind, &(3 << 20)), ["3mb"]);
+        assert_eq!(Setting::<u64>::literal(&kind, &1000), TomlValue::Int(1000));
+        let share = |text| parse(&SizeOrPercent, text, MemoryOrPercent::Bytes(0));
+        assert_eq!(share("100%").unwrap(), "100%");
+        assert_eq!(share("0%").unwrap(), "0");
+        assert_eq!(share("5gb").unwrap(), "5368709120");
+        assert_eq!(share("200%").unwrap_err(), "percentage argument must be less or equal to 100");
+        assert_eq!(share("-1%").unwrap_err(), "argument must be a memory or percent value");
+    }
+
+    #[test]
+    fn booleans_and_octal_modes_parse() {
+        assert_eq!(parse(&YesNo, "YES", false), Ok("yes".to_owned()));
+        assert_eq!(parse(&YesNo, "true", false), Err("argument must be 'yes' or 'no'".to_owned()));
+        assert_eq!(parse(&OctalMode, "0755", 0), Ok("755".to_owned()));
+        assert_eq!(
+            parse(&OctalMode, "1000", 0),
+            Err("argument must be between 0 and 777 inclusive".to_owned())
+        );
+        assert!(parse(&OctalMode, "8", 0).is_err());
+        let secret = Secret::from("hush");
+        assert_eq!(format!("{secret:?}"), "Secret(..)");
+    }
+
+    #[test]
+    fn relative_dir_resolves_against_previous_value() {
+        let go = |text| parse(&Directory, text, PathBuf::from("/a/b"));
+        assert_eq!(go("./c/."), Ok("/a/b/c".to_owned()));
+        assert_eq!(go("/x"), Ok("/x".to_owned()));
+        assert_eq!(go("./"), Ok("/a/b".to_owned()));
+        assert!(go("").is_err());
+    }
+}

@@ -1,0 +1,269 @@
+//! Defines [`OptionSpec`] (the metadata of one option) and the `options!` macro. For each entry of the option
+//! table, the macro generates a `Config` field, a default value and an `OptionSpec`.
+
+use super::{Config, Occurrence, TomlValue, ValueError};
+
+/// Bit flags of an option, modeled on the `*_CONFIG` flags in Redis.
+pub type OptionFlags = u16;
+/// CONFIG SET can change the option.
+pub(crate) const MODIFIABLE: OptionFlags = 0;
+/// The option can be set only at startup.
+pub const IMMUTABLE: OptionFlags = 1;
+/// The option takes several arguments.
+pub(crate) const MULTI_ARG: OptionFlags = 2;
+/// The value is hidden in logs and error messages.
+pub const SENSITIVE: OptionFlags = 4;
+/// CONFIG SET requires `enable-protected-configs`.
+pub(crate) const PROTECTED: OptionFlags = 8;
+/// CONFIG GET returns the option only when given its exact name.
+pub(crate) const HIDDEN: OptionFlags = 16;
+/// CONFIG SET is rejected while the dataset is loading.
+pub(crate) const DENY_LOADING: OptionFlags = 32;
+/// The option's `ApplyHook` runs even if the value is unchanged, because the value names a file whose
+/// contents may have changed.
+pub(crate) const VOLATILE: OptionFlags = 64;
+/// Lets CONFIG SET set an `IMMUTABLE` option to its current value. Some tools write back everything that
+/// CONFIG GET returns, skipping only the options that are immutable in Redis. Options that are immutable only
+/// in AiKv have this flag, so that those tools work.
+pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
+
+/// The action needed to put a changed option into effect. The server performs the action, so that the
+/// `config` module does not depend on other subsystems. Variants are named after their option or subsystem.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(missing_docs)]
+pub enum ApplyHook {
+    /// No action is needed, because the server reads the option each time it needs the value.
+    None,
+    AofGc,
+    Appendfsync,
+    Appendonly,
+    Bind,
+    ClientMemory,
+    Cluster,
+    CrashLog,
+    Dir,
+    /// A size limit of a compact encoding has changed.
+    Encodings,
+    /// `min-replicas-to-write` or `min-replicas-max-lag` has changed.
+    GoodReplicas,
+    Hz,
+    JemallocThread,
+    Locale,
+    Log,
+    Maxclients,
+    Maxmemory,
+    Notify,
+    OomScoreAdj,
+    Port,
+    ProcTitle,
+    ReplBacklog,
+    RequirePass,
+    Save,
+    /// The Lua memory limit has changed.
+    Scripts,
+    Slowlog,
+    SocketGroup,
+    Tls,
+    TlsPort,
+    Watchdog,
+}
+
+/// A section of the TOML file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(missing_docs)]
+pub enum Section {
+    Server,
+    Clients,
+    Storage,
+    Persistence,
+    Logging,
+    Slowlog,
+    Latency,
+    Metrics,
+    Security,
+    Memory,
+    Types,
+    Search,
+    Pubsub,
+    Lua,
+    Replication,
+    Cluster,
+    Tls,
+}
+
+impl Section {
+    /// Every section with its TOML name and title, in the order of the generated files.
+    pub(crate) const ALL: &'static [(Section, &'static str, &'static str)] = &[
+        (Section::Server, "server", "Listeners, process settings and periodic tasks"),
+        (Section::Clients, "clients", "Client connections and limits"),
+        (Section::Storage, "storage", "Storage engine and data directory"),
+        (Section::Persistence, "persistence", "RDB snapshots and the append-only file (AOF)"),
+        (Section::Logging, "logging", "Server log"),
+        (Section::Slowlog, "slowlog", "Slow log and command log"),
+        (Section::Latency, "latency", "Latency events and histograms"),
+        (Section::Metrics, "metrics", "Dashboard, Prometheus metrics and health checks"),
+        (Section::Security, "security", "Passwords, ACL users and restricted commands"),
+        (Section::Memory, "memory", "Memory limit, eviction, lazy freeing and defragmentation"),
+        (Section::Types, "types", "Compact encodings and defaults of the data types"),
+        (Section::Search, "search", "Search indexes and queries"),
+        (Section::Pubsub, "pubsub", "Keyspace notifications"),
+        (Section::Lua, "lua", "Scripts and functions"),
+        (Section::Replication, "replication", "Replication"),
+        (Section::Cluster, "cluster", "Cluster mode"),
+        (Section::Tls, "tls", "TLS"),
+    ];
+
+    /// Returns the section's name in the TOML file.
+    pub(crate) fn name(self) -> &'static str {
+        let found = Section::ALL.iter().find(|(section, ..)| *section == self);
+        found.expect("every section is listed").1
+    }
+}
+
+/// Sets an option from its arguments and returns true if the value changed.
+pub(crate) type SetFn = fn(&mut Config, &[&[u8]], Occurrence) -> Result<bool, ValueError>;
+
+/// The metadata and accessors of one configuration option.
+pub struct OptionSpec {
+    /// The name used in redis.conf and in CONFIG commands. On the command line, it is written as `--name`.
+    pub name: &'static str,
+    /// Alternative names, accepted wherever `name` is.
+    pub(crate) aliases: &'static [&'static str],
+    pub section: Section,
+    /// The TOML key, if it differs from `name`.
+    pub(crate) toml: Option<&'static str>,
+    /// An additional name on the command line.
+    pub(crate) flag: Option<&'static str>,
+    pub(crate) flags: OptionFlags,
+    /// The action to run after a change.
+    pub(crate) apply: ApplyHook,
+    /// If set, the option is accepted but ignored, and this text explains why.
+    pub(crate) note: Option<&'static str>,
+    /// The lines of the user-facing description.
+    pub doc: &'static [&'static str],
+    /// Parses and stores a value.
+    pub(crate) set: SetFn,
+    /// Formats the value as text.
+    pub format_value: fn(&Config) -> String,
+    /// Formats the value for CONFIG GET. The result differs from that of `format_value` only for a password.
+    pub(crate) format_bytes: fn(&Config) -> Vec<u8>,
+    /// Converts the value for a TOML file.
+    pub literal: fn(&Config) -> TomlValue,
+    /// Formats the arguments for redis.conf, one string per line.
+    pub(crate) conf_args: fn(&Config) -> Vec<String>,
+    /// Returns true if the option has the same value in both configurations.
+    pub(crate) is_equal: fn(&Config, &Config) -> bool,
+    /// Describes the accepted values.
+    pub(crate) describe: fn() -> String,
+}
+
+impl OptionSpec {
+    /// Defaults for the attributes that an entry of the option table omits.
+    pub(super) const BASE: OptionSpec = OptionSpec {
+        name: "",
+        aliases: &[],
+        section: Section::Server,
+        toml: None,
+        flag: None,
+        flags: 0,
+        apply: ApplyHook::None,
+        note: None,
+        doc: &[],
+        set: |_, _, _| Ok(false),
+        format_value: |_| String::new(),
+        format_bytes: |_| Vec::new(),
+        literal: |_| TomlValue::Bool(false),
+        conf_args: |_| Vec::new(),
+        is_equal: |_, _| true,
+        describe: String::new,
+    };
+
+    /// Returns true if all of `flags` are set.
+    pub fn has(&self, flags: OptionFlags) -> bool {
+        self.flags & flags == flags
+    }
+
+    /// Returns the TOML key, with `_` in place of `-`.
+    pub(crate) fn toml_key(&self) -> String {
+        self.toml.unwrap_or(self.name).replace('-', "_")
+    }
+
+    /// Returns the name followed by the aliases.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
+        std::iter::once(self.name).chain(self.aliases.iter().copied())
+    }
+}
+
+/// Generates `Config`, its `Default` implementation and `OPTIONS` from entries of the form `"name" field:
+/// type = default, setting, flags, attribute: value, ...;`.
+macro_rules! options {
+    ($( $section:ident { $(
+        $(#[doc = $doc:literal])+
+        $name:literal $field:ident : $type:ty = $default:expr, $kind:expr, $flags:expr $(,
+            $attribute:ident : $value:expr)*;
+    )+ } )+) => {
+        /// The current value of every option, plus the directives that are not options.
+        #[derive(Clone, PartialEq, Debug)]
+        pub struct Config {
+            $( $( $(#[doc = $doc])+ pub $field: $type, )+ )+
+            /// `rename-command` directives as (old name, new name). An empty new name removes the command.
+            pub renamed_commands: Vec<(String, String)>,
+            /// `user` directives, each a user name followed by ACL rules. CONFIG REWRITE writes this list.
+            pub users: Vec<String>,
+            /// The `user` directives of included files, which CONFIG REWRITE must not repeat.
+            pub included_users: Vec<String>,
+            /// The values that CONFIG REWRITE must not save.
+            pub external_values: Vec<super::ExternalValue>,
+            /// Absolute path of the configuration file loaded at startup.
+            pub config_file: Option<PathBuf>,
+            /// The working directory at startup, against which relative paths were resolved.
+            pub start_dir: PathBuf,
+            /// The value of `dir` before `{port}` was expanded. `None` if it had no placeholder.
+            pub dir_template: Option<PathBuf>,
+            /// A digest of the contents of `cluster-secret-file`. Empty if that option is not set.
+            pub cluster_secret: super::Secret,
+            /// Settings changed by DEBUG.
+            pub debug: super::DebugSettings,
+        }
+
+        impl Default for Config {
+            fn default() -> Config {
+                Config {
+                    $( $( $field: $default, )+ )+
+                    renamed_commands: Vec::new(),
+                    users: Vec::new(),
+                    included_users: Vec::new(),
+                    external_values: Vec::new(),
+                    config_file: None,
+                    start_dir: PathBuf::from("."),
+                    dir_template: None,
+                    cluster_secret: super::Secret::from(""),
+                    debug: super::DebugSettings::default(),
+                }
+            }
+        }
+
+        /// Every option, in the order of the generated files.
+        pub static OPTIONS: &[super::OptionSpec] = &[ $( $( super::OptionSpec {
+            name: $name,
+            section: super::Section::$section,
+            flags: $flags,
+            doc: &[$($doc),+],
+            set: |config, args, occurrence| {
+                let value: $type = $kind.parse(args, &config.$field, occurrence)?;
+                let changed = value != config.$field;
+                config.$field = value;
+                Ok(changed)
+            },
+            format_value: |config| $kind.show(&config.$field),
+            format_bytes: |config| $kind.bytes(&config.$field),
+            literal: |config| $kind.literal(&config.$field),
+            conf_args: |config| $kind.conf(&config.$field),
+            is_equal: |one, other| one.$field == other.$field,
+            describe: || Setting::<$type>::describe(&$kind),
+            $( $attribute: $value, )*
+            ..super::OptionSpec::BASE
+        }, )+ )+ ];
+    };
+}
+pub(super) use options;

@@ -1,0 +1,274 @@
+//! [`Ctx`], the execution context of a data command.
+//!
+//! A handler has no access to clients, sockets or the AOF. The handler records each write in the change log
+//! of the keyspace, and sets [`Propagate`] to control what the AOF and replicas receive.
+
+use super::cluster_scope::KeyFilter;
+use super::error::CmdError;
+use crate::budget::{Budget, COPIES_OF_A_WRITE};
+use crate::keyspace::change_log::Subscribers;
+use crate::keyspace::{HashedKey, Keyspace};
+use crate::resp::{Args, OwnedArgs, Reply};
+use crate::search::Catalog;
+use crate::value::{self, list};
+use aikv_collections::dict::PREFETCH_BATCH_SIZE;
+use aikv_collections::hash::hash_key;
+use aikv_config::Config;
+use std::collections::HashSet;
+use std::ops::Range;
+
+/// A command with at most this many keys is not checked for repeated keys.
+const UNCHECKED_KEYS_MAX: usize = 4;
+/// Bytes of a collection that can be processed in one step of the request budget.
+const COLLECTION_BYTES_PER_STEP: usize = 4;
+/// Approximate size of the keywords, numbers and framing of a propagated command.
+const PROPAGATED_COMMAND_BYTES: usize = 160;
+
+/// How a command is propagated to the AOF and to replicas.
+#[derive(Default)]
+pub enum Propagate {
+    /// Propagate the original command if it changed the dataset.
+    #[default]
+    Verbatim,
+    /// Propagate the original command even if it changed nothing (FLUSHALL).
+    Always,
+    /// Propagate these commands instead, in order, if the command changed the dataset.
+    As(Vec<OwnedArgs>),
+    /// Propagate these commands instead, even if the command did not increment the dirty counter.
+    AlwaysAs(Vec<OwnedArgs>),
+    /// Do not propagate.
+    Never,
+}
+
+impl Propagate {
+    /// Propagates `commands` instead of the original command. If this method was called before, `commands`
+    /// follow the commands from the earlier calls.
+    pub fn extend(&mut self, commands: impl IntoIterator<Item = OwnedArgs>) {
+        match self {
+            Propagate::As(earlier) => earlier.extend(commands),
+            _ => *self = Propagate::As(commands.into_iter().collect()),
+        }
+    }
+}
+
+/// The execution context of a data command: everything that its handler may access.
+pub struct Ctx<'a> {
+    pub ks: &'a mut Keyspace,
+    /// The search indexes.
+    pub search: &'a mut Catalog,
+    /// Index of the selected database.
+    pub db: usize,
+    /// The arguments, including the command name at index 0.
+    pub args: Args<'a>,
+    pub reply: &'a mut Reply,
+    pub config: &'a Config,
+    /// The command name from the spec, for error messages.
+    pub name: &'static str,
+    pub propagate: Propagate,
+    /// True if a script called the command. Unordered results must then be made deterministic.
+    pub in_script: bool,
+    /// True if the ACL user may read every key. The BY and GET options of SORT require this.
+    pub reads_all_keys: bool,
+    /// True if the command comes from the AOF, the primary or an import source. Such a command was already
+    /// validated when it first ran.
+    pub is_applying: bool,
+    /// The memory and work that the request may still use.
+    pub budget: &'a Budget,
+    /// The key hash computed during prefetching.
+    pub hash_hint: KeyHashHint,
+    /// In a sharded cluster, selects the keys that this shard's partial result may include. The filter is
+    /// present only if the shard may also hold keys that belong in another partial result.
+    pub key_filter: Option<&'a KeyFilter>,
+    /// Selects the keys that the ACL user may read. The filter is present only if the user lacks read access
+    /// to some keys, and only while the task of a `READS_OTHER_KEYS` command runs.
+    pub readable_keys: Option<&'a KeyFilter>,
+}
+
+/// The hash of one key argument, computed during prefetching so that the command need not compute it again.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KeyHashHint {
+    /// Index of the argument, or 0 if no hash was computed.
+    pub index: u32,
+    pub hash: u64,
+}
+
+impl<'a> Ctx<'a> {
+    #[expect(clippy::too_many_arguments, reason = "each argument borrows another part of the server")]
+    pub fn new(
+        ks: &'a mut Keyspace,
+        search: &'a mut Catalog,
+        db: usize,
+        args: Args<'a>,
+        reply: &'a mut Reply,
+        config: &'a Config,
+        budget: &'a Budget,
+        name: &'static str,
+    ) -> Self {
+        let propagate = Propagate::Verbatim;
+        Ctx {
+            ks,
+            search,
+            db,
+            args,
+            reply,
+            config,
+            name,
+            propagate,
+            in_script: false,
+            reads_all_keys: true,
+            is_applying: false,
+            budget,
+            hash_hint: KeyHashHint::default(),
+            key_filter: None,
+            readable_keys: None,
+        }
+    }
+
+    /// Runs a handler with rearranged arguments. Each key must have the same index in `args` as in the
+    /// original arguments, because `hash_hint` identifies a key by its index.
+    pub fn with_args(&mut self, args: Args<'_>, handler: super::DataFn) -> super::CmdResult {
+        let mut inner = Ctx {
+            ks: &mut *self.ks,
+            search: &mut *self.search,
+            reply: &mut *self.reply,
+            args,
+            propagate: Propagate::Verbatim,
+            ..*self
+        };
+        let result = handler(&mut inner);
+        self.propagate = inner.propagate;
+        result
+    }
+
+    /// Returns argument `i` as a key, reusing the hash from prefetching if there is one.
+    #[inline(always)]
+    pub fn key(&self, i: usize) -> HashedKey<'a> {
+        /// Not inlined, to keep the code that is inlined into every handler small.
+        #[inline(never)]
+        fn hash_now(bytes: &[u8]) -> u64 {
+            hash_key(bytes)
+        }
+        let bytes = self.args.get(i);
+        HashedKey {
+            bytes,
+            hash: if i == self.hash_hint.index as usize { self.hash_hint.hash } else { hash_now(bytes) },
+        }
+    }
+
+    /// Charges the request budget for keys that appear more than once in the argument range `keys`, because
+    /// each repetition processes the value again. Returns the total size of the repeated values in bytes.
+    pub fn charge_repeated_keys(&self, keys: Range<usize>) -> Result<usize, CmdError> {
+        if keys.len() <= UNCHECKED_KEYS_MAX {
+            return Ok(0);
+        }
+        let (mut seen, mut total_bytes) = (HashSet::with_capacity(keys.len()), 0);
+        for at in keys.filter(|at| !seen.insert(self.args.get(*at))) {
+            let bytes = self.ks.peek(self.db, self.key(at)).map_or(0, |entry| value::memory_bytes(&entry));
+            self.budget.charge(bytes / COLLECTION_BYTES_PER_STEP)?;
+            total_bytes += bytes;
+        }
+        Ok(total_bytes)
+    }
+
+    /// Parses argument `i` as an integer.
+    pub fn int(&self, i: usize) -> Result<i64, CmdError> {
+        super::args::int(self.args.get(i))
+    }
+
+    /// Returns the maximum length of a value in bytes. Commands from the AOF or the primary have no limit,
+    /// because they passed the check when they first ran.
+    pub fn max_value_bytes(&self) -> usize {
+        if self.is_applying { usize::MAX } else { self.config.proto_max_bulk_len }
+    }
+
+    /// Returns the Unix time in ms. The time stays constant for a whole command, transaction or script.
+    pub fn now_ms(&self) -> i64 {
+        self.ks.now_ms()
+    }
+
+    /// Returns the Unix time in ms at or before which keys and fields count as expired. See
+    /// [`Keyspace::expiry_cutoff_ms`].
+    #[inline]
+    pub fn expiry_cutoff_ms(&self) -> i64 {
+        self.ks.expiry_cutoff_ms()
+    }
+
+    /// Returns the encoding limits for lists.
+    #[inline]
+    pub fn list_limits(&self) -> list::QuicklistLimits {
+        list::QuicklistLimits {
+            fill: self.config.list_max_listpack_size,
+            compress_depth: self.config.list_compress_depth,
+            plain_threshold: self.ks.list_plain_threshold,
+        }
+    }
+
+    /// Returns true if propagated commands have a consumer, such as the AOF or a replica. Otherwise a handler
+    /// can skip building those commands.
+    pub fn is_propagating(&self) -> bool {
+        self.ks.changes.subscriptions.contains(Subscribers::PROPAGATION)
+    }
+
+    /// Returns the memory needed to propagate one command. `name_bytes` is the total length of the command's
+    /// key and of its other name arguments, such as a consumer group name. A handler that propagates one
+    /// command per element repeats the key each time, so it must reserve this amount per element.
+    pub fn propagation_bytes(&self, name_bytes: usize) -> usize {
+        if self.is_propagating() {
+            (COPIES_OF_A_WRITE - 1) * (PROPAGATED_COMMAND_BYTES + name_bytes)
+        } else {
+            0
+        }
+    }
+
+    /// Propagates `argv` instead of the original command. Does not allocate if propagation has no consumer.
+    pub fn propagate_as(&mut self, argv: &[&[u8]]) {
+        if self.is_propagating() {
+            self.propagate = Propagate::As(vec![OwnedArgs::from_slices(argv)]);
+        }
+    }
+
+    /// Calls `run` with the index and key of every `step`th argument, starting at `first`. Keys are hashed
+    /// and prefetched in batches, so that their cache misses overlap.
+    pub fn for_each_key(
+        &mut self,
+        first: usize,
+        step: usize,
+        run: impl FnMut(&mut Self, usize, HashedKey<'a>) -> Result<(), CmdError>,
+    ) -> Result<(), CmdError> {
+        self.for_each_key_in(first..self.args.len(), step, run)
+    }
+
+    /// Like [`Ctx::for_each_key`], but limited to a range of argument indexes.
+    #[inline]
+    pub fn for_each_key_in(
+        &mut self,
+        Range { start: first, end: argc }: Range<usize>,
+        step: usize,
+        mut run: impl FnMut(&mut Self, usize, HashedKey<'a>) -> Result<(), CmdError>,
+    ) -> Result<(), CmdError> {
+        if first + step >= argc {
+            return run(self, first, self.key(first));
+        }
+        let mut hashes = [0u64; PREFETCH_BATCH_SIZE];
+        let mut at = first;
+        while at < argc {
+            let chunk = (argc - at).div_ceil(step).min(PREFETCH_BATCH_SIZE);
+            for (i, hash) in hashes[..chunk].iter_mut().enumerate() {
+                *hash = hash_key(self.args.get(at + i * step));
+            }
+            self.prefetch(&hashes[..chunk]);
+            for (i, hash) in hashes[..chunk].iter().enumerate() {
+                let index = at + i * step;
+                run(self, index, HashedKey { bytes: self.args.get(index), hash: *hash })?;
+            }
+            at += chunk * step;
+        }
+        Ok(())
+    }
+
+    /// Not inlined, so that all handlers share one copy of the code.
+    #[inline(never)]
+    fn prefetch(&self, hashes: &[u64]) {
+        self.ks.prefetch(hashes.iter().map(|hash| (self.db, *hash)));
+    }
+}

@@ -1,0 +1,72 @@
+//! [`Task`], a command that runs in time slices so that other clients are served in between.
+//!
+//! A handler parses its arguments and returns [`Outcome::Continue`]. The server runs the first slice at once.
+//! If the task is not finished by then, the client blocks and the task continues in the following event-loop
+//! iterations. Inside MULTI and scripts, the task runs to completion.
+
+use super::{CmdError, CmdResult, Ctx, Outcome};
+use aikv_sys::clock::MonoMs;
+
+pub use aikv_search::work::Progress;
+
+/// The remaining work of a command.
+///
+/// A time slice consists of one or more calls to `step`. The dataset can change between two steps, so a task
+/// holds names and IDs but no references. The server drops a task without notice if its client disconnects. A
+/// task that changes the dataset must add the equivalent commands to `ctx.propagate`, and must check in each
+/// step that the server still accepts writes.
+pub trait Task {
+    /// Does about `ctx.search.step_work()` units of work. Only the step that returns `Done` writes a reply.
+    /// `ctx.args` holds the original arguments.
+    ///
+    /// # Errors
+    /// An error ends the task and becomes the reply.
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError>;
+
+    /// Returns the time limit of the task, or `None` for no limit. When the limit is reached, the server
+    /// calls [`Task::on_timeout`] instead of the next step.
+    fn timeout_ms(&self) -> Option<u64> {
+        None
+    }
+
+    /// Called once, when the time limit is reached. Returns `Pending` if the task needs further steps to
+    /// write its partial result.
+    ///
+    /// # Errors
+    /// An error becomes the reply.
+    fn on_timeout(&mut self, _ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        Err(TIMED_OUT)
+    }
+}
+
+pub const TIMED_OUT: CmdError = CmdError::new("Timeout limit was reached");
+
+/// Wraps a task in a command result. A handler returns this result so that the server runs the task.
+pub fn continue_with(task: impl Task + 'static) -> CmdResult {
+    // Every command returns an `Outcome`, so that type must stay small. A `Box<dyn Task>` takes two machine
+    // words. Boxing it again leaves a one-word pointer, which keeps `Outcome` at two words.
+    Ok(Outcome::Continue(Box::new(Box::new(task))))
+}
+
+/// A task together with the time and memory that its slices have used.
+pub struct TaskRun {
+    pub task: Box<dyn Task>,
+    /// When the task runs out of time. `None` sets no limit.
+    pub(crate) deadline: Option<MonoMs>,
+    /// The duration of the earlier slices, which the statistics and the slow log attribute to the command.
+    pub busy_ns: u64,
+    /// The memory that the earlier slices have allocated, which counts toward the request budget.
+    pub allocated_bytes: usize,
+}
+
+impl TaskRun {
+    pub fn new(task: Box<dyn Task>, now: MonoMs) -> TaskRun {
+        let deadline = task.timeout_ms().map(|ms| now.plus_ms(ms));
+        TaskRun { task, deadline, busy_ns: 0, allocated_bytes: 0 }
+    }
+
+    /// Returns true on the first call after the task has run out of time, and false on all other calls.
+    pub fn take_timeout(&mut self, now: MonoMs) -> bool {
+        self.deadline.take_if(|deadline| *deadline <= now).is_some()
+    }
+}

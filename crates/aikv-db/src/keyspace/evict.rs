@@ -1,0 +1,286 @@
+//! Selects the keys to evict under `maxmemory`. As in Redis, LRU and LFU are approximated by sampling keys
+//! into a pool of the best candidates. The pool stores only key hashes.
+
+use super::change_log::{ChangeKind, event};
+use super::keys::{MAX_RANDOM_TRIES, is_hash_in_slots};
+use super::lru_lfu::AccessClock;
+use super::{Db, Keyspace, free_entry, removal_command};
+use crate::value::Entry;
+use aikv_collections::hash::hash_key;
+use aikv_sys::alloc::used_memory;
+use aikv_sys::util::hash_slot::SLOTS;
+use aikv_sys::util::rng::Rng;
+
+/// Number of candidates kept between evictions (`EVPOOL_SIZE` in Redis).
+const POOL_SIZE: usize = 16;
+/// Number of timing wheel items to sample for each volatile key that is needed. One is not enough, because
+/// some items are stale: their key was deleted or no longer has a TTL.
+const STALE_FACTOR: usize = 4;
+
+/// If more than this many bytes are waiting to be freed in the background, eviction frees values on the main
+/// thread instead. Very large values still go to the lazy-free thread. Freeing on the main thread slows down
+/// clients whose writes outpace the lazy-free thread, so memory stays near `maxmemory`.
+const MAX_LAZY_FREE_BACKLOG: usize = 64 << 20;
+/// Volatile keys count as rare if there are more than this many entries per volatile key.
+const RARE_VOLATILE_RATIO: usize = 16;
+
+/// The keys that a `maxmemory-policy` may evict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EvictionScope {
+    AllKeys,
+    /// Only keys with a TTL.
+    Volatile,
+}
+
+/// The order in which a `maxmemory-policy` evicts keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EvictionOrder {
+    /// Least recently or least frequently used first, depending on `AccessClock::policy`.
+    Idleness,
+    /// Nearest expire time first.
+    Ttl,
+    Random,
+}
+
+/// An eviction candidate in the pool.
+#[derive(Clone, Copy)]
+struct Victim {
+    score: u64,
+    db: usize,
+    hash: u64,
+}
+
+/// Measures the decrease in used memory across selected operations.
+#[derive(Default)]
+struct FreedBytes {
+    bytes: usize,
+}
+
+impl FreedBytes {
+    fn measure<T>(&mut self, step: impl FnOnce() -> T) -> T {
+        let before = used_memory();
+        let result = step();
+        self.bytes += before.saturating_sub(used_memory());
+        result
+    }
+}
+
+/// The best eviction candidates sampled so far, in ascending order of score.
+#[derive(Default)]
+pub(crate) struct EvictionPool {
+    victims: Vec<Victim>,
+    next_db: usize,
+}
+
+impl Keyspace {
+    /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.
+    ///
+    /// An eviction also allocates memory, for propagation and for the invalidation messages of client
+    /// tracking. That memory is not subtracted from the result, because each eviction would then cause more
+    /// evictions.
+    pub fn evict_one(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> Option<usize> {
+        if scope == EvictionScope::Volatile {
+            for database in &mut self.dbs {
+                database.refill_if_volatile_rare(self.now_ms);
+            }
+        }
+        let found = match order {
+            EvictionOrder::Random => self.random_victim(scope),
+            EvictionOrder::Idleness | EvictionOrder::Ttl => self.best_victim(scope, order, samples),
+        };
+        let (db, hash) = found?;
+        let mut freed = FreedBytes::default();
+        let database = &mut self.dbs[db];
+        let entry =
+            freed.measure(|| database.remove_by_hash(hash, |_| true).expect("victim must still exist"));
+        self.stats.evicted += 1;
+        self.changes.record_removal(db, entry.key(), removal_command(self.lazy_free.eviction));
+        self.changes.record(db, entry.key(), event::EVICTED, ChangeKind::Modified);
+        let lazy = self.lazy_free.eviction && self.free_thread.pending_bytes() <= MAX_LAZY_FREE_BACKLOG;
+        freed.measure(|| free_entry(&self.free_thread, entry, lazy));
+        Some(freed.bytes)
+    }
+
+    /// Discards all candidates, for example after the policy changed.
+    pub fn clear_eviction_pool(&mut self) {
+        self.pool.victims.clear();
+    }
+
+    fn best_victim(
+        &mut self,
+        scope: EvictionScope,
+        order: EvictionOrder,
+        samples: usize,
+    ) -> Option<(usize, u64)> {
+        for _ in 0..2 {
+            // Ties are decided by insertion order, so start with a random database.
+            let mut dbs: Vec<usize> = (0..self.dbs.len()).filter(|db| !self.dbs[*db].is_empty()).collect();
+            let first = self.rng.below(dbs.len().max(1) as u64) as usize;
+            dbs.rotate_left(first);
+            dbs.into_iter().for_each(|db| self.sample_into_pool(db, scope, order, samples));
+            while let Some(victim) = self.pool.victims.pop() {
+                let Some(database) = self.dbs.get(victim.db) else { continue };
+                let entry = database
+                    .get_by_hash(victim.hash, |e| is_evictable(&self.invisible_slots, scope, victim.hash, e));
+                // Skip a candidate that was accessed or had its TTL extended after it was sampled.
+                if entry.is_some_and(|e| score(&self.access, order, &e) >= victim.score) {
+                    return Some((victim.db, victim.hash));
+                }
+            }
+        }
+        // Sampling can miss the few eligible keys of a sparse database. Fall back to any eligible key.
+        self.random_victim(scope)
+    }
+
+    fn sample_into_pool(&mut self, db: usize, scope: EvictionScope, order: EvictionOrder, samples: usize) {
+        let (access, rng, pool) = (self.access, &mut self.rng, &mut self.pool.victims);
+        let (database, invisible_slots) = (&self.dbs[db], &self.invisible_slots);
+        let mut consider = |hash: u64, entry: &Entry| {
+            if is_evictable(invisible_slots, scope, hash, entry) {
+                insert_victim(pool, Victim { score: score(&access, order, entry), db, hash });
+            }
+        };
+        if scope == EvictionScope::AllKeys {
+            database.sample(rng, samples, &mut |e| consider(hash_key(e.key()), e));
+        } else {
+            sample_volatile(database, rng, samples, &mut consider);
+        }
+    }
+
+    fn random_victim(&mut self, scope: EvictionScope) -> Option<(usize, u64)> {
+        let databases = self.dbs.len();
+        (0..databases).find_map(|_| {
+            self.pool.next_db = (self.pool.next_db + 1) % databases;
+            let db = self.pool.next_db;
+            let hash = match scope {
+                EvictionScope::AllKeys => self.random_victim_of_all(db),
+                EvictionScope::Volatile => self.random_volatile_victim(db),
+            };
+            Some((db, hash?))
+        })
+    }
+
+    fn random_victim_of_all(&mut self, db: usize) -> Option<u64> {
+        for _ in 0..MAX_RANDOM_TRIES {
+            let hash = hash_key(self.dbs[db].random(&mut self.rng)?.key());
+            if !is_hash_in_slots(&self.invisible_slots, hash) {
+                return Some(hash);
+            }
+        }
+        let database = &self.dbs[db];
+        let slot = (0..SLOTS).find(|slot| !self.is_slot_invisible(*slot) && database.slot_len(*slot) > 0)?;
+        database.slot_keys(slot, 1).first().map(|key| hash_key(key))
+    }
+
+    fn random_volatile_victim(&mut self, db: usize) -> Option<u64> {
+        let (database, rng, invisible_slots) = (&mut self.dbs[db], &mut self.rng, &self.invisible_slots);
+        if database.volatile() == 0 {
+            return None;
+        }
+        let is_eligible = |hash, e: &Entry| is_evictable(invisible_slots, EvictionScope::Volatile, hash, e);
+        let mut found = None;
+        sample_volatile(database, rng, POOL_SIZE, &mut |hash, e| {
+            found = found.or_else(|| is_eligible(hash, e).then_some(hash));
+        });
+        // If sampling found no eligible key, search the wheel: it holds every volatile key within the expire
+        // window, and few of its items are stale.
+        if let Some(hash) = found.or_else(|| database.find_scheduled(is_eligible)) {
+            return Some(hash);
+        }
+        if database.expire_window().is_unbounded() {
+            return None;
+        }
+        // Add all volatile keys to the wheel now. Later evictions can then find them there, instead of
+        // scanning the table for each victim.
+        while database.refill_if_volatile_rare(self.now_ms) {}
+        let mut volatile = database.iter().filter(|e| e.expiry().is_some());
+        volatile.find_map(|e| Some(hash_key(e.key())).filter(|hash| is_eligible(*hash, &e)))
+    }
+}
+
+/// Returns true if an entry may be evicted. Keys in a slot that is being imported must not be evicted,
+/// because the slot's owner is still sending updates for those keys.
+fn is_evictable(
+    invisible_slots: &Option<Box<[bool]>>,
+    scope: EvictionScope,
+    hash: u64,
+    entry: &Entry,
+) -> bool {
+    (scope == EvictionScope::AllKeys || entry.expiry().is_some()) && !is_hash_in_slots(invisible_slots, hash)
+}
+
+/// Visits about `samples` random volatile entries with their hashes. Normally samples the table. If volatile
+/// keys are rare, samples the wheel instead, which is biased toward recently set expire times.
+pub(super) fn sample_volatile(
+    database: &Db,
+    rng: &mut Rng,
+    samples: usize,
+    visit: &mut dyn FnMut(u64, &Entry),
+) {
+    if database.volatile() == 0 {
+        return;
+    }
+    let entries_per_volatile = database.len().div_ceil(database.volatile());
+    if entries_per_volatile <= RARE_VOLATILE_RATIO {
+        database.sample(rng, samples * entries_per_volatile, &mut |e| {
+            if e.expiry().is_some() {
+                visit(hash_key(e.key()), e);
+            }
+        });
+    } else if let Some(wheel) = &database.wheel {
+        let mut remaining = samples;
+        wheel.sample(&mut || rng.next_u64(), samples * STALE_FACTOR, &mut |hash| {
+            if remaining > 0
+                && let Some(e) = database.get_by_hash(hash, |e| e.expiry().is_some())
+            {
+                remaining -= 1;
+                visit(hash, &e);
+            }
+        });
+    }
+}
+
+/// Returns the eviction score of an entry. Entries with higher scores are evicted first.
+fn score(access: &AccessClock, order: EvictionOrder, entry: &Entry) -> u64 {
+    match order {
+        EvictionOrder::Ttl => u64::MAX - entry.expiry().unwrap_or(i64::MAX).max(0) as u64,
+        EvictionOrder::Idleness | EvictionOrder::Random => access.idleness(entry.clock()),
+    }
+}
+
+/// Inserts a candidate into the sorted pool. If the pool is full, the candidate must beat the worst one.
+fn insert_victim(pool: &mut Vec<Victim>, victim: Victim) {
+    if pool.iter().any(|v| v.hash == victim.hash && v.db == victim.db) {
+        return;
+    }
+    if pool.len() == POOL_SIZE {
+        if pool[0].score >= victim.score {
+            return;
+        }
+        pool.remove(0);
+    }
+    let at = pool.partition_point(|v| v.score < victim.score);
+    pool.insert(at, victim);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyspace::expire::tests::{keyspace, set};
+    use crate::keyspace::{HashedKey, TtlUpdate};
+
+    const FAR_MS: i64 = 2_000_000_000_000;
+
+    #[test]
+    fn last_volatile_key_is_evicted_despite_stale_wheel_items() {
+        let mut ks = keyspace(1);
+        for i in 0..3000 {
+            set(&mut ks, 0, &format!("k{i}"), TtlUpdate::At(FAR_MS));
+            set(&mut ks, 0, &format!("k{i}"), TtlUpdate::Clear);
+        }
+        set(&mut ks, 0, "volatile", TtlUpdate::At(FAR_MS));
+        assert!(ks.evict_one(EvictionScope::Volatile, EvictionOrder::Random, 5).is_some());
+        assert!(!ks.exists(0, HashedKey::new(b"volatile")));
+        assert_eq!(ks.evict_one(EvictionScope::Volatile, EvictionOrder::Idleness, 5), None);
+    }
+}

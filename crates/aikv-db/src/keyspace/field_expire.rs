@@ -1,0 +1,313 @@
+//! Expiry of hash fields. Fields and keys share the timing wheel of their database. A wheel item stands for
+//! the earliest expire time among a key and its fields.
+//!
+//! Code that modifies a hash in place must call [`Keyspace::update_field_expiry`]. Inserting, removing or
+//! replacing an entry updates the wheel automatically.
+
+use super::change_log::{ChangeKind, event};
+use super::keys::is_hash_in_slots;
+use super::{DeleteReason, ExpirePolicy, HashedKey, Keyspace, free_entry};
+use crate::value::{Entry, hash, next_field_expiry};
+
+/// Interval at which an expired key is checked again while its slot is invisible to clients, as during an
+/// import.
+pub(super) const INVISIBLE_RECHECK_MS: i64 = 1_000;
+
+/// Interval at which a hash is checked again while a snapshot is writing it.
+const SNAPSHOT_RECHECK_MS: i64 = 10;
+
+/// Maximum number of fields that one event loop iteration deletes per database. The limit keeps iterations
+/// short even for huge hashes.
+pub(super) const FIELD_EXPIRE_BUDGET: usize = 1000;
+
+/// Returns the earliest expire time of an entry or any of its fields.
+pub(super) fn earliest_expiry(entry: &Entry) -> Option<i64> {
+    match (entry.expiry(), next_field_expiry(entry)) {
+        (Some(key), Some(field)) => Some(key.min(field)),
+        (key, field) => key.or(field),
+    }
+}
+
+/// Returns true if the entry or any of its fields has a TTL.
+#[inline]
+pub(super) fn has_any_ttl(entry: &Entry) -> bool {
+    entry.expiry().is_some() || next_field_expiry(entry).is_some()
+}
+
+impl Keyspace {
+    /// Updates the wheel after a hash was modified in place. `old` and `new` are the earliest expire time of
+    /// its fields before and after the modification.
+    #[inline]
+    pub fn update_field_expiry(&mut self, db: usize, key: HashedKey<'_>, old: Option<i64>, new: Option<i64>) {
+        self.dbs[db].update_field_expiry(key.hash, old, new, self.now_ms);
+    }
+
+    /// Deletes each field in `fields` that has expired (lazy expiry). Does nothing under
+    /// `ExpirePolicy::Hide`. Returns false if the hash no longer exists.
+    pub fn expire_fields<'f>(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        fields: impl IntoIterator<Item = &'f [u8]>,
+    ) -> bool {
+        if self.expire_policy == ExpirePolicy::Hide {
+            return true;
+        }
+        let (now_ms, cutoff_ms) = (self.now_ms, self.expiry_cutoff_ms());
+        let Some(mut entry) = self.dbs[db].get_mut(key) else { return false };
+        let old = next_field_expiry(&entry);
+        let mut removed = Vec::new();
+        for field in fields {
+            let found = hash::view(&entry, i64::MIN).item(field);
+            if found.is_some_and(|item| item.expiry.is_some_and(|at| at <= cutoff_ms)) {
+                hash::remove(&mut entry, field);
+                self.changes.record_field_removal(db, key.bytes, field);
+                removed.push(Box::from(field));
+            }
+        }
+        let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
+        drop(entry);
+        self.dbs[db].update_field_expiry(key.hash, old, new, now_ms);
+        self.record_expired_fields(db, key, &removed, empty);
+        !empty
+    }
+
+    /// Deletes all expired fields of a hash, except under `ExpirePolicy::Hide`. Returns false if the hash no
+    /// longer exists.
+    pub fn expire_all_fields(&mut self, db: usize, key: HashedKey<'_>) -> bool {
+        if self.expire_policy == ExpirePolicy::Hide {
+            return true;
+        }
+        self.expire_some_fields(db, key, usize::MAX).1
+    }
+
+    /// Deletes up to `max` expired fields. Returns how many were deleted and whether the hash still exists.
+    fn expire_some_fields(&mut self, db: usize, key: HashedKey<'_>, max: usize) -> (usize, bool) {
+        let (now_ms, cutoff_ms, changes) = (self.now_ms, self.expiry_cutoff_ms(), &mut self.changes);
+        let Some(mut entry) = self.dbs[db].get_mut(key) else { return (0, false) };
+        let old = next_field_expiry(&entry);
+        if old.is_none_or(|at| at > cutoff_ms) {
+            // No field has expired, so return before modifying the hash. A modification may have to wait for
+            // the snapshot thread, and a read should not be delayed like that.
+            return (0, true);
+        }
+        let mut fields = Vec::new();
+        let removed = hash::remove_expired(&mut entry, cutoff_ms, max, &mut |field| {
+            changes.record_field_removal(db, key.bytes, field);
+            fields.push(Box::from(field));
+        });
+        let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
+        drop(entry);
+        self.dbs[db].update_field_expiry(key.hash, old, new, now_ms);
+        self.record_expired_fields(db, key, &fields, empty);
+        (removed, !empty)
+    }
+
+    /// Counts and records expired fields, and deletes the hash if it is now empty.
+    fn record_expired_fields(&mut self, db: usize, key: HashedKey<'_>, removed: &[Box<[u8]>], empty: bool) {
+        if removed.is_empty() {
+            return;
+        }
+        self.stats.expired_fields += removed.len() as u64;
+        self.changes.record(db, key.bytes, event::FIELDS_EXPIRED, ChangeKind::Modified);
+        self.record_field_event(db, key.bytes, event::FIELDS_EXPIRED, removed.iter().map(|field| &**field));
+        if empty {
+            self.remove(db, key, DeleteReason::Expired);
+            self.changes.record(db, key.bytes, event::DEL, ChangeKind::EventOnly);
+        }
+    }
+
+    /// Handles the wheel item for the key hash `hash`. Deletes the key if it has expired. Otherwise deletes
+    /// up to `field_budget` expired fields and subtracts their number from the budget. Returns the time at
+    /// which the entry must be checked next, or `None` to discard the item.
+    pub(super) fn resolve_due(&mut self, db: usize, hash: u64, field_budget: &mut usize) -> Option<i64> {
+        let now_ms = self.now_ms;
+        let is_invisible = is_hash_in_slots(&self.invisible_slots, hash);
+        let database = &mut self.dbs[db];
+        let entry = database.get_by_hash(hash, has_any_ttl)?;
+        let due = earliest_expiry(&entry)?;
+        if due <= now_ms && is_invisible {
+            return Some(now_ms + INVISIBLE_RECHECK_MS);
+        }
+        if due > now_ms || (*field_budget == 0 && entry.expiry().is_none_or(|at| at > now_ms)) {
+            return Some(due);
+        }
+        if entry.expiry().is_some_and(|at| at <= now_ms) {
+            let is_expired = |e: &Entry| e.expiry().is_some_and(|at| at <= now_ms);
+            let entry = database.remove_by_hash(hash, is_expired)?;
+            super::record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
+            free_entry(&self.free_thread, entry, self.lazy_free.expire);
+            return None;
+        }
+        let name = entry.key().to_vec();
+        let key = HashedKey { bytes: &name, hash };
+        if self.is_held_by_snapshot(db, key) {
+            return Some(now_ms + SNAPSHOT_RECHECK_MS);
+        }
+        let (removed, exists) = self.expire_some_fields(db, key, *field_budget);
+        *field_budget -= removed;
+        if !exists {
+            return None;
+        }
+        self.dbs[db].get(key).and_then(|entry| earliest_expiry(&entry))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyspace::change_log::Subscribers;
+    use crate::keyspace::expire::tests::run_expire_cycles;
+    use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+    use crate::keyspace::{LazyFreeHandle, TtlUpdate};
+    use crate::value::hash::{FieldTtl, HashLimits};
+    use crate::value::{ValueType, entry_type};
+    use aikv_collections::entry::NewPayload;
+    use aikv_sys::util::rng::{Rng, test_seed};
+    use std::collections::{BTreeMap, HashMap};
+
+    const START_MS: i64 = 1_767_225_600_000;
+    /// Small limits, so that both hash encodings occur.
+    const LIMITS: HashLimits = HashLimits { max_listpack_entries: 4, max_listpack_value: 64 };
+
+    fn keyspace() -> Keyspace {
+        let mut ks =
+            Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, LazyFreeHandle::inline());
+        ks.begin(START_MS);
+        ks
+    }
+
+    fn set(ks: &mut Keyspace, db: usize, name: &[u8], field: &[u8], ttl: FieldTtl) {
+        let key = HashedKey::new(name);
+        if !ks.exists(db, key) {
+            ks.insert(db, key, ValueType::Hash, hash::empty(), None);
+        }
+        let mut entry = ks.write(db, key).unwrap();
+        let old = next_field_expiry(&entry);
+        hash::set(&mut entry, &LIMITS, field, b"v", ttl);
+        let new = next_field_expiry(&entry);
+        drop(entry);
+        ks.update_field_expiry(db, key, old, new);
+    }
+
+    /// Fields and their expire times by database and key. String keys are omitted.
+    type Model = HashMap<(usize, String), BTreeMap<String, Option<i64>>>;
+
+    fn check(ks: &Keyspace, model: &Model) {
+        for db in 0..2 {
+            let hashes = ks.db(db).iter().filter(|e| entry_type(e) == ValueType::Hash);
+            let mut count = 0;
+            for entry in hashes {
+                let name = String::from_utf8(entry.key().to_vec()).unwrap();
+                let items = hash::view(&entry, i64::MIN);
+                let text =
+                    |value: crate::value::ListpackValue<'_>| String::from_utf8(value.to_vec()).unwrap();
+                let seen: BTreeMap<_, _> = items.iter().map(|item| (text(item.field), item.expiry)).collect();
+                assert_eq!(Some(&seen), model.get(&(db, name)));
+                count += 1;
+            }
+            assert_eq!(count, model.keys().filter(|(d, _)| *d == db).count());
+        }
+        ks.check_invariants();
+    }
+
+    #[test]
+    fn random_field_operations_match_model() {
+        let mut rng = Rng::from_seed(test_seed());
+        let (mut ks, mut model, mut now_ms) = (keyspace(), Model::new(), START_MS);
+        for _ in 0..20_000 {
+            let (db, name) = (rng.below(2) as usize, format!("k{}", rng.below(20)));
+            let field = format!("f{}", rng.below(12));
+            let key = HashedKey::new(name.as_bytes());
+            let at = now_ms + (1 << rng.below(20));
+            let is_string = ks.peek(db, key).is_some_and(|e| entry_type(&e) == ValueType::String);
+            match rng.below(12) {
+                0..=4 if !is_string => {
+                    set(&mut ks, db, name.as_bytes(), field.as_bytes(), FieldTtl::At(at));
+                    model.entry((db, name)).or_default().insert(field, Some(at));
+                }
+                5 if !is_string => {
+                    set(&mut ks, db, name.as_bytes(), field.as_bytes(), FieldTtl::Clear);
+                    model.entry((db, name)).or_default().insert(field, None);
+                }
+                6 => {
+                    ks.remove(db, key, DeleteReason::User);
+                    model.remove(&(db, name));
+                }
+                7 => {
+                    ks.set(db, key, ValueType::String, NewPayload::Int(1), TtlUpdate::Keep);
+                    model.remove(&(db, name));
+                }
+                8 if ks.exists(db, key) => {
+                    let (to_db, to_name) = (rng.below(2) as usize, format!("k{}", rng.below(20)));
+                    let to = HashedKey::new(to_name.as_bytes());
+                    if (to_db, &to_name) == (db, &name) {
+                        continue;
+                    }
+                    let fields = model.get(&(db, name.clone())).cloned();
+                    if rng.below(2) == 0 {
+                        ks.move_key((db, key), (to_db, to));
+                        model.remove(&(db, name));
+                    } else {
+                        ks.remove(to_db, to, DeleteReason::Server);
+                        ks.copy((db, key), (to_db, to));
+                    }
+                    model.remove(&(to_db, to_name.clone()));
+                    model.extend(fields.map(|fields| ((to_db, to_name), fields)));
+                }
+                9..=11 => {
+                    now_ms += 1 << rng.below(14);
+                    ks.begin(now_ms);
+                    let is_expired = |at: &Option<i64>| at.is_some_and(|at| at <= now_ms);
+                    if rng.below(3) == 0 && model.contains_key(&(db, name.clone())) {
+                        // A command accesses a field before active expiry does.
+                        let exists = ks.expire_fields(db, key, [field.as_bytes()]);
+                        let fields = model.get_mut(&(db, name)).unwrap();
+                        if fields.get(&field).is_some_and(is_expired) {
+                            fields.remove(&field);
+                        }
+                        assert_eq!(exists, !fields.is_empty());
+                    }
+                    run_expire_cycles(&mut ks);
+                    model.values_mut().for_each(|fields| fields.retain(|_, at| !is_expired(at)));
+                    model.retain(|_, fields| !fields.is_empty());
+                }
+                _ => {}
+            }
+            check(&ks, &model);
+        }
+        assert!(ks.stats.expired_fields > 1000);
+    }
+
+    #[test]
+    fn large_hash_expires_over_several_cycles() {
+        let mut ks = keyspace();
+        ks.changes.subscriptions = Subscribers::PROPAGATION;
+        for i in 0..5000 {
+            set(&mut ks, 0, b"h", format!("f{i}").as_bytes(), FieldTtl::At(START_MS + 10));
+        }
+        ks.begin(START_MS + 9);
+        run_expire_cycles(&mut ks);
+        assert_eq!(ks.db(0).with_volatile_fields(), 1);
+        for cycle in 1..=5 {
+            // The remaining fields are due in the next millisecond.
+            ks.begin(START_MS + 9 + cycle);
+            run_expire_cycles(&mut ks);
+            assert_eq!(ks.changes.take_implicit_deletes().count(), FIELD_EXPIRE_BUDGET);
+        }
+        assert_eq!((ks.db(0).len(), ks.db(0).with_volatile_fields()), (0, 0));
+        assert_eq!(ks.stats.expired_fields, 5000);
+    }
+
+    #[test]
+    fn replaced_field_ttls_do_not_accumulate_in_wheel() {
+        let mut ks = keyspace();
+        for round in 0..20_000 {
+            set(&mut ks, 0, b"h", b"f", FieldTtl::Clear);
+            set(&mut ks, 0, b"h", b"f", FieldTtl::At(START_MS + 100_000 + round));
+            run_expire_cycles(&mut ks);
+        }
+        let wheel = ks.dbs[0].wheel.as_ref().unwrap();
+        assert!(wheel.len() <= 1100, "{} items", wheel.len());
+    }
+}

@@ -1,0 +1,205 @@
+//! Operations on entire keys and databases: rename, move, copy, random, scan, flush and swap.
+
+use super::change_log::KeyspaceChange;
+use super::evict::sample_volatile;
+use super::{Db, DeleteReason, ExpirePolicy, HashedKey, Keyspace};
+use crate::value::{Entry, duplicate};
+use aikv_collections::dict::DictRef;
+use aikv_collections::hash::slot_of_hash;
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
+
+/// Number of random draws before giving up on finding a visible, unexpired key. If RANDOMKEY reaches this
+/// limit under [`ExpirePolicy::Hide`], it returns an expired key, as in Redis. The limit is needed because
+/// that policy deletes no keys: if all keys had expired, RANDOMKEY would loop forever.
+pub(super) const MAX_RANDOM_TRIES: usize = 100;
+
+/// Returns true if the key's hash slot is set in `slots`.
+fn is_key_in_slots(slots: &Option<Box<[bool]>>, key: &[u8]) -> bool {
+    slots.as_ref().is_some_and(|slots| slots[usize::from(key_slot(key))])
+}
+
+/// Like [`is_key_in_slots`], but takes the slot from the key's hash.
+pub(super) fn is_hash_in_slots(slots: &Option<Box<[bool]>>, hash: u64) -> bool {
+    slots.as_ref().is_some_and(|slots| slots[slot_of_hash(hash)])
+}
+
+impl Keyspace {
+    /// Moves a value and its TTL to another key, possibly in another database, overwriting the destination
+    /// (RENAME, MOVE). The keys must differ and the source must exist. The caller must record the changes.
+    pub fn move_key(&mut self, from: (usize, HashedKey<'_>), to: (usize, HashedKey<'_>)) {
+        let entry = self.take(from.0, from.1).expect("source key must exist");
+        self.remove(to.0, to.1, DeleteReason::Server);
+        let entry = entry.renamed(to.1.bytes);
+        self.insert_entry(to.0, to.1.hash, entry);
+    }
+
+    /// Copies a value and its TTL. The source must exist and the destination must not.
+    pub fn copy(&mut self, from: (usize, HashedKey<'_>), to: (usize, HashedKey<'_>)) {
+        let source = self.peek(from.0, from.1).expect("source key must exist");
+        let mut entry = duplicate(&source, to.1.bytes);
+        entry.set_clock(self.access.initial());
+        self.insert_entry(to.0, to.1.hash, entry);
+    }
+
+    /// Returns a random key (RANDOMKEY), or `None` if the database has no visible key.
+    pub fn random_key(&mut self, db: usize) -> Option<Vec<u8>> {
+        let mut tries = 0;
+        loop {
+            let (cutoff_ms, rng) = (self.expiry_cutoff_ms(), &mut self.rng);
+            let entry = self.dbs[db].random(rng)?;
+            let (expired, key) = (entry.expiry().is_some_and(|t| t <= cutoff_ms), entry.key().to_vec());
+            tries += 1;
+            if self.is_key_invisible(&key) {
+                if tries > MAX_RANDOM_TRIES {
+                    return self.entries(db).next().map(|entry| entry.key().to_vec());
+                }
+                continue;
+            }
+            if !expired || (self.expire_policy == ExpirePolicy::Hide && tries > MAX_RANDOM_TRIES) {
+                return Some(key);
+            }
+            // Delete the expired key so that the loop terminates.
+            self.exists(db, HashedKey::new(&key));
+        }
+    }
+
+    /// Visits about `count` entries from `cursor` onward and returns the next cursor; 0 is both the start and
+    /// the end. Skips the keys of invisible slots. Also skips expired keys, and deletes them if the expire
+    /// policy allows it.
+    pub fn scan(&mut self, db: usize, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
+        let cutoff_ms = self.expiry_cutoff_ms();
+        let mut expired: Vec<Vec<u8>> = Vec::new();
+        let invisible = &self.invisible_slots;
+        let next = self.dbs[db].scan(cursor, count, &mut |entry| {
+            if is_key_in_slots(invisible, entry.key()) {
+                return;
+            }
+            if entry.expiry().is_some_and(|t| t <= cutoff_ms) {
+                expired.push(entry.key().to_vec());
+            } else {
+                visit(entry);
+            }
+        });
+        for key in expired {
+            self.exists(db, HashedKey::new(&key));
+        }
+        next
+    }
+
+    /// Iterates over all visible, unexpired entries.
+    pub fn entries(&self, db: usize) -> impl Iterator<Item = DictRef<'_, Entry>> {
+        let cutoff_ms = self.expiry_cutoff_ms();
+        let invisible = &self.invisible_slots;
+        let is_live = move |e: &DictRef<'_, Entry>| e.expiry().is_none_or(|t| t > cutoff_ms);
+        self.dbs[db].iter().filter(is_live).filter(move |e| !is_key_in_slots(invisible, e.key()))
+    }
+
+    /// Makes the keys of `slots` invisible and all others visible.
+    pub fn set_invisible_slots(&mut self, slots: &[u16]) {
+        self.invisible_slots = (!slots.is_empty()).then(|| {
+            let mut invisible = vec![false; usize::from(SLOTS)].into_boxed_slice();
+            slots.iter().for_each(|slot| invisible[usize::from(*slot)] = true);
+            invisible
+        });
+    }
+
+    /// Returns true if the key belongs to an invisible slot.
+    pub(crate) fn is_key_invisible(&self, key: &[u8]) -> bool {
+        is_key_in_slots(&self.invisible_slots, key)
+    }
+
+    pub fn is_slot_invisible(&self, slot: u16) -> bool {
+        self.invisible_slots.as_ref().is_some_and(|invisible| invisible[usize::from(slot)])
+    }
+
+    /// Returns true if any database has a key.
+    pub fn has_keys(&self) -> bool {
+        self.dbs.iter().any(|db| !db.is_empty())
+    }
+
+    /// Returns the number of keys outside invisible slots.
+    pub fn visible_len(&self, db: usize) -> usize {
+        let db = &self.dbs[db];
+        if self.invisible_slots.is_none() {
+            return db.len();
+        }
+        let invisible = (0..SLOTS).filter(|slot| self.is_slot_invisible(*slot));
+        db.len() - invisible.map(|slot| db.slot_len(slot)).sum::<usize>()
+    }
+
+    /// Estimates the mean TTL in ms from a sample of volatile keys (`avg_ttl` in INFO).
+    pub fn average_ttl_ms(&self, db: usize) -> i64 {
+        const SAMPLES: usize = 64;
+        let (mut sum, mut count) = (0i128, 0);
+        sample_volatile(&self.dbs[db], &mut self.rng.clone(), SAMPLES, &mut |_, entry| {
+            sum += i128::from(entry.expiry().map_or(0, |at| at.saturating_sub(self.now_ms).max(0)));
+            count += 1;
+        });
+        if count == 0 { 0 } else { (sum / count) as i64 }
+    }
+
+    /// Empties one database, or all if `db` is `None`. Returns the old contents, which can be slow to drop.
+    /// If a running snapshot still needs one of the old databases, that database is not returned. The
+    /// snapshot frees it later.
+    pub fn flush(&mut self, db: Option<usize>) -> Vec<Db> {
+        let range = db.map_or(0..self.dbs.len(), |db| db..db + 1);
+        let flushed: Vec<Db> =
+            self.dbs[range].iter_mut().filter(|db| !db.is_empty()).map(Db::take_all).collect();
+        self.changes.record_db_change(KeyspaceChange::Flush(db));
+        flushed.into_iter().filter_map(|db| self.release_db(db)).collect()
+    }
+
+    /// Deletes all keys of a hash slot and frees them in the background. The caller must record the change.
+    pub fn drop_slot(&mut self, db: usize, slot: u16) {
+        let removed = self.dbs[db].split_off_slot(slot);
+        if let Some(removed) = self.release_db(removed) {
+            let keys = removed.len();
+            self.drop_later(Box::new(removed), keys);
+        }
+    }
+
+    /// Replaces all databases with those of `other`, which was loaded separately. Returns the old databases.
+    pub fn replace_data(&mut self, mut other: Keyspace) -> Vec<Db> {
+        std::mem::swap(&mut self.dbs, &mut other.dbs);
+        self.clear_eviction_pool();
+        self.changes.record_db_change(KeyspaceChange::Flush(None));
+        other.dbs.into_iter().filter_map(|db| self.release_db(db)).collect()
+    }
+
+    /// Returns the expire time of a key as Unix time in ms, even if it has passed.
+    pub fn expire_time(&self, db: usize, key: &[u8]) -> Option<i64> {
+        self.dbs[db].get(HashedKey::new(key))?.expiry()
+    }
+
+    /// Deletes a key if it has expired, even under `ExpirePolicy::Hide`. Used for keys that clients wrote to
+    /// a writable replica, because the primary will never delete them.
+    pub fn force_expire(&mut self, db: usize, key: &[u8]) {
+        let key = HashedKey::new(key);
+        if self.is_expired(db, key)
+            && let Some(entry) = self.dbs[db].remove(key)
+        {
+            super::record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
+        }
+    }
+
+    /// Swaps two databases (SWAPDB).
+    pub fn swap(&mut self, a: usize, b: usize) {
+        self.dbs.swap(a, b);
+        self.changes.record_db_change(KeyspaceChange::Swap(a, b));
+    }
+
+    /// Switches all databases to one table per hash slot. The keyspace must be empty.
+    pub fn use_slot_tables(&mut self) {
+        assert!(self.dbs.iter().all(Db::is_empty), "keyspace must be empty to switch to per-slot tables");
+        self.dbs.fill_with(Db::by_slot);
+    }
+
+    /// Changes the number of databases. The keyspace must be empty.
+    pub fn set_databases(&mut self, databases: usize) {
+        assert!(
+            self.dbs.iter().all(Db::is_empty),
+            "keyspace must be empty to change the number of databases"
+        );
+        self.dbs.resize_with(databases, Db::default);
+    }
+}

@@ -1,0 +1,41 @@
+//! The keyspace's access to the thread that frees large values.
+
+use aikv_sys::background::Background;
+use std::any::Any;
+use std::sync::Arc;
+
+/// A handle to the lazy-free thread. The server and this handle share the background threads, which are
+/// joined once both have dropped their reference.
+pub struct LazyFreeHandle(Arc<Background>);
+
+impl LazyFreeHandle {
+    pub fn new(background: &Arc<Background>) -> LazyFreeHandle {
+        LazyFreeHandle(Arc::clone(background))
+    }
+
+    /// Creates a handle without a thread, which frees every value before returning.
+    pub fn inline() -> LazyFreeHandle {
+        LazyFreeHandle(Arc::new(Background::inline()))
+    }
+
+    /// Drops a value in the background. `weight` is its free effort, which is roughly its number of
+    /// allocations.
+    pub(super) fn drop_later(&self, value: Box<dyn Any + Send>, weight: usize) {
+        self.0.drop_later(value, weight);
+    }
+
+    /// Drops one object in the background and counts its estimated size in [`Self::pending_bytes`].
+    pub(super) fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
+        self.0.drop_measured(value, bytes);
+    }
+
+    /// Returns the number of objects waiting to be freed.
+    pub fn pending_objects(&self) -> u64 {
+        self.0.pending_objects()
+    }
+
+    /// Returns the estimated bytes waiting to be freed.
+    pub fn pending_bytes(&self) -> usize {
+        self.0.pending_bytes()
+    }
+}

@@ -1,0 +1,147 @@
+//! The 24-bit LRU or LFU field of an entry. Under LRU, it holds the time of the last access, in seconds.
+//! Under LRM (least recently modified), it holds the time of the last modification. Under LFU, it holds a
+//! time in minutes and a logarithmic counter. The semantics, including `lfu-log-factor` and `lfu-decay-time`,
+//! are those of Redis.
+
+use aikv_config::{Config, MaxmemoryPolicy};
+use aikv_sys::util::rng::Rng;
+
+/// Maximum value of the LRU clock, after which it wraps around.
+const LRU_CLOCK_MAX: u32 = (1 << 24) - 1;
+/// Initial LFU counter, so that a new key is not evicted first (`LFU_INIT_VAL` in Redis).
+const LFU_INIT: u32 = 5;
+
+/// The meaning of an entry's LRU or LFU field. Derived from `maxmemory-policy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccessPolicy {
+    /// Time of the last access, in seconds.
+    Lru,
+    /// Time of the last modification, in seconds.
+    Lrm,
+    /// Access frequency with decay.
+    Lfu {
+        /// `lfu-log-factor`. A higher value makes the counter grow more slowly.
+        log_factor: u32,
+        /// `lfu-decay-time`: minutes per decrement of the counter. 0 disables decay.
+        decay_minutes: u32,
+    },
+}
+
+impl AccessPolicy {
+    pub fn from_config(config: &Config) -> AccessPolicy {
+        match config.maxmemory_policy {
+            MaxmemoryPolicy::AllkeysLfu | MaxmemoryPolicy::VolatileLfu => {
+                AccessPolicy::Lfu { log_factor: config.lfu_log_factor, decay_minutes: config.lfu_decay_time }
+            }
+            MaxmemoryPolicy::AllkeysLrm | MaxmemoryPolicy::VolatileLrm => AccessPolicy::Lrm,
+            _ => AccessPolicy::Lru,
+        }
+    }
+}
+
+/// Computes and interprets the LRU or LFU field of entries for the current time and policy.
+#[derive(Clone, Copy, Debug)]
+pub struct AccessClock {
+    pub policy: AccessPolicy,
+    seconds: u32,
+}
+
+impl AccessClock {
+    /// Creates a clock set to `now_ms` (Unix time in ms).
+    pub fn new(policy: AccessPolicy, now_ms: i64) -> Self {
+        let mut clock = AccessClock { policy, seconds: 0 };
+        clock.set_now(now_ms);
+        clock
+    }
+
+    /// Sets the current time (Unix time in ms).
+    #[inline]
+    pub(crate) fn set_now(&mut self, now_ms: i64) {
+        self.seconds = (now_ms / 1000) as u32;
+    }
+
+    /// Returns the current LRU clock (`lru_clock` in INFO).
+    pub fn lru(&self) -> u32 {
+        self.seconds & LRU_CLOCK_MAX
+    }
+
+    fn minutes(&self) -> u32 {
+        (self.seconds / 60) & 0xffff
+    }
+
+    /// Returns the field value for a new entry.
+    #[inline]
+    pub fn initial(&self) -> u32 {
+        match self.policy {
+            AccessPolicy::Lru | AccessPolicy::Lrm => self.lru(),
+            AccessPolicy::Lfu { .. } => self.minutes() << 8 | LFU_INIT,
+        }
+    }
+
+    /// Returns the new field value for an entry that is being modified.
+    #[inline]
+    pub(crate) fn after_write(&self, old: u32, rng: &mut Rng) -> u32 {
+        match self.policy {
+            AccessPolicy::Lru | AccessPolicy::Lrm => self.lru(),
+            AccessPolicy::Lfu { log_factor, .. } => self.lfu_after_access(old, log_factor, rng),
+        }
+    }
+
+    /// Returns the new field value for an entry that is being read.
+    #[inline]
+    pub(crate) fn after_read(&self, old: u32, rng: &mut Rng) -> u32 {
+        match self.policy {
+            AccessPolicy::Lru => self.lru(),
+            AccessPolicy::Lrm => old,
+            AccessPolicy::Lfu { log_factor, .. } => self.lfu_after_access(old, log_factor, rng),
+        }
+    }
+
+    #[inline]
+    fn lfu_after_access(&self, old: u32, log_factor: u32, rng: &mut Rng) -> u32 {
+        self.minutes() << 8 | increment(self.frequency(old), log_factor, rng)
+    }
+
+    /// Returns the idle time of an entry (OBJECT IDLETIME).
+    pub fn idle_seconds(&self, clock: u32) -> u32 {
+        self.lru().wrapping_sub(clock) & LRU_CLOCK_MAX
+    }
+
+    /// Returns the LFU counter of an entry after decay (OBJECT FREQ).
+    pub fn frequency(&self, clock: u32) -> u32 {
+        let counter = clock & 0xff;
+        let AccessPolicy::Lfu { decay_minutes, .. } = self.policy else { return counter };
+        let elapsed = self.minutes().wrapping_sub(clock >> 8) & 0xffff;
+        let periods = elapsed.checked_div(decay_minutes).unwrap_or(0);
+        counter.saturating_sub(periods)
+    }
+
+    /// Returns the eviction score of an entry. Entries with higher scores are evicted first.
+    pub(crate) fn idleness(&self, clock: u32) -> u64 {
+        match self.policy {
+            AccessPolicy::Lru | AccessPolicy::Lrm => u64::from(self.idle_seconds(clock)),
+            AccessPolicy::Lfu { .. } => u64::from(255 - self.frequency(clock)),
+        }
+    }
+
+    /// Returns the field value for an entry restored with an idle time.
+    pub fn encode_idle_seconds(&self, seconds: u32) -> u32 {
+        self.lru().wrapping_sub(seconds) & LRU_CLOCK_MAX
+    }
+
+    /// Returns the field value for an entry restored with an LFU counter.
+    pub fn encode_frequency(&self, counter: u8) -> u32 {
+        self.minutes() << 8 | u32::from(counter)
+    }
+}
+
+/// Increments the counter with a probability that decreases as it grows (`LFULogIncr` in Redis).
+fn increment(counter: u32, log_factor: u32, rng: &mut Rng) -> u32 {
+    if counter >= 255 {
+        return 255;
+    }
+    let base = f64::from(counter.saturating_sub(LFU_INIT));
+    let p = 1.0 / (base * f64::from(log_factor) + 1.0);
+    let r = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
+    counter + u32::from(r < p)
+}

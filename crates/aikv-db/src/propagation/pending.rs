@@ -1,0 +1,144 @@
+//! Buffers the commands that the running execution unit propagates. When the unit ends, the commands are
+//! prefixed with `SELECT` and wrapped in `MULTI`/`EXEC` as needed. The Redis counterpart is
+//! `propagatePendingCommands`.
+
+use crate::command::Propagate;
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::keyspace::change_log::ChangeLog;
+use crate::resp::{Args, push_request};
+
+/// Buffer capacity retained between execution units.
+const MAX_RETAINED_CAPACITY: usize = 1 << 20;
+
+/// Whether the commands of an execution unit must be applied atomically.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Atomicity {
+    /// Two or more commands are wrapped in `MULTI`/`EXEC`.
+    Transaction,
+    /// If the unit contains only deletions caused by expiry or eviction, they are propagated without
+    /// `MULTI`/`EXEC`. If the unit also propagates any other command, this variant behaves like
+    /// `Transaction`.
+    Individual,
+}
+
+/// The commands that the running execution unit has queued for propagation.
+#[derive(Default)]
+pub(super) struct PendingCommands {
+    /// The commands in RESP. A leading `MULTI` or `SELECT` is inserted only when the unit ends.
+    buffer: Vec<u8>,
+    /// Number of commands in `buffer`.
+    count: usize,
+    /// The databases of the first and the last command.
+    first_db: usize,
+    last_db: usize,
+    /// The database selected at the end of the stream. `None` forces a `SELECT` before the next command.
+    pub(crate) selected_db: Option<usize>,
+}
+
+impl PendingCommands {
+    /// See [`super::ReplStream::propagate`].
+    #[inline]
+    pub(crate) fn propagate(
+        &mut self,
+        changes: &mut ChangeLog,
+        db: usize,
+        command: &Command,
+        args: Args<'_>,
+        how: Propagate,
+    ) {
+        match how {
+            // The commands inside a transaction or script have already been propagated individually.
+            Propagate::Verbatim
+                if command.has_flag(Flags::EXEC) || command.has_flag(Flags::SCRIPT_RUNNER) => {}
+            Propagate::Never => {}
+            Propagate::Verbatim | Propagate::Always => {
+                self.push_implicit_deletes(changes);
+                self.push(db, args);
+            }
+            Propagate::As(commands) | Propagate::AlwaysAs(commands) => {
+                self.push_implicit_deletes(changes);
+                commands.iter().for_each(|args| self.push(db, args.as_args()));
+            }
+        }
+    }
+
+    /// Queues a command, preceded by `SELECT` if the database changed.
+    pub(super) fn push(&mut self, db: usize, args: Args<'_>) {
+        if self.is_empty() {
+            self.first_db = db;
+        } else if db != self.last_db {
+            push_select(&mut self.buffer, db);
+        }
+        push_request(&mut self.buffer, args.iter());
+        self.count += 1;
+        self.last_db = db;
+    }
+
+    /// Queues the deletions that the keyspace made on its own through expiry or eviction.
+    #[inline]
+    fn push_implicit_deletes(&mut self, changes: &mut ChangeLog) {
+        changes.take_implicit_deletes().for_each(|(db, args)| self.push(db, args.as_args()));
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// Queues any remaining keyspace deletions. Then, if any commands are queued, calls `emit` and empties
+    /// the buffer. `emit` receives the encoded commands and the database of the last command.
+    pub(super) fn flush(
+        &mut self,
+        changes: &mut ChangeLog,
+        atomicity: Atomicity,
+        emit: impl FnOnce(&[u8], usize),
+    ) {
+        let individual = self.is_empty() && atomicity == Atomicity::Individual;
+        self.push_implicit_deletes(changes);
+        if self.is_empty() {
+            return;
+        }
+        let mut prefix = Vec::new();
+        if std::mem::take(&mut self.count) > 1 && !individual {
+            push_request(&mut prefix, [&b"MULTI"[..]].into_iter());
+            push_request(&mut self.buffer, [&b"EXEC"[..]].into_iter());
+        }
+        if self.selected_db.replace(self.last_db) != Some(self.first_db) {
+            push_select(&mut prefix, self.first_db);
+        }
+        if !prefix.is_empty() {
+            self.buffer.splice(..0, prefix);
+        }
+        emit(&self.buffer, self.last_db);
+        // Shrink immediately: the capacity left by a large unit counts as used memory and could cause the
+        // next write to be rejected under `maxmemory`.
+        self.buffer.clear();
+        self.buffer.shrink_to(MAX_RETAINED_CAPACITY);
+    }
+}
+
+fn push_select(out: &mut Vec<u8>, db: usize) {
+    push_request(out, [&b"SELECT"[..], db.to_string().as_bytes()].into_iter());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::OwnedArgs;
+
+    #[test]
+    fn large_unit_does_not_retain_buffer_capacity() {
+        let (mut pending, mut emitted) = (PendingCommands::default(), 0);
+        let set = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; 1000]]);
+        (0..5000).for_each(|_| pending.push(0, set.as_args()));
+        pending.flush(&mut ChangeLog::default(), Atomicity::Transaction, |bytes, _| emitted = bytes.len());
+        assert!(emitted > 5_000_000 && pending.is_empty());
+        assert!(pending.buffer.capacity() <= MAX_RETAINED_CAPACITY);
+    }
+}

@@ -1,0 +1,651 @@
+//! The reply writer, which encodes RESP2 or RESP3 directly into a client's output buffer. Large values are
+//! not copied: they are kept in a separate list, each with the buffer offset at which it is to be sent.
+
+use super::encode::{push_arg, push_line};
+use aikv_sys::prefetch::{LINE, prefetch};
+use aikv_sys::util::num;
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::ops::Range;
+
+/// Values of at least this size are shared with the keyspace instead of copied into the buffer.
+pub const SHARED_BYTES_MIN: usize = 16 * 1024;
+
+/// Push messages below this size are always copied, which is cheaper than tracking a shared reference.
+const PUSH_SHARED_BYTES_MIN: usize = 128;
+
+/// A reply of up to this size is accepted regardless of the reply limit.
+const ALWAYS_ALLOWED_BYTES: usize = 16 * 1024;
+
+/// Maximum size of the framing of a value, or of a line that holds a number.
+const FRAME_BYTES_MAX: usize = 32;
+
+/// A buffer of at least this capacity is shrunk when a reply is discarded.
+const SHRINK_MIN_BYTES: usize = 1 << 20;
+
+/// The protocol version of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Proto {
+    /// The default for new connections.
+    #[default]
+    Resp2,
+    /// Selected by `HELLO 3`.
+    Resp3,
+}
+
+impl Proto {
+    /// Returns the version as HELLO reports it: 2 or 3.
+    pub fn number(self) -> u64 {
+        match self {
+            Proto::Resp2 => 2,
+            Proto::Resp3 => 3,
+        }
+    }
+}
+
+/// A position in a [`Reply`] to rewind to or measure from. The default is the start of the buffer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplyMark {
+    len: usize,
+    shared: usize,
+}
+
+/// A contiguous part of a [`Reply`].
+pub enum OutputPart<'a> {
+    Borrowed(&'a [u8]),
+    /// At least [`SHARED_BYTES_MIN`] bytes of a shared value.
+    Shared(Bytes),
+}
+
+impl OutputPart<'_> {
+    pub fn len(&self) -> usize {
+        match self {
+            OutputPart::Borrowed(bytes) => bytes.len(),
+            OutputPart::Shared(bytes) => bytes.len(),
+        }
+    }
+}
+
+/// A client's output buffer, with methods that append RESP values. Most output is copied into the inline
+/// buffer, `buf`. Large values are held by reference in `shared`.
+pub struct Reply {
+    buf: Vec<u8>,
+    /// Bytes of `buf` already sent.
+    sent: usize,
+    /// Shared values as `(offset, value)`. Each is sent immediately before `buf[offset]`.
+    shared: VecDeque<(usize, Bytes)>,
+    shared_bytes: usize,
+    pub proto: Proto,
+    /// The maximum size of `buf` in KiB. When a write is dropped because it would exceed this limit, the
+    /// field is set to 0 to mark the reply as full. Counting in KiB lets the field be a `u32`, which fits in
+    /// the struct's padding.
+    limit_kib: u32,
+}
+
+impl Default for Reply {
+    fn default() -> Self {
+        Reply::new(Proto::default())
+    }
+}
+
+impl Reply {
+    pub fn new(proto: Proto) -> Self {
+        Reply {
+            buf: Vec::new(),
+            sent: 0,
+            shared: VecDeque::new(),
+            shared_bytes: 0,
+            proto,
+            limit_kib: u32::MAX,
+        }
+    }
+
+    /// Returns the number of unsent bytes.
+    #[inline]
+    pub fn pending_bytes(&self) -> usize {
+        self.buf.len() - self.sent + self.shared_bytes
+    }
+
+    /// Returns the address of the next byte to be written, for CPU prefetch.
+    #[inline]
+    pub fn write_ptr(&self) -> *const u8 {
+        self.buf.as_ptr_range().end
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.pending_bytes() == 0
+    }
+
+    /// Returns the heap usage in bytes, including shared values.
+    pub fn memory_bytes(&self) -> usize {
+        self.buf.capacity() + self.shared_bytes
+    }
+
+    /// Returns the capacity of the inline buffer in bytes.
+    pub fn buffer_capacity(&self) -> usize {
+        self.buf.capacity()
+    }
+
+    /// Returns the number of unsent bytes in shared values. The rest of [`Reply::pending_bytes`] is in the
+    /// inline buffer.
+    pub fn shared_bytes(&self) -> usize {
+        self.shared_bytes
+    }
+
+    /// Returns the number of shared values that are not completely sent.
+    pub fn shared_count(&self) -> usize {
+        self.shared.len()
+    }
+
+    /// Returns the current write position.
+    #[inline]
+    pub fn mark(&self) -> ReplyMark {
+        ReplyMark { len: self.buf.len(), shared: self.shared.len() }
+    }
+
+    /// Returns true if anything was written since `mark`.
+    pub fn wrote_since(&self, mark: ReplyMark) -> bool {
+        self.buf.len() != mark.len || self.shared.len() != mark.shared
+    }
+
+    /// Returns the number of bytes written since `mark`.
+    pub fn bytes_since(&self, mark: ReplyMark) -> usize {
+        let shared: usize = self.shared.iter().skip(mark.shared).map(|(_, bytes)| bytes.len()).sum();
+        self.buf.len().saturating_sub(mark.len) + shared
+    }
+
+    /// Returns true if the first reply written since `mark` is an error.
+    pub fn is_error_since(&self, mark: ReplyMark) -> bool {
+        self.buf.get(mark.len) == Some(&b'-')
+    }
+
+    /// Discards everything written since `mark`.
+    pub fn rewind(&mut self, mark: ReplyMark) {
+        self.buf.truncate(mark.len);
+        while self.shared.len() > mark.shared {
+            let (_, bytes) = self.shared.pop_back().expect("the queue is longer than the mark");
+            self.shared_bytes -= bytes.len();
+        }
+    }
+
+    /// Returns a contiguous copy of everything written since `mark`, including shared values.
+    pub fn copy_since(&self, mark: ReplyMark) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.buf.len() - mark.len);
+        let mut offset = mark.len;
+        for (position, bytes) in self.shared.iter().skip(mark.shared) {
+            out.extend_from_slice(&self.buf[offset..*position]);
+            out.extend_from_slice(bytes);
+            offset = *position;
+        }
+        out.extend_from_slice(&self.buf[offset..]);
+        out
+    }
+
+    /// Removes and returns all pending bytes. Used by scripts and tests.
+    pub fn take(&mut self) -> Vec<u8> {
+        let out = self.copy_since(ReplyMark { len: self.sent, shared: 0 });
+        self.clear();
+        out
+    }
+
+    /// Discards all pending output and keeps the buffer's capacity.
+    pub fn clear(&mut self) {
+        self.buf.clear();
+        self.sent = 0;
+        self.shared.clear();
+        self.shared_bytes = 0;
+    }
+
+    /// Appends slices of the pending output to `out`, for `writev`. Stops after `max` slices or `limit`
+    /// bytes.
+    pub fn slices<'a>(&'a self, max: usize, mut limit: usize, out: &mut Vec<std::io::IoSlice<'a>>) {
+        let mut add = |out: &mut Vec<_>, bytes: &'a [u8]| {
+            let bytes = &bytes[..bytes.len().min(limit)];
+            limit -= bytes.len();
+            if !bytes.is_empty() {
+                out.push(std::io::IoSlice::new(bytes));
+            }
+        };
+        let mut offset = self.sent;
+        for (position, bytes) in &self.shared {
+            if out.len() + 2 > max {
+                return;
+            }
+            if *position > offset {
+                add(out, &self.buf[offset..*position]);
+                offset = *position;
+            }
+            add(out, bytes);
+        }
+        if self.buf.len() > offset && out.len() < max {
+            add(out, &self.buf[offset..]);
+        }
+    }
+
+    /// Passes `range` of the pending bytes to `visit`, in order and without empty parts.
+    #[inline]
+    pub fn for_each_part(&self, range: Range<usize>, mut visit: impl FnMut(OutputPart<'_>)) {
+        // `start` is the position of `bytes` in the pending output.
+        let mut add = |start: usize, bytes: &[u8], shared: Option<&Bytes>| {
+            let [from, to] = [range.start, range.end].map(|at| at.saturating_sub(start).min(bytes.len()));
+            match shared {
+                Some(value) if to - from >= SHARED_BYTES_MIN => {
+                    visit(OutputPart::Shared(value.slice(from..to)))
+                }
+                _ if to > from => visit(OutputPart::Borrowed(&bytes[from..to])),
+                _ => {}
+            }
+            start + bytes.len()
+        };
+        let (mut start, mut offset) = (0, self.sent);
+        for (position, value) in &self.shared {
+            if start >= range.end {
+                return;
+            }
+            start = add(start, &self.buf[offset..*position], None);
+            start = add(start, value, Some(value));
+            offset = *position;
+        }
+        add(start, &self.buf[offset..], None);
+    }
+
+    /// Returns the pending bytes as one slice, or `None` if there are shared values.
+    #[inline]
+    pub fn as_contiguous(&self) -> Option<&[u8]> {
+        self.shared.is_empty().then(|| &self.buf[self.sent..])
+    }
+
+    /// Marks the first `n` pending bytes as sent.
+    pub fn advance(&mut self, mut n: usize) {
+        while n > 0 {
+            let Some((position, bytes)) = self.shared.front_mut() else {
+                self.sent += n;
+                break;
+            };
+            if *position > self.sent {
+                let step = n.min(*position - self.sent);
+                self.sent += step;
+                n -= step;
+                continue;
+            }
+            let step = n.min(bytes.len());
+            self.shared_bytes -= step;
+            n -= step;
+            if step == bytes.len() {
+                self.shared.pop_front();
+            } else {
+                bytes::Buf::advance(bytes, step);
+            }
+        }
+        assert!(self.sent <= self.buf.len(), "advanced past the end of the output");
+        if self.sent == self.buf.len() && self.shared.is_empty() {
+            self.buf.clear();
+            self.sent = 0;
+        } else if self.sent > RECLAIM_SENT_BYTES && self.sent > self.buf.len() / 2 {
+            self.reclaim();
+        }
+    }
+
+    /// Moves the unsent bytes to the front of the buffer.
+    fn reclaim(&mut self) {
+        self.buf.drain(..self.sent);
+        for (position, _) in &mut self.shared {
+            *position -= self.sent;
+        }
+        self.sent = 0;
+    }
+
+    /// Replaces the buffer with one of `capacity` bytes.
+    ///
+    /// # Panics
+    /// Panics if output is pending.
+    pub fn resize_buffer(&mut self, capacity: usize) {
+        assert!(self.is_empty(), "only an empty buffer is replaced");
+        self.clear();
+        self.buf = Vec::with_capacity(capacity);
+    }
+
+    // ---- limits ----
+
+    /// Returns the number of unsent bytes in the inline buffer.
+    #[inline]
+    pub fn buffered_bytes(&self) -> usize {
+        self.buf.len() - self.sent
+    }
+
+    /// Returns the unused capacity of the inline buffer in bytes.
+    #[inline]
+    pub fn spare_bytes(&self) -> usize {
+        self.buf.capacity() - self.buf.len()
+    }
+
+    /// Limits the unsent bytes in the inline buffer. A write is dropped if it would grow the buffer beyond
+    /// the limit. The caller must check [`Reply::is_full`] afterward, and discard the reply if that returns
+    /// true.
+    #[inline]
+    pub fn set_limit(&mut self, bytes: usize) {
+        let end = self.sent.saturating_add(bytes).max(self.buf.len() + ALWAYS_ALLOWED_BYTES);
+        self.limit_kib = u32::try_from(end / 1024 + 2).unwrap_or(u32::MAX);
+    }
+
+    #[inline]
+    pub fn remove_limit(&mut self) {
+        self.limit_kib = u32::MAX;
+    }
+
+    /// Returns true if the reply has reached its limit. Some commands can produce a reply that is much larger
+    /// than the data they read. Such a command should call this method in its loop and stop once the reply is
+    /// full.
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        self.buf.len() / 1024 >= self.limit_kib as usize
+    }
+
+    /// Returns the total size of the shared values since `mark`, except for the largest one. The largest is
+    /// exempt from the reply limit, so that a client can read one value of any size.
+    pub fn repeated_shared_bytes(&self, mark: ReplyMark) -> usize {
+        let sizes = self.shared.iter().skip(mark.shared).map(|(_, bytes)| bytes.len());
+        sizes.clone().sum::<usize>() - sizes.max().unwrap_or(0)
+    }
+
+    /// Like [`Reply::rewind`], but also frees the memory of a large reply.
+    #[cold]
+    pub fn discard_since(&mut self, mark: ReplyMark) {
+        self.rewind(mark);
+        if self.buf.capacity() >= SHRINK_MIN_BYTES && self.buf.len() < self.buf.capacity() / 2 {
+            self.buf.shrink_to_fit();
+        }
+    }
+
+    /// Makes room for `bytes` more bytes. Returns false if the limit does not allow that.
+    #[inline]
+    fn make_room(&mut self, bytes: usize) -> bool {
+        bytes <= self.spare_bytes() || self.grow(bytes)
+    }
+
+    /// Doubles the buffer as `Vec` does, but not beyond the limit.
+    #[cold]
+    fn grow(&mut self, bytes: usize) -> bool {
+        let (needed, limit) = (self.buf.len() + bytes, self.limit_kib as usize * 1024);
+        if needed > limit {
+            self.limit_kib = 0;
+            return false;
+        }
+        let capacity = (2 * self.buf.capacity()).clamp(needed, limit);
+        self.buf.reserve_exact(capacity - self.buf.len());
+        true
+    }
+
+    // ---- writing ----
+
+    /// Appends bytes that are already RESP-encoded.
+    #[inline]
+    pub fn raw(&mut self, bytes: &[u8]) {
+        if self.make_room(bytes.len()) {
+            self.buf.extend_from_slice(bytes);
+        }
+    }
+
+    /// Appends an encoded push message that is sent to many clients. The message is stored by reference if it
+    /// is large or if copying it would grow the buffer. If clients fall behind, they therefore share one copy
+    /// of each waiting message. That copy is freed as soon as it has been sent to all of them.
+    pub fn encoded(&mut self, bytes: &Bytes) {
+        let spare = self.spare_bytes();
+        if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= spare && bytes.len() < SHARED_BYTES_MIN {
+            if !self.buf.is_empty() {
+                // Prefetch the part of the buffer that this client's next push will use. The prefetch has
+                // time to complete, because all other subscribers are served first. The prefetch makes a
+                // pipelined PUBLISH to 100 subscribers take a sixth less time.
+                let next = self.write_ptr().wrapping_add(bytes.len());
+                [LINE, 2 * LINE].into_iter().for_each(|distance| prefetch(next.wrapping_add(distance)));
+            }
+            return self.raw(bytes);
+        }
+        self.shared_bytes += bytes.len();
+        self.shared.push_back((self.buf.len(), bytes.clone()));
+    }
+
+    /// Appends `+OK`.
+    #[inline]
+    pub fn ok(&mut self) {
+        self.raw(b"+OK\r\n");
+    }
+
+    /// Appends a simple string. `text` must not contain CR or LF.
+    pub fn simple(&mut self, text: &str) {
+        debug_assert!(!text.contains(['\r', '\n']));
+        self.raw(b"+");
+        self.raw(text.as_bytes());
+        self.raw(b"\r\n");
+    }
+
+    /// Appends a simple string from untrusted text. CR and LF are replaced with spaces.
+    pub fn status(&mut self, text: &[u8]) {
+        self.sanitized_line(b'+', text);
+    }
+
+    /// Appends an error. `text` includes the error code but not the leading `-`.
+    pub fn error(&mut self, text: &[u8]) {
+        self.sanitized_line(b'-', text);
+    }
+
+    /// Appends a line with CR and LF replaced by spaces, so that client-supplied text cannot forge a reply.
+    fn sanitized_line(&mut self, first: u8, text: &[u8]) {
+        self.raw(&[first]);
+        let start = self.buf.len();
+        self.raw(text);
+        for byte in &mut self.buf[start..] {
+            if matches!(*byte, b'\r' | b'\n') {
+                *byte = b' ';
+            }
+        }
+        self.raw(b"\r\n");
+    }
+
+    #[inline]
+    pub fn int(&mut self, n: i64) {
+        self.header(b':', n);
+    }
+
+    /// Appends a length or count as an integer.
+    #[inline]
+    pub fn len_int(&mut self, n: usize) {
+        self.int(n as i64);
+    }
+
+    /// Appends a bulk string by copying it.
+    #[inline]
+    pub fn bulk(&mut self, bytes: &[u8]) {
+        if self.make_room(bytes.len() + FRAME_BYTES_MAX) {
+            push_arg(&mut self.buf, bytes);
+        }
+    }
+
+    /// Appends a bulk string, without copying it if it has at least [`SHARED_BYTES_MIN`] bytes.
+    pub(crate) fn bulk_shared(&mut self, bytes: Bytes) {
+        if bytes.len() < SHARED_BYTES_MIN {
+            return self.bulk(&bytes);
+        }
+        self.header(b'$', bytes.len() as i64);
+        self.shared_bytes += bytes.len();
+        self.shared.push_back((self.buf.len(), bytes));
+        self.raw(b"\r\n");
+    }
+
+    /// Appends an integer formatted as a bulk string.
+    pub fn bulk_int(&mut self, n: i64) {
+        let mut digits = itoa::Buffer::new();
+        self.bulk(digits.format(n).as_bytes());
+    }
+
+    pub fn bulk_str(&mut self, text: &str) {
+        self.bulk(text.as_bytes());
+    }
+
+    /// Appends a null (RESP2: a null bulk string).
+    #[inline]
+    pub fn null(&mut self) {
+        match self.proto {
+            Proto::Resp2 => self.raw(b"$-1\r\n"),
+            Proto::Resp3 => self.raw(b"_\r\n"),
+        }
+    }
+
+    /// Appends a null (RESP2: a null array).
+    pub fn null_array(&mut self) {
+        match self.proto {
+            Proto::Resp2 => self.raw(b"*-1\r\n"),
+            Proto::Resp3 => self.raw(b"_\r\n"),
+        }
+    }
+
+    /// Appends the header of an array of `n` elements.
+    pub fn array(&mut self, n: usize) {
+        self.header(b'*', n as i64);
+    }
+
+    /// Appends the header of a map of `n` pairs (RESP2: an array of `2 * n` elements).
+    pub fn map(&mut self, n: usize) {
+        match self.proto {
+            Proto::Resp2 => self.header(b'*', 2 * n as i64),
+            Proto::Resp3 => self.header(b'%', n as i64),
+        }
+    }
+
+    /// Appends the header of a set of `n` elements (RESP2: an array).
+    pub fn set(&mut self, n: usize) {
+        match self.proto {
+            Proto::Resp2 => self.array(n),
+            Proto::Resp3 => self.header(b'~', n as i64),
+        }
+    }
+
+    /// Appends the header of an attribute of `n` pairs. RESP3 only.
+    pub fn attribute(&mut self, n: usize) {
+        debug_assert_eq!(self.proto, Proto::Resp3);
+        self.header(b'|', n as i64);
+    }
+
+    /// Appends the header of a push of `n` elements (RESP2: an array).
+    pub fn push(&mut self, n: usize) {
+        match self.proto {
+            Proto::Resp2 => self.array(n),
+            Proto::Resp3 => self.header(b'>', n as i64),
+        }
+    }
+
+    /// Appends a double (RESP2: a bulk string).
+    pub fn double(&mut self, value: f64) {
+        if !self.make_room(2 * FRAME_BYTES_MAX) {
+            return;
+        }
+        if self.proto == Proto::Resp3 {
+            self.buf.push(b',');
+            num::push_f64(&mut self.buf, value);
+            return self.raw(b"\r\n");
+        }
+        // Reserve a two-digit length, format the number in place, then patch the length.
+        let start = self.buf.len();
+        self.raw(b"$00\r\n");
+        let text = self.buf.len();
+        num::push_f64(&mut self.buf, value);
+        let len = self.buf.len() - text;
+        self.raw(b"\r\n");
+        if len < 10 {
+            self.buf[start + 1] = b'0' + len as u8;
+            self.buf.remove(start + 2);
+        } else {
+            self.buf[start + 1] = b'0' + (len / 10) as u8;
+            self.buf[start + 2] = b'0' + (len % 10) as u8;
+        }
+    }
+
+    /// Appends a preformatted double, which may have more precision than an `f64` (RESP2: a bulk string).
+    pub fn number_text(&mut self, text: &[u8]) {
+        if self.proto == Proto::Resp2 {
+            return self.bulk(text);
+        }
+        self.raw(b",");
+        self.raw(text);
+        self.raw(b"\r\n");
+    }
+
+    /// Appends a double as RedisTimeSeries does (RESP2: a simple string, with the spelling of Java for NaN
+    /// and infinity).
+    #[inline]
+    pub fn simple_double(&mut self, value: f64) {
+        if self.proto == Proto::Resp3 {
+            self.double(value);
+        } else if !value.is_finite() {
+            self.simple(if value.is_nan() {
+                "NaN"
+            } else if value > 0.0 {
+                "Infinity"
+            } else {
+                "-Infinity"
+            });
+        } else if self.make_room(2 * FRAME_BYTES_MAX) {
+            self.buf.push(b'+');
+            num::push_f64(&mut self.buf, value);
+            self.raw(b"\r\n");
+        }
+    }
+
+    /// Appends a boolean (RESP2: the integer 0 or 1).
+    pub fn bool(&mut self, value: bool) {
+        self.raw(match (self.proto, value) {
+            (Proto::Resp2, true) => b":1\r\n",
+            (Proto::Resp2, false) => b":0\r\n",
+            (Proto::Resp3, true) => b"#t\r\n",
+            (Proto::Resp3, false) => b"#f\r\n",
+        });
+    }
+
+    /// Appends a big number from its decimal digits (RESP2: a bulk string).
+    pub fn big_number(&mut self, digits: &[u8]) {
+        match self.proto {
+            Proto::Resp2 => self.bulk(digits),
+            Proto::Resp3 => self.sanitized_line(b'(', digits),
+        }
+    }
+
+    /// Appends a verbatim string with a three-character format such as `txt` (RESP2: a bulk string).
+    pub fn verbatim(&mut self, format: &str, text: &[u8]) {
+        match self.proto {
+            Proto::Resp2 => self.bulk(text),
+            Proto::Resp3 => {
+                self.header(b'=', text.len() as i64 + 4);
+                self.raw(&format.as_bytes()[..3]);
+                self.raw(b":");
+                self.raw(text);
+                self.raw(b"\r\n");
+            }
+        }
+    }
+
+    /// Calls `head` to encode a header and inserts that header at `mark`. Used for an aggregate whose length
+    /// is known only after its elements are written. The counterpart of Redis' `setDeferredArrayLen`.
+    pub fn insert_header(&mut self, mark: ReplyMark, head: impl FnOnce(&mut Reply)) {
+        let mut tmp = Reply::new(self.proto);
+        head(&mut tmp);
+        let added = tmp.buf.len();
+        if !self.make_room(added) {
+            return;
+        }
+        self.buf.splice(mark.len..mark.len, tmp.buf);
+        for (position, _) in self.shared.iter_mut().skip(mark.shared) {
+            *position += added;
+        }
+    }
+
+    /// Appends a type byte, a number and CRLF.
+    #[inline]
+    fn header(&mut self, kind: u8, n: i64) {
+        if self.make_room(FRAME_BYTES_MAX) {
+            push_line(&mut self.buf, kind, n);
+        }
+    }
+}
+
+/// A partly sent buffer is compacted only after more than this many of its bytes have been sent.
+const RECLAIM_SENT_BYTES: usize = 64 * 1024;

@@ -1,0 +1,276 @@
+//! A running aggregation: reads the documents that a query has matched, and passes them through a pipeline.
+//!
+//! Documents are read when the pipeline needs them. A document that has been deleted by then is skipped, and
+//! a document that has been changed is read with its new values.
+
+use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
+use crate::budget::Budget;
+use crate::keyspace::Keyspace;
+use aikv_search::aggregate::{
+    AggregateError, Limits, MapEntry, Output, Pipeline, Plan, Row, RowSource, Source, Value,
+};
+use aikv_search::analysis;
+use aikv_search::exec::{Hit, Results};
+use aikv_search::index::{ColumnValue, DocId};
+use aikv_search::schema::{FieldId, FieldKind, KeyType};
+use aikv_search::work::Work;
+use aikv_sys::util::num::parse_f64;
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashSet};
+
+/// The units of work charged for reading one value.
+const VALUE_WORK: usize = 8;
+/// The units of work charged for opening a key.
+const KEY_WORK: usize = 40;
+
+/// The state of the server that is needed to read the documents of an index.
+#[derive(Clone, Copy)]
+pub struct Dataset<'a> {
+    pub entry: &'a CatalogEntry,
+    pub ks: &'a Keyspace,
+    pub budget: &'a Budget,
+    pub expiry_cutoff_ms: i64,
+}
+
+/// The matches of a query that have not been read yet.
+pub struct Hits {
+    results: Results,
+    position: usize,
+    format: JsonFormat,
+    /// Maps a position in the `distance_names` argument of `new` to the position of the same name in
+    /// `results.distance_names()`. An element is `None` if the query does not yield that distance.
+    distances: Vec<Option<usize>>,
+    /// The words and stems of the query. The set is built when `matched_terms()` first needs it.
+    terms: OnceCell<HashSet<Vec<u8>>>,
+}
+
+/// The input row of one match.
+pub struct HitRow<'a> {
+    pub row: Row,
+    pub key: &'a [u8],
+    pub score: f64,
+    /// The first distance that the query yields. If the query has a KNN clause, this is the KNN distance.
+    pub distance: Option<f64>,
+}
+
+impl Hits {
+    /// `distance_names` lists the distances that the plan reads. [`Source::Yielded`] holds a position in that
+    /// list.
+    pub fn new(results: Results, distance_names: &[String], format: JsonFormat) -> Hits {
+        let position = |name: &String| results.distance_names().iter().position(|it| it == name.as_bytes());
+        let distances = distance_names.iter().map(position).collect();
+        Hits { results, position: 0, format, distances, terms: OnceCell::new() }
+    }
+
+    fn distance(&self, position: usize, id: DocId) -> Option<f64> {
+        self.results.distance((*self.distances.get(position)?)?, id)
+    }
+
+    pub fn remaining(&self) -> usize {
+        self.results.hits().len() - self.position
+    }
+
+    /// Reads the next match. Returns `None` if its document no longer exists.
+    pub fn read<'a>(&mut self, plan: &Plan, dataset: Dataset<'a>, work: &mut Work) -> Option<HitRow<'a>> {
+        let mut row = Row::new();
+        let hit = self.read_into(&mut row, plan, dataset, work)?;
+        let key = dataset.entry.index().key(hit.id);
+        Some(HitRow { row, key, score: hit.score, distance: self.distance(0, hit.id) })
+    }
+
+    #[inline]
+    fn read_into(
+        &mut self,
+        row: &mut Row,
+        plan: &Plan,
+        dataset: Dataset<'_>,
+        work: &mut Work,
+    ) -> Option<Hit> {
+        let hit = *self.results.hits().get(self.position)?;
+        self.position += 1;
+        work.charge(VALUE_WORK * (1 + plan.inputs().len()));
+        let index = dataset.entry.index();
+        let id = if self.results.is_visible(index, hit.id, dataset.expiry_cutoff_ms) {
+            hit.id
+        } else {
+            index.doc_id(index.key(hit.id)).filter(|id| index.is_visible(*id, dataset.expiry_cutoff_ms))?
+        };
+        let reader = DocumentReader { hits: self, dataset, hit, id, document: OnceCell::new() };
+        plan.read_row(row, |source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
+        if reader.document.get().is_some() {
+            work.charge(KEY_WORK);
+        }
+        Some(hit)
+    }
+}
+
+struct DocumentReader<'a> {
+    hits: &'a Hits,
+    dataset: Dataset<'a>,
+    hit: Hit,
+    /// The current ID of the document. This differs from `hit.id` if an update has given the document a new
+    /// ID since the query ran.
+    id: DocId,
+    /// The hash or JSON document. The key is opened only when a value cannot be read from a column of the
+    /// index.
+    document: OnceCell<Option<KeyDocument<'a>>>,
+}
+
+impl<'a> DocumentReader<'a> {
+    fn key(&self) -> &'a [u8] {
+        self.dataset.entry.index().key(self.hit.id)
+    }
+
+    #[inline]
+    fn read(&self, source: &Source) -> Option<Value> {
+        match source {
+            Source::Key => Some(Value::string(self.key())),
+            Source::Score => Some(Value::Number(self.hit.score)),
+            Source::Yielded(position) => self.hits.distance(*position, self.hit.id).map(Value::Number),
+            Source::MatchedTerms => Some(self.matched_terms()),
+            Source::Field(field) | Source::SortValue(field) if self.uses_column(source, *field) => {
+                self.dataset.entry.index().value(self.id, *field).map(|value| match value {
+                    ColumnValue::Number(number) => Value::Number(number),
+                    ColumnValue::String(bytes) => Value::string(bytes),
+                })
+            }
+            Source::Field(field) | Source::SortValue(field) => {
+                self.load(&self.dataset.entry.schema().field(*field).path)
+            }
+            Source::Path(path) => self.load(path.as_bytes()),
+            Source::AllFields => {
+                let entry = |field: ReturnedField| MapEntry {
+                    name: field.name.into(),
+                    value: field.value.map_or(Value::Null, Value::string),
+                };
+                Some(Value::Map(self.document()?.load_all(self.hits.format).into_iter().map(entry).collect()))
+            }
+        }
+    }
+
+    fn is_json(&self) -> bool {
+        self.dataset.entry.schema().key_type == KeyType::Json
+    }
+
+    #[inline]
+    fn uses_column(&self, source: &Source, id: FieldId) -> bool {
+        let field = self.dataset.entry.schema().field(id);
+        let is_implicit = matches!(source, Source::SortValue(_));
+        let is_single = !self.is_json() || matches!(self.hits.format, JsonFormat::FirstValue);
+        let is_equivalent = is_single && (is_implicit || field.kind == FieldKind::Numeric);
+        self.dataset.entry.index().has_column(id) && (is_equivalent || (is_implicit && field.is_sortable()))
+    }
+
+    fn document(&self) -> Option<&KeyDocument<'a>> {
+        let Dataset { entry, ks, budget, .. } = self.dataset;
+        self.document.get_or_init(|| Some(entry.document(ks, self.key())?.with_budget(budget))).as_ref()
+    }
+
+    fn load(&self, identifier: &[u8]) -> Option<Value> {
+        let document = self.document()?;
+        let Some(text) = document.load_as(identifier, b"", self.hits.format)?.value else {
+            return Some(Value::Null);
+        };
+        self.dataset.budget.reserve(text.len()).ok()?;
+        // A JSON number must sort as a number, but a JSON string of digits must not.
+        let is_quoted =
+            || document.load(identifier, JsonFormat::AllValues).is_some_and(|it| it.starts_with(b"[\""));
+        let number = self.is_json().then(|| parse_f64(&text)).flatten().filter(|_| !is_quoted());
+        Some(number.map_or_else(|| Value::string(text), Value::Number))
+    }
+
+    fn matched_terms(&self) -> Value {
+        let terms =
+            self.hits.terms.get_or_init(|| self.hits.results.matched_terms().iter().cloned().collect());
+        let index = self.dataset.entry.index();
+        let fields = index.schema().fields.iter().filter(|it| matches!(it.kind, FieldKind::Text(_)));
+        let texts = fields.filter_map(|field| self.document()?.load(&field.path, JsonFormat::AllValues));
+        let mut matched = BTreeSet::new();
+        for text in texts {
+            for word in analysis::tokenize(&text).map(|token| token.text) {
+                let stem = analysis::stem(&word, index.language(self.id));
+                let stem = [b"+", stem.as_deref().unwrap_or(&word)].concat();
+                matched.extend(terms.get(&*word).or_else(|| terms.get(&stem)));
+            }
+        }
+        Value::Array(matched.into_iter().map(Value::string).collect())
+    }
+}
+
+struct HitSource<'a> {
+    hits: &'a mut Hits,
+    plan: &'a Plan,
+    dataset: Dataset<'a>,
+}
+
+impl RowSource for HitSource<'_> {
+    fn remaining(&self) -> usize {
+        self.hits.remaining()
+    }
+
+    #[inline]
+    fn next_row(&mut self, row: &mut Row, work: &mut Work) -> bool {
+        self.hits.read_into(row, self.plan, self.dataset, work).is_some()
+    }
+}
+
+/// The rows that enter a pipeline.
+pub enum PipelineInput {
+    Hits(Box<Hits>),
+    /// Rows that have been read already: either by other shards, or by FT.HYBRID to fuse the results of its
+    /// queries.
+    Rows(std::vec::IntoIter<Row>),
+}
+
+impl From<Vec<Row>> for PipelineInput {
+    fn from(rows: Vec<Row>) -> PipelineInput {
+        PipelineInput::Rows(rows.into_iter())
+    }
+}
+
+pub struct Aggregation {
+    index: IndexId,
+    plan: Plan,
+    pipeline: Pipeline,
+    input: PipelineInput,
+}
+
+impl Aggregation {
+    /// Returns an aggregation without input rows.
+    ///
+    /// # Errors
+    /// Fails if the plan exceeds `limits`.
+    pub fn new(index: IndexId, plan: Plan, limits: &Limits) -> Result<Aggregation, AggregateError> {
+        Ok(Aggregation { index, pipeline: Pipeline::new(&plan, limits)?, plan, input: Vec::new().into() })
+    }
+
+    /// Supplies the input rows. This must precede the first [`Aggregation::poll`].
+    pub fn set_input(&mut self, input: PipelineInput) {
+        self.input = input;
+    }
+
+    pub fn index(&self) -> IndexId {
+        self.index
+    }
+
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    pub fn total(&self) -> usize {
+        self.pipeline.total()
+    }
+
+    /// Runs the pipeline until there is a result or `work` is used up.
+    ///
+    /// # Errors
+    /// Fails if an expression fails or a limit is exceeded.
+    pub fn poll(&mut self, dataset: Dataset<'_>, work: &mut Work) -> Result<Output, AggregateError> {
+        match &mut self.input {
+            PipelineInput::Hits(hits) => {
+                self.pipeline.poll(&mut HitSource { hits, plan: &self.plan, dataset }, work)
+            }
+            PipelineInput::Rows(rows) => self.pipeline.poll(rows, work),
+        }
+    }
+}

@@ -1,0 +1,436 @@
+//! [`Catalog`], the search indexes of all databases.
+//!
+//! The catalog subscribes to the change log only while an index exists. [`Catalog::sync`] applies the changes
+//! at the end of each execution unit and before each search command, so a write is visible to the next query.
+//! Two kinds of change bypass the log and need an explicit call: loading keys needs [`Catalog::rescan_all`],
+//! and dropping hash slots needs [`Catalog::sweep_all`].
+
+use super::cursors::Cursors;
+use super::prefixes::PrefixTable;
+use super::{CatalogEntry, Definition, SearchError, definition};
+use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers, event};
+use crate::keyspace::{DeleteReason, HashedKey, Keyspace};
+use aikv_config::Config;
+use aikv_search::index::{Index, IndexSettings};
+use aikv_search::spelling::Dictionaries;
+use aikv_search::work::{Progress, Work};
+use aikv_sys::clock::MonoMs;
+use foldhash::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+const INDEX_EXISTS: SearchError = SearchError::new("Index already exists");
+const ALIAS_EXISTS: SearchError = SearchError::new("Alias already exists");
+const UNKNOWN_INDEX: SearchError = SearchError::new("Unknown index name");
+
+/// Identifies an index for as long as it exists. IDs are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct IndexId(u64);
+
+/// The state of an index as a query finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// The index agrees with the keyspace.
+    Ready,
+    /// Some keys have not been indexed yet.
+    Building,
+}
+
+/// The effect of FLUSHDB and FLUSHALL on the indexes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FlushPolicy {
+    /// The indexes are dropped, as in Redis.
+    #[default]
+    DropIndexes,
+    /// Only the documents are removed, because the definitions belong to the whole cluster.
+    KeepDefinitions,
+}
+
+/// Counters for INFO and the metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CatalogStats {
+    pub queries: u64,
+    /// Queries that reached their TIMEOUT.
+    pub timeouts: u64,
+}
+
+/// Maps a name to the indexes that use it. There can be several, because each database has its own names.
+#[derive(Default)]
+struct NameTable(HashMap<Vec<u8>, Vec<IndexId>>);
+
+impl NameTable {
+    fn insert(&mut self, name: &[u8], id: IndexId) {
+        self.0.entry(name.to_vec()).or_default().push(id);
+    }
+
+    fn remove(&mut self, name: &[u8], id: IndexId) {
+        let Some(ids) = self.0.get_mut(name) else { return };
+        ids.retain(|other| *other != id);
+        if ids.is_empty() {
+            self.0.remove(name);
+        }
+    }
+}
+
+/// The search indexes of a server.
+pub struct Catalog {
+    entries: BTreeMap<IndexId, CatalogEntry>,
+    names: NameTable,
+    aliases: NameTable,
+    prefixes: PrefixTable,
+    /// The indexes that may have background work.
+    busy: BTreeSet<IndexId>,
+    /// The index that did the last step of background work. The next step goes to the next busy index, so
+    /// that the indexes take turns.
+    last_served: IndexId,
+    last_id: IndexId,
+    flush_policy: FlushPolicy,
+    step_work: usize,
+    pub stats: CatalogStats,
+    pub cursors: Cursors,
+    pub dictionaries: Dictionaries,
+}
+
+impl Default for Catalog {
+    fn default() -> Catalog {
+        Catalog {
+            entries: BTreeMap::new(),
+            names: NameTable::default(),
+            aliases: NameTable::default(),
+            prefixes: PrefixTable::default(),
+            busy: BTreeSet::new(),
+            last_served: IndexId(0),
+            last_id: IndexId(0),
+            flush_policy: FlushPolicy::default(),
+            step_work: Work::QUANTUM as usize,
+            stats: CatalogStats::default(),
+            cursors: Cursors::default(),
+            dictionaries: Dictionaries::default(),
+        }
+    }
+}
+
+impl Catalog {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Iterates over the indexes of all databases, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &CatalogEntry> {
+        self.entries.values()
+    }
+
+    /// Returns `None` if the index has been dropped.
+    pub fn get(&self, id: IndexId) -> Option<&CatalogEntry> {
+        self.entries.get(&id)
+    }
+
+    pub fn get_mut(&mut self, id: IndexId) -> Option<&mut CatalogEntry> {
+        self.entries.get_mut(&id)
+    }
+
+    /// Finds an index by its name or, failing that, by an alias.
+    pub fn find(&self, db: usize, name: &[u8]) -> Option<IndexId> {
+        self.find_name(db, name).or_else(|| self.find_alias(db, name))
+    }
+
+    pub fn find_name(&self, db: usize, name: &[u8]) -> Option<IndexId> {
+        self.find_in(&self.names, db, name)
+    }
+
+    pub fn find_alias(&self, db: usize, alias: &[u8]) -> Option<IndexId> {
+        self.find_in(&self.aliases, db, alias)
+    }
+
+    fn find_in(&self, table: &NameTable, db: usize, name: &[u8]) -> Option<IndexId> {
+        table.0.get(name)?.iter().copied().find(|id| self.get(*id).is_some_and(|entry| entry.db == db))
+    }
+
+    /// Returns the units of work in one step of a query or a background task.
+    pub fn step_work(&self) -> usize {
+        self.step_work
+    }
+
+    /// Returns the amount of work that one step may do.
+    pub fn work(&self) -> Work {
+        Work::new(self.step_work as u64)
+    }
+
+    pub fn set_step_work(&mut self, units: usize) {
+        self.step_work = units.max(1);
+    }
+
+    pub fn set_flush_policy(&mut self, policy: FlushPolicy) {
+        self.flush_policy = policy;
+    }
+
+    // ---- Definitions ----
+
+    /// Creates an index and schedules the scan of the existing keys.
+    ///
+    /// # Errors
+    /// Fails if the name is taken or the definition is invalid.
+    pub fn create(
+        &mut self,
+        ks: &mut Keyspace,
+        db: usize,
+        name: &[u8],
+        definition: Definition,
+        config: &Config,
+    ) -> Result<IndexId, SearchError> {
+        // Apply the pending changes first. Otherwise a flush that preceded this command would drop the new
+        // index.
+        self.sync(ks);
+        if self.find_name(db, name).is_some() {
+            return Err(INDEX_EXISTS);
+        }
+        let settings = IndexSettings {
+            seed: ks.rng.next_u64(),
+            min_stem_len: config.search_min_stem_len,
+            min_phonetic_len: config.search_min_phonetic_term_len,
+            multi_text_slop: config.search_multi_text_slop,
+        };
+        let entry = CatalogEntry::new(self.next_id(), db, name, definition, settings)?;
+        ks.changes.subscriptions |= Subscribers::SEARCH;
+        Ok(self.register(entry))
+    }
+
+    fn next_id(&mut self) -> IndexId {
+        self.last_id.0 += 1;
+        self.last_id
+    }
+
+    fn register(&mut self, entry: CatalogEntry) -> IndexId {
+        let id = entry.id;
+        self.names.insert(entry.name(), id);
+        entry.aliases.iter().for_each(|alias| self.aliases.insert(alias, id));
+        self.prefixes.insert(&entry.schema().prefixes, id);
+        self.busy.insert(id);
+        self.entries.insert(id, entry);
+        id
+    }
+
+    fn unregister(&mut self, id: IndexId) -> Option<CatalogEntry> {
+        let entry = self.entries.remove(&id)?;
+        self.names.remove(entry.name(), id);
+        entry.aliases.iter().for_each(|alias| self.aliases.remove(alias, id));
+        self.prefixes.remove(&entry.schema().prefixes, id);
+        self.busy.remove(&id);
+        self.cursors.close_all_of(id);
+        Some(entry)
+    }
+
+    /// Adds fields to an index. The new fields of existing documents are indexed only after
+    /// [`Catalog::rescan`].
+    ///
+    /// # Errors
+    /// Fails without a change if a field is invalid.
+    pub fn alter(&mut self, id: IndexId, args: &[Vec<u8>]) -> Result<(), SearchError> {
+        let entry = self.entries.get_mut(&id).ok_or(UNKNOWN_INDEX)?;
+        let fields = definition::parse_added_fields(entry.definition(), args)?;
+        entry.add_fields(args, fields);
+        Ok(())
+    }
+
+    /// Drops an index and its aliases, and frees the index in the background.
+    pub fn remove(&mut self, ks: &mut Keyspace, id: IndexId) {
+        if let Some(entry) = self.unregister(id) {
+            free_later(ks, entry.into_index());
+        }
+        self.update_subscription(ks);
+    }
+
+    /// Drops an index and deletes the keys of its documents. Returns those keys, whose deletion the caller
+    /// must propagate.
+    pub fn remove_with_documents(&mut self, ks: &mut Keyspace, id: IndexId) -> Vec<Vec<u8>> {
+        let keys = self.document_keys(ks, id);
+        let Some(db) = self.get(id).map(CatalogEntry::db) else { return Vec::new() };
+        self.remove(ks, id);
+        delete_keys(ks, db, keys)
+    }
+
+    /// Returns the keys of all documents. An unfinished scan is completed first.
+    pub fn document_keys(&mut self, ks: &mut Keyspace, id: IndexId) -> Vec<Vec<u8>> {
+        self.sync(ks);
+        let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
+        while entry.build(ks, &mut Work::unlimited()) == Progress::Pending {}
+        let index = entry.index();
+        let ids = std::iter::successors(index.next_document(None), |last| index.next_document(Some(*last)));
+        ids.map(|id| index.key(id).to_vec()).collect()
+    }
+
+    fn update_subscription(&self, ks: &mut Keyspace) {
+        ks.changes.subscriptions.set(Subscribers::SEARCH, !self.is_empty());
+    }
+
+    /// # Errors
+    /// Fails if the database of the index already has this alias.
+    pub fn add_alias(&mut self, id: IndexId, alias: &[u8]) -> Result<(), SearchError> {
+        let db = self.get(id).ok_or(UNKNOWN_INDEX)?.db;
+        if self.find_alias(db, alias).is_some() {
+            return Err(ALIAS_EXISTS);
+        }
+        self.entries.entry(id).and_modify(|entry| entry.aliases.push(alias.to_vec()));
+        self.aliases.insert(alias, id);
+        Ok(())
+    }
+
+    /// Returns false if there is no such alias.
+    pub fn remove_alias(&mut self, db: usize, alias: &[u8]) -> bool {
+        let Some(id) = self.find_alias(db, alias) else { return false };
+        self.entries.entry(id).and_modify(|entry| entry.aliases.retain(|other| other != alias));
+        self.aliases.remove(alias, id);
+        true
+    }
+
+    // ---- Following the keyspace ----
+
+    /// Applies the entries of the change log that are new since the last call.
+    pub fn sync(&mut self, ks: &mut Keyspace) {
+        if !self.is_empty() && !ks.changes.unindexed().is_empty() {
+            self.apply_changes(ks);
+            self.update_subscription(ks);
+        }
+        ks.changes.mark_indexed();
+    }
+
+    fn apply_changes(&mut self, ks: &Keyspace) {
+        // Skip consecutive entries for the same key. One command often records a key several times, and a
+        // script may write one key in a loop.
+        let mut previous = None;
+        for change in ks.changes.unindexed() {
+            match change {
+                KeyspaceChange::Key { kind: ChangeKind::EventOnly | ChangeKind::MetadataOnly, .. }
+                | KeyspaceChange::Fields { .. } => {}
+                KeyspaceChange::Key { db, key, .. } => {
+                    if previous.replace((db, key)) != Some((db, key)) {
+                        self.refresh_key(ks, *db, key);
+                    }
+                }
+                KeyspaceChange::Flush(db) => {
+                    previous = None;
+                    self.flush(ks, *db);
+                }
+                KeyspaceChange::Swap(a, b) => {
+                    previous = None;
+                    self.swap(*a, *b);
+                }
+            }
+        }
+    }
+
+    fn refresh_key(&mut self, ks: &Keyspace, db: usize, key: &[u8]) {
+        for id in self.prefixes.matches(key) {
+            let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.db == db) else { continue };
+            entry.refresh(ks, key);
+            if entry.has_background_work() {
+                self.busy.insert(id);
+            }
+        }
+    }
+
+    fn flush(&mut self, ks: &Keyspace, db: Option<usize>) {
+        let is_flushed = |entry: &&CatalogEntry| db.is_none_or(|db| entry.db == db);
+        let ids: Vec<IndexId> = self.iter().filter(is_flushed).map(CatalogEntry::id).collect();
+        for id in ids {
+            let Some(mut entry) = self.unregister(id) else { continue };
+            if self.flush_policy == FlushPolicy::DropIndexes {
+                free_later(ks, entry.into_index());
+                continue;
+            }
+            free_later(ks, entry.take_documents());
+            // Running queries and cursors refer to the old documents. Give the index a new ID, so that they
+            // no longer find the index.
+            entry.id = self.next_id();
+            self.register(entry);
+        }
+    }
+
+    /// Moves the indexes of two databases along with their keys.
+    fn swap(&mut self, a: usize, b: usize) {
+        for entry in self.entries.values_mut().filter(|entry| entry.db == a || entry.db == b) {
+            entry.db = if entry.db == a { b } else { a };
+        }
+    }
+
+    /// Schedules a scan that indexes all keys again. Call this after changing the schema or the synonyms of
+    /// the index.
+    pub fn rescan(&mut self, id: IndexId) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.start_scan();
+            self.busy.insert(id);
+        }
+    }
+
+    /// Schedules a scan of all keys for each index. Call this after loading keys.
+    pub fn rescan_all(&mut self) {
+        self.entries.values_mut().for_each(CatalogEntry::start_scan);
+        self.busy.extend(self.entries.keys());
+    }
+
+    /// Schedules the removal of the documents whose keys are gone. Call this after dropping hash slots.
+    pub fn sweep_all(&mut self) {
+        self.entries.values_mut().for_each(CatalogEntry::start_sweep);
+        self.busy.extend(self.entries.keys());
+    }
+
+    /// Does at most one step of work to bring an index up to date, and returns whether the index is ready.
+    /// Returns `None` if the index has been dropped.
+    pub fn prepare(&mut self, ks: &mut Keyspace, id: IndexId) -> Option<Readiness> {
+        self.sync(ks);
+        let mut work = self.work();
+        Some(match self.entries.get_mut(&id)?.build(ks, &mut work) {
+            Progress::Done => Readiness::Ready,
+            Progress::Pending => Readiness::Building,
+        })
+    }
+
+    // ---- Background work ----
+
+    #[inline]
+    pub fn has_background_work(&self) -> bool {
+        !self.busy.is_empty()
+    }
+
+    /// Does one step of background work for the next index that has any, and returns that index.
+    pub fn step_background_work(&mut self, ks: &mut Keyspace) -> Option<&mut CatalogEntry> {
+        self.sync(ks);
+        let mut work = self.work();
+        let next = self.busy.range(IndexId(self.last_served.0 + 1)..).next();
+        self.last_served = *next.or(self.busy.first())?;
+        let entry = self.entries.get_mut(&self.last_served)?;
+        if entry.build(ks, &mut work) == Progress::Done
+            && entry.index_mut().maintain(&mut work) == Progress::Done
+        {
+            self.busy.remove(&entry.id);
+        }
+        Some(entry)
+    }
+
+    /// Schedules background work that arose without a write. For example, a deleted document can be purged
+    /// once the last query that could read it has ended.
+    pub fn schedule_maintenance(&mut self) {
+        self.busy
+            .extend(self.entries.values().filter(|entry| entry.has_background_work()).map(|entry| entry.id));
+    }
+
+    /// Advances the timers of the TEMPORARY indexes, and returns the indexes whose idle timeout has passed.
+    pub fn idle_indexes(&mut self, now: MonoMs) -> Vec<IndexId> {
+        self.entries
+            .values_mut()
+            .filter_map(|entry| entry.check_idle_timeout(now).then_some(entry.id))
+            .collect()
+    }
+}
+
+/// Deletes keys and returns those that existed.
+pub fn delete_keys(ks: &mut Keyspace, db: usize, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    keys.retain(|key| !ks.is_key_invisible(key) && ks.remove(db, HashedKey::new(key), DeleteReason::Server));
+    keys.iter().for_each(|key| ks.record_write(db, key, event::DEL));
+    keys
+}
+
+fn free_later(ks: &Keyspace, index: Index) {
+    let weight = index.len();
+    ks.drop_later(Box::new(index), weight);
+}

@@ -1,0 +1,80 @@
+//! The cursors of FT.AGGREGATE and FT.HYBRID. A cursor is an aggregation that waits for FT.CURSOR READ.
+//!
+//! Cursors belong to one node, and are neither saved nor replicated. While a client reads from a cursor, the
+//! cursor is temporarily removed from `Cursors`.
+
+use super::IndexId;
+use super::aggregation::Aggregation;
+use std::collections::BTreeMap;
+
+/// The ID that clients see. An ID is never 0, because 0 in a reply marks the end of the result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CursorId(pub i64);
+
+/// The options of WITHCURSOR.
+#[derive(Clone, Copy, Debug)]
+pub struct CursorOptions {
+    /// The number of rows in one reply.
+    pub page_rows: usize,
+    pub max_idle_ms: u64,
+    /// The time limit of each read. `None` sets no limit.
+    pub timeout_ms: Option<u64>,
+}
+
+pub struct Cursor {
+    pub aggregation: Aggregation,
+    pub options: CursorOptions,
+}
+
+struct IdleCursor {
+    cursor: Cursor,
+    expiry_unix_ms: i64,
+}
+
+#[derive(Default)]
+pub struct Cursors {
+    idle: BTreeMap<CursorId, IdleCursor>,
+    last_id: CursorId,
+}
+
+impl Cursors {
+    /// IDs are derived from the current time. An ID from before a restart or from another node is therefore
+    /// unlikely to match a cursor.
+    pub fn allocate_id(&mut self, now_unix_ms: i64) -> CursorId {
+        self.last_id = CursorId(now_unix_ms.max(self.last_id.0 + 1));
+        self.last_id
+    }
+
+    pub fn insert(&mut self, id: CursorId, cursor: Cursor, now_unix_ms: i64) {
+        let expiry_unix_ms = now_unix_ms.saturating_add_unsigned(cursor.options.max_idle_ms);
+        self.idle.insert(id, IdleCursor { cursor, expiry_unix_ms });
+    }
+
+    /// Removes and returns a cursor, provided that it belongs to `index`. A cursor of another index is
+    /// refused, because the ACL check covers only the index that the command names.
+    pub fn take(&mut self, id: CursorId, index: IndexId, now_unix_ms: i64) -> Option<Cursor> {
+        self.idle
+            .get(&id)
+            .filter(|idle| idle.cursor.aggregation.index() == index && idle.expiry_unix_ms > now_unix_ms)?;
+        self.idle.remove(&id).map(|idle| idle.cursor)
+    }
+
+    pub fn len(&self) -> usize {
+        self.idle.len()
+    }
+
+    pub fn count_of(&self, index: IndexId) -> usize {
+        self.idle.values().filter(|idle| idle.cursor.aggregation.index() == index).count()
+    }
+
+    /// Closes the cursors that have been idle for too long, and returns their number.
+    pub fn expire(&mut self, now_unix_ms: i64) -> usize {
+        let before = self.idle.len();
+        self.idle.retain(|_, idle| idle.expiry_unix_ms > now_unix_ms);
+        before - self.idle.len()
+    }
+
+    pub(super) fn close_all_of(&mut self, index: IndexId) {
+        self.idle.retain(|_, idle| idle.cursor.aggregation.index() != index);
+    }
+}

@@ -1,0 +1,294 @@
+//! Reads hashes and JSON values for the engine and for the replies of queries. Reading a key here has no side
+//! effects: it counts no hit, does not change the LRU or LFU field, and deletes nothing.
+
+use super::path_allowance::PathAllowance;
+use crate::budget::{Budget, Exceeded};
+use crate::keyspace::{HashedKey, Keyspace};
+use crate::value::hash::{self, HashView};
+use crate::value::json::{self, JsonPath, JsonView, Node, PrintOptions};
+use crate::value::{Entry, Object, ValueType, has_type};
+use aikv_collections::dict::DictRef;
+use aikv_collections::entry::Payload;
+use aikv_collections::listpack::ListpackValue;
+use aikv_search::document::{Attribute, Document, DocumentSource, Value};
+use aikv_search::schema::{KeyType, Schema};
+use aikv_sys::util::num;
+use std::borrow::Cow;
+
+/// How a reply shows the matches of a JSON path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JsonFormat {
+    /// The first match, without quotes if it is a string (dialects 1 and 2).
+    FirstValue,
+    /// A JSON array of all matches.
+    AllValues,
+}
+
+/// A field of a document in a reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReturnedField {
+    pub name: Vec<u8>,
+    /// `None` is the JSON value `null`.
+    pub value: Option<Vec<u8>>,
+}
+
+/// The parsed JSON paths of a schema. As in Redis, a path that is not valid matches nothing.
+#[derive(Default)]
+pub(super) struct SchemaPaths {
+    fields: Vec<Option<JsonPath>>,
+    language: Option<JsonPath>,
+    score: Option<JsonPath>,
+    payload: Option<JsonPath>,
+}
+
+impl SchemaPaths {
+    pub(super) fn new(schema: &Schema) -> SchemaPaths {
+        if schema.key_type == KeyType::Hash {
+            return SchemaPaths::default();
+        }
+        SchemaPaths {
+            fields: schema.fields.iter().map(|field| parse_path(&field.path)).collect(),
+            language: schema.language_field.as_deref().and_then(parse_path),
+            score: schema.score_field.as_deref().and_then(parse_path),
+            payload: schema.payload_field.as_deref().and_then(parse_path),
+        }
+    }
+
+    fn get(&self, attribute: Attribute) -> Option<&JsonPath> {
+        match attribute {
+            Attribute::Field(id) => self.fields.get(id.0)?.as_ref(),
+            Attribute::Language => self.language.as_ref(),
+            Attribute::Score => self.score.as_ref(),
+            Attribute::Payload => self.payload.as_ref(),
+        }
+    }
+}
+
+/// Parses a JSONPath or a path in the legacy syntax.
+fn parse_path(bytes: &[u8]) -> Option<JsonPath> {
+    JsonPath::parse(&json::path::from_any_syntax(std::str::from_utf8(bytes).ok()?)).ok()
+}
+
+#[derive(Clone, Copy)]
+enum Content<'a> {
+    Hash(HashView<'a>),
+    Json(&'a Node),
+}
+
+/// The current value of a key whose type (hash or JSON) matches that of an index.
+pub struct KeyDocument<'a> {
+    entry: DictRef<'a, Entry>,
+    /// Hash fields that expire at or before this time are hidden.
+    cutoff_ms: i64,
+    paths: &'a SchemaPaths,
+    budget: Option<&'a Budget>,
+    /// Limits the work of evaluating JSON paths when that work is not charged to `budget`.
+    allowance: PathAllowance,
+}
+
+impl<'a> KeyDocument<'a> {
+    fn content(&self) -> Content<'_> {
+        match self.entry.payload() {
+            Payload::Object(Object::Json(root)) => Content::Json(root),
+            _ => Content::Hash(hash::view(&self.entry, self.cutoff_ms)),
+        }
+    }
+
+    /// Returns true for a hash in which all fields have expired.
+    fn is_empty(&self) -> bool {
+        let Content::Hash(view) = self.content() else { return false };
+        view.has_expired_fields() && view.iter().next().is_none()
+    }
+
+    /// Charges the evaluation of JSON paths and the printing of JSON text to the budget of a request. The
+    /// caller must check [`Budget::status`], because a value is missing or incomplete once the budget is
+    /// exceeded.
+    pub fn with_budget(self, budget: &'a Budget) -> KeyDocument<'a> {
+        KeyDocument { budget: Some(budget), ..self }
+    }
+
+    /// Returns the earliest expire time of the hash fields that have not expired yet.
+    pub(super) fn next_field_expiry(&self) -> Option<i64> {
+        let Content::Hash(view) = self.content() else { return None };
+        if view.has_expired_fields() {
+            return view.iter().filter_map(|field| field.expiry).min();
+        }
+        view.next_expiry()
+    }
+
+    /// Returns a hash field or the matches of a JSON path, or `None` if there is no value or only `null`.
+    pub(crate) fn load(&self, identifier: &[u8], format: JsonFormat) -> Option<Vec<u8>> {
+        self.load_as(identifier, b"", format)?.value
+    }
+
+    /// Like [`KeyDocument::load`], but returns the value as a field named `name`. A JSON `null` is returned
+    /// as a field without a value.
+    pub fn load_as(&self, identifier: &[u8], name: &[u8], format: JsonFormat) -> Option<ReturnedField> {
+        let value = match self.content() {
+            Content::Hash(view) => Some(view.get(identifier)?.to_vec()),
+            Content::Json(root) => {
+                let matches = self.select(&parse_path(identifier)?, root).ok()?;
+                let first = matches.first()?;
+                match format {
+                    JsonFormat::FirstValue => self.format_value(first),
+                    JsonFormat::AllValues => Some(self.format_array(&matches)),
+                }
+            }
+        };
+        Some(ReturnedField { name: name.to_vec(), value })
+    }
+
+    /// For a hash, returns all fields. For a JSON document, returns one field named `$` that contains the
+    /// whole document.
+    pub fn load_all(&self, format: JsonFormat) -> Vec<ReturnedField> {
+        let Content::Hash(view) = self.content() else {
+            return self.load_as(b"$", b"$", format).into_iter().collect();
+        };
+        let returned = |entry: hash::FieldEntry<'_>| ReturnedField {
+            name: entry.field.to_vec(),
+            value: Some(entry.value.to_vec()),
+        };
+        view.iter().map(returned).collect()
+    }
+
+    fn select<'n>(&self, path: &JsonPath, root: &'n Node) -> Result<Vec<&'n Node>, Exceeded> {
+        match self.budget {
+            Some(budget) => path.select(root, budget),
+            None => self.allowance.spend(root, |budget| path.select(root, budget)),
+        }
+    }
+
+    fn format_value(&self, node: &Node) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        match node.view() {
+            JsonView::Null => return None,
+            JsonView::Bool(value) => num::push_i64(&mut out, value.into()),
+            JsonView::Float(number) => num::push_f64(&mut out, number),
+            JsonView::Text(text) => out.extend_from_slice(text),
+            _ => self.print(node, &mut out),
+        }
+        Some(out)
+    }
+
+    fn format_array(&self, nodes: &[&Node]) -> Vec<u8> {
+        let mut out = vec![b'['];
+        for (position, node) in nodes.iter().enumerate() {
+            out.extend((position > 0).then_some(b','));
+            self.print(node, &mut out);
+        }
+        out.push(b']');
+        out
+    }
+
+    fn print(&self, node: &Node, out: &mut Vec<u8>) {
+        json::print(node, &PrintOptions { budget: self.budget, ..PrintOptions::default() }, 0, out);
+    }
+
+    /// Returns the values of a hash field or JSON path that is not part of the schema.
+    pub(super) fn other_values(&self, identifier: &[u8]) -> Vec<Value<'_>> {
+        match self.content() {
+            Content::Hash(view) => hash_values(view, identifier),
+            Content::Json(root) => self.json_values(parse_path(identifier).as_ref(), root),
+        }
+    }
+
+    fn json_values<'n>(&self, path: Option<&JsonPath>, root: &'n Node) -> Vec<Value<'n>> {
+        let Some(path) = path else { return Vec::new() };
+        // Charge the budget for converting the matched values, not only for evaluating the path. A path such
+        // as `$..*` matches nested values as well as their containers, so the same array or string can be
+        // converted many times.
+        let read =
+            |budget: &Budget| path.select(root, budget)?.into_iter().map(|it| convert(it, budget)).collect();
+        // If the path is too expensive, return an object. No field type accepts an object, so the engine
+        // counts an indexing failure.
+        self.allowance.spend(root, read).unwrap_or_else(|_| vec![Value::Object])
+    }
+}
+
+fn hash_values<'a>(view: HashView<'a>, field: &[u8]) -> Vec<Value<'a>> {
+    let bytes = view.get(field).map(|value| match value {
+        ListpackValue::Str(bytes) => Cow::Borrowed(bytes),
+        ListpackValue::Int(_) => Cow::Owned(value.to_vec()),
+    });
+    bytes.map(Value::String).into_iter().collect()
+}
+
+/// The recursion is limited by the maximum depth of a JSON document.
+fn convert<'a>(node: &'a Node, budget: &Budget) -> Result<Value<'a>, Exceeded> {
+    const STEPS_PER_ELEMENT: usize = 4;
+    Ok(match node.view() {
+        JsonView::Null => Value::Null,
+        JsonView::Bool(value) => Value::Bool(value),
+        JsonView::Int(number) => Value::Number(number as f64),
+        JsonView::UInt(number) => Value::Number(number as f64),
+        JsonView::Float(number) => Value::Number(number),
+        JsonView::Text(text) => {
+            budget.charge(text.len())?;
+            Value::String(Cow::Borrowed(text))
+        }
+        JsonView::Array(elements) => {
+            budget.charge(elements.len() * STEPS_PER_ELEMENT)?;
+            let mut values = Vec::with_capacity(elements.len());
+            for element in elements.iter() {
+                values.push(convert(element, budget)?);
+            }
+            Value::Array(values)
+        }
+        JsonView::JsonObjectView(_) => Value::Object,
+    })
+}
+
+impl Document for KeyDocument<'_> {
+    fn values(&self, attribute: Attribute, path: &[u8]) -> Vec<Value<'_>> {
+        match self.content() {
+            Content::Hash(view) => hash_values(view, path),
+            Content::Json(root) => self.json_values(self.paths.get(attribute), root),
+        }
+    }
+
+    /// Returns only the expire time of the key. The expire times of hash fields are handled separately: when
+    /// a field expires, the document is indexed again without it.
+    fn expire_ms(&self) -> Option<i64> {
+        self.entry.expiry()
+    }
+}
+
+/// The keys of the database that an index belongs to.
+#[derive(Clone, Copy)]
+pub struct KeyDocuments<'a> {
+    pub(super) ks: &'a Keyspace,
+    pub(super) db: usize,
+    pub(super) key_type: KeyType,
+    pub(super) paths: &'a SchemaPaths,
+}
+
+impl<'a> KeyDocuments<'a> {
+    /// Returns the document even if the key has expired. The index compares expire times itself.
+    pub(super) fn get_stored(&self, key: &[u8]) -> Option<KeyDocument<'a>> {
+        let entry = self.ks.db(self.db).get(HashedKey::new(key))?;
+        let value_type = match self.key_type {
+            KeyType::Hash => ValueType::Hash,
+            KeyType::Json => ValueType::Json,
+        };
+        let document = KeyDocument {
+            entry,
+            cutoff_ms: self.ks.expiry_cutoff_ms(),
+            paths: self.paths,
+            budget: None,
+            allowance: PathAllowance::new(),
+        };
+        (has_type(&entry, value_type) && !document.is_empty()).then_some(document)
+    }
+
+    /// Returns `None` if the key is missing, has expired or has another type.
+    pub(super) fn get(&self, key: &[u8]) -> Option<KeyDocument<'a>> {
+        let cutoff_ms = self.ks.expiry_cutoff_ms();
+        self.get_stored(key).filter(|document| document.expire_ms().is_none_or(|at_ms| at_ms > cutoff_ms))
+    }
+}
+
+impl DocumentSource for KeyDocuments<'_> {
+    fn document(&self, key: &[u8]) -> Option<Box<dyn Document + '_>> {
+        Some(Box::new(self.get(key)?))
+    }
+}

@@ -1,0 +1,206 @@
+//! [`SavedCatalog`], the part of a [`Catalog`] that cannot be rebuilt from the keys. RDB files, rewritten
+//! AOFs and `aikv --import` all go through it.
+//!
+//! - `codec`: AiKv's own encoding, in RDB aux fields.
+//! - `redisearch`: the module data `ft_index0`, for exchanging files with Redis.
+//! - `shared`: the entries in the topology of a sharded cluster.
+
+pub mod codec;
+pub mod redisearch;
+mod shared;
+
+use super::{Catalog, CatalogEntry, Definition, IndexId, SearchError, definition, dictionary_rdb};
+use crate::keyspace::Keyspace;
+use aikv_config::Config;
+use aikv_search::index::SavedGraph;
+use aikv_search::schema::FieldId;
+use aikv_search::spelling::Dictionaries;
+use aikv_sys::log;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Limits the size of a command in a rewritten AOF.
+const WORDS_PER_COMMAND: usize = 64;
+
+/// The words of each synonym group, by the ID of the group.
+pub(crate) type SynonymGroups = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
+
+/// A command with its arguments.
+pub type CommandLine = Vec<Vec<u8>>;
+
+/// The definitions of all indexes, their vector graphs, and the spelling dictionaries.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct SavedCatalog {
+    pub indexes: Vec<SavedIndex>,
+    pub dictionaries: Dictionaries,
+}
+
+/// One index without its documents.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct SavedIndex {
+    pub db: usize,
+    pub name: Vec<u8>,
+    pub(crate) definition: Definition,
+    pub(crate) aliases: BTreeSet<Vec<u8>>,
+    pub(crate) synonyms: SynonymGroups,
+    /// The graph of each HNSW field. A graph is only a cache: without it, the links between the vectors are
+    /// computed again.
+    pub(crate) graphs: BTreeMap<FieldId, SavedGraph>,
+}
+
+impl Catalog {
+    /// Returns true if this catalog has an index or a dictionary to store in a [`SavedCatalog`].
+    pub fn has_definitions(&self) -> bool {
+        !self.is_empty() || !self.dictionaries.is_empty()
+    }
+}
+
+impl SavedCatalog {
+    /// Copies everything except the graphs.
+    pub fn definitions_of(catalog: &Catalog) -> SavedCatalog {
+        let indexes = catalog.iter().map(SavedIndex::definition_of).collect();
+        SavedCatalog { indexes, dictionaries: catalog.dictionaries.clone() }
+    }
+
+    /// Copies everything. The graphs are copied on write, so this is quick even for large indexes.
+    pub fn with_graphs_of(catalog: &Catalog) -> SavedCatalog {
+        let mut saved = SavedCatalog::definitions_of(catalog);
+        for (saved, entry) in saved.indexes.iter_mut().zip(catalog.iter()) {
+            saved.graphs = entry.index().save_graphs();
+        }
+        saved
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.indexes.is_empty() && self.dictionaries.is_empty()
+    }
+
+    /// Checks that a server with this number of databases can create the indexes.
+    ///
+    /// # Errors
+    /// Returns a message that names the index.
+    pub fn validate(&self, databases: usize) -> Result<(), String> {
+        for index in &self.indexes {
+            if index.db >= databases {
+                let reason = format!("it is in database {}, but there are only {databases}", index.db);
+                return Err(index.describe_failure(&SearchError(reason.into())));
+            }
+            definition::parse(&index.definition).map_err(|error| index.describe_failure(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Installs the saved dictionaries and indexes in `catalog`. All existing dictionaries are replaced, but
+    /// an existing index is replaced only by a saved index with the same name and database. A background scan
+    /// then indexes the keys.
+    ///
+    /// # Errors
+    /// Returns a message that names the first index that cannot be created.
+    pub fn install(
+        &self,
+        catalog: &mut Catalog,
+        keyspace: &mut Keyspace,
+        config: &Config,
+    ) -> Result<(), String> {
+        // Apply the pending changes first. Otherwise an earlier flush would remove what is installed here.
+        catalog.sync(keyspace);
+        catalog.dictionaries.clone_from(&self.dictionaries);
+        for index in &self.indexes {
+            if let Some(old) = catalog.find_name(index.db, &index.name) {
+                catalog.remove(keyspace, old);
+            }
+            let id =
+                index.create(catalog, keyspace, config).map_err(|error| index.describe_failure(&error))?;
+            index.add_aliases(catalog, id);
+        }
+        Ok(())
+    }
+
+    /// Returns the commands that recreate the definitions, each with its database.
+    pub fn commands(&self) -> Vec<(usize, CommandLine)> {
+        let mut commands = Vec::new();
+        for index in &self.indexes {
+            commands.push((index.db, index.create_command()));
+            commands.extend(index.follow_up_commands().into_iter().map(|command| (index.db, command)));
+        }
+        let dictionaries = dictionary_rdb::rewrite_commands(&self.dictionaries);
+        commands.extend(dictionaries.into_iter().map(|command| (0, command)));
+        commands
+    }
+}
+
+impl SavedIndex {
+    fn definition_of(entry: &CatalogEntry) -> SavedIndex {
+        let mut synonyms = SynonymGroups::new();
+        for (word, groups) in entry.index().synonyms().iter() {
+            for group in groups {
+                synonyms.entry(group.clone()).or_default().insert(word.to_vec());
+            }
+        }
+        SavedIndex {
+            db: entry.db(),
+            name: entry.name().to_vec(),
+            definition: entry.definition().to_vec(),
+            aliases: entry.aliases().iter().cloned().collect(),
+            synonyms,
+            graphs: BTreeMap::new(),
+        }
+    }
+
+    /// Creates the index without its aliases.
+    fn create(
+        &self,
+        catalog: &mut Catalog,
+        keyspace: &mut Keyspace,
+        config: &Config,
+    ) -> Result<IndexId, SearchError> {
+        let id = catalog.create(keyspace, self.db, &self.name, self.definition.clone(), config)?;
+        self.add_synonyms(catalog, id);
+        let Some(index) = catalog.get_mut(id).map(CatalogEntry::index_mut) else { return Ok(id) };
+        for (field, graph) in &self.graphs {
+            if index.load_graph(*field, graph).is_err() {
+                let name = self.name.escape_ascii();
+                log::warn!("A saved graph of the search index '{name}' is invalid and will be rebuilt");
+            }
+        }
+        // Scan even if the definition has SKIPINITIALSCAN. That option applied only to the keys that existed
+        // when the index was first created.
+        catalog.rescan(id);
+        Ok(id)
+    }
+
+    fn add_synonyms(&self, catalog: &mut Catalog, id: IndexId) {
+        let Some(index) = catalog.get_mut(id).map(CatalogEntry::index_mut) else { return };
+        for (group, words) in &self.synonyms {
+            index.add_synonyms(group, &words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        }
+    }
+
+    fn add_aliases(&self, catalog: &mut Catalog, id: IndexId) {
+        for alias in &self.aliases {
+            catalog.remove_alias(self.db, alias);
+            catalog.add_alias(id, alias).expect("the index exists and the alias is unused");
+        }
+    }
+
+    fn describe_failure(&self, error: &SearchError) -> String {
+        format!("Cannot create the search index '{}': {}", self.name.escape_ascii(), error.0)
+    }
+
+    pub fn create_command(&self) -> CommandLine {
+        [&[b"FT.CREATE".to_vec(), self.name.clone()], self.definition.as_slice()].concat()
+    }
+
+    /// Returns the commands that add the synonyms and aliases. Repeating them has no further effect.
+    pub fn follow_up_commands(&self) -> Vec<CommandLine> {
+        let mut commands = Vec::new();
+        for (group, words) in &self.synonyms {
+            let head = [b"FT.SYNUPDATE".to_vec(), self.name.clone(), group.clone()];
+            let words: Vec<Vec<u8>> = words.iter().cloned().collect();
+            commands.extend(words.chunks(WORDS_PER_COMMAND).map(|words| [&head, words].concat()));
+        }
+        let alias_command =
+            |alias: &Vec<u8>| vec![b"FT.ALIASUPDATE".to_vec(), alias.clone(), self.name.clone()];
+        commands.extend(self.aliases.iter().map(alias_command));
+        commands
+    }
+}

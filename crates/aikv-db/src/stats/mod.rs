@@ -1,0 +1,182 @@
+//! Server statistics: counters, rates, the command logs, the latency monitor and hot keys. The commands that
+//! report them are in `server::commands`.
+
+pub mod commands;
+pub mod errors;
+pub mod histogram;
+pub mod hotkeys;
+pub mod latency;
+pub mod memory;
+pub mod rates;
+pub mod slots;
+pub mod slowlog;
+pub mod top_k;
+
+pub use commands::CommandStats;
+pub use errors::ErrorStats;
+pub use hotkeys::HotKeys;
+pub use latency::LatencyMonitor;
+pub use memory::MemoryStats;
+pub use rates::Rates;
+pub use slots::SlotStats;
+pub use slowlog::SlowLog;
+
+use aikv_config::Config;
+use aikv_sys::log;
+
+/// Statistics of one I/O thread: its current number of clients, and its socket operations since startup or
+/// CONFIG RESETSTAT.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct IoThreadStats {
+    pub clients: usize,
+    pub reads: u64,
+    pub writes: u64,
+}
+
+impl IoThreadStats {
+    pub fn sum(threads: &[IoThreadStats]) -> IoThreadStats {
+        threads.iter().fold(IoThreadStats::default(), |sum, thread| IoThreadStats {
+            clients: sum.clients + thread.clients,
+            reads: sum.reads + thread.reads,
+            writes: sum.writes + thread.writes,
+        })
+    }
+}
+
+/// Server-wide counters since startup or CONFIG RESETSTAT.
+#[derive(Clone, Debug, Default)]
+pub struct Counters {
+    /// Connections accepted.
+    pub connections: u64,
+    /// Connections rejected by `maxclients` or protected mode.
+    pub rejected_connections: u64,
+    /// Commands run.
+    pub commands: u64,
+    /// Bytes read from clients.
+    pub net_input_bytes: u64,
+    /// Bytes written to clients.
+    pub net_output_bytes: u64,
+    /// Reads from sockets.
+    pub reads: u64,
+    /// Writes to sockets.
+    pub writes: u64,
+    /// Error replies sent.
+    pub error_replies: u64,
+    /// Errors that should not occur, such as a failed command from the primary.
+    pub unexpected_error_replies: u64,
+    /// EVAL scripts evicted from the script cache.
+    pub evicted_scripts: u64,
+    /// Event-loop iterations.
+    pub loop_iterations: u64,
+    /// Time spent in iterations, excluding the wait for events.
+    pub loop_us: u64,
+    /// The part of `loop_us` spent in commands.
+    pub loop_command_us: u64,
+    /// Time spent in periodic jobs.
+    pub cron_us: u64,
+    /// Duration of the longest iteration.
+    pub loop_us_max: u64,
+    /// Largest number of commands run in one iteration.
+    pub loop_commands_max: u64,
+    /// Failed authentications.
+    pub denied_auth: u64,
+    /// ACL denials of a command.
+    pub denied_command: u64,
+    /// ACL denials of a key.
+    pub denied_key: u64,
+    /// ACL denials of a channel.
+    pub denied_channel: u64,
+    pub forks: u64,
+    /// RESTORE payloads validated while `sanitize-dump-payload` was enabled.
+    pub sanitized_payloads: u64,
+    /// Duration of the last fork.
+    pub latest_fork_us: u64,
+}
+
+/// Maximum values since the last metrics snapshot. Taking a snapshot resets these values.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RecentPeaks {
+    /// Duration of the longest event-loop iteration.
+    pub longest_iteration_us: u64,
+    /// Longest delay between a key's expire time and its deletion.
+    pub expiry_lag_ms: u64,
+}
+
+/// All statistics of a server.
+pub struct Stats {
+    pub counters: Counters,
+    /// One entry for each I/O thread other than the main thread.
+    pub io_workers: Vec<IoThreadStats>,
+    pub recent: RecentPeaks,
+    /// Per command.
+    pub commands: CommandStats,
+    /// Per error code.
+    pub errors: ErrorStats,
+    pub slowlog: SlowLog,
+    /// Commands with large requests.
+    pub large_requests: SlowLog,
+    /// Commands with large replies.
+    pub large_replies: SlowLog,
+    /// Hot-key tracking.
+    pub hot_keys: HotKeys,
+    /// Usage per hash slot, in cluster mode.
+    pub slots: SlotStats,
+    /// Latency spikes by event.
+    pub latency: LatencyMonitor,
+    /// Rates per second.
+    pub rates: Rates,
+    pub memory: MemoryStats,
+}
+
+impl Stats {
+    /// Counts an error reply by its code.
+    pub fn count_error(&mut self, code: &[u8]) {
+        self.counters.error_replies += 1;
+        if let Some(codes) = self.errors.count(code) {
+            let names: Vec<_> = codes.keys().map(|code| String::from_utf8_lossy(code)).collect();
+            log::warn!(
+                "Errorstats stopped adding new errors: there are too many codes. Run CONFIG RESETSTAT to \
+                 enable it again."
+            );
+            log::warn!("Current errors code list ({}): {}", names.len(), names.join(", "));
+        }
+    }
+
+    /// Trims the three command logs to their configured lengths.
+    pub fn trim_logs(&mut self, config: &Config) {
+        self.slowlog.trim(config.slowlog_max_len);
+        self.large_requests.trim(config.commandlog_large_request_max_len);
+        self.large_replies.trim(config.commandlog_large_reply_max_len);
+    }
+
+    /// Creates empty statistics. `commands` is the size of the command table.
+    pub fn new(commands: usize) -> Self {
+        Stats {
+            counters: Counters::default(),
+            io_workers: Vec::new(),
+            recent: RecentPeaks::default(),
+            commands: CommandStats::new(commands),
+            errors: ErrorStats::default(),
+            slowlog: SlowLog::default(),
+            large_requests: SlowLog::default(),
+            large_replies: SlowLog::default(),
+            hot_keys: HotKeys::default(),
+            slots: SlotStats::default(),
+            latency: LatencyMonitor::default(),
+            rates: Rates::default(),
+            memory: MemoryStats::default(),
+        }
+    }
+
+    /// Implements CONFIG RESETSTAT.
+    pub fn reset(&mut self) {
+        self.counters = Counters::default();
+        for worker in &mut self.io_workers {
+            *worker = IoThreadStats { clients: worker.clients, ..IoThreadStats::default() };
+        }
+        self.commands.reset();
+        self.errors.reset();
+        self.slots = SlotStats::default();
+        self.rates = Rates::default();
+    }
+}

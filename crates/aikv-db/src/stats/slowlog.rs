@@ -1,0 +1,92 @@
+//! The command logs: slow commands (`slowlog-log-slower-than`), large requests and large replies.
+
+use crate::command::spec::Flags;
+use aikv_config::Config;
+use std::collections::VecDeque;
+
+/// Maximum number of bytes of the client's name stored per entry.
+const NAME_BYTES_MAX: usize = 128;
+
+/// An entry of a command log.
+#[derive(Clone, Debug)]
+pub struct SlowLogEntry {
+    /// Unique and increasing. Assigned by [`SlowLog::add`].
+    pub id: u64,
+    pub unix_seconds: i64,
+    /// Duration in µs for the slow log, or size in bytes for the other logs.
+    pub value: u64,
+    /// The arguments, truncated and with secrets redacted.
+    pub args: Vec<Vec<u8>>,
+    /// The flags of the command, which determine who may see the arguments.
+    pub flags: Flags,
+    /// The original number of arguments.
+    pub argc: usize,
+    pub client_addr: String,
+    /// The client's name, truncated.
+    pub client_name: Vec<u8>,
+}
+
+/// A bounded log of commands, newest first.
+#[derive(Default)]
+pub struct SlowLog {
+    entries: VecDeque<SlowLogEntry>,
+    next_id: u64,
+}
+
+impl SlowLog {
+    /// Adds an entry and trims the log to `max` entries.
+    pub fn add(&mut self, mut entry: SlowLogEntry, max: usize) {
+        entry.id = self.next_id;
+        self.next_id += 1;
+        self.entries.push_front(entry);
+        self.trim(max);
+    }
+
+    /// Drops the oldest entries beyond `max`.
+    pub(crate) fn trim(&mut self, max: usize) {
+        self.entries.truncate(max);
+    }
+
+    /// Iterates over the entries, newest first.
+    pub fn iter(&self) -> impl Iterator<Item = &SlowLogEntry> {
+        self.entries.iter()
+    }
+
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Removes all entries. Entry IDs are not reused.
+    pub fn reset(&mut self) {
+        self.entries.clear();
+    }
+}
+
+/// Truncates arguments as Redis does, with `... (N more arguments)` and `... (N more bytes)`.
+pub fn truncate_args<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>, config: &Config) -> Vec<Vec<u8>> {
+    let (len, max_args) = (args.len(), config.slowlog_entry_max_argc);
+    let mut out = Vec::with_capacity(len.min(max_args));
+    for (i, arg) in args.enumerate() {
+        if len > max_args && i == max_args - 1 {
+            out.push(format!("... ({} more arguments)", len - max_args + 1).into_bytes());
+            break;
+        }
+        out.push(truncate(arg, config.slowlog_entry_max_string_len));
+    }
+    out
+}
+
+pub fn truncate_name(name: &[u8]) -> Vec<u8> {
+    truncate(name, NAME_BYTES_MAX)
+}
+
+fn truncate(arg: &[u8], max_bytes: usize) -> Vec<u8> {
+    let Some(more) = arg.len().checked_sub(max_bytes).filter(|more| *more > 0) else {
+        return arg.to_vec();
+    };
+    [&arg[..max_bytes], format!("... ({more} more bytes)").as_bytes()].concat()
+}

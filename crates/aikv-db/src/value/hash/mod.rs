@@ -1,0 +1,625 @@
+//! The hash type. A small hash with short fields is stored either as a listpack or as a *shaped* hash. A
+//! shaped hash stores only its values and shares its field names with other hashes. Setting a TTL on a field
+//! converts a small hash to `listpackex`. A larger hash uses a hash table and never converts back.
+//!
+//! Read hashes through [`view`], which hides fields that are expired at the given time; [`remove_expired`]
+//! deletes them. The functions that modify a hash treat expired fields like any other, so a write command
+//! must remove the expired fields first. The caller must delete a key whose hash has become empty.
+//!
+//! - `table`: the hash table encoding. `listpack_ex`: the listpack with field TTLs.
+//! - `shape`: shared lists of field names. `shaped`: the encoding that uses those lists. A shaped hash is
+//!   reported and saved as a listpack.
+
+mod listpack_ex;
+mod shape;
+mod shaped;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub use shaped::ShapedHash;
+pub use table::FieldTable;
+
+use super::packed::{self, DuplicateChecker, PackedBuffer};
+use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
+use crate::resp::Args;
+use aikv_collections::dict;
+use aikv_collections::element::HashField;
+use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::hash::hash_bytes;
+use aikv_collections::listpack::{self, DigitBuffer, headerless};
+use aikv_sys::util::rng::Rng;
+use shape::Shape;
+use shaped::ShapedBuilder;
+use std::collections::HashSet;
+
+/// The latest field expire time that an RDB file can store. The format allows 48 bits of Unix time in ms,
+/// which last until the year 10889.
+pub const EXPIRY_MAX: i64 = (1 << 48) - 1;
+/// Maximum number of attempts to pick an unexpired field at random. If every attempt hits an expired field,
+/// `HashView::random` falls back to a linear scan.
+const RANDOM_TRIES: u32 = 100;
+
+/// The thresholds at which a hash converts to a hash table (the `hash-max-listpack-*` options).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HashLimits {
+    pub max_listpack_entries: usize,
+    /// Maximum length of a listpack field or value, in bytes.
+    pub max_listpack_value: usize,
+}
+
+/// The hash encodings that are allocated separately from the entry.
+pub enum HashObject {
+    /// A listpack of (field, value, expire time) triples, sorted by expire time. Fields without a TTL store 0
+    /// and come last.
+    ListpackEx(Box<[u8]>),
+    Table(FieldTable),
+}
+
+/// The effect on a field's TTL when its value is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FieldTtl {
+    Keep,
+    Clear,
+    /// Expire at this Unix time in ms.
+    At(i64),
+}
+
+/// A hash field with its value and expire time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FieldEntry<'a> {
+    pub field: ListpackValue<'a>,
+    pub value: ListpackValue<'a>,
+    /// Unix time in ms, or `None` if the field has no TTL.
+    pub expiry: Option<i64>,
+}
+
+/// A borrowed hash in its internal encoding.
+#[derive(Clone, Copy)]
+pub enum HashRepr<'a> {
+    /// Alternating fields and values.
+    Listpack(&'a [u8]),
+    /// Values only. Reported and saved as a listpack.
+    Shaped(ShapedHash<'a>),
+    /// Triples of field, value and expire time. See [`HashObject::ListpackEx`].
+    ListpackEx(&'a [u8]),
+    Table(&'a FieldTable),
+}
+
+/// A read-only view of a hash. The view hides the fields that are expired at a given time.
+#[derive(Clone, Copy)]
+pub struct HashView<'a> {
+    repr: HashRepr<'a>,
+    now_ms: i64,
+}
+
+/// Returns a view of the hash in `entry`, which must hold a hash, as of `now_ms` (Unix time in ms). Pass
+/// `i64::MIN` to include expired fields.
+#[inline]
+pub fn view(entry: &Entry, now_ms: i64) -> HashView<'_> {
+    let repr = match entry.payload() {
+        Payload::Object(Object::Hash(HashObject::Table(table))) => HashRepr::Table(table),
+        Payload::Object(Object::Hash(HashObject::ListpackEx(bytes))) => HashRepr::ListpackEx(bytes),
+        _ => {
+            let bytes = packed::bytes(entry).expect("a hash is packed or a hash object");
+            ShapedHash::new(bytes).map_or(HashRepr::Listpack(bytes), HashRepr::Shaped)
+        }
+    };
+    HashView { repr, now_ms }
+}
+
+/// An iterator over all fields, including expired ones.
+enum FieldIter<'a> {
+    Listpack(listpack::ListpackIter<'a>),
+    Shaped(headerless::HeaderlessIter<'a>, headerless::HeaderlessIter<'a>),
+    ListpackEx(listpack::ListpackIter<'a>),
+    Table(dict::DictIter<'a, HashField>),
+}
+
+impl<'a> Iterator for FieldIter<'a> {
+    type Item = FieldEntry<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<FieldEntry<'a>> {
+        match self {
+            FieldIter::Listpack(values) => {
+                let field = values.next()?;
+                Some(FieldEntry { field, value: values.next()?, expiry: None })
+            }
+            FieldIter::Shaped(names, values) => {
+                let field = names.next()?;
+                Some(FieldEntry { field, value: values.next()?, expiry: None })
+            }
+            FieldIter::ListpackEx(values) => {
+                let field = values.next()?;
+                let value = values.next()?;
+                Some(FieldEntry { field, value, expiry: listpack_ex::decode_expiry(values.next()?) })
+            }
+            FieldIter::Table(fields) => {
+                let field = fields.next()?;
+                let (expiry, (name, value)) = (field.expiry(), field.into_pair());
+                Some(FieldEntry { field: ListpackValue::Str(name), value: ListpackValue::Str(value), expiry })
+            }
+        }
+    }
+}
+
+impl<'a> HashView<'a> {
+    /// Returns the internal encoding, for serialization.
+    pub fn repr(self) -> HashRepr<'a> {
+        self.repr
+    }
+
+    /// Returns the number of fields, including expired ones, as `HLEN` does.
+    #[inline]
+    pub fn len(self) -> usize {
+        match self.repr {
+            HashRepr::Listpack(bytes) => listpack::len(bytes) / 2,
+            HashRepr::Shaped(shaped) => shaped.shape().len(),
+            HashRepr::ListpackEx(bytes) => listpack::len(bytes) / 3,
+            HashRepr::Table(table) => table.fields().len(),
+        }
+    }
+
+    /// Returns true if there are no fields, not even expired ones.
+    pub fn is_empty(self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the number of unexpired fields.
+    pub fn live_len(self) -> usize {
+        let expired = match self.repr {
+            _ if !self.has_expired_fields() => 0,
+            HashRepr::Listpack(_) | HashRepr::Shaped(_) => 0,
+            HashRepr::ListpackEx(_) => self.items().take_while(|item| self.is_expired(item)).count(),
+            HashRepr::Table(table) => table.count_expired(self.now_ms),
+        };
+        self.len() - expired
+    }
+
+    /// Returns the name for `OBJECT ENCODING`.
+    pub(crate) fn encoding(self) -> &'static str {
+        match self.repr {
+            HashRepr::Listpack(_) | HashRepr::Shaped(_) => "listpack",
+            HashRepr::ListpackEx(_) => "listpackex",
+            HashRepr::Table(_) => "hashtable",
+        }
+    }
+
+    /// Returns the earliest expire time of any field, including expired ones.
+    pub fn next_expiry(self) -> Option<i64> {
+        match self.repr {
+            HashRepr::Listpack(_) | HashRepr::Shaped(_) => None,
+            HashRepr::ListpackEx(bytes) => listpack_ex::next_expiry(bytes),
+            HashRepr::Table(table) => table.next_expiry(),
+        }
+    }
+
+    #[inline]
+    pub fn has_expired_fields(self) -> bool {
+        self.next_expiry().is_some_and(|at| at <= self.now_ms)
+    }
+
+    /// Returns the value of a field, or `None` if it is missing or expired.
+    #[inline]
+    pub fn get(self, field: &[u8]) -> Option<ListpackValue<'a>> {
+        match self.repr {
+            HashRepr::Shaped(shaped) => shaped.position(field).map(|field_index| shaped.value(field_index)),
+            _ => self.item(field).map(|item| item.value),
+        }
+    }
+
+    /// Returns a field with its value and expire time, or `None` if it is missing or expired.
+    #[inline]
+    pub fn item(self, field: &[u8]) -> Option<FieldEntry<'a>> {
+        let item = match self.repr {
+            HashRepr::Listpack(bytes) => {
+                let at = find(bytes, field, 2)?;
+                let value = listpack::get(bytes, listpack::after(bytes, at));
+                FieldEntry { field: listpack::get(bytes, at), value, expiry: None }
+            }
+            HashRepr::Shaped(shaped) => {
+                let field_index = shaped.position(field)?;
+                FieldEntry { field: shaped.name(field_index), value: shaped.value(field_index), expiry: None }
+            }
+            HashRepr::ListpackEx(bytes) => listpack_ex::item(bytes, find(bytes, field, 3)?),
+            HashRepr::Table(table) => {
+                let found = table.fields().get(hash_bytes(field), field)?;
+                let (expiry, (name, value)) = (found.expiry(), found.into_pair());
+                FieldEntry { field: ListpackValue::Str(name), value: ListpackValue::Str(value), expiry }
+            }
+        };
+        (!self.is_expired(&item)).then_some(item)
+    }
+
+    /// Iterates over the unexpired fields.
+    pub fn iter(self) -> impl Iterator<Item = FieldEntry<'a>> {
+        let hiding = self.has_expired_fields();
+        self.items().filter(move |item| !hiding || !self.is_expired(item))
+    }
+
+    /// Returns a uniformly random unexpired field.
+    pub fn random(self, rng: &mut Rng) -> Option<FieldEntry<'a>> {
+        let tries = if self.has_expired_fields() { RANDOM_TRIES } else { 1 };
+        for _ in 0..tries {
+            let item = self.random_including_expired(rng)?;
+            if !self.is_expired(&item) {
+                return Some(item);
+            }
+        }
+        let index = rng.below(self.live_len() as u64) as usize;
+        self.iter().nth(index)
+    }
+
+    /// Calls `each` for `count` distinct random fields, or for all fields if there are fewer.
+    pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(FieldEntry<'a>)) {
+        let len = self.live_len();
+        match self.repr {
+            HashRepr::Table(_) if count < len / 3 => {
+                let mut seen = HashSet::with_capacity(count);
+                while seen.len() < count {
+                    let Some(item) = self.random(rng) else { return };
+                    let ListpackValue::Str(name) = item.field else { return };
+                    if seen.insert(name.as_ptr()) {
+                        each(item);
+                    }
+                }
+            }
+            _ => super::sample_in_order(self.iter(), len, count, rng, each),
+        }
+    }
+
+    /// Calls `each` for some fields from `cursor` and returns the next cursor; see `Dict::scan`. Unless the
+    /// hash is a hash table, one call visits all fields.
+    pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(FieldEntry<'_>)) -> u64 {
+        let HashRepr::Table(table) = self.repr else {
+            self.iter().for_each(each);
+            return 0;
+        };
+        table.fields().scan(cursor, count, &mut |field| {
+            let (name, value) = (ListpackValue::Str(field.name()), ListpackValue::Str(field.value()));
+            let item = FieldEntry { field: name, value, expiry: field.expiry() };
+            if !self.is_expired(&item) {
+                each(item);
+            }
+        })
+    }
+
+    #[inline]
+    fn is_expired(self, item: &FieldEntry<'_>) -> bool {
+        item.expiry.is_some_and(|at| at <= self.now_ms)
+    }
+
+    fn items(self) -> FieldIter<'a> {
+        match self.repr {
+            HashRepr::Listpack(bytes) => FieldIter::Listpack(listpack::iter(bytes)),
+            HashRepr::Shaped(shaped) => {
+                let (names, values) = shaped.names_and_values();
+                FieldIter::Shaped(names, values)
+            }
+            HashRepr::ListpackEx(bytes) => FieldIter::ListpackEx(listpack::iter(bytes)),
+            HashRepr::Table(table) => FieldIter::Table(table.fields().iter()),
+        }
+    }
+
+    fn random_including_expired(self, rng: &mut Rng) -> Option<FieldEntry<'a>> {
+        match self.repr {
+            HashRepr::Table(table) => {
+                let found = table.fields().random(&mut || rng.next_u64())?;
+                let (expiry, (name, value)) = (found.expiry(), found.into_pair());
+                Some(FieldEntry { field: ListpackValue::Str(name), value: ListpackValue::Str(value), expiry })
+            }
+            _ => {
+                let index = rng.below(self.len() as u64) as usize;
+                self.items().nth(index)
+            }
+        }
+    }
+}
+
+/// Prefetches the memory that a lookup of `field` touches in a packed hash. This function reads the end of
+/// `bytes` to identify the encoding, so that part should already be in the CPU cache.
+#[inline]
+pub(super) fn prefetch(bytes: &[u8], field: &[u8]) {
+    match ShapedHash::new(bytes) {
+        Some(shaped) => shaped.prefetch(field),
+        None => packed::prefetch(bytes),
+    }
+}
+
+fn find(lp: &[u8], field: &[u8], stride: usize) -> Option<usize> {
+    listpack::find(lp, listpack::first(lp)?, ListpackValue::new(field), stride)
+}
+
+/// Returns the payload of an empty hash.
+pub fn empty() -> NewPayload<'static, Object> {
+    NewPayload::Inline(&listpack::EMPTY)
+}
+
+/// Converts to a hash table in advance if the new fields would not fit in a listpack. `fields` is the number
+/// of new fields, and `strings` yields their names and values. Redis: `hashTypeTryConversion`.
+pub fn prepare<'a>(
+    entry: &mut Entry,
+    limits: &HashLimits,
+    fields: usize,
+    mut strings: impl Iterator<Item = &'a [u8]>,
+) {
+    let packed = match view(entry, i64::MIN).repr {
+        HashRepr::Listpack(bytes) | HashRepr::ListpackEx(bytes) => bytes,
+        HashRepr::Shaped(shaped) => shaped.values(),
+        HashRepr::Table(_) => return,
+    };
+    let mut sum = 0;
+    let long = fields > limits.max_listpack_entries
+        || strings.any(|string| {
+            sum += string.len();
+            string.len() > limits.max_listpack_value
+        });
+    if long || !listpack::can_grow_by(packed, sum) {
+        make_table(entry);
+    }
+}
+
+/// Sets fields from alternating field and value arguments. Returns the number of new fields.
+pub fn set_all(entry: &mut Entry, limits: &HashLimits, fields: Args<'_>) -> usize {
+    let mut done = 0;
+    if fields.len() > 2 {
+        prepare(entry, limits, fields.len() / 2, fields.iter());
+        if is_empty_listpack(entry) {
+            let every_other = |first: usize| {
+                (first..fields.len()).step_by(2).map(move |i| ListpackValue::new(fields.get(i)))
+            };
+            if let Some(bytes) =
+                shape::for_names(every_other(0)).and_then(|shape| shaped::pack(shape, every_other(1)))
+            {
+                entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
+                return fields.len() / 2;
+            }
+            append(entry, ListpackValue::new(fields.get(0)), ListpackValue::new(fields.get(1)));
+            done = 1;
+        }
+    }
+    let set = |i: &usize| set(entry, limits, fields.get(*i), fields.get(i + 1), FieldTtl::Clear);
+    done + (2 * done..fields.len()).step_by(2).filter(set).count()
+}
+
+fn is_empty_listpack(entry: &Entry) -> bool {
+    matches!(view(entry, i64::MIN).repr, HashRepr::Listpack(bytes) if listpack::is_empty(bytes))
+}
+
+/// Appends a new field to a listpack hash.
+fn append(entry: &mut Entry, field: ListpackValue<'_>, value: ListpackValue<'_>) {
+    let end = packed::bytes(entry).map_or(0, listpack::end);
+    listpack::splice(&mut PackedBuffer(entry), end, 0, &[field, value]);
+}
+
+/// Adds a new field to a shaped or empty hash. `old` is the current shape, or `None` for an empty hash. Falls
+/// back to a listpack if the resulting field list has no shape.
+fn add_field_with_shape(
+    entry: &mut Entry,
+    old: Option<&Shape>,
+    field: ListpackValue<'_>,
+    value: ListpackValue<'_>,
+) {
+    let new = shape::with_name(old, field);
+    if let (Some(new), Some(_)) = (new, old) {
+        shaped::push(entry, new, value);
+    } else if let Some(bytes) = new.and_then(|new| shaped::pack(new, std::iter::once(value))) {
+        entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
+    } else {
+        shaped::make_listpack(entry);
+        append(entry, field, value);
+    }
+}
+
+/// Sets a field. Returns true if the field is new.
+pub fn set(entry: &mut Entry, limits: &HashLimits, field: &[u8], value: &[u8], ttl: FieldTtl) -> bool {
+    let longest = field.len().max(value.len());
+    if longest > limits.max_listpack_value {
+        make_table(entry);
+    }
+    if let FieldTtl::At(_) = ttl {
+        make_listpack_ex(entry);
+    }
+    let created = match view(entry, i64::MIN).repr {
+        HashRepr::Shaped(shaped) if !shaped.has_capacity(value.len()) => {
+            shaped::make_listpack(entry);
+            return set(entry, limits, field, value, ttl);
+        }
+        HashRepr::Shaped(shaped) => match shaped.position(field) {
+            Some(field_index) => {
+                shaped::replace(entry, field_index, ListpackValue::new(value));
+                return false;
+            }
+            None => {
+                add_field_with_shape(
+                    entry,
+                    Some(shaped.shape()),
+                    ListpackValue::new(field),
+                    ListpackValue::new(value),
+                );
+                true
+            }
+        },
+        HashRepr::Listpack(bytes) | HashRepr::ListpackEx(bytes)
+            if !listpack::can_grow_by(bytes, field.len() + value.len()) =>
+        {
+            make_table(entry);
+            return set(entry, limits, field, value, ttl);
+        }
+        HashRepr::Listpack(bytes) if listpack::is_empty(bytes) => {
+            add_field_with_shape(entry, None, ListpackValue::new(field), ListpackValue::new(value));
+            true
+        }
+        HashRepr::Listpack(bytes) => match find(bytes, field, 2).map(|at| listpack::after(bytes, at)) {
+            Some(at) => {
+                listpack::replace(&mut PackedBuffer(entry), at, ListpackValue::new(value));
+                return false;
+            }
+            None => {
+                append(entry, ListpackValue::new(field), ListpackValue::new(value));
+                true
+            }
+        },
+        HashRepr::ListpackEx(bytes) => {
+            let at = find(bytes, field, 3);
+            listpack_ex::set(listpack_ex_mut(entry), at, field, value, ttl);
+            at.is_none()
+        }
+        HashRepr::Table(_) => {
+            let expiry = match ttl {
+                FieldTtl::Keep => None,
+                FieldTtl::Clear => Some(None),
+                FieldTtl::At(at) => Some(Some(at)),
+            };
+            return make_table(entry).set(field, value, expiry);
+        }
+    };
+    if created && view(entry, i64::MIN).len() > limits.max_listpack_entries {
+        make_table(entry);
+    }
+    created
+}
+
+/// Removes a field. Returns false if it does not exist.
+pub fn remove(entry: &mut Entry, field: &[u8]) -> bool {
+    let (bytes, stride) = match view(entry, i64::MIN).repr {
+        HashRepr::Listpack(bytes) => (bytes, 2),
+        HashRepr::Shaped(shaped) => {
+            let Some(field_index) = shaped.position(field) else { return false };
+            if let Some(shape) = shape::without_name(shaped.shape(), field_index) {
+                shaped::remove(entry, field_index, shape);
+                return true;
+            }
+            shaped::make_listpack(entry);
+            return remove(entry, field);
+        }
+        HashRepr::ListpackEx(bytes) => (bytes, 3),
+        HashRepr::Table(_) => return make_table(entry).remove(field),
+    };
+    let Some(at) = find(bytes, field, stride) else { return false };
+    match stride {
+        2 => listpack::delete(&mut PackedBuffer(entry), at, stride),
+        _ => listpack::delete(listpack_ex_mut(entry), at, stride),
+    }
+    true
+}
+
+/// Sets a field's expire time (Unix time in ms), or removes it with `None`. Returns false if the field does
+/// not exist.
+pub fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool {
+    if expiry.is_some() {
+        make_listpack_ex(entry);
+    }
+    match view(entry, i64::MIN).repr {
+        HashRepr::Listpack(bytes) => find(bytes, field, 2).is_some(),
+        HashRepr::Shaped(shaped) => shaped.position(field).is_some(),
+        HashRepr::ListpackEx(bytes) => {
+            let found = find(bytes, field, 3);
+            found.inspect(|at| listpack_ex::set_expiry(listpack_ex_mut(entry), *at, expiry)).is_some()
+        }
+        HashRepr::Table(_) => make_table(entry).set_expiry(field, expiry),
+    }
+}
+
+/// Removes up to `max` fields that are expired at `now_ms`, passing each name to `each`. Returns the number
+/// removed.
+pub(crate) fn remove_expired(
+    entry: &mut Entry,
+    now_ms: i64,
+    max: usize,
+    each: &mut dyn FnMut(&[u8]),
+) -> usize {
+    match entry.payload_mut() {
+        PayloadMut::Object(Object::Hash(HashObject::ListpackEx(bytes))) => {
+            listpack_ex::remove_expired(bytes, now_ms, max, each)
+        }
+        PayloadMut::Object(Object::Hash(HashObject::Table(table))) => table.remove_expired(now_ms, max, each),
+        _ => 0,
+    }
+}
+
+/// Builds a hash from an RDB listpack. `stride` is 2 for pairs, or 3 for triples with expire times. See
+/// [`super::load`].
+pub(super) fn load(
+    new_key: NewKey<'_>,
+    limits: &HashLimits,
+    bytes: &[u8],
+    stride: usize,
+) -> Result<Entry, CorruptValue> {
+    let (mut names, mut count, mut next_name) = (DuplicateChecker::new(), 0, 0);
+    let (mut key, mut packer) = (0, None);
+    let lp = listpack::validate_and_normalize_with(bytes, |value| {
+        if count == 0 && stride == 2 {
+            key = packed::hash_value(value) ^ u64::from(listpack::declared_len(bytes));
+            packer = ShapedBuilder::new(key, bytes.len());
+        }
+        if count < next_name {
+            packer.iter_mut().for_each(|packer| packer.push_value(value));
+        } else {
+            next_name += stride;
+            if !packer.as_mut().is_some_and(|packer| packer.match_field(value)) {
+                packer.take().iter().flat_map(ShapedBuilder::matched_fields).for_each(|name| names.add(name));
+                names.add(value);
+            }
+        }
+        count += 1;
+    });
+    let lp = lp.filter(|_| count == next_name).ok_or(CorruptValue)?;
+    if !names.are_all_distinct(listpack::iter(&lp).step_by(stride)) {
+        return Err(CorruptValue);
+    }
+    let mut entry = match (packer.and_then(ShapedBuilder::finish), stride) {
+        (Some(shaped), _) => new_key.entry(ValueType::Hash, packed::payload(&shaped)),
+        (None, 2) => {
+            let shape = shape::for_names(listpack::iter(&lp).step_by(2));
+            shape.iter().for_each(|shape| shape::record_recent_shape(key, shape));
+            let shaped = shape.and_then(|shape| shaped::pack(shape, listpack::iter(&lp).skip(1).step_by(2)));
+            new_key.entry(ValueType::Hash, packed::payload(shaped.as_deref().unwrap_or(&lp)))
+        }
+        _ => {
+            listpack_ex::validate(&lp)?;
+            let large = HashObject::ListpackEx(lp.into_owned().into_boxed_slice());
+            new_key.entry(ValueType::Hash, NewPayload::Object(Box::new(Object::Hash(large))))
+        }
+    };
+    if count / stride > limits.max_listpack_entries {
+        make_table(&mut entry);
+    }
+    Ok(entry)
+}
+
+fn listpack_ex_mut(entry: &mut Entry) -> &mut Box<[u8]> {
+    match entry.payload_mut() {
+        PayloadMut::Object(Object::Hash(HashObject::ListpackEx(bytes))) => bytes,
+        _ => unreachable!("the hash has the listpackex encoding"),
+    }
+}
+
+/// Converts a listpack or shaped hash to `listpackex`, so that it can hold field TTLs.
+fn make_listpack_ex(entry: &mut Entry) {
+    shaped::make_listpack(entry);
+    if let HashRepr::Listpack(bytes) = view(entry, i64::MIN).repr {
+        let large = HashObject::ListpackEx(listpack_ex::from_pairs(bytes));
+        entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
+    }
+}
+
+/// Converts the hash to the hash table encoding if necessary, and returns the table.
+pub(crate) fn make_table(entry: &mut Entry) -> &mut FieldTable {
+    let all = view(entry, i64::MIN);
+    if !matches!(all.repr, HashRepr::Table(_)) {
+        let mut table = FieldTable::default();
+        let (mut name, mut value) = (DigitBuffer::default(), DigitBuffer::default());
+        for item in all.items() {
+            let (name, value) = (item.field.bytes(&mut name), item.value.bytes(&mut value));
+            table.insert_new(hash_bytes(name), name, value, item.expiry);
+        }
+        let large = HashObject::Table(table);
+        entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
+    }
+    match entry.payload_mut() {
+        PayloadMut::Object(Object::Hash(HashObject::Table(table))) => table,
+        _ => unreachable!("the hash was made a table"),
+    }
+}

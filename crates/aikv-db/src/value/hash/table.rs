@@ -1,0 +1,155 @@
+//! The hash table encoding of a hash, with an ordered index of field expire times.
+
+use aikv_collections::defrag::rebuild_set;
+use aikv_collections::dict::Dict;
+use aikv_collections::element::HashField;
+use aikv_collections::hash::hash_bytes;
+use aikv_sys::defrag::Defragger;
+use std::collections::BTreeSet;
+
+/// The fields of a large hash, and an index of those with a TTL.
+#[derive(Default)]
+pub struct FieldTable {
+    fields: Dict<HashField>,
+    /// One (expire time, hash code of the field name) pair for each field with a TTL. The time is Unix time
+    /// in ms. If two fields have the same expire time and their hash codes collide, they share one pair.
+    expire_index: BTreeSet<(i64, u64)>,
+}
+
+impl FieldTable {
+    #[inline]
+    pub fn fields(&self) -> &Dict<HashField> {
+        &self.fields
+    }
+
+    /// Reserves capacity for `count` fields in a table that has never held any.
+    pub(crate) fn reserve(&mut self, count: usize) {
+        self.fields.reserve(count);
+    }
+
+    /// Returns the earliest expire time of any field.
+    #[inline]
+    pub(crate) fn next_expiry(&self) -> Option<i64> {
+        self.expire_index.first().map(|(expire_ms, _)| *expire_ms)
+    }
+
+    /// Returns the number of fields that are expired at `now_ms`.
+    pub(crate) fn count_expired(&self, now_ms: i64) -> usize {
+        let expired = self.expire_index.range(..=(now_ms, u64::MAX));
+        expired.map(|&(expire_ms, hash)| self.count_matching(expire_ms, hash)).sum()
+    }
+
+    /// Returns the number of fields with a TTL. Hash collisions can make this an undercount.
+    pub(crate) fn volatile(&self) -> usize {
+        self.expire_index.len()
+    }
+
+    /// Sets a field and returns true if it is new. If `expiry` is `None`, an existing field keeps its TTL.
+    /// `Some(None)` removes the TTL, and `Some(Some(time))` sets the expire time.
+    pub(crate) fn set(&mut self, name: &[u8], value: &[u8], expiry: Option<Option<i64>>) -> bool {
+        let hash = hash_bytes(name);
+        let Some(mut field) = self.fields.get_mut(hash, name) else {
+            self.insert_new(hash, name, value, expiry.flatten());
+            return true;
+        };
+        field.set_value(value);
+        let old = field.expiry();
+        if let Some(new) = expiry
+            && new != old
+        {
+            field.set_expiry(new);
+            drop(field);
+            self.reindex_expiry(hash, old, new);
+        }
+        false
+    }
+
+    /// Inserts a field that must not exist yet.
+    pub(crate) fn insert_new(&mut self, hash: u64, name: &[u8], value: &[u8], expiry: Option<i64>) {
+        self.fields.insert_new(hash, HashField::new(name, value, expiry));
+        self.reindex_expiry(hash, None, expiry);
+    }
+
+    /// Sets or removes a field's expire time. Returns false if the field does not exist.
+    pub(crate) fn set_expiry(&mut self, name: &[u8], expiry: Option<i64>) -> bool {
+        let hash = hash_bytes(name);
+        let Some(mut field) = self.fields.get_mut(hash, name) else { return false };
+        let old = field.expiry();
+        field.set_expiry(expiry);
+        drop(field);
+        self.reindex_expiry(hash, old, expiry);
+        true
+    }
+
+    /// Removes a field. Returns false if it does not exist.
+    pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
+        let hash = hash_bytes(name);
+        let Some(field) = self.fields.remove(hash, name) else { return false };
+        self.reindex_expiry(hash, field.expiry(), None);
+        true
+    }
+
+    /// Removes up to `max` fields that are expired at `now_ms`, passing each name to `each`. Returns the
+    /// number removed.
+    pub(crate) fn remove_expired(&mut self, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
+        let mut removed = 0;
+        while removed < max {
+            let Some(&(expire_ms, hash)) = self.expire_index.first().filter(|first| first.0 <= now_ms) else {
+                break;
+            };
+            let field = self.fields.remove_by_hash(hash, |field| field.expiry() == Some(expire_ms));
+            let field = field.expect("every indexed expire time belongs to a field");
+            self.reindex_expiry(hash, Some(expire_ms), None);
+            each(field.name());
+            removed += 1;
+        }
+        removed
+    }
+
+    /// Returns the memory used by the table and the expire index, excluding the fields themselves.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        // A `BTreeSet` is about three quarters full.
+        self.fields.memory_bytes() + self.expire_index.len() * size_of::<(i64, u64)>() * 4 / 3
+    }
+
+    /// Defragments one bucket of fields; see `Dict::defrag_step`. If the expire index is small and
+    /// fragmented, the first step also rebuilds the index. The index refers to a field by the hash code of
+    /// its name, so the index stays valid when a field moves.
+    pub(crate) fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> u64 {
+        if cursor == 0 {
+            rebuild_set(&mut self.expire_index, defragger);
+        }
+        self.fields.defrag_step(cursor, defragger, &mut HashField::defrag)
+    }
+
+    pub(crate) fn duplicate(&self) -> FieldTable {
+        let mut copy = FieldTable::default();
+        for field in &self.fields {
+            copy.insert_new(hash_bytes(field.name()), field.name(), field.value(), field.expiry());
+        }
+        copy
+    }
+
+    /// Updates the expire index. Call this after changing the field's expire time or removing the field.
+    fn reindex_expiry(&mut self, hash: u64, old: Option<i64>, new: Option<i64>) {
+        if let Some(old) = old
+            && self.count_matching(old, hash) == 0
+        {
+            self.expire_index.remove(&(old, hash));
+        }
+        if let Some(new) = new {
+            self.expire_index.insert((new, hash));
+        }
+    }
+
+    /// Counts the fields with this name hash and expire time. More than one means a hash collision.
+    fn count_matching(&self, expire_ms: i64, hash: u64) -> usize {
+        let mut count = 0;
+        // The predicate always returns false, so that the lookup visits every field with this hash.
+        self.fields.get_by_hash(hash, |field| {
+            count += usize::from(field.expiry() == Some(expire_ms));
+            false
+        });
+        count
+    }
+}

@@ -1,0 +1,533 @@
+//! HyperLogLog cardinality estimation in at most 12 KiB. A HyperLogLog is an ordinary string with the same
+//! layout as in Redis, so `GET`, `SET` and `DUMP` work on it. The functions here operate on those bytes.
+//!
+//! - A 16-byte header: `HYLL`, the encoding (0 dense, 1 sparse), 3 unused bytes, and the cached estimate
+//!   (little-endian `u64`, whose top bit marks it as stale).
+//! - 16384 registers. The dense encoding uses 6 bits each, starting at the lowest bit of the first byte. The
+//!   sparse encoding stores runs of equal registers; see [`SparseRun`].
+//! - The low 14 bits of an element's hash (MurmurHash64A, seed 0xadc83b19) select a register. The element's
+//!   *rank* is the position of the lowest set bit in the other 50 bits, counted from 1. Each register keeps
+//!   the highest rank among the elements that selected it.
+//! - The estimator is from Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
+
+use super::murmur::murmur64a;
+
+/// Number of registers.
+pub const REGISTERS: usize = 1 << INDEX_BITS;
+/// Number of hash bits that select a register.
+const INDEX_BITS: u32 = 14;
+/// Number of hash bits that determine the rank.
+const RANK_BITS: u32 = 64 - INDEX_BITS;
+/// Width of a dense register.
+const REGISTER_BITS: usize = 6;
+const REGISTER_MAX: u8 = (1 << REGISTER_BITS) - 1;
+
+const MAGIC: &[u8; 4] = b"HYLL";
+const HEADER_BYTES: usize = 16;
+/// Offset of the header byte that holds the stale-cache flag.
+const STALE_BYTE: usize = 15;
+const STALE: u8 = 0x80;
+const ENCODING_BYTE: usize = 4;
+/// Total size of a dense HyperLogLog.
+pub const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
+
+/// Unpacked registers, one byte each, used for merging.
+pub type Registers = [u8; REGISTERS];
+
+/// The representation of a HyperLogLog's registers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HllEncoding {
+    /// Six bits per register.
+    Dense,
+    /// Run-length encoded.
+    Sparse,
+}
+
+/// The error for a malformed sparse HyperLogLog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CorruptHll;
+
+/// Returns the encoding, or `None` if the header or length shows that the string is not a HyperLogLog.
+pub fn encoding(bytes: &[u8]) -> Option<HllEncoding> {
+    if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
+        return None;
+    }
+    match bytes[ENCODING_BYTE] {
+        0 => (bytes.len() == DENSE_BYTES).then_some(HllEncoding::Dense),
+        1 => Some(HllEncoding::Sparse),
+        _ => None,
+    }
+}
+
+/// Returns an empty HyperLogLog in the sparse encoding.
+pub fn empty() -> Vec<u8> {
+    let mut bytes = vec![0; HEADER_BYTES];
+    bytes[..MAGIC.len()].copy_from_slice(MAGIC);
+    bytes[ENCODING_BYTE] = 1;
+    SparseRun::Zeros(REGISTERS).write(&mut bytes);
+    bytes
+}
+
+/// Returns the cached estimate, or `None` if it is stale.
+pub fn cached(bytes: &[u8]) -> Option<u64> {
+    let cached_bytes = bytes[8..HEADER_BYTES].try_into().expect("the cached estimate is 8 bytes");
+    (bytes[STALE_BYTE] & STALE == 0).then_some(u64::from_le_bytes(cached_bytes))
+}
+
+/// Stores the cached estimate.
+pub fn set_cached(bytes: &mut [u8], estimate: u64) {
+    bytes[8..HEADER_BYTES].copy_from_slice(&estimate.to_le_bytes());
+}
+
+/// Marks the cached estimate as stale.
+pub fn invalidate(bytes: &mut [u8]) {
+    bytes[STALE_BYTE] |= STALE;
+}
+
+/// Returns the register index and the rank of an element. Redis: `hllPatLen`.
+pub fn index_and_rank(element: &[u8]) -> (usize, u8) {
+    let hash = murmur64a(element, 0xadc8_3b19);
+    let index = hash as usize & (REGISTERS - 1);
+    // The sentinel bit caps the rank if all remaining bits are zero.
+    let rest = hash >> INDEX_BITS | 1 << RANK_BITS;
+    (index, rest.trailing_zeros() as u8 + 1)
+}
+
+// ---- dense ----
+
+pub fn dense_register(bytes: &[u8], index: usize) -> u8 {
+    let (at, shift) = dense_position(index);
+    let high = bytes.get(at + 1).copied().unwrap_or(0);
+    (u16::from_le_bytes([bytes[at], high]) >> shift) as u8 & REGISTER_MAX
+}
+
+pub fn set_dense_register(bytes: &mut [u8], index: usize, value: u8) {
+    let (at, shift) = dense_position(index);
+    let (mask, new) = (u16::from(REGISTER_MAX) << shift, u16::from(value) << shift);
+    let high = bytes.get(at + 1).copied().unwrap_or(0);
+    let pair = (u16::from_le_bytes([bytes[at], high]) & !mask) | new;
+    let [low, high] = pair.to_le_bytes();
+    bytes[at] = low;
+    if let Some(second) = bytes.get_mut(at + 1) {
+        *second = high;
+    }
+}
+
+/// Returns the byte offset and bit shift of a dense register.
+fn dense_position(index: usize) -> (usize, usize) {
+    let bit = index * REGISTER_BITS;
+    (HEADER_BYTES + bit / 8, bit % 8)
+}
+
+/// Raises a dense register to `value`. Returns true if the register changed.
+pub fn raise_dense(bytes: &mut [u8], index: usize, value: u8) -> bool {
+    let higher = dense_register(bytes, index) < value;
+    if higher {
+        set_dense_register(bytes, index, value);
+    }
+    higher
+}
+
+// ---- sparse ----
+
+/// A run of equal registers in the sparse encoding:
+///
+/// - `00llllll` (ZERO): up to 64 zeros.
+/// - `01llllll llllllll` (XZERO): up to 16384 zeros.
+/// - `1vvvvvll` (VAL): up to 4 registers with a value of up to 32.
+///
+/// Lengths and values are stored minus one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SparseRun {
+    /// A number of zero registers, written as ZERO or XZERO, whichever is shorter.
+    Zeros(usize),
+    /// A value and the number of registers that hold it.
+    Repeated(u8, usize),
+}
+
+const SHORT_ZEROS_MAX: usize = 64;
+const RUN_MAX: usize = 4;
+const SPARSE_VALUE_MAX: u8 = 32;
+/// Number of runs checked for merging after an update. The check starts at the run before the updated one.
+const MERGE_WINDOW: usize = 5;
+
+impl SparseRun {
+    fn len(self) -> usize {
+        match self {
+            SparseRun::Zeros(len) | SparseRun::Repeated(_, len) => len,
+        }
+    }
+
+    fn write(self, out: &mut Vec<u8>) {
+        match self {
+            SparseRun::Zeros(0) | SparseRun::Repeated(_, 0) => {}
+            SparseRun::Zeros(len @ ..=SHORT_ZEROS_MAX) => out.push((len - 1) as u8),
+            SparseRun::Zeros(len) => out.extend_from_slice(&((len - 1) as u16 | 0x4000).to_be_bytes()),
+            SparseRun::Repeated(value, len) => out.push(0x80 | (value - 1) << 2 | (len - 1) as u8),
+        }
+    }
+
+    /// Decodes the run at offset `at` and returns it with its size. If the string ends after the first byte
+    /// of an XZERO run, the second byte is taken to be 0. Redis gets the same result, because it reads the
+    /// NUL terminator of the string.
+    fn read(bytes: &[u8], at: usize) -> (SparseRun, usize) {
+        let first = bytes[at];
+        match first >> 6 {
+            0 => (SparseRun::Zeros(usize::from(first) + 1), 1),
+            1 => {
+                let second = bytes.get(at + 1).copied().unwrap_or(0);
+                (SparseRun::Zeros((usize::from(first & 0x3f) << 8 | usize::from(second)) + 1), 2)
+            }
+            _ => (SparseRun::Repeated((first >> 2 & 0x1f) + 1, usize::from(first & 3) + 1), 1),
+        }
+    }
+}
+
+/// Iterates over the runs of a sparse HyperLogLog. The flag is true for XZERO runs, which `PFDEBUG DECODE`
+/// prints differently.
+pub fn runs(bytes: &[u8]) -> impl Iterator<Item = (SparseRun, bool)> {
+    let mut at = HEADER_BYTES;
+    std::iter::from_fn(move || {
+        let (run, size) = (at < bytes.len()).then(|| SparseRun::read(bytes, at))?;
+        at += size;
+        Some((run, size == 2))
+    })
+}
+
+/// Converts a sparse HyperLogLog to the dense encoding. Does nothing if it is already dense.
+pub fn make_dense(bytes: &mut Vec<u8>) -> Result<(), CorruptHll> {
+    if encoding(bytes) == Some(HllEncoding::Dense) {
+        return Ok(());
+    }
+    let mut dense = vec![0; DENSE_BYTES];
+    dense[..HEADER_BYTES].copy_from_slice(&bytes[..HEADER_BYTES]);
+    dense[ENCODING_BYTE] = 0;
+    for_each_sparse_register(bytes, &mut |index, value| set_dense_register(&mut dense, index, value))?;
+    *bytes = dense;
+    Ok(())
+}
+
+/// Calls `each` with the index and value of every nonzero register of a sparse HyperLogLog.
+fn for_each_sparse_register(bytes: &[u8], each: &mut dyn FnMut(usize, u8)) -> Result<(), CorruptHll> {
+    let mut index = 0;
+    for (run, _) in runs(bytes) {
+        let end = index + run.len();
+        if let SparseRun::Repeated(value, _) = run {
+            if end > REGISTERS {
+                return Err(CorruptHll);
+            }
+            (index..end).for_each(|index| each(index, value));
+        }
+        index = end;
+    }
+    if index == REGISTERS { Ok(()) } else { Err(CorruptHll) }
+}
+
+/// Raises a register to `value` and returns true if it changed. A sparse HyperLogLog becomes dense if it
+/// would exceed `sparse_max` bytes or cannot represent `value`.
+pub fn raise(bytes: &mut Vec<u8>, sparse_max: usize, index: usize, value: u8) -> Result<bool, CorruptHll> {
+    if encoding(bytes) == Some(HllEncoding::Dense) {
+        return Ok(raise_dense(bytes, index, value));
+    }
+    if value <= SPARSE_VALUE_MAX {
+        match raise_sparse(bytes, sparse_max, index, value)? {
+            SparseUpdate::Unchanged => return Ok(false),
+            SparseUpdate::Updated => return Ok(true),
+            SparseUpdate::TooLarge => {}
+        }
+    }
+    make_dense(bytes)?;
+    Ok(raise_dense(bytes, index, value))
+}
+
+/// The result of raising a sparse register.
+enum SparseUpdate {
+    /// The register already had at least this value.
+    Unchanged,
+    Updated,
+    /// The update would exceed the size limit of the sparse encoding.
+    TooLarge,
+}
+
+fn raise_sparse(
+    bytes: &mut Vec<u8>,
+    max: usize,
+    index: usize,
+    value: u8,
+) -> Result<SparseUpdate, CorruptHll> {
+    // Find the run that contains the register, and the offset of the previous run.
+    let (mut at, mut before, mut first) = (HEADER_BYTES, None, 0);
+    let (run, size) = loop {
+        if at >= bytes.len() {
+            return Err(CorruptHll);
+        }
+        let (run, size) = SparseRun::read(bytes, at);
+        if index < first + run.len() {
+            break (run, size);
+        }
+        before = Some(at);
+        first += run.len();
+        at += size;
+    };
+    let (left, right) = (index - first, first + run.len() - index - 1);
+    let mut new = Vec::with_capacity(5);
+    match run {
+        SparseRun::Repeated(old, _) if old >= value => return Ok(SparseUpdate::Unchanged),
+        SparseRun::Repeated(old, _) => {
+            SparseRun::Repeated(old, left).write(&mut new);
+            SparseRun::Repeated(value, 1).write(&mut new);
+            SparseRun::Repeated(old, right).write(&mut new);
+        }
+        SparseRun::Zeros(_) => {
+            SparseRun::Zeros(left).write(&mut new);
+            SparseRun::Repeated(value, 1).write(&mut new);
+            SparseRun::Zeros(right).write(&mut new);
+        }
+    }
+    let old_end = (at + size).min(bytes.len());
+    if new.len() > size && bytes.len() + new.len() - size > max {
+        return Ok(SparseUpdate::TooLarge);
+    }
+    bytes.splice(at..old_end, new);
+    merge_runs(bytes, before.unwrap_or(HEADER_BYTES));
+    invalidate(bytes);
+    Ok(SparseUpdate::Updated)
+}
+
+/// Starting at offset `at`, merges adjacent runs that have the same value if their combined length fits in
+/// one run.
+fn merge_runs(bytes: &mut Vec<u8>, mut at: usize) {
+    for _ in 0..MERGE_WINDOW {
+        if at >= bytes.len() {
+            return;
+        }
+        let (run, size) = SparseRun::read(bytes, at);
+        if let SparseRun::Repeated(value, len) = run
+            && at + 1 < bytes.len()
+            && let (SparseRun::Repeated(other, more), _) = SparseRun::read(bytes, at + 1)
+            && value == other
+            && len + more <= RUN_MAX
+        {
+            bytes[at] = 0x80 | (value - 1) << 2 | (len + more - 1) as u8;
+            bytes.remove(at + 1);
+            // The merged run may merge with the next one too.
+            continue;
+        }
+        at += size;
+    }
+}
+
+// ---- estimating ----
+
+/// Sets each register in `into` to the maximum of itself and the corresponding register in `bytes`.
+pub fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), CorruptHll> {
+    if encoding(bytes) == Some(HllEncoding::Dense) {
+        for (index, register) in into.iter_mut().enumerate() {
+            *register = dense_register(bytes, index).max(*register);
+        }
+        return Ok(());
+    }
+    for_each_sparse_register(bytes, &mut |index, value| into[index] = into[index].max(value))
+}
+
+/// The number of registers with each value.
+type Histogram = [u32; 64];
+
+/// Computes the cardinality estimate, ignoring the cache.
+pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
+    let mut histogram: Histogram = [0; 64];
+    if encoding(bytes) == Some(HllEncoding::Dense) {
+        for triple in bytes[HEADER_BYTES..].as_chunks::<3>().0 {
+            let four = u32::from_le_bytes([triple[0], triple[1], triple[2], 0]);
+            for i in 0..4 {
+                histogram[(four >> (6 * i) & 63) as usize] += 1;
+            }
+        }
+        return Ok(estimate_from_histogram(&histogram));
+    }
+    let mut total = 0;
+    for (run, _) in runs(bytes) {
+        let value = if let SparseRun::Repeated(value, _) = run { value } else { 0 };
+        histogram[usize::from(value)] += run.len() as u32;
+        total += run.len();
+    }
+    if total == REGISTERS { Ok(estimate_from_histogram(&histogram)) } else { Err(CorruptHll) }
+}
+
+/// Computes the cardinality estimate of unpacked registers.
+pub fn estimate_registers(registers: &Registers) -> u64 {
+    let mut histogram: Histogram = [0; 64];
+    registers.iter().for_each(|value| histogram[usize::from(value & REGISTER_MAX)] += 1);
+    estimate_from_histogram(&histogram)
+}
+
+fn estimate_from_histogram(histogram: &Histogram) -> u64 {
+    /// 1 / (2 ln 2).
+    const ALPHA: f64 = 0.721_347_520_444_481_7;
+    let m = REGISTERS as f64;
+    let count = |value: u32| f64::from(histogram[value as usize]);
+    let mut z = m * tau((m - count(RANK_BITS + 1)) / m);
+    for value in (1..=RANK_BITS).rev() {
+        z += count(value);
+        z *= 0.5;
+    }
+    z += m * sigma(count(0) / m);
+    (ALPHA * m * m / z).round() as u64
+}
+
+fn sigma(mut x: f64) -> f64 {
+    if x == 1.0 {
+        return f64::INFINITY;
+    }
+    let (mut y, mut z) = (1.0, x);
+    loop {
+        x *= x;
+        let before = z;
+        z += x * y;
+        y += y;
+        if before == z {
+            return z;
+        }
+    }
+}
+
+fn tau(mut x: f64) -> f64 {
+    if x == 0.0 || x == 1.0 {
+        return 0.0;
+    }
+    let (mut y, mut z) = (1.0, 1.0 - x);
+    loop {
+        x = x.sqrt();
+        let before = z;
+        y *= 0.5;
+        z -= (1.0 - x) * (1.0 - x) * y;
+        if before == z {
+            return z / 3.0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use aikv_sys::util::rng::Rng;
+
+    #[test]
+    fn elements_select_same_registers_as_in_redis() {
+        // From Redis 8.8: the only nonzero register in PFDEBUG GETREG after adding the element.
+        let known = [
+            ("", 5938, 2),
+            ("a", 12711, 2),
+            ("abcdefg", 5634, 2),
+            ("abcdefgh", 1383, 1),
+            ("hello, world", 5834, 2),
+            ("0123456789abcdefX", 11257, 1),
+        ];
+        for (element, index, rank) in known {
+            assert_eq!(index_and_rank(element.as_bytes()), (index, rank), "{element}");
+        }
+    }
+
+    #[test]
+    fn setting_dense_register_preserves_neighbors() {
+        let mut rng = Rng::from_seed(1);
+        let mut bytes = vec![0xff; DENSE_BYTES];
+        let mut model = [63u8; REGISTERS];
+        for _ in 0..100_000 {
+            let (index, value) = (rng.below(REGISTERS as u64) as usize, rng.below(64) as u8);
+            set_dense_register(&mut bytes, index, value);
+            model[index] = value;
+        }
+        for (index, value) in model.iter().enumerate() {
+            assert_eq!(dense_register(&bytes, index), *value);
+        }
+        assert!(bytes[..HEADER_BYTES].iter().all(|byte| *byte == 0xff));
+    }
+
+    #[test]
+    fn sparse_and_dense_agree() {
+        for seed in 0..20 {
+            let mut rng = Rng::from_seed(seed);
+            let (mut sparse, mut dense) = (empty(), empty());
+            make_dense(&mut dense).unwrap();
+            let mut model = [0u8; REGISTERS];
+            let near = rng.below(2) == 0;
+            for step in 0..2_000 {
+                let index = rng.below(if near { 60 } else { REGISTERS as u64 }) as usize;
+                let value = rng.below(if near { 3 } else { 32 }) as u8 + 1;
+                let higher = raise(&mut sparse, 1 << 20, index, value).unwrap();
+                assert_eq!(higher, raise_dense(&mut dense, index, value), "seed {seed} step {step}");
+                model[index] = model[index].max(value);
+                assert_eq!(encoding(&sparse), Some(HllEncoding::Sparse));
+            }
+            let (mut a, mut b) = ([0; REGISTERS], [0; REGISTERS]);
+            merge(&sparse, &mut a).unwrap();
+            merge(&dense, &mut b).unwrap();
+            assert!(a == model && b == model, "seed {seed}");
+            assert_eq!(estimate(&sparse), estimate(&dense));
+            assert_eq!(estimate(&sparse).unwrap(), estimate_registers(&model));
+            invalidate(&mut dense);
+            make_dense(&mut sparse).unwrap();
+            assert!(sparse == dense, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn estimates_are_within_five_percent() {
+        let mut bytes = empty();
+        let mut next = 10;
+        for n in 1..=200_000u64 {
+            let (index, value) = index_and_rank(&n.to_le_bytes());
+            raise(&mut bytes, 3000, index, value).unwrap();
+            if n == next {
+                let error = (estimate(&bytes).unwrap() as f64 - n as f64).abs() / n as f64;
+                assert!(error < 0.05, "{n}: {error}");
+                next *= 10;
+            }
+        }
+        assert_eq!(encoding(&bytes), Some(HllEncoding::Dense));
+        assert_eq!(estimate(&empty()), Ok(0));
+    }
+
+    #[test]
+    fn sparse_converts_to_dense_at_size_or_value_limit() {
+        let mut bytes = empty();
+        assert_eq!(raise(&mut bytes, 20, 5, 1), Ok(true));
+        // Three runs follow the header: ZERO (1 byte), VAL for the raised register (1 byte) and XZERO (2
+        // bytes).
+        assert_eq!(bytes.len(), HEADER_BYTES + 4);
+        assert_eq!(raise(&mut bytes, 20, 5, 2), Ok(true));
+        assert_eq!(encoding(&bytes), Some(HllEncoding::Sparse));
+        assert_eq!(raise(&mut bytes, 20, 9000, 2), Ok(true));
+        assert_eq!(encoding(&bytes), Some(HllEncoding::Dense));
+        let mut bytes = empty();
+        assert_eq!(raise(&mut bytes, 3000, 1, 33), Ok(true));
+        assert_eq!(encoding(&bytes), Some(HllEncoding::Dense));
+        assert_eq!(dense_register(&bytes, 1), 33);
+    }
+
+    #[test]
+    fn corrupt_sparse_data_is_detected() {
+        let mut bytes = empty();
+        raise(&mut bytes, 3000, 100, 7).unwrap();
+        for cut in HEADER_BYTES..bytes.len() {
+            let mut corrupted = bytes[..cut].to_vec();
+            assert_eq!(estimate(&corrupted), Err(CorruptHll));
+            assert_eq!(merge(&corrupted, &mut [0; REGISTERS]), Err(CorruptHll));
+            assert_eq!(make_dense(&mut corrupted), Err(CorruptHll));
+        }
+        let mut rng = Rng::from_seed(9);
+        for _ in 0..5_000 {
+            let mut corrupted = bytes.clone();
+            let at = HEADER_BYTES + rng.below((corrupted.len() - HEADER_BYTES) as u64) as usize;
+            corrupted[at] = rng.next_u64() as u8;
+            corrupted
+                .truncate(HEADER_BYTES + rng.below((corrupted.len() - HEADER_BYTES + 1) as u64) as usize);
+            // The results do not matter, but no call may read out of bounds.
+            let _any = (estimate(&corrupted), merge(&corrupted, &mut [0; REGISTERS]));
+            let _any = raise(&mut corrupted, 3000, rng.below(REGISTERS as u64) as usize, 5);
+        }
+        assert_eq!(encoding(b"HYLL"), None);
+        assert_eq!(encoding(&[0; 20]), None);
+    }
+}

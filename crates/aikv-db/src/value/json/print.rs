@@ -1,0 +1,172 @@
+//! Serializes documents to JSON text in the same format as `serde_json`.
+
+use super::ObjectExt;
+use super::cost::NODE_STEPS;
+use super::{JsonView, Node};
+use crate::budget::Budget;
+use aikv_sys::util::num;
+
+/// Bytes of a string that are scanned and copied in one step of the budget.
+const TEXT_BYTES_PER_STEP: usize = 8;
+/// Maximum size of a number as text, including its separator.
+const NUMBER_BYTES_MAX: usize = 32;
+
+/// The `INDENT`, `NEWLINE` and `SPACE` options of `JSON.GET`, and the budget for the text. The default is
+/// compact and unlimited.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PrintOptions<'a> {
+    /// Written once per nesting level at the start of each line.
+    pub indent: &'a [u8],
+    /// Written before each element, and before the closing bracket of a non-empty container.
+    pub newline: &'a [u8],
+    /// Written between a key and its value.
+    pub space: &'a [u8],
+    /// Output stops once this budget is exceeded. The text is then incomplete, so the caller must check
+    /// [`Budget::status`].
+    pub budget: Option<&'a Budget>,
+}
+
+impl PrintOptions<'_> {
+    fn start_line(&self, level: usize, out: &mut Vec<u8>) {
+        if self.newline.is_empty() && self.indent.is_empty() {
+            return;
+        }
+        let levels = if self.indent.is_empty() { 0 } else { level };
+        if self.admit(levels / 2, self.newline.len() + levels * self.indent.len(), out) {
+            out.extend_from_slice(self.newline);
+            (0..levels).for_each(|_| out.extend_from_slice(self.indent));
+        }
+    }
+
+    /// Charges for `steps` and for appending `bytes`. Returns false if they do not fit in the budget.
+    #[inline]
+    fn admit(&self, steps: usize, bytes: usize, out: &Vec<u8>) -> bool {
+        let Some(budget) = self.budget else { return true };
+        let must_grow = out.capacity() - out.len() < bytes + NUMBER_BYTES_MAX;
+        budget.status().is_ok()
+            && budget.charge(steps + bytes / TEXT_BYTES_PER_STEP).is_ok()
+            && (!must_grow || budget.reserve(out.capacity().max(bytes)).is_ok())
+    }
+
+    /// Appends a quoted and escaped JSON string.
+    fn quote(&self, text: &[u8], out: &mut Vec<u8>) {
+        if !self.admit(0, text.len(), out) {
+            return;
+        }
+        out.push(b'"');
+        let mut rest = text;
+        while let Some(at) = rest.iter().position(|byte| ESCAPES[usize::from(*byte)] != 0) {
+            if !self.admit(1, at, out) {
+                return;
+            }
+            out.extend_from_slice(&rest[..at]);
+            push_escape(rest[at], out);
+            rest = &rest[at + 1..];
+        }
+        out.extend_from_slice(rest);
+        out.push(b'"');
+    }
+}
+
+/// Appends the JSON text of a node at nesting depth `level`.
+pub fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec<u8>) {
+    match node.view() {
+        JsonView::Null => out.extend_from_slice(b"null"),
+        JsonView::Bool(value) => out.extend_from_slice(if value { b"true" } else { b"false" }),
+        JsonView::Int(n) => num::push_i64(out, n),
+        JsonView::UInt(n) => out.extend_from_slice(itoa::Buffer::new().format(n).as_bytes()),
+        JsonView::Float(n) => push_double(n, out),
+        JsonView::Text(text) => layout.quote(text, out),
+        JsonView::Array(elements) => {
+            print_list(elements.iter(), b'[', b']', layout, level, out, |element, out| {
+                print(element, layout, level + 1, out);
+            });
+        }
+        JsonView::JsonObjectView(object) => {
+            print_list(object.members(), b'{', b'}', layout, level, out, |(key, value), out| {
+                print_key(key.bytes(), layout, out);
+                print(value, layout, level + 1, out);
+            });
+        }
+    }
+}
+
+/// Appends comma-separated elements between the given brackets.
+pub fn print_list<T>(
+    elements: impl ExactSizeIterator<Item = T>,
+    open: u8,
+    close: u8,
+    layout: &PrintOptions<'_>,
+    level: usize,
+    out: &mut Vec<u8>,
+    mut print: impl FnMut(T, &mut Vec<u8>),
+) {
+    out.push(open);
+    let any = elements.len() > 0;
+    for (at, element) in elements.enumerate() {
+        if !layout.admit(NODE_STEPS, layout.space.len(), out) {
+            return;
+        }
+        if at > 0 {
+            out.push(b',');
+        }
+        layout.start_line(level + 1, out);
+        print(element, out);
+    }
+    if any {
+        layout.start_line(level, out);
+    }
+    out.push(close);
+}
+
+/// Appends an object key and the separator before its value.
+pub fn print_key(key: &[u8], layout: &PrintOptions<'_>, out: &mut Vec<u8>) {
+    layout.quote(key, out);
+    out.push(b':');
+    out.extend_from_slice(layout.space);
+}
+
+/// Appends the shortest decimal form that round-trips.
+pub(crate) fn push_double(value: f64, out: &mut Vec<u8>) {
+    let mut buffer = zmij::Buffer::new();
+    let text = buffer.format_finite(value).as_bytes();
+    // Other servers omit the plus sign in exponents.
+    let plus = text.iter().position(|byte| *byte == b'+').unwrap_or(text.len());
+    out.extend_from_slice(&text[..plus]);
+    out.extend_from_slice(text.get(plus + 1..).unwrap_or_default());
+}
+
+/// For each byte, the character that follows the backslash in its escape sequence. 0 means that the byte
+/// needs no escape, and `u` means that it is written as `\u00XX`.
+const ESCAPES: [u8; 256] = {
+    let mut table = [0; 256];
+    let mut byte = 0;
+    while byte < 0x20 {
+        table[byte] = b'u';
+        byte += 1;
+    }
+    table[0x08] = b'b';
+    table[0x09] = b't';
+    table[0x0a] = b'n';
+    table[0x0c] = b'f';
+    table[0x0d] = b'r';
+    table[b'"' as usize] = b'"';
+    table[b'\\' as usize] = b'\\';
+    table
+};
+
+fn push_escape(byte: u8, out: &mut Vec<u8>) {
+    let escape = ESCAPES[usize::from(byte)];
+    out.extend_from_slice(&[b'\\', escape]);
+    if escape == b'u' {
+        let digit = |n: u8| if n < 10 { b'0' + n } else { b'a' + n - 10 };
+        out.extend_from_slice(&[b'0', b'0', digit(byte >> 4), digit(byte & 15)]);
+    }
+}
+
+/// Returns the compact JSON text of a node.
+pub fn to_json_text(node: &Node) -> Vec<u8> {
+    let mut out = Vec::new();
+    print(node, &PrintOptions::default(), 0, &mut out);
+    out
+}

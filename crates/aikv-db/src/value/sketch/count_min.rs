@@ -1,0 +1,116 @@
+//! The count-min sketch (Cormode and Muthukrishnan, 2005). Adding an item increments one counter in each row.
+//! The smallest of those counters is an upper bound of the item's count.
+//!
+//! The RDB type `CMSk-TYPE` has the width, the depth, the total and the counters.
+
+use super::{Failure, Grid, Limits, Sketch, emit_numbers, load, read_array, zeroed_array};
+use crate::value::ValueType;
+use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
+use aikv_collections::defrag::defrag_slice;
+use aikv_sys::defrag::Defragger;
+
+pub(crate) static TYPE: ModuleType =
+    ModuleType { kind: ValueType::CountMinSketch, name: "CMSk-TYPE", load: load::<CountMinSketch> };
+
+const COUNTER_BYTES: usize = size_of::<u32>();
+
+#[derive(Clone)]
+pub struct CountMinSketch {
+    grid: Grid,
+    /// The sum of all increments. Wraps around, as in RedisBloom.
+    total: u64,
+    /// Little-endian counters in row order. This is the saved form, so saving and loading need no copy.
+    counters: Box<[u8]>,
+}
+
+/// A source of a merge.
+pub struct Weighted<'a> {
+    pub sketch: &'a CountMinSketch,
+    pub weight: i64,
+}
+
+impl CountMinSketch {
+    pub fn new(grid: Grid, limits: &dyn Limits) -> Result<CountMinSketch, Failure> {
+        Ok(CountMinSketch { grid, total: 0, counters: zeroed_array(grid.bytes(COUNTER_BYTES), limits)? })
+    }
+
+    pub fn grid(&self) -> Grid {
+        self.grid
+    }
+
+    pub fn total(&self) -> u64 {
+        self.total
+    }
+
+    fn counter(&self, cell: usize) -> u32 {
+        u32::from_le_bytes(self.counters.as_chunks().0[cell])
+    }
+
+    fn set_counter(&mut self, cell: usize, count: u32) {
+        self.counters.as_chunks_mut().0[cell] = count.to_le_bytes();
+    }
+
+    pub fn count(&self, item: &[u8]) -> u32 {
+        self.grid.cells(item).map(|cell| self.counter(cell)).fold(u32::MAX, u32::min)
+    }
+
+    /// Returns the new count of the item. Counters saturate.
+    pub fn add(&mut self, item: &[u8], increment: u64) -> u32 {
+        self.total = self.total.wrapping_add(increment);
+        let increment = u32::try_from(increment).unwrap_or(u32::MAX);
+        let mut smallest = u32::MAX;
+        for cell in self.grid.cells(item) {
+            let count = self.counter(cell).saturating_add(increment);
+            self.set_counter(cell, count);
+            smallest = smallest.min(count);
+        }
+        smallest
+    }
+
+    /// Returns the weighted sum of sketches that all have this grid, or `None` if a counter would be negative
+    /// or would overflow.
+    pub fn sum(grid: Grid, sources: &[Weighted<'_>]) -> Option<CountMinSketch> {
+        let total = weighted_sum(sources, |sketch| sketch.total)?.try_into().ok()?;
+        let counters = vec![0; grid.bytes(COUNTER_BYTES) as usize].into_boxed_slice();
+        let mut sum = CountMinSketch { grid, total, counters };
+        for cell in 0..sum.counters.len() / COUNTER_BYTES {
+            let count = weighted_sum(sources, |sketch| sketch.counter(cell).into())?;
+            sum.set_counter(cell, count.try_into().ok()?);
+        }
+        Some(sum)
+    }
+}
+
+fn weighted_sum(sources: &[Weighted<'_>], value: impl Fn(&CountMinSketch) -> u64) -> Option<i64> {
+    sources.iter().try_fold(0i64, |sum, source| {
+        let product = i128::from(value(source.sketch)) * i128::from(source.weight);
+        sum.checked_add(product.try_into().ok()?)
+    })
+}
+
+impl Sketch for CountMinSketch {
+    const TYPE: &'static ModuleType = &TYPE;
+    const VERSION: u16 = 0;
+
+    fn decode(_version: u16, input: &mut dyn FieldReader) -> Option<CountMinSketch> {
+        let (grid, total) = (Grid::new(input.unsigned()?, input.unsigned()?)?, input.unsigned()?);
+        Some(CountMinSketch { grid, total, counters: read_array(input, grid.bytes(COUNTER_BYTES))? })
+    }
+
+    fn encode(&self, emit: &mut dyn FnMut(ModuleField<'_>)) {
+        emit_numbers(emit, &[self.grid.width(), self.grid.depth(), self.total]);
+        emit(ModuleField::String(self.counters[..].into()));
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.counters.len()
+    }
+
+    fn parts(&self) -> usize {
+        1
+    }
+
+    fn defrag_part(&mut self, _index: usize, defragger: &mut Defragger) {
+        defrag_slice(&mut self.counters, defragger);
+    }
+}

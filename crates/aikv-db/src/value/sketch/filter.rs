@@ -1,0 +1,89 @@
+//! The interface that Bloom and cuckoo filters share. Both consist of sub-filters, each with one array, and
+//! grow by adding a sub-filter.
+//!
+//! SCANDUMP and LOADCHUNK transfer a header and then the arrays in chunks. The header has the cursor 1. The
+//! cursor of a chunk is 1 plus the total size of that chunk and all earlier chunks.
+
+use super::{Failure, Limits, MAX_ARRAY_BYTES, Sketch};
+
+pub const HEADER_CURSOR: i64 = 1;
+const MAX_CHUNK_BYTES: usize = 16 << 20;
+
+/// The reason why a chunk does not fit a filter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChunkError {
+    /// The cursor is less than the length of the chunk.
+    InvalidCursor,
+    OutsideArrays,
+    /// The chunk extends past the end of the array in which it starts.
+    TooLong,
+}
+
+pub trait Filter: Sketch {
+    /// The command that accepts the header and the chunks.
+    const LOAD_COMMAND: &'static str;
+
+    /// Returns true if the item was probably added, and false if it certainly was not.
+    fn contains(&self, item: &[u8]) -> bool;
+    /// Returns the approximate number of probes that a lookup needs.
+    fn probes(&self) -> usize;
+    /// Returns everything except the contents of the arrays.
+    fn header(&self) -> Vec<u8>;
+    /// Creates a filter with zeroed arrays from an untrusted header.
+    fn from_header(header: &[u8], limits: &dyn Limits) -> Result<Self, Failure>;
+    fn arrays(&self) -> impl Iterator<Item = &[u8]>;
+    fn arrays_mut(&mut self) -> impl Iterator<Item = &mut [u8]>;
+
+    /// Returns the chunk that follows the one with this cursor, or `None` at the end.
+    fn chunk_after(&self, cursor: i64) -> Option<&[u8]> {
+        let (array, offset) = locate(self.arrays(), cursor)?;
+        Some(&array[offset..array.len().min(offset + MAX_CHUNK_BYTES)])
+    }
+
+    fn load_chunk(&mut self, cursor: i64, chunk: &[u8]) -> Result<(), ChunkError> {
+        if cursor < HEADER_CURSOR.max(chunk.len() as i64) {
+            return Err(ChunkError::InvalidCursor);
+        }
+        let previous = cursor - chunk.len() as i64;
+        let (array, offset) = locate(self.arrays_mut(), previous).ok_or(ChunkError::OutsideArrays)?;
+        array.get_mut(offset..offset + chunk.len()).ok_or(ChunkError::TooLong)?.copy_from_slice(chunk);
+        Ok(())
+    }
+}
+
+/// Emits the LOADCHUNK commands that recreate a filter. Replaying a single RESTORE instead would need several
+/// times the memory of the filter. Emits nothing if an array is larger than LOADCHUNK accepts, which can
+/// happen in a filter that Redis created.
+pub(super) fn emit_chunks<F: Filter>(filter: &F, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
+    if filter.arrays().any(|array| array.len() as u64 > MAX_ARRAY_BYTES) {
+        return;
+    }
+    let mut emit_chunk = |cursor: i64, data: &[u8]| {
+        emit(&[F::LOAD_COMMAND.as_bytes(), key, cursor.to_string().as_bytes(), data])
+    };
+    let mut cursor = HEADER_CURSOR;
+    emit_chunk(cursor, &filter.header());
+    for chunk in filter.arrays().flat_map(|array| array.chunks(MAX_CHUNK_BYTES)) {
+        cursor += chunk.len() as i64;
+        emit_chunk(cursor, chunk);
+    }
+}
+
+/// Finds the first byte after a cursor. Returns the array that contains the byte, and the byte's offset in
+/// that array.
+fn locate<A: AsRef<[u8]>>(arrays: impl Iterator<Item = A>, cursor: i64) -> Option<(A, usize)> {
+    let mut offset = usize::try_from(cursor.checked_sub(HEADER_CURSOR)?).ok()?;
+    for array in arrays {
+        match offset.checked_sub(array.as_ref().len()) {
+            Some(rest) => offset = rest,
+            None => return Some((array, offset)),
+        }
+    }
+    None
+}
+
+/// Checks the total size of the arrays that a header describes.
+pub(super) fn check_total(sizes: impl Iterator<Item = u64>, limits: &dyn Limits) -> Result<(), Failure> {
+    let total = sizes.fold(0, u64::saturating_add);
+    if limits.can_allocate(total as usize) { Ok(()) } else { Err(Failure::OverLimit) }
+}

@@ -1,0 +1,104 @@
+//! The `KEEPREF`, `DELREF` and `ACKED` policies, which determine how deleting or trimming entries affects the
+//! consumer groups that still refer to them.
+
+use super::id::StreamId;
+use super::node;
+use super::{Direction, Stream, TrimPrecision, TrimStrategy};
+
+/// How a deletion treats consumer group references to an entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RefPolicy {
+    /// `KEEPREF`: delete the entry and leave its ID in the PELs.
+    #[default]
+    Keep,
+    /// `DELREF`: delete the entry and remove its ID from all PELs.
+    Delete,
+    /// `ACKED`: delete the entry only if every group has read and acknowledged it.
+    Acked,
+}
+
+/// The entries and PEL references removed by a deletion or trim.
+#[derive(Debug, Default)]
+pub struct RemovedIds {
+    /// IDs of the deleted entries, in order of deletion.
+    pub entries: Vec<StreamId>,
+    /// The group index and ID of each removed PEL entry.
+    pub pending: Vec<(usize, StreamId)>,
+    /// True if an entry was kept although a newer one was deleted.
+    pub has_holes: bool,
+}
+
+impl Stream {
+    /// Returns true if any group has not read the entry yet, or still has the entry in its PEL.
+    pub fn is_referenced(&self, id: StreamId) -> bool {
+        self.groups.iter().any(|group| group.last_id < id || group.get_pending(id).is_some())
+    }
+
+    /// Removes an ID from the PEL of every group.
+    pub fn unreference(&mut self, id: StreamId, removed: &mut RemovedIds) {
+        let groups = self.groups.iter_mut().enumerate();
+        let acknowledged = groups.filter_map(|(at, group)| group.acknowledge(id).map(|_| (at, id)));
+        removed.pending.extend(acknowledged);
+    }
+
+    /// Like [`Stream::trim`], but applies a reference policy. A policy requires checking each entry, so an
+    /// approximate trim can also remove part of a node. The trim stops before a node if deleting all entries
+    /// of that node would exceed `LIMIT`.
+    pub fn trim_with_policy(
+        &mut self,
+        strategy: TrimStrategy,
+        precision: TrimPrecision,
+        policy: RefPolicy,
+    ) -> RemovedIds {
+        let mut removed = RemovedIds::default();
+        let (mut from, mut skipped) = (Some(StreamId::MIN), false);
+        while let Some(start) = from {
+            let Some((master, lp)) = self.nodes.iter(start).find(|(master, _)| *master >= start) else {
+                break;
+            };
+            let live = node::header(lp).live;
+            let last = node::NodeCursor::backward(lp, master).prev().map_or(master, |item| item.id);
+            let at_most = removed.entries.len() as u64 + live;
+            if matches!(precision, TrimPrecision::Approximate(limit) if limit != 0 && at_most > limit) {
+                break;
+            }
+            let old = |id: &StreamId| {
+                matches!(strategy, TrimStrategy::MaxLen(_))
+                    || matches!(strategy, TrimStrategy::MinId(min) if *id < min)
+            };
+            let items = self.range(master, last, Direction::Forward).map(|item| item.id);
+            let ids: Vec<StreamId> = items.take_while(old).collect();
+            let done = ids.len() < live as usize;
+            for id in ids {
+                if matches!(strategy, TrimStrategy::MaxLen(max) if self.meta.len <= max) {
+                    return self.finish_trim(removed);
+                }
+                if policy == RefPolicy::Acked && self.is_referenced(id) {
+                    skipped = true;
+                    continue;
+                }
+                if policy == RefPolicy::Delete {
+                    self.unreference(id, &mut removed);
+                }
+                self.nodes.delete(id);
+                self.meta.len -= 1;
+                removed.entries.push(id);
+                removed.has_holes |= skipped;
+            }
+            from = if done { None } else { last.next() };
+        }
+        self.finish_trim(removed)
+    }
+
+    /// Updates the metadata after a trim. If the trim kept an entry and deleted a newer one, updates the
+    /// maximum deleted ID, as `XDEL` does. The computation of a group's lag depends on that ID.
+    fn finish_trim(&mut self, removed: RemovedIds) -> RemovedIds {
+        if let Some(last) = removed.entries.last() {
+            if removed.has_holes {
+                self.meta.max_deleted_id = self.meta.max_deleted_id.max(*last);
+            }
+            self.update_first_id();
+        }
+        removed
+    }
+}

@@ -1,0 +1,26 @@
+//! The file formats of the append-only file (AOF). The `persistence` module decides when files are written.
+//!
+//! - `manifest`: the list of files that make up the AOF.
+//! - `reader` and `writer`: read and append commands and annotations.
+//! - `rewrite`: serializes the keyspace as commands.
+//! - `check` and `truncation_report`: implement `--check-aof`.
+//! - `catch_up`: reads the replication stream back from the AOF for lagging replicas.
+//!
+//! The format is the multi-part AOF of Redis 7: a base file, the incremental (incr) files that hold the later
+//! writes, and a manifest that lists all these files. Base and incr files are sequences of RESP commands,
+//! except that the base may be an RDB file. Lines that start with `#` are annotations, which Redis skips when
+//! loading. AiKv uses three:
+//!
+//! - `#TS:<seconds>`: the Unix time at which the following commands were written.
+//! - `#CRC:<16 hex digits>@<offset>`: the CRC-64 of all preceding bytes of the file, and the file offset of
+//!   this line.
+//! - `#AT:<replid>:<offset>[:<db>]`: the replication ID and offset at this point. An RDB base stores these in
+//!   aux fields instead, as Redis does.
+
+pub mod catch_up;
+pub mod check;
+pub mod manifest;
+pub(crate) mod reader;
+pub(crate) mod rewrite;
+mod truncation_report;
+pub(crate) mod writer;

@@ -1,0 +1,326 @@
+//! Serializes the keyspace as the commands that recreate it. This is the base file format under
+//! `aof-use-rdb-preamble no`; the Redis counterpart is `rewriteAppendOnlyFileRio`.
+
+use super::reader::ReplAnnotation;
+use super::writer::Annotator;
+use crate::rdb::{Compression, SaveObserver, dump};
+use aikv_db::keyspace::dataset::Dataset;
+use aikv_db::resp::{push_arg, push_header, push_request};
+use aikv_db::search::saved::SavedCatalog;
+use aikv_db::value::array::{self, ArrayView};
+use aikv_db::value::stream::{ConsumerGroup, Stream, StreamId};
+use aikv_db::value::{
+    self, DigitBuffer, Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, string,
+    zset,
+};
+use aikv_sys::util::num;
+use std::io::{self, Write};
+
+/// Maximum number of collection elements per command (`AOF_REWRITE_ITEMS_PER_CMD` in Redis).
+const MAX_ITEMS_PER_COMMAND: usize = 64;
+/// Number of bytes after which the next checksum annotation is due.
+const CHECKSUM_INTERVAL_BYTES: u64 = 64 * 1024;
+/// Buffer size at which the output is written.
+const WRITE_CHUNK_BYTES: usize = 256 * 1024;
+
+/// The annotations and search indexes to write to a command-format base file.
+#[derive(Clone, Debug)]
+pub(crate) struct RewriteOptions {
+    /// The replication ID and offset that the data corresponds to.
+    pub(crate) repl_position: ReplAnnotation,
+    /// Unix time for a leading `#TS` annotation; `None` omits it.
+    pub(crate) unix_seconds: Option<i64>,
+    /// True to write `#CRC` annotations.
+    pub(crate) checksums: bool,
+    pub(crate) search: SavedCatalog,
+}
+
+/// Writes all function libraries, keys and search indexes as commands. Returns the number of bytes written.
+///
+/// # Errors
+/// Returns write errors, and `Interrupted` if the observer cancels.
+pub(crate) fn write(
+    sink: &mut impl Write,
+    dataset: &dyn Dataset,
+    libraries: &[&[u8]],
+    options: RewriteOptions,
+    observer: &mut dyn SaveObserver,
+) -> io::Result<u64> {
+    let mut out =
+        CommandWriter { annotator: Annotator::new(0, Some(0)), pending: Vec::new(), buffer: Vec::new() };
+    if let Some(seconds) = options.unix_seconds {
+        out.buffer.extend(out.annotator.timestamp_line(seconds).unwrap_or_default());
+    }
+    for library in libraries {
+        out.command(&[b"FUNCTION", b"LOAD", library]);
+    }
+    let (mut keys, mut selected) = (0, None);
+    dataset.for_each_key(&mut |key| {
+        if selected.replace(key.db) != Some(key.db) {
+            out.command(&[b"SELECT", key.db.to_string().as_bytes()]);
+        }
+        out.entry(key.entry, sink, &options)?;
+        keys += 1;
+        if observer.key_saved(keys).is_break() {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        out.write_if_full(sink, &options)
+    })?;
+    // Write the indexes after the keys, so that the indexes are built in the background after the load.
+    for (db, command) in options.search.commands() {
+        if selected.replace(db) != Some(db) {
+            out.command(&[b"SELECT", db.to_string().as_bytes()]);
+        }
+        out.command(&command.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    }
+    out.flush_pending(&options);
+    out.buffer.extend(out.annotator.custom_line(options.repl_position.encode()).unwrap_or_default());
+    if options.checksums {
+        out.buffer.extend(out.annotator.checksum_line().unwrap_or_default());
+    }
+    sink.write_all(&out.buffer)?;
+    Ok(out.annotator.length)
+}
+
+struct CommandWriter {
+    annotator: Annotator,
+    /// Commands for the current key, not yet included in the checksum.
+    pending: Vec<u8>,
+    /// Checksummed bytes that are ready to be written.
+    buffer: Vec<u8>,
+}
+
+/// Calls `f` with the bytes of a value, formatting the value first if it is an integer.
+fn with_bytes<R>(value: value::ListpackValue<'_>, f: impl FnOnce(&[u8]) -> R) -> R {
+    f(value.bytes(&mut DigitBuffer::default()))
+}
+
+/// Returns true if XADD, XSETID, XGROUP and XCLAIM can recreate the stream. These commands cannot express a
+/// pending ID that has no entry or no owner. They also cannot express the state of idempotent producers. A
+/// stream with any of these is written as RESTORE.
+fn can_rebuild_with_commands(stream: &Stream) -> bool {
+    let can_claim_all = |group: &ConsumerGroup| {
+        group
+            .pending(StreamId::MIN)
+            .all(|(id, pending)| pending.consumer().is_some() && stream.get(id).is_some())
+    };
+    let meta = stream.meta();
+    stream.idmp.is_none()
+        && meta.max_deleted_id <= meta.last_id
+        && stream.get(StreamId::MIN).is_none()
+        && stream.groups().iter().all(can_claim_all)
+}
+
+impl CommandWriter {
+    fn flush_pending(&mut self, options: &RewriteOptions) {
+        self.annotator.update(&self.pending);
+        self.buffer.append(&mut self.pending);
+        if options.checksums && self.annotator.bytes_since_checksum() >= CHECKSUM_INTERVAL_BYTES {
+            self.buffer.extend(self.annotator.checksum_line().unwrap_or_default());
+        }
+    }
+
+    /// Must be called between commands.
+    fn write_if_full(&mut self, sink: &mut impl Write, options: &RewriteOptions) -> io::Result<()> {
+        self.flush_pending(options);
+        if self.buffer.len() >= WRITE_CHUNK_BYTES {
+            sink.write_all(&self.buffer)?;
+            self.buffer.clear();
+        }
+        Ok(())
+    }
+
+    fn header(&mut self, argc: usize) {
+        push_header(&mut self.pending, argc);
+    }
+
+    fn arg(&mut self, bytes: &[u8]) {
+        push_arg(&mut self.pending, bytes);
+    }
+
+    fn command(&mut self, args: &[&[u8]]) {
+        push_request(&mut self.pending, args.iter().copied());
+    }
+
+    fn number(&mut self, n: i64) {
+        let mut digits = Vec::new();
+        num::push_i64(&mut digits, n);
+        self.arg(&digits);
+    }
+
+    /// Starts a new command if the element at `index` is the first of a batch. The collection has `total`
+    /// elements, and each batch of up to `MAX_ITEMS_PER_COMMAND` elements becomes one command.
+    fn start_element(
+        &mut self,
+        name: &[u8],
+        key: &[u8],
+        index: usize,
+        total: usize,
+        args_per_element: usize,
+    ) {
+        if index.is_multiple_of(MAX_ITEMS_PER_COMMAND) {
+            self.header(2 + (total - index).min(MAX_ITEMS_PER_COMMAND) * args_per_element);
+            self.args(&[name, key]);
+        }
+    }
+
+    /// Writes a value of a module type as the commands that recreate it. The commands are written one at a
+    /// time, so that a large value is not copied as a whole. A value that cannot be recreated by commands is
+    /// written as RESTORE.
+    fn other_value(
+        &mut self,
+        entry: &Entry,
+        sink: &mut impl Write,
+        options: &RewriteOptions,
+    ) -> io::Result<()> {
+        let mut result: Option<io::Result<()>> = None;
+        if let Some(value) = module_type::module_value(entry) {
+            value.rewrite(entry.key(), &mut |command| {
+                if !matches!(result, Some(Err(_))) {
+                    self.command(command);
+                    result = Some(self.write_if_full(sink, options));
+                }
+            });
+        }
+        result.unwrap_or_else(|| {
+            self.command(&[b"RESTORE", entry.key(), b"0", &dump::dump(entry, Compression::Off)]);
+            Ok(())
+        })
+    }
+
+    fn entry(&mut self, entry: &Entry, sink: &mut impl Write, options: &RewriteOptions) -> io::Result<()> {
+        let key = entry.key();
+        match entry_type(entry) {
+            ValueType::String => {
+                let mut digits = string::Digits::default();
+                self.command(&[b"SET", key, string::bytes(entry, &mut digits)]);
+            }
+            ValueType::List => self.list(key, list::view(entry)),
+            ValueType::Set => {
+                let view = set::view(entry);
+                for (index, member) in view.iter().enumerate() {
+                    self.start_element(b"SADD", key, index, view.len(), 1);
+                    with_bytes(member, |bytes| self.arg(bytes));
+                }
+            }
+            ValueType::Zset => {
+                let view = zset::view(entry);
+                for (index, (member, score)) in view.iter().enumerate() {
+                    self.start_element(b"ZADD", key, index, view.len(), 2);
+                    let mut digits = Vec::new();
+                    num::push_f64(&mut digits, score);
+                    self.arg(&digits);
+                    with_bytes(member, |bytes| self.arg(bytes));
+                }
+            }
+            ValueType::Hash => self.hash(key, hash::view(entry, i64::MIN)),
+            ValueType::Array => self.array(key, array::view(entry)),
+            ValueType::Stream if can_rebuild_with_commands(stream::view(entry)) => {
+                self.stream(key, stream::view(entry));
+            }
+            _ => self.other_value(entry, sink, options)?,
+        }
+        if let Some(at) = entry.expiry() {
+            self.header(3);
+            self.arg(b"PEXPIREAT");
+            self.arg(key);
+            self.number(at);
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, key: &[u8], view: list::ListView<'_>) {
+        let mut index = 0;
+        view.visit_from(0, Direction::Forward, &mut |value| {
+            self.start_element(b"RPUSH", key, index, view.len(), 1);
+            with_bytes(value, |bytes| self.arg(bytes));
+            index += 1;
+            true
+        });
+    }
+
+    fn array(&mut self, key: &[u8], view: ArrayView<'_>) {
+        let (count, mut position) = (view.count(), 0);
+        view.for_each(|index, value| {
+            self.start_element(b"ARMSET", key, position, count, 2);
+            self.arg(itoa::Buffer::new().format(index).as_bytes());
+            with_bytes(value, |bytes| self.arg(bytes));
+            position += 1;
+        });
+        if view.cursor() > 0 {
+            self.command(&[b"ARSEEK", key, view.cursor().to_string().as_bytes()]);
+        }
+    }
+
+    fn hash(&mut self, key: &[u8], view: hash::HashView<'_>) {
+        let count = view.iter().count();
+        for (index, item) in view.iter().enumerate() {
+            self.start_element(b"HSET", key, index, count, 2);
+            with_bytes(item.field, |bytes| self.arg(bytes));
+            with_bytes(item.value, |bytes| self.arg(bytes));
+        }
+        for item in view.iter() {
+            let Some(at) = item.expiry else { continue };
+            self.header(6);
+            self.arg(b"HPEXPIREAT");
+            self.arg(key);
+            self.number(at);
+            self.arg(b"FIELDS");
+            self.arg(b"1");
+            with_bytes(item.field, |bytes| self.arg(bytes));
+        }
+    }
+
+    /// Writes a stream's entries, metadata and consumer groups, in that order. An empty stream is created by
+    /// adding an entry with `MAXLEN 0`.
+    fn stream(&mut self, key: &[u8], stream: &Stream) {
+        let meta = stream.meta();
+        for item in stream.range(StreamId::MIN, StreamId::MAX, Direction::Forward) {
+            let count = item.fields().count();
+            self.header(3 + 2 * count);
+            self.arg(b"XADD");
+            self.arg(key);
+            self.arg(&item.id.text());
+            for (field, value) in item.fields() {
+                with_bytes(field, |bytes| self.arg(bytes));
+                with_bytes(value, |bytes| self.arg(bytes));
+            }
+        }
+        if meta.len == 0 {
+            // The smallest valid ID is 0-1.
+            let id = if meta.last_id == StreamId::MIN { StreamId { ms: 0, seq: 1 } } else { meta.last_id };
+            self.command(&[b"XADD", key, b"MAXLEN", b"0", &id.text(), b"x", b"y"]);
+        }
+        self.header(7);
+        self.args(&[b"XSETID", key, &meta.last_id.text(), b"ENTRIESADDED"]);
+        self.number(meta.entries_added as i64);
+        self.args(&[b"MAXDELETEDID", &meta.max_deleted_id.text()]);
+        for group in stream.groups() {
+            self.group(key, group);
+        }
+    }
+
+    fn args(&mut self, args: &[&[u8]]) {
+        args.iter().for_each(|arg| self.arg(arg));
+    }
+
+    fn group(&mut self, key: &[u8], group: &ConsumerGroup) {
+        let last = group.last_id.text();
+        self.header(7);
+        self.args(&[b"XGROUP", b"CREATE", key, group.name(), &last, b"ENTRIESREAD"]);
+        self.number(group.entries_read.map_or(-1, |read| read as i64));
+        for consumer in group.consumers() {
+            self.command(&[b"XGROUP", b"CREATECONSUMER", key, group.name(), consumer.name()]);
+            for id in consumer.pending(StreamId::MIN) {
+                let pending = group.get_pending(id).expect("consumer PEL entry must be in the group PEL");
+                self.header(12);
+                let id = id.text();
+                self.args(&[b"XCLAIM", key, group.name(), consumer.name(), b"0", &id, b"TIME"]);
+                self.number(pending.delivered_ms());
+                self.arg(b"RETRYCOUNT");
+                self.number(pending.deliveries as i64);
+                self.args(&[b"JUSTID", b"FORCE"]);
+            }
+        }
+    }
+}

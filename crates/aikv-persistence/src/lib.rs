@@ -1,0 +1,15 @@
+//! Data files and the state of replication.
+//!
+//! [`rdb`] and [`aof`] implement the file formats. [`persistence::Persistence`] decides when the files are
+//! written, and borrows the dataset through a [`persistence::PersistCtx`]. [`replication`] tracks the
+//! replicas and the link to the primary.
+//!
+//! Every file is untrusted input, and data that was not loaded is never overwritten. This crate knows no
+//! command handler, client or socket: the server executes the commands of an AOF, and moves replication data.
+#![forbid(unsafe_code)]
+
+pub mod aof;
+pub mod persistence;
+pub mod progress_bar;
+pub mod rdb;
+pub mod replication;

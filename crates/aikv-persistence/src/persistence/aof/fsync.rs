@@ -1,0 +1,185 @@
+//! The AOF's jobs on the fsync thread: group commit under `appendfsync always`, the periodic fsync under
+//! `everysec`, and the check that the incr file is still at its path.
+
+use super::Aof;
+use super::foreign::StoredManifest;
+use super::fsync_state::{FsyncJob, JobKind, SharedBatch, SubmittedBatch};
+use crate::aof::writer::{AofWriter, WriteBatch, WriteResult};
+use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
+use aikv_config::Appendfsync;
+use aikv_db::propagation::{ReplOffset, ReplStream, SinkAck};
+use aikv_sys::background::Completion;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+impl Aof {
+    /// Registers a job for the open file, and returns its token and the file. The caller submits the work.
+    fn register_job(
+        &mut self,
+        kind: JobKind,
+        end_offset: ReplOffset,
+        started_ns: u64,
+        batch: Option<SubmittedBatch>,
+    ) -> (u64, Arc<AofWriter>) {
+        let file = Arc::clone(self.files.writer().expect("an incr file is open"));
+        (self.fsync.register(FsyncJob { kind, end_offset, file: Arc::clone(&file), batch, started_ns }), file)
+    }
+}
+
+impl Persistence {
+    /// Counts a client as one of the writers of the next group commit batch. `previous_write` is the offset
+    /// of the client's previous write. If that write is in the same batch, the client is not counted again.
+    #[inline]
+    pub fn count_writer(&mut self, repl_stream: &ReplStream, previous_write: ReplOffset) {
+        let Some(sink) = self.aof.sink else { return };
+        let buffer_start =
+            self.aof.fsync.submitted_offset().unwrap_or_else(|| repl_stream.written_offset(sink));
+        self.aof.queue.count_write(previous_write <= buffer_start);
+    }
+
+    /// Submits the buffer to the fsync thread, unless a job is in flight or group commit is waiting for more
+    /// writers.
+    pub(super) fn maybe_submit_batch(&mut self, ctx: &mut PersistCtx<'_>) {
+        let now_ns = ctx.clock.mono_ns();
+        let aof = &mut self.aof;
+        aof.queue.update_batch_delay(aof.fsync.is_idle(), now_ns);
+        if aof.fsync.is_idle() && !aof.queue.is_delaying_batch() {
+            self.submit_batch(ctx);
+        }
+    }
+
+    pub(super) fn submit_batch(&mut self, ctx: &mut PersistCtx<'_>) {
+        let delay = Duration::from_micros(ctx.config.debug.aof_flush_sleep_us);
+        let aof = &mut self.aof;
+        let Some(file) = aof.files.writer().cloned() else { return };
+        let buffer = aof.queue.take_batch();
+        let bytes = buffer.len();
+        let shared =
+            Arc::new(Mutex::new(SharedBatch { batch: WriteBatch { file, buffer, delay }, outcome: None }));
+        let started_ns = ctx.clock.mono_ns();
+        let end_offset = aof.buffered_offset(ctx.repl_stream);
+        let batch = SubmittedBatch { shared: Arc::clone(&shared), bytes, writers: aof.queue.take_writers() };
+        let (token, _) = aof.register_job(JobKind::Fsync, end_offset, started_ns, Some(batch));
+        ctx.repl_stream.set_aof_write_deferred(aof.fsync.has_write_in_flight());
+        let work = move || {
+            let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            let (outcome, result) = shared.batch.write_and_fsync();
+            shared.outcome = Some(outcome);
+            result
+        };
+        ctx.background.submit_io(Box::new(work), token);
+        if ctx.background.pending_syncs() == 0 {
+            self.handle_completions(ctx);
+        }
+    }
+
+    pub(super) fn maybe_fsync(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync, suspended: bool) {
+        let now = ctx.now.mono();
+        let Some(sink) = self.aof.sink else { return };
+        let all_fsynced = ctx.repl_stream.fsynced_offset(sink) == ctx.repl_stream.written_offset(sink);
+        let aof = &mut self.aof;
+        if all_fsynced || !aof.fsync.is_idle() || aof.failure.is_some() {
+            return;
+        }
+        let due = aof.fsync.is_fsync_due(policy, now);
+        // Writes that were made while `appendfsync` was `always` still need their fsync, even if the setting
+        // has changed since.
+        if (due && !suspended) || ctx.repl_stream.needs_fsync_for_old_policy() {
+            aof.fsync.on_fsync_scheduled(now);
+            self.submit_fsync(ctx);
+        }
+    }
+
+    /// Submits an fsync of everything written so far.
+    pub(super) fn submit_fsync(&mut self, ctx: &mut PersistCtx<'_>) {
+        let Some(sink) = self.aof.sink else { return };
+        let end_offset = ctx.repl_stream.written_offset(sink);
+        self.aof.queue.take_writers();
+        let (token, file) = self.aof.register_job(JobKind::Fsync, end_offset, ctx.clock.mono_ns(), None);
+        let work = move || {
+            file.reserve_ahead();
+            file.fsync()
+        };
+        ctx.background.submit_io(Box::new(work), token);
+    }
+
+    /// Handles a job completed by the fsync thread.
+    pub(crate) fn on_aof_job_done(&mut self, ctx: &mut PersistCtx<'_>, completion: Completion) {
+        let Some(job) = self.aof.fsync.complete(completion.token) else {
+            return self.on_rewrite_job_done(ctx, completion.token, completion.result);
+        };
+        let took_ns = ctx.clock.mono_ns().saturating_sub(job.started_ns);
+        if job.kind == JobKind::Fsync {
+            self.aof.stats.fsync_durations.record(took_ns);
+        }
+        if job.batch.is_some() {
+            // Record the latency, because clients waited for this job.
+            ctx.stats.latency.record("aof-fsync-always", ctx.config, ctx.now, took_ns / 1_000_000);
+        }
+        ctx.repl_stream.set_aof_write_deferred(self.aof.fsync.has_write_in_flight());
+        let outcome = job.batch.as_ref().map(|submitted| {
+            let mut shared = submitted.shared.lock().unwrap_or_else(PoisonError::into_inner);
+            let outcome = shared.outcome.expect("a completed job has a result");
+            (outcome, std::mem::take(&mut shared.batch.buffer))
+        });
+        let current = self.aof.files.writer().is_some_and(|file| Arc::ptr_eq(file, &job.file));
+        match (completion.result, outcome) {
+            (Ok(()), _) => {
+                // If the file is broken, a successful fsync proves nothing. Only a rewrite can make the
+                // commands in that file durable.
+                if !matches!(self.aof.failure, Some(AofFailure::Broken(_))) {
+                    self.ack_aof(ctx, SinkAck::Fsynced(job.end_offset));
+                }
+                if let Some(batch) = &job.batch {
+                    let now_ns = ctx.clock.mono_ns();
+                    self.aof.queue.on_batch_fsynced(batch.writers, now_ns - job.started_ns, now_ns);
+                }
+                self.flush_aof(ctx);
+            }
+            (Err(error), Some((WriteResult::WriteFailed, unwritten))) if current && !job.file.is_broken() => {
+                self.aof.queue.put_back(unwritten);
+                self.on_aof_failure(ctx, AofFailure::Write(error));
+            }
+            // Either the fsync failed, or a write failed and cannot be retried because its file is broken or
+            // is no longer the open incr file. Only a rewrite can recover.
+            (Err(error), _) => self.on_aof_failure(ctx, AofFailure::Broken(error)),
+        }
+    }
+
+    /// Once per second, submits a job that checks that the AOF's files and its manifest are still in place.
+    /// This detects a deleted or replaced AOF even when nothing is being fsynced.
+    pub(super) fn maybe_check_aof_path(&mut self, ctx: &mut PersistCtx<'_>) {
+        let now = ctx.now.mono();
+        let due = self.aof.fsync.is_path_check_due(now);
+        if !due || !self.aof.is_open() || self.aof.failure.is_some() || !self.aof.fsync.is_idle() {
+            return;
+        }
+        self.aof.fsync.on_path_check_scheduled(now);
+        let Some(sink) = self.aof.sink else { return };
+        let synced = ctx.repl_stream.fsynced_offset(sink);
+        let (token, file) = self.aof.register_job(JobKind::PathCheck, synced, ctx.clock.mono_ns(), None);
+        // Compare the manifests only while no rewrite is running. During a rewrite, the manifest on disk can
+        // be ahead of the one in memory.
+        let is_stable = self.aof.state == AofState::On && !self.aof.rewrite.is_running();
+        let (aof_dir, manifest) = (self.aof.files.dir().clone(), self.aof.files.manifest().clone());
+        let work = move || {
+            file.check_path()?;
+            let has_lost_file = is_stable
+                && (StoredManifest::compare(&aof_dir, &manifest) != StoredManifest::Own
+                    || aof_dir.has_lost_file(&manifest));
+            if has_lost_file || file.is_replaced() {
+                let dir = aof_dir.path();
+                return Err(io::Error::other(format!("files in {} were deleted or replaced", dir.display())));
+            }
+            Ok(())
+        };
+        ctx.background.submit_io(Box::new(work), token);
+    }
+
+    pub(super) fn wait_for_aof_jobs(&mut self, ctx: &mut PersistCtx<'_>) {
+        while !self.aof.fsync.is_idle() {
+            self.wait_for_threads(ctx);
+        }
+    }
+}

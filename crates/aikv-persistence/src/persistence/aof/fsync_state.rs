@@ -1,0 +1,150 @@
+//! Tracks the AOF's unfinished jobs on the fsync thread. Also holds the timers that decide when to start new
+//! jobs.
+
+use crate::aof::writer::{AofWriter, WriteBatch, WriteResult};
+use aikv_config::Appendfsync;
+use aikv_db::propagation::ReplOffset;
+use aikv_sys::clock::MonoMs;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+/// Interval between fsyncs under `everysec`.
+const FSYNC_INTERVAL_MS: u64 = 1000;
+/// Interval between retries of a failed AOF write.
+const WRITE_RETRY_INTERVAL_MS: u64 = 1000;
+/// Interval between checks that the incr file is still at its path.
+const PATH_CHECK_INTERVAL_MS: u64 = 1000;
+
+/// The purpose of a job on the fsync thread.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobKind {
+    Fsync,
+    /// Checks that the files were not deleted or replaced. Does not touch the disk.
+    PathCheck,
+}
+
+/// An AOF job submitted to the fsync thread.
+pub(super) struct FsyncJob {
+    pub(crate) kind: JobKind,
+    /// The offset that is durable once the job succeeds.
+    pub(crate) end_offset: ReplOffset,
+    pub(crate) file: Arc<AofWriter>,
+    /// `None` for a job that only fsyncs or checks the file.
+    pub(crate) batch: Option<SubmittedBatch>,
+    /// Submission time in monotonic nanoseconds.
+    pub(crate) started_ns: u64,
+}
+
+/// The data that a job writes before it fsyncs.
+pub(super) struct SubmittedBatch {
+    pub(crate) shared: Arc<Mutex<SharedBatch>>,
+    pub(crate) bytes: usize,
+    /// Number of clients with a write in the batch.
+    pub(crate) writers: u64,
+}
+
+/// A batch shared with the fsync thread, which stores the result here.
+pub(super) struct SharedBatch {
+    pub(crate) batch: WriteBatch,
+    pub(crate) outcome: Option<WriteResult>,
+}
+
+/// The AOF's use of the fsync thread.
+#[derive(Default)]
+pub(super) struct FsyncState {
+    /// The unfinished jobs with their tokens, in the order in which they run.
+    jobs: VecDeque<(u64, FsyncJob)>,
+    last_token: u64,
+    /// The time of the last scheduled fsync, failure or write retry.
+    last_attempt: MonoMs,
+    last_path_check: MonoMs,
+    /// True if `WAITAOF` needs an fsync that the policy would not perform by itself.
+    requested: bool,
+}
+
+impl FsyncState {
+    /// Returns a token that no earlier job of the AOF or of a rewrite has used.
+    pub(super) fn new_token(&mut self) -> u64 {
+        self.last_token += 1;
+        self.last_token
+    }
+
+    /// Registers a job and returns the token under which the caller must submit its work.
+    pub(super) fn register(&mut self, job: FsyncJob) -> u64 {
+        let token = self.new_token();
+        self.jobs.push_back((token, job));
+        token
+    }
+
+    /// Removes a completed job. Returns `None` if the token belongs to a rewrite, or to a job that
+    /// `forget_jobs` has removed.
+    pub(super) fn complete(&mut self, token: u64) -> Option<FsyncJob> {
+        let index = self.jobs.iter().position(|(job_token, _)| *job_token == token)?;
+        self.jobs.remove(index).map(|(_, job)| job)
+    }
+
+    /// Forgets the unfinished jobs, so that their completions are ignored. Their offsets would be wrong once
+    /// the AOF is attached to the replication stream again.
+    pub(super) fn forget_jobs(&mut self) {
+        self.jobs.clear();
+    }
+
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    pub(super) fn fsync_count(&self) -> usize {
+        self.jobs.iter().filter(|(_, job)| job.kind == JobKind::Fsync).count()
+    }
+
+    /// Returns the end offset of the newest unfinished job.
+    #[inline]
+    pub(super) fn submitted_offset(&self) -> Option<ReplOffset> {
+        self.jobs.back().map(|(_, job)| job.end_offset)
+    }
+
+    /// Returns the total size of the unfinished batches.
+    pub(super) fn bytes_in_flight(&self) -> usize {
+        self.jobs.iter().filter_map(|(_, job)| job.batch.as_ref()).map(|batch| batch.bytes).sum()
+    }
+
+    /// Returns true while the fsync thread has a batch to write. Newer bytes must not be written until that
+    /// batch is in the file.
+    pub(super) fn has_write_in_flight(&self) -> bool {
+        self.bytes_in_flight() > 0
+    }
+
+    // ---- timers ----
+
+    pub(super) fn request_fsync(&mut self) {
+        self.requested = true;
+    }
+
+    pub(super) fn is_fsync_due(&self, policy: Appendfsync, now: MonoMs) -> bool {
+        self.requested
+            || (policy == Appendfsync::Everysec && now.ms_since(self.last_attempt) >= FSYNC_INTERVAL_MS)
+    }
+
+    pub(super) fn on_fsync_scheduled(&mut self, now: MonoMs) {
+        self.requested = false;
+        self.last_attempt = now;
+    }
+
+    pub(super) fn is_write_retry_due(&self, now: MonoMs) -> bool {
+        now.ms_since(self.last_attempt) >= WRITE_RETRY_INTERVAL_MS
+    }
+
+    /// Restarts the timer that schedules both write retries and periodic fsyncs.
+    pub(super) fn restart_retry_timer(&mut self, now: MonoMs) {
+        self.last_attempt = now;
+    }
+
+    pub(super) fn is_path_check_due(&self, now: MonoMs) -> bool {
+        now.ms_since(self.last_path_check) >= PATH_CHECK_INTERVAL_MS
+    }
+
+    pub(super) fn on_path_check_scheduled(&mut self, now: MonoMs) {
+        self.last_path_check = now;
+    }
+}

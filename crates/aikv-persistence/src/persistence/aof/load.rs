@@ -1,0 +1,433 @@
+//! Loads an AOF incrementally, file by file. RDB content is inserted directly into the keyspace, and commands
+//! are returned one at a time for the server to execute. A truncated tail is removed if `aof-load-truncated`
+//! allows it; corruption fails the load.
+
+use crate::aof::catch_up::{LoadedOffset, record_loaded_offset};
+use crate::aof::manifest::{AofFile, AofFileKind};
+use crate::aof::reader::{
+    AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
+};
+use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use crate::persistence::{PersistCtx, Persistence, StoredReplPosition};
+use crate::rdb::RdbLoadStatus;
+use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
+use aikv_db::resp::{Args, OwnedArgs};
+use aikv_sys::clock::Now;
+use aikv_sys::file;
+use aikv_sys::log;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::path::{Path, PathBuf};
+
+/// A fatal load error, as a message for the operator.
+pub type LoadFailure = String;
+
+/// An AOF file to be loaded.
+#[derive(Debug)]
+pub struct AofSource {
+    pub(crate) path: PathBuf,
+    /// File size in bytes.
+    pub(crate) length: u64,
+    /// True for the last file in the manifest.
+    pub(crate) last: bool,
+    /// True if all later files are empty. Only then can a crash explain a truncated tail in this file.
+    pub(crate) may_be_truncated: bool,
+    pub(crate) kind: AofFileKind,
+}
+
+/// An AOF load in progress.
+pub struct AofLoader {
+    remaining: VecDeque<AofSource>,
+    current: Option<OpenFile>,
+    args: OwnedArgs,
+    /// File offset of the last command read.
+    command_offset: u64,
+    in_transaction: bool,
+    /// File offset of the open transaction's `MULTI`.
+    multi_offset: u64,
+    /// The replication ID and offset reached so far. The ID is empty if unknown.
+    repl_position: StoredReplPosition,
+    /// The database selected at that offset.
+    stream_db: usize,
+    /// True if the current commands were forwarded from a primary.
+    pub forwarded: bool,
+    /// True if the next command is the `SELECT` that follows a [`ReplAnnotation`]. That `SELECT` does not
+    /// count toward the replication offset.
+    skip_next_in_offset: bool,
+    /// Number of bytes read in the open transaction. This number is added to the replication offset only
+    /// after `EXEC`.
+    transaction_bytes: u64,
+    /// Offsets found in the current file, used to build the AOF offset index.
+    offsets: Vec<LoadedOffset>,
+    /// Total size of the files already loaded.
+    done_bytes: u64,
+    /// Total size of all files.
+    pub total_bytes: u64,
+    pub started: Now,
+    /// True once a file has been opened.
+    pub opened_any: bool,
+}
+
+struct OpenFile {
+    source: AofSource,
+    content: Section,
+}
+
+/// The parser for the current section of a file.
+enum Section {
+    /// An RDB base or preamble.
+    Rdb(Box<RdbLoad>),
+    Commands(Box<AofReader<File>>),
+}
+
+/// The result of one call to [`Persistence::step_aof_load`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AofLoadStep {
+    /// A new file was opened. The caller must select database 0.
+    NewFile,
+    /// The caller must execute the command in [`AofLoader::args`].
+    Command,
+    /// The byte limit for this step was reached.
+    Yield,
+    /// All files are loaded.
+    Done,
+}
+
+impl AofLoader {
+    pub fn new(sources: Vec<AofSource>, now: Now) -> AofLoader {
+        AofLoader {
+            total_bytes: sources.iter().map(|source| source.length).sum(),
+            remaining: sources.into(),
+            current: None,
+            args: OwnedArgs::default(),
+            command_offset: 0,
+            in_transaction: false,
+            multi_offset: 0,
+            repl_position: Default::default(),
+            stream_db: 0,
+            forwarded: false,
+            skip_next_in_offset: false,
+            transaction_bytes: 0,
+            offsets: Vec::new(),
+            done_bytes: 0,
+            started: now,
+            opened_any: false,
+        }
+    }
+
+    /// Returns the number of bytes loaded so far, over all files.
+    pub fn loaded_bytes(&self) -> u64 {
+        self.done_bytes
+            + self.current.as_ref().map_or(0, |current| match &current.content {
+                Section::Rdb(rdb_load) => rdb_load.position(),
+                Section::Commands(reader) => reader.position(),
+            })
+    }
+
+    /// Returns the `used-mem` aux field of the RDB being loaded, or 0.
+    pub fn used_memory(&self) -> u64 {
+        match self.current.as_ref().map(|current| &current.content) {
+            Some(Section::Rdb(rdb_load)) => rdb_load.used_memory(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the replication ID and offset reached so far. The ID is empty if unknown.
+    pub fn repl_position(&self) -> StoredReplPosition {
+        self.repl_position.clone()
+    }
+
+    /// Returns the database selected at the replication offset reached so far.
+    pub fn stream_db(&self) -> usize {
+        self.stream_db
+    }
+
+    /// Returns the last command read.
+    pub fn args(&self) -> Args<'_> {
+        self.args.as_args()
+    }
+
+    /// Returns the file path and file offset of the last command read.
+    pub fn command_location(&self) -> (String, u64) {
+        let path = self.current.as_ref().map(|current| current.source.path.display().to_string());
+        (path.unwrap_or_default(), self.command_offset)
+    }
+
+    /// Advances the replication offset past the command just executed. `db` and `in_transaction` describe the
+    /// loading client after the command.
+    pub fn command_executed(&mut self, db: usize, in_transaction: bool) {
+        let Some(OpenFile { source, content: Section::Commands(reader) }) = &self.current else { return };
+        self.stream_db = db;
+        if std::mem::take(&mut self.skip_next_in_offset) {
+            return self.offsets.push(LoadedOffset {
+                repl_offset: self.repl_position.offset,
+                file_offset: reader.position(),
+            });
+        }
+        self.transaction_bytes += reader.position() - self.command_offset;
+        if in_transaction && !self.in_transaction {
+            self.multi_offset = self.command_offset;
+        }
+        self.in_transaction = in_transaction;
+        if !in_transaction && source.kind == AofFileKind::Incr {
+            self.repl_position.offset += std::mem::take(&mut self.transaction_bytes);
+            record_loaded_offset(&mut self.offsets, self.repl_position.offset, reader.position());
+        }
+    }
+
+    /// Switches to parsing commands once the RDB section is done. A single-file AOF has commands after its
+    /// preamble.
+    fn finish_rdb_section(&mut self) {
+        let is_done = |current: &mut OpenFile| match &current.content {
+            Section::Rdb(rdb_load) => rdb_load.is_done(),
+            Section::Commands(_) => false,
+        };
+        let Some(OpenFile { source, content: Section::Rdb(rdb_load) }) = self.current.take_if(is_done) else {
+            return;
+        };
+        let offset = rdb_load.position();
+        if offset < source.length {
+            log::info!("Reading the remaining AOF tail...");
+        }
+        let (file, buffered) = rdb_load.into_source();
+        let content =
+            Section::Commands(Box::new(AofReader::starting_at(file, buffered, offset, source.length)));
+        self.current = Some(OpenFile { source, content });
+    }
+}
+
+impl Persistence {
+    /// Continues loading. Returns when the caller has to act, or when the total number of bytes loaded from
+    /// all files reaches `until`.
+    pub fn step_aof_load(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+        loader: &mut AofLoader,
+        until: u64,
+    ) -> Result<AofLoadStep, LoadFailure> {
+        loop {
+            if loader.loaded_bytes() >= until {
+                return Ok(AofLoadStep::Yield);
+            }
+            let Some(current) = &mut loader.current else {
+                return Ok(if open_next(ctx, loader)? { AofLoadStep::NewFile } else { AofLoadStep::Done });
+            };
+            if let Section::Rdb(rdb_load) = &mut current.content {
+                self.load_rdb_section(ctx, rdb_load, &current.source, until - loader.done_bytes)?;
+                loader.repl_position = rdb_load.repl_position();
+                loader.stream_db = rdb_load.stream_db();
+                loader.finish_rdb_section();
+            } else if self.read_command(ctx, loader)? {
+                return Ok(AofLoadStep::Command);
+            }
+        }
+    }
+
+    /// Continues loading the RDB section of a file, up to the file offset `until`.
+    fn load_rdb_section(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+        rdb_load: &mut RdbLoad,
+        source: &AofSource,
+        until: u64,
+    ) -> Result<(), LoadFailure> {
+        let budget = until.saturating_sub(rdb_load.position()).max(1);
+        let path = source.path.display();
+        match rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject) {
+            Ok(RdbLoadStatus::More) => Ok(()),
+            Ok(RdbLoadStatus::Done) => {
+                self.record_load_stats(rdb_load);
+                Ok(())
+            }
+            Err(error) => {
+                log::error!("Bad file format reading the append only file {path}: RDB preamble: {error}");
+                Err(format!("Corrupted data file {path}: {error}"))
+            }
+        }
+    }
+
+    /// Reads the next command of the current file. Returns false at the end of the file.
+    fn read_command(&mut self, ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadFailure> {
+        let Some(OpenFile { source, content: Section::Commands(reader) }) = &mut loader.current else {
+            unreachable!("the current section must contain commands");
+        };
+        loop {
+            let at = reader.position();
+            match reader.read(&mut loader.args) {
+                Ok(AofItem::Command) => {
+                    loader.command_offset = at;
+                    return Ok(true);
+                }
+                Ok(AofItem::UnknownAnnotation) => {
+                    log::warn!("{}: ignoring unknown annotation at offset {at}", source.path.display())
+                }
+                Ok(AofItem::ReplPosition(ReplAnnotation { replid, offset, db })) => {
+                    // The offset index stays valid across a change of replication ID, but not across a gap in
+                    // the offsets.
+                    if loader.repl_position.offset < offset {
+                        loader.offsets.clear();
+                    }
+                    loader.offsets.retain(|loaded| loaded.repl_offset < offset);
+                    loader.skip_next_in_offset = db.is_some();
+                    match db {
+                        Some(db) => loader.stream_db = db,
+                        None => loader
+                            .offsets
+                            .push(LoadedOffset { repl_offset: offset, file_offset: reader.position() }),
+                    }
+                    loader.repl_position = StoredReplPosition { replid, offset };
+                    loader.forwarded = db.is_some();
+                    loader.transaction_bytes = 0;
+                }
+                Ok(AofItem::Timestamp(_) | AofItem::Checksum) => {}
+                Ok(AofItem::Eof) if loader.in_transaction => {
+                    let kind = AofErrorKind::UnexpectedEof;
+                    let error = AofError {
+                        valid_up_to: loader.multi_offset,
+                        detected_at: at,
+                        line: reader.line(),
+                        kind,
+                    };
+                    return self.handle_parse_error(ctx, loader, &error).map(|()| false);
+                }
+                Ok(AofItem::Eof) => {
+                    let (length, checksum) = (reader.position(), reader.checksum());
+                    loader.done_bytes += source.length;
+                    self.aof.files.record_loaded_file(
+                        source,
+                        length,
+                        checksum,
+                        std::mem::take(&mut loader.offsets),
+                    );
+                    loader.current = None;
+                    return Ok(false);
+                }
+                Err(error) => return self.handle_parse_error(ctx, loader, &error).map(|()| false),
+            }
+        }
+    }
+
+    /// Handles a parse error. If `aof-load-truncated` is set, removes a truncated tail from the last
+    /// non-empty file, together with any incomplete transaction. Every other error fails the load.
+    fn handle_parse_error(
+        &mut self,
+        ctx: &PersistCtx<'_>,
+        loader: &mut AofLoader,
+        error: &AofError,
+    ) -> Result<(), LoadFailure> {
+        let OpenFile { source, .. } = loader.current.take().expect("a file is open");
+        let in_transaction = std::mem::take(&mut loader.in_transaction);
+        let offset =
+            if in_transaction { loader.multi_offset.min(error.valid_up_to) } else { error.valid_up_to };
+        let path = source.path.display();
+        let tail = File::open(&source.path).and_then(|file| classify_tail(file, error));
+        let truncated = matches!(tail, Ok(TailState::Truncated));
+        if truncated && source.may_be_truncated && ctx.config.aof_load_truncated {
+            let (cut, whole) = (source.length - offset, offset);
+            log::warn!("!!! Warning: short read while loading the AOF file {path}!!!");
+            truncate_file(&source.path, offset)
+                .map_err(|e| format!("truncating {path} to {offset} bytes: {e}"))?;
+            log::warn!(
+                "AOF loaded anyway because aof-load-truncated is enabled: the last {cut} bytes of {path} \
+                 contained an incomplete {} and were removed; the first {whole} bytes were kept.",
+                if in_transaction { "transaction" } else { "command" }
+            );
+            loader.done_bytes += source.length;
+            let offsets = std::mem::take(&mut loader.offsets);
+            self.aof.files.record_loaded_file(&source, offset, checksum_of(&source.path).ok(), offsets);
+            return Ok(());
+        }
+        let manifest = self.aof.files.dir().manifest_path();
+        let repair =
+            format!("Make a backup of the AOF, then run aikv --check-aof --fix {}", manifest.display());
+        match error.kind {
+            AofErrorKind::Io(_) => {
+                log::error!("Unrecoverable error reading the AOF file {path}: {error}");
+            }
+            _ if truncated && !source.may_be_truncated => log::error!(
+                "Unexpected end of file reading the append only file {path}: {error}. Fatal error: the \
+                 truncated file is not the last file, so data in the middle of the AOF is missing. Restore a \
+                 backup with aikv --restore FILE."
+            ),
+            _ if truncated => log::error!(
+                "Unexpected end of file reading the append only file {path}: {error}. {repair}; or set \
+                 aof-load-truncated to yes and start again."
+            ),
+            _ => log::error!("Bad file format reading the append only file {path}: {error}. {repair}"),
+        }
+        Err(format!("Corrupted data file {path}: {error}"))
+    }
+}
+
+/// Opens the next file. Returns false if there is none.
+fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadFailure> {
+    let Some(source) = loader.remaining.pop_front() else { return Ok(false) };
+    let file = File::open(&source.path).map_err(|e| cannot_open(&source.path, &e))?;
+    file::mark_in_use(&file);
+    log::info!("Loading AOF file {} ({} bytes)", source.path.display(), source.length);
+    let verify = if ctx.config.debug.skip_checksums || !ctx.config.aof_checksum {
+        AofChecksumMode::Skip
+    } else {
+        AofChecksumMode::Verify
+    };
+    let content = if starts_with_rdb(&file).map_err(|e| cannot_open(&source.path, &e))? {
+        Section::Rdb(Box::new(RdbLoad::open(&source.path, ctx).map_err(|e| cannot_open(&source.path, &e))?))
+    } else {
+        Section::Commands(Box::new(AofReader::new(file, source.length, verify)))
+    };
+    loader.current = Some(OpenFile { source, content });
+    loader.opened_any = true;
+    Ok(true)
+}
+
+/// Returns the files to load, with their sizes. Fails with the name of any file that is missing.
+pub(crate) fn sources<'a>(
+    entries: impl Iterator<Item = &'a AofFile>,
+    file: impl Fn(&str) -> PathBuf,
+) -> Result<Vec<AofSource>, LoadFailure> {
+    let mut sources = Vec::new();
+    for entry in entries {
+        let path = file(&entry.name);
+        let length = std::fs::metadata(&path).map_err(|e| cannot_open(&path, &e))?.len();
+        sources.push(AofSource { path, length, last: false, may_be_truncated: false, kind: entry.kind });
+    }
+    if let Some(last) = sources.last_mut() {
+        last.last = true;
+    }
+    let last_nonempty = sources.iter().rposition(|source| source.length > 0).unwrap_or(0);
+    sources.iter_mut().skip(last_nonempty).for_each(|source| source.may_be_truncated = true);
+    Ok(sources)
+}
+
+fn cannot_open(path: &Path, error: &io::Error) -> LoadFailure {
+    let text = aikv_sys::util::text::io_error_text(error);
+    format!("Fatal error: can't open the append log file {} for reading: {text}", path.display())
+}
+
+/// Returns true if the file starts with an RDB signature, and rewinds the file.
+fn starts_with_rdb(mut file: &File) -> io::Result<bool> {
+    let mut head = Vec::new();
+    file.take(MAGIC_MAX_LEN as u64).read_to_end(&mut head)?;
+    file.rewind()?;
+    Ok(has_rdb_signature(&head))
+}
+
+fn truncate_file(path: &Path, length: u64) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    file::truncate(&file, length)?;
+    file::fsync(&file)
+}
+
+/// Computes the CRC-64 of an entire file.
+fn checksum_of(path: &Path) -> io::Result<u64> {
+    let mut checksum = aikv_sys::util::checksum::Crc64::new();
+    let mut source = File::open(path)?;
+    let mut chunk = vec![0; 1 << 20];
+    loop {
+        match Read::read(&mut source, &mut chunk)? {
+            0 => return Ok(checksum.value()),
+            n => checksum.update(&chunk[..n]),
+        }
+    }
+}

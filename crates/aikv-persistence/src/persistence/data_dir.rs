@@ -1,0 +1,169 @@
+//! The data directory of a running server: the locks that keep other servers away from its files, changes of
+//! `dir` and `dbfilename`, and recovery after the directory was deleted or moved.
+//!
+//! Engine `aidb` locks the whole directory. With engine `memory`, servers may share a directory as they do in
+//! Redis, so each server locks only the names of its RDB file and its AOF.
+
+use super::{AofState, PersistCtx, Persistence, aof_dir_in};
+use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
+use aikv_config::{Config, Engine, LOCK_FILE};
+use aikv_sys::file::{self, NameLock};
+use aikv_sys::util::text::io_error_text;
+use aikv_sys::{log, process};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+/// The locks that this server holds in its working directory. It is safe to request a lock that is already
+/// held.
+#[derive(Default)]
+pub struct DataLocks {
+    dir: Option<File>,
+    rdb: Option<NameLock>,
+    aof: Option<NameLock>,
+}
+
+impl DataLocks {
+    /// Locks the directory for engine `aidb`. For engine `memory`, only checks that the directory is not
+    /// locked. Returns false if another server holds the lock.
+    pub fn lock_dir(&mut self, engine: Engine) -> io::Result<bool> {
+        let path = Path::new(LOCK_FILE);
+        if engine != Engine::Aidb {
+            return Ok(!file::lock_unused(path).is_err_and(|error| error.kind() == ErrorKind::ResourceBusy));
+        }
+        if !self.dir.as_ref().is_some_and(|lock| file::is_at_path(lock, path)) {
+            self.dir = file::try_lock(path)?;
+        }
+        Ok(self.dir.is_some())
+    }
+
+    /// Locks the name of the RDB file in `dir`. Returns false if another server uses that file.
+    pub fn lock_rdb(&mut self, dir: &Path, name: &str) -> bool {
+        lock_name(&mut self.rdb, dir, name)
+    }
+
+    /// Locks the name of the AOF. The open incr file has a lock of its own, but that lock does not protect an
+    /// AOF that is still being loaded or has no manifest yet.
+    pub fn lock_aof(&mut self, config: &Config) -> Result<(), String> {
+        let aof_dir = aof_dir_in(PathBuf::new(), config);
+        let manifest = aof_dir.manifest_path();
+        if !lock_name(&mut self.aof, Path::new("."), &manifest.to_string_lossy()) {
+            let path = config.dir.join(manifest);
+            return Err(format!("{} is in use by a running server: stop it first", path.display()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn unlock_aof(&mut self) {
+        self.aof = None;
+    }
+
+    /// Takes this server's locks again after the working directory has changed. The new locks apply to the
+    /// new directory.
+    fn relock(&mut self, config: &Config) -> Result<(), String> {
+        let has_dir = self.lock_dir(config.storage_engine).map_err(|error| io_error_text(&error))?;
+        if !has_dir || (self.rdb.is_some() && !self.lock_rdb(Path::new("."), &config.dbfilename)) {
+            return Err("the directory is in use by another server".to_owned());
+        }
+        if self.aof.is_some() { self.lock_aof(config) } else { Ok(()) }
+    }
+}
+
+/// Replaces the lock in `slot`. Returns false, and keeps the old lock, if another server holds the new one.
+fn lock_name(slot: &mut Option<NameLock>, dir: &Path, name: &str) -> bool {
+    if slot.as_ref().is_some_and(|lock| lock.is_for(dir, name)) {
+        return true;
+    }
+    match NameLock::try_new(dir, name) {
+        Ok(None) => return false,
+        Ok(lock) => *slot = lock,
+        // Some file systems do not support locks.
+        Err(_) => *slot = None,
+    }
+    true
+}
+
+/// Checks that this process may create files in `dir`. A full disk is not an error here, because space may be
+/// freed later.
+pub fn check_writable(dir: &Path) -> io::Result<()> {
+    let probe = dir.join(format!("temp-{}.rdb", process::pid()));
+    match File::create(&probe).and_then(|_| fs::remove_file(&probe)) {
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
+        result => result,
+    }
+}
+
+/// Returns true if `dir` is a data directory or the output of `BACKUP`.
+pub fn has_data_files(dir: &Path, config: &Config) -> bool {
+    let aof_dir = aof_dir_in(dir.to_owned(), config);
+    let manifest = aof_dir.manifest_path();
+    let flat_manifest = dir.join(manifest.file_name().unwrap_or_default());
+    [dir.join(&config.dbfilename), aof_dir.legacy_file(), manifest, flat_manifest].iter().any(|p| p.is_file())
+}
+
+/// Returns true if `path` exists and is anything other than an RDB file.
+fn is_other_than_rdb(path: &Path) -> bool {
+    let mut head = Vec::new();
+    let read = |file: File| file.take(MAGIC_MAX_LEN as u64).read_to_end(&mut head);
+    path.exists() && !(path.is_file() && File::open(path).and_then(read).is_ok() && has_rdb_signature(&head))
+}
+
+/// Returns true if `dir` is the working directory, or if that cannot be determined.
+fn is_working_dir(dir: &Path) -> bool {
+    File::open(".").map_or(true, |current| file::is_at_path(&current, dir))
+}
+
+impl Persistence {
+    /// Applies `CONFIG SET dir` and `CONFIG SET dbfilename`. The error is the text of the reply.
+    pub fn apply_rdb_path(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        let config = ctx.config;
+        let (dir, path) = (&config.dir, config.dir.join(&config.dbfilename));
+        let failed = |error: io::Error| io_error_text(&error);
+        fs::metadata(dir).map_err(failed)?;
+        if !is_working_dir(dir) {
+            if config.storage_engine == Engine::Aidb {
+                return Err("the data directory of engine aidb cannot be changed at runtime".to_owned());
+            }
+            if config.cluster_enabled {
+                return Err("the data directory of a cluster node cannot be changed at runtime".to_owned());
+            }
+            if self.aof.state() != AofState::Off || self.aof.rewrite.is_running() {
+                return Err("the AOF would stay in the old directory. Set appendonly to no first".to_owned());
+            }
+            check_writable(dir).map_err(failed)?;
+        }
+        if is_other_than_rdb(&path) {
+            return Err(format!("{} exists and is not an RDB file", path.display()));
+        }
+        if self.locks.rdb.is_some() && !self.locks.lock_rdb(dir, &config.dbfilename) {
+            return Err(format!("{} is in use by another server", path.display()));
+        }
+        process::chdir(dir).map_err(failed)?;
+        // Schedule a save to the new path. If the operator runs CONFIG REWRITE, the next start will look for
+        // the data only at that path.
+        self.rdb.scheduled |= self.has_save_points(config) && !self.rdb.own_files.is_own(&config.dbfilename);
+        Ok(())
+    }
+
+    /// Recreates and re-enters the data directory if it was deleted or moved while the server was running.
+    /// Fails if another server has taken over the new directory.
+    pub(super) fn reenter_data_dir(&mut self, ctx: &PersistCtx<'_>) -> io::Result<()> {
+        let has_aof = self.aof.state() != AofState::Off;
+        let dir = if has_aof { self.aof.files().dir().data_dir.clone() } else { ctx.config.dir.clone() };
+        if !self.rdb.automatic || !dir.is_absolute() {
+            return Ok(());
+        }
+        let failed = |text: String| io::Error::other(format!("{}: {text}", dir.display()));
+        if !is_working_dir(&dir) {
+            log::warn!("The data directory {} was deleted or moved. Recreating it.", dir.display());
+            let entered = file::create_dirs_durably(&dir).and_then(|()| process::chdir(&dir));
+            entered.map_err(|error| failed(io_error_text(&error)))?;
+            self.must_relock = true;
+        }
+        if self.must_relock {
+            self.locks.relock(ctx.config).map_err(failed)?;
+            self.must_relock = false;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
+//! named `kept-<Unix time>`. That directory has the layout of a data directory, so `aikv --restore` accepts
+//! it. The server never deletes a `kept-<Unix time>` directory. It does delete old `kept-resync-*`
+//! directories, which the `resync_copy` module creates.
+
+use crate::aof::manifest::{AofDir, Manifest};
+use aikv_config::{Config, KEPT_DIR_PREFIX};
+use aikv_sys::{file, process};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// A directory for kept files. The directory is created when the first file is moved.
+pub struct KeptDir {
+    data_dir: PathBuf,
+    name: String,
+    path: Option<PathBuf>,
+}
+
+impl KeptDir {
+    pub fn new(data_dir: &Path, now_s: i64) -> KeptDir {
+        KeptDir::with_prefix(data_dir, KEPT_DIR_PREFIX, now_s)
+    }
+
+    pub(super) fn with_prefix(data_dir: &Path, prefix: &str, now_s: i64) -> KeptDir {
+        KeptDir { data_dir: data_dir.to_owned(), name: format!("{prefix}{now_s}"), path: None }
+    }
+
+    /// Returns `None` if no file was moved.
+    pub fn path(&self) -> Option<&Path> {
+        self.path.as_deref()
+    }
+
+    /// Moves a file into this directory. `relative` is the file's path within the data directory. Does
+    /// nothing if there is no such file.
+    pub fn keep_file(&mut self, relative: &Path) -> io::Result<()> {
+        let from = self.data_dir.join(relative);
+        if !from.is_file() {
+            return Ok(());
+        }
+        let to = self.create()?.join(relative);
+        fs::create_dir_all(file::directory_of(&to))?;
+        match file::rename_durably(&from, &to) {
+            // The AOF directory can be a mount point or a link to another disk.
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                fs::copy(&from, &to)?;
+                file::fsync(&File::open(&to)?)?;
+                file::fsync_dir(file::directory_of(&to))?;
+                file::remove(&from)
+            }
+            renamed => renamed,
+        }
+    }
+
+    /// Moves the manifest and all files of a multi-part AOF. All files are hard-linked into the new directory
+    /// before any is removed from the old one. After a crash, a manifest in either directory therefore still
+    /// has all of its files next to it.
+    pub fn keep_aof(&mut self, aof_dir: &AofDir) -> io::Result<()> {
+        let manifest = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
+        let dir = Path::new(&aof_dir.dir_name);
+        let listed = manifest.files().chain(&manifest.history).map(|entry| entry.name.clone());
+        let paths = listed.chain(aof_dir.orphans(&manifest)).map(|name| dir.join(name));
+        let (linked, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.link_file(path).is_ok());
+        self.keep_file(&dir.join(Manifest::file_name(&aof_dir.aof_name)))?;
+        linked.iter().try_for_each(|path| file::remove(&self.data_dir.join(path)))?;
+        others.iter().try_for_each(|path| self.keep_file(path))
+    }
+
+    /// Creates a durable hard link to the file at `relative`. Fails on file systems that do not support hard
+    /// links.
+    fn link_file(&mut self, relative: &Path) -> io::Result<()> {
+        let from = self.data_dir.join(relative);
+        if !from.is_file() {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        let to = self.create()?.join(relative);
+        fs::create_dir_all(file::directory_of(&to))?;
+        fs::hard_link(&from, &to)?;
+        file::fsync_dir(file::directory_of(&to))
+    }
+
+    fn create(&mut self) -> io::Result<PathBuf> {
+        let mut suffix = 0;
+        loop {
+            if let Some(path) = &self.path {
+                return Ok(path.clone());
+            }
+            let path = self.data_dir.join(match suffix {
+                0 => self.name.clone(),
+                _ => format!("{}-{suffix}", self.name),
+            });
+            match fs::create_dir(&path) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => suffix += 1,
+                created => {
+                    created.and_then(|()| file::fsync_dir(&self.data_dir))?;
+                    self.path = Some(path);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the shell command that restores `backup` into the data directory of a server with `config`.
+pub fn restore_command(config: &Config, backup: &Path) -> String {
+    let mut words = vec![shell_word(Path::new(&process::executable()))];
+    words.extend(config.config_file.as_deref().map(shell_word));
+    words.push(format!("--data-dir {}", shell_word(&config.dir)));
+    let default = Config::default();
+    for (option, value, default) in [
+        ("dbfilename", &config.dbfilename, &default.dbfilename),
+        ("appenddirname", &config.appenddirname, &default.appenddirname),
+        ("appendfilename", &config.appendfilename, &default.appendfilename),
+    ] {
+        if value != default {
+            words.push(format!("--{option} {}", shell_word(Path::new(value))));
+        }
+    }
+    words.push(format!("--restore {}", shell_word(backup)));
+    words.join(" ")
+}
+
+/// Quotes a path for a POSIX shell, if necessary.
+pub fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if text.chars().all(|c| c.is_alphanumeric() || "/._-+:".contains(c)) {
+        text.into_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}

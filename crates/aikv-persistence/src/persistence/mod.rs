@@ -1,0 +1,184 @@
+//! Persistence state and scheduling: the AOF, RDB files, backups and the background snapshot job.
+//!
+//! Each operation borrows the server state that it needs through a [`PersistCtx`]. Results that affect
+//! clients or replicas are queued as [`PersistEvent`]s, which the server handles after the call.
+//!
+//! - `aof`: appending, fsync, loading, rewriting, error handling and `CONFIG SET appendonly`.
+//! - `rdb`: `SAVE`, `BGSAVE`, save points and loading.
+//! - `child`: the background job that writes an RDB file or an AOF base, in a forked process or a thread.
+//! - `snapshot_file`: the contents of such a file.
+//! - `snapshot_thread`: running the background job in a thread.
+//! - `spool`: buffering the output of that thread for slow replicas.
+//! - `backup`: the `BACKUP` command.
+//! - `data_dir`: locks, and changes of the data directory.
+//! - `kept`: moving files aside instead of overwriting them.
+//! - `resync_copy`: keeping the data of a former primary before a full resync.
+
+pub mod aof;
+pub mod backup;
+pub mod child;
+pub mod data_dir;
+pub mod kept;
+pub mod rdb;
+mod resync_copy;
+mod snapshot_file;
+mod snapshot_thread;
+mod spool;
+
+use self::rdb::load::DuplicateKeyPolicy;
+use self::rdb::save::RdbState;
+use crate::rdb::read::RejectReason;
+use aikv_config::Config;
+use aikv_db::client_id::ClientId;
+use aikv_db::keyspace::Keyspace;
+use aikv_db::keyspace::snapshot::Barrier;
+use aikv_db::propagation::{ReplOffset, ReplStream};
+use aikv_db::search::Catalog;
+use aikv_db::stats::Stats;
+use aikv_sys::background::Background;
+use aikv_sys::clock::{Clock, Now};
+pub use aof::failure::AofFailure;
+pub use aof::open::{StartupAof, aof_dir_in};
+pub use aof::rewrite::RewriteStatus;
+pub use aof::{Aof, AofState};
+use backup::Backup;
+use child::Child;
+use data_dir::DataLocks;
+use resync_copy::PrimaryIds;
+
+/// The function libraries, as far as persistence needs them. The implementation runs Lua.
+pub trait FunctionStore {
+    /// Returns the source of every library. An RDB file stores nothing else about a library.
+    fn sources(&self) -> Vec<&[u8]>;
+
+    /// Loads a library that was accepted earlier, so no time or memory limit applies.
+    ///
+    /// # Errors
+    /// Fails if the source is invalid, or if the library exists and `duplicates` rejects that.
+    fn load_saved(&mut self, source: &[u8], duplicates: DuplicateKeyPolicy) -> Result<(), RejectReason>;
+
+    /// Deletes all libraries.
+    fn clear(&mut self);
+}
+
+/// The server state that persistence operations borrow for one call.
+pub struct PersistCtx<'a> {
+    pub keyspace: &'a mut Keyspace,
+    pub background: &'a Background,
+    /// Function libraries, which are persisted along with the keys.
+    pub functions: &'a mut dyn FunctionStore,
+    /// The search indexes, whose definitions and vector graphs are persisted too.
+    pub search: &'a mut Catalog,
+    pub repl_stream: &'a mut ReplStream,
+    pub stats: &'a mut Stats,
+    pub config: &'a Config,
+    pub clock: &'a Clock,
+    /// The server's cached reading of `clock`.
+    pub now: Now,
+    /// True while a dataset is being loaded.
+    pub loading: bool,
+    /// True inside a transaction or script, when a fork would capture a partial result.
+    pub in_execution_unit: bool,
+    /// The `oom_score_adj` that the process had before the server changed it.
+    pub oom_base: Option<i32>,
+}
+
+/// The replication ID and offset stored in an RDB file or an AOF.
+#[derive(Clone, Debug, Default)]
+pub struct StoredReplPosition {
+    /// Empty if the file has no replication ID.
+    pub replid: String,
+    pub offset: u64,
+}
+
+/// A result of a persistence operation that the server must act on.
+#[derive(Debug)]
+pub enum PersistEvent {
+    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write. A write
+    /// is unacknowledged if the client's reply is being held for an offset greater than `durable`. A write is
+    /// also unacknowledged if it ends after `written` and the client has unsent output.
+    AofFailed {
+        /// The durable offset at the time of the failure.
+        durable: ReplOffset,
+        /// The offset up to which the AOF was written to the kernel.
+        written: ReplOffset,
+    },
+    /// A requested AOF rewrite has started, has been postponed, or has failed to start.
+    RewriteStarted {
+        /// IDs of the clients blocked in `BGREWRITEAOF`.
+        clients: Vec<ClientId>,
+        /// `None` if the rewrite failed to start.
+        status: Option<RewriteStatus>,
+    },
+    /// The main thread waited until the background threads were idle. Unrelated jobs, such as lazy frees, may
+    /// have finished during that wait.
+    BackgroundJobsDone,
+    /// A `BGSAVE` child exited.
+    RdbSaved { success: bool },
+    /// The child that writes the shard's Raft snapshot exited.
+    RaftSnapshotSaved { success: bool },
+}
+
+/// The state of the AOF, RDB saving, `BACKUP` and the background snapshot job.
+#[derive(Default)]
+pub struct Persistence {
+    pub aof: Aof,
+    pub rdb: RdbState,
+    pub backup: Backup,
+    /// The running snapshot job. There is at most one.
+    pub child: Option<Child>,
+    /// If true, the child's work runs on the main thread. Simulations set this, because they run many servers
+    /// in one process. With `snapshot-method fork`, the work runs immediately. With `snapshot-method thread`,
+    /// it runs after the incremental scan of the keyspace has finished.
+    pub inline_child: bool,
+    /// The write barrier that `DEBUG SNAPSHOT` has disabled for later snapshots.
+    pub skipped_barrier: Option<Barrier>,
+    pub locks: DataLocks,
+    /// True if the data directory was recreated and `locks` still refers to the old one.
+    must_relock: bool,
+    primary_ids: PrimaryIds,
+    events: Vec<PersistEvent>,
+}
+
+impl Persistence {
+    /// Removes and returns the queued events.
+    #[inline]
+    pub fn take_events(&mut self) -> Vec<PersistEvent> {
+        std::mem::take(&mut self.events)
+    }
+
+    pub fn has_child(&self) -> bool {
+        self.child.is_some()
+    }
+
+    /// Returns true if a persistence error requires rejecting writes with `MISCONF`.
+    #[inline]
+    pub fn should_reject_writes(&self, config: &Config) -> bool {
+        self.is_stopped_by_bgsave_error(config) || self.aof.failure().is_some() || self.is_aof_missing(config)
+    }
+
+    /// Returns the `MISCONF` error for rejected writes, or `None` if there is no persistence error.
+    pub fn write_rejection(&self, config: &Config) -> Option<String> {
+        if self.is_stopped_by_bgsave_error(config) {
+            Some(self::rdb::save::MISCONF.to_owned())
+        } else if self.is_aof_missing(config) {
+            Some(aof::failure::AOF_START_FAILED.to_owned())
+        } else {
+            self.aof_error()
+        }
+    }
+
+    /// Handles the file jobs that the fsync thread has finished.
+    pub fn handle_completions(&mut self, ctx: &mut PersistCtx<'_>) {
+        for completion in ctx.background.take_completions() {
+            self.on_aof_job_done(ctx, completion);
+        }
+    }
+
+    /// Blocks until the background threads are idle, then handles their results.
+    fn wait_for_threads(&mut self, ctx: &mut PersistCtx<'_>) {
+        ctx.background.wait_idle();
+        self.handle_completions(ctx);
+        self.events.push(PersistEvent::BackgroundJobsDone);
+    }
+}

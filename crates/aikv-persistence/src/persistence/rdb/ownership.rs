@@ -1,0 +1,236 @@
+//! Distinguishes the server's own RDB file from a *foreign* one, such as a backup that an operator copied
+//! into the data directory. A file is the server's own if this process loaded or wrote exactly that content.
+//! A save moves a foreign file aside instead of replacing it.
+//!
+//! The server recognizes its own files by their fingerprints. A server that starts from its AOF does not load
+//! the RDB file, but must still recognize that file. A list of the fingerprints is therefore also stored next
+//! to the AOF manifest. That list identifies the RDB files that the AOF supersedes.
+
+use crate::persistence::child::ChildKind;
+use crate::persistence::kept::KeptDir;
+use crate::persistence::{AofState, PersistCtx, Persistence};
+use aikv_config::Engine;
+use aikv_sys::util::text::io_error_text;
+use aikv_sys::{file, log};
+use std::fs::{self, File};
+use std::io;
+use std::num::NonZeroU64;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Number of bytes that a fingerprint covers at each end of the file.
+const SAMPLE_BYTES: u64 = 4096;
+
+/// A hash of an RDB file's length, its header (which has the creation time) and its end (which has the
+/// checksum of the whole file). Unlike an inode number, the fingerprint stays the same when the data
+/// directory is copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fingerprint(pub NonZeroU64);
+
+impl Fingerprint {
+    pub(crate) fn of(path: &Path) -> io::Result<Fingerprint> {
+        let file = File::open(path)?;
+        let length = file.metadata()?.len();
+        let mut sample = vec![0; length.min(SAMPLE_BYTES) as usize];
+        let mut hash = length;
+        for offset in [0, length - sample.len() as u64] {
+            file.read_exact_at(&mut sample, offset)?;
+            hash = xxh3_64_with_seed(&sample, hash);
+        }
+        Ok(Fingerprint(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MIN)))
+    }
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct OwnFile {
+    /// The file name, escaped to fit on one line.
+    name: String,
+    fingerprint: Fingerprint,
+}
+
+impl OwnFile {
+    fn new(name: &str, fingerprint: Fingerprint) -> OwnFile {
+        OwnFile { name: name.escape_debug().to_string(), fingerprint }
+    }
+
+    fn parse(line: &str) -> Option<OwnFile> {
+        let (hash, name) = line.split_once(' ')?;
+        let fingerprint = Fingerprint(NonZeroU64::new(u64::from_str_radix(hash, 16).ok()?)?);
+        Some(OwnFile { name: name.to_owned(), fingerprint })
+    }
+}
+
+/// The RDB files that the server may replace. There are several only after `CONFIG SET dbfilename`.
+#[derive(Clone, Default)]
+pub struct OwnRdbFiles {
+    files: Vec<OwnFile>,
+}
+
+impl OwnRdbFiles {
+    /// Reads the list that was stored with an AOF. Without a readable list, every RDB file is foreign.
+    pub fn load(path: &Path) -> OwnRdbFiles {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        OwnRdbFiles { files: text.lines().filter_map(OwnFile::parse).collect() }
+    }
+
+    /// Stores the list, unless it is unchanged or the AOF directory is gone.
+    fn store(&self, path: &Path) -> io::Result<()> {
+        let line = |file: &OwnFile| format!("{:016x} {}\n", file.fingerprint.0, file.name);
+        let text: String = self.files.iter().map(line).collect();
+        if !file::directory_of(path).is_dir() || fs::read_to_string(path).is_ok_and(|old| old == text) {
+            return Ok(());
+        }
+        file::write_atomically(path, text.as_bytes())
+    }
+
+    /// Returns true if the file `name` in the working directory exists and is the server's own.
+    pub fn is_own(&self, name: &str) -> bool {
+        self.is_own_at(Path::new(name), name)
+    }
+
+    fn is_own_at(&self, path: &Path, name: &str) -> bool {
+        let is_listed = |found| self.files.contains(&OwnFile::new(name, found));
+        path.is_file() && Fingerprint::of(path).is_ok_and(is_listed)
+    }
+
+    /// Returns true if the file `name` in the working directory has content that the server did not load or
+    /// write.
+    pub fn is_foreign(&self, name: &str) -> bool {
+        self.is_foreign_at(Path::new(name), name)
+    }
+
+    fn is_foreign_at(&self, path: &Path, name: &str) -> bool {
+        fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) && !self.is_own_at(path, name)
+    }
+
+    /// Makes `fingerprint` the only version of the file `name` that counts as the server's own. From now on,
+    /// an earlier version of the file counts as foreign, like any other backup.
+    fn set(&mut self, name: &str, fingerprint: Fingerprint) {
+        let new = OwnFile::new(name, fingerprint);
+        self.files.retain(|file| file.name != new.name);
+        self.files.push(new);
+    }
+
+    /// Records the file `name` as the server's own. Called when the server loads either that file or an AOF
+    /// that supersedes the file.
+    pub fn adopt(&mut self, name: &str) {
+        if let Ok(fingerprint) = Fingerprint::of(Path::new(name)) {
+            self.set(name, fingerprint);
+        }
+    }
+}
+
+/// Everything that a child or the main thread needs to put a new RDB file in place.
+pub(super) struct RdbInstaller {
+    /// The data directory at the start of the save. `CONFIG SET dir` may change it while a thread saves.
+    dir: PathBuf,
+    name: String,
+    own_files: OwnRdbFiles,
+    /// The path at which the list of own files is stored. `None` if no AOF supersedes the new file.
+    list_path: Option<PathBuf>,
+    kept: KeptDir,
+}
+
+impl RdbInstaller {
+    /// Renames the complete file `temp` to `dbfilename`. A foreign file of that name is moved aside first.
+    pub(super) fn install(mut self, temp: &Path, fingerprint: Fingerprint) -> io::Result<()> {
+        let target = self.dir.join(&self.name);
+        if self.own_files.is_foreign_at(&target, &self.name) {
+            self.kept.keep_file(Path::new(&self.name))?;
+        }
+        if let Some(kept) = self.kept.path() {
+            log::warn!(
+                "This server did not write or load {}, so the file was moved to {} before saving. To load \
+                 it, stop the server and run aikv --restore with that directory.",
+                self.name,
+                kept.display()
+            );
+        }
+        if let Some(path) = &self.list_path {
+            // List both the old and the new version of the file, because a crash around the rename can leave
+            // either one.
+            self.own_files.files.push(OwnFile::new(&self.name, fingerprint));
+            self.own_files.store(path)?;
+        }
+        file::rename_durably(temp, &target)
+    }
+}
+
+impl Persistence {
+    pub(super) fn rdb_installer(&self, ctx: &PersistCtx<'_>) -> RdbInstaller {
+        let dir = std::env::current_dir().unwrap_or_default();
+        RdbInstaller {
+            name: ctx.config.dbfilename.clone(),
+            own_files: self.rdb.own_files.clone(),
+            list_path: self.rdb_list_path(ctx).map(|path| dir.join(path)),
+            kept: KeptDir::new(&dir, ctx.now.wall_ms / 1000),
+            dir,
+        }
+    }
+
+    /// Makes the complete file `temp` the server's RDB file. Stops any running `BGSAVE`, which would
+    /// otherwise later replace that file with older data.
+    pub fn install_rdb(&mut self, ctx: &PersistCtx<'_>, temp: &Path) -> io::Result<()> {
+        let fingerprint = Fingerprint::of(temp)?;
+        if self.is_saving_rdb() {
+            self.kill_child_now();
+        }
+        let installed = self.rdb_installer(ctx).install(temp, fingerprint);
+        self.adopt_if_installed(&ctx.config.dbfilename, fingerprint);
+        self.store_own_rdb_files(ctx);
+        installed
+    }
+
+    pub(super) fn is_saving_rdb(&self) -> bool {
+        self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb)
+    }
+
+    /// Records the file `name` as the server's own if it has this fingerprint. Even a save that failed or was
+    /// killed may have renamed its temporary file to `name`.
+    pub(crate) fn adopt_if_installed(&mut self, name: &str, fingerprint: Fingerprint) {
+        if Fingerprint::of(Path::new(name)).is_ok_and(|found| found == fingerprint) {
+            self.rdb.own_files.set(name, fingerprint);
+        }
+    }
+
+    /// Stores the list of own files with the AOF. A failure is only logged: its worst result is that the next
+    /// start treats the RDB file as foreign.
+    pub fn store_own_rdb_files(&self, ctx: &PersistCtx<'_>) {
+        // Do not overwrite the stored list during a BGSAVE. The child adds its RDB file to the stored list,
+        // but the list in memory gets that entry only when the child exits. Storing the in-memory list now
+        // would remove the entry from disk.
+        if let Some(path) = self.rdb_list_path(ctx)
+            && !(self.is_saving_rdb() && path.exists())
+            && let Err(error) = self.store_rdb_list(&path)
+        {
+            log::warn!("Failed to write {}: {}", path.display(), io_error_text(&error));
+        }
+    }
+
+    fn store_rdb_list(&self, path: &Path) -> io::Result<()> {
+        // Take the lock, because a snapshot thread may be storing the list under the same temporary name.
+        let _child_files = self.lock_child_files();
+        self.rdb.own_files.store(path)
+    }
+
+    /// Makes a cluster node store the list of own files at `path` from now on. A cluster node never loads its
+    /// RDB file, so only the stored list can identify that file as the node's own. Without the list, the node
+    /// would move the file aside after every restart.
+    pub fn store_rdb_list_at(&mut self, path: PathBuf) {
+        self.rdb.own_files.files.extend(OwnRdbFiles::load(&path).files);
+        self.rdb.node_list_path = Some(path);
+    }
+
+    /// Returns where the list of own files is stored. A cluster node uses the path that was passed to
+    /// `store_rdb_list_at`, and other servers use the AOF directory. A list in the AOF directory declares
+    /// that the AOF is at least as new as the listed RDB files. This function therefore returns `None` while
+    /// the AOF on disk may be older than a new RDB file. The engine `aidb` is an exception. Its AOF can be
+    /// older than the RDB file only during a full resync, and a replica can safely restart from either file.
+    fn rdb_list_path(&self, ctx: &PersistCtx<'_>) -> Option<PathBuf> {
+        let is_current = self.aof.state() == AofState::On || ctx.config.storage_engine == Engine::Aidb;
+        let in_aof_dir =
+            (ctx.config.appendonly && is_current).then(|| self.aof.files().dir().rdb_list_path());
+        self.rdb.node_list_path.clone().or(in_aof_dir)
+    }
+}

@@ -1,0 +1,117 @@
+//! `DUMP` and `RESTORE` payloads: an RDB-encoded value followed by a footer. The footer holds the RDB version
+//! (`u16`) and a CRC-64 of the value and the version. Both numbers are little-endian.
+
+use super::decode::PartialValue;
+use super::encode::{rdb_type_for, write_value};
+use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode};
+use super::input::RdbInput;
+use super::output::{Compression, RdbOutput};
+use super::{RdbError, RdbErrorKind};
+use aikv_db::value::hash::HashView;
+use aikv_db::value::{EncodingLimits, Entry, NewKey, is_empty};
+use aikv_sys::util::checksum::crc64;
+
+/// Size of the version and the checksum, in bytes.
+const FOOTER_BYTES: usize = 10;
+/// Whether the checksum of a `DUMP` payload is verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PayloadChecksum {
+    Verify,
+    /// Set by `DEBUG SET-SKIP-CHECKSUM-VALIDATION`.
+    Skip,
+}
+
+/// Serializes an entry's value, using the lowest RDB version that can represent it.
+pub fn dump(entry: &Entry, compression: Compression) -> Vec<u8> {
+    let mut out = RdbOutput::new(Vec::new(), compression);
+    let rdb_type = rdb_type_for(entry, VERSION_DEFAULT);
+    out.byte(rdb_type);
+    write_value(&mut out, entry, rdb_type);
+    finish_payload(out, rdb_type)
+}
+
+/// Serializes a hash without the TTLs of its fields, for a server that encodes field TTLs differently.
+pub fn dump_without_field_ttls(hash: HashView<'_>) -> Vec<u8> {
+    let mut out = RdbOutput::new(Vec::new(), Compression::from_enabled(false));
+    out.byte(kind::HASH);
+    out.length(hash.len() as u64);
+    for item in hash.iter() {
+        out.value(item.field);
+        out.value(item.value);
+    }
+    finish_payload(out, kind::HASH)
+}
+
+fn finish_payload(mut out: RdbOutput<Vec<u8>>, rdb_type: u8) -> Vec<u8> {
+    out.bytes(&kind::min_version(rdb_type).to_le_bytes());
+    let (mut payload, checksum) = out.finish().expect("writing to a Vec cannot fail");
+    payload.extend_from_slice(&checksum.value().to_le_bytes());
+    payload
+}
+
+/// Serializes the source code of function libraries for `FUNCTION DUMP`.
+pub fn dump_libraries(sources: &[&[u8]], compression: Compression) -> Vec<u8> {
+    let mut out = RdbOutput::new(Vec::new(), compression);
+    for source in sources {
+        out.byte(opcode::FUNCTION);
+        out.string(source);
+    }
+    out.bytes(&VERSION_DEFAULT.to_le_bytes());
+    let (mut payload, checksum) = out.finish().expect("writing to a Vec cannot fail");
+    payload.extend_from_slice(&checksum.value().to_le_bytes());
+    payload
+}
+
+/// Extracts the library sources from a `FUNCTION DUMP` payload that has passed [`verify`].
+pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
+    let mut input = RdbInput::from_payload(&payload[..payload.len().saturating_sub(FOOTER_BYTES)]);
+    let mut sources = Vec::new();
+    while !input.is_at_end()? {
+        match input.byte()? {
+            opcode::FUNCTION => sources.push(input.string()?.bytes().into_owned()),
+            opcode::FUNCTION_PRE_GA => {
+                return Err(
+                    input.error(RdbErrorKind::Rejected("Pre-GA function format not supported".to_owned()))
+                );
+            }
+            _ => return Err(input.error(RdbErrorKind::Rejected("given type is not a function".to_owned()))),
+        }
+    }
+    Ok(sources)
+}
+
+/// Returns true if a payload has a supported version and a matching checksum. Redis: `verifyDumpPayload`.
+pub fn verify(payload: &[u8], checksum: PayloadChecksum) -> bool {
+    let Some((body, sum)) = payload.split_last_chunk::<8>() else { return false };
+    let Some((_, version)) = body.split_last_chunk::<2>() else { return false };
+    // A newer version may contain encodings that this build cannot decode.
+    !RdbFormat::from_payload_version(u16::from_le_bytes(*version)).is_newer_than_known()
+        && (checksum == PayloadChecksum::Skip || u64::from_le_bytes(*sum) == crc64(body))
+}
+
+/// Infers the flavor of a payload from its version.
+fn flavor_of(payload: &[u8]) -> RdbFlavor {
+    let version = payload.len().checked_sub(FOOTER_BYTES).and_then(|at| payload[at..].first_chunk());
+    version.map_or(RdbFlavor::Redis, |version| {
+        RdbFormat::from_payload_version(u16::from_le_bytes(*version)).flavor
+    })
+}
+
+/// Decodes a payload that has passed [`verify`] into an entry for `key`. Returns `None` if the value is an
+/// empty collection.
+pub fn restore(
+    payload: &[u8],
+    key: &[u8],
+    expiry: Option<i64>,
+    limits: &EncodingLimits,
+) -> Result<Option<Entry>, RdbError> {
+    let mut input = RdbInput::from_payload(&payload[..payload.len().saturating_sub(FOOTER_BYTES)]);
+    let rdb_type = RdbType { number: input.byte()?, flavor: flavor_of(payload) };
+    let mut partial = PartialValue::start(&mut input, rdb_type, NewKey { key, expiry }, limits)?;
+    let complete = partial.step(&mut input, limits, u64::MAX)?;
+    debug_assert!(complete, "a step without a byte limit completes the value");
+    if !input.is_at_end()? {
+        return Err(input.corrupt("Trailing bytes after the value"));
+    }
+    Ok(Some(partial.into_entry()).filter(|entry| !is_empty(entry)))
+}

@@ -1,0 +1,150 @@
+//! Encodes values as RDB. By default, each value is written with a type from the lowest RDB version that can
+//! represent it without loss. The caller may allow a later version. Packed encodings are written verbatim.
+
+use super::format::{
+    VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, container, kind as types,
+};
+use super::output::RdbOutput;
+use aikv_collections::entry::Payload;
+use aikv_collections::listpack;
+use aikv_collections::quicklist::{Quicklist, QuicklistNode};
+use aikv_db::value::{
+    Direction, Entry, ListpackValue, ValueType, array, entry_type, hash, list, set, stream, zset,
+};
+use std::io::Write;
+
+/// Returns the RDB type to use for an entry's value, given that readers support at least `version`.
+pub(super) fn rdb_type_for(entry: &Entry, version: u16) -> u8 {
+    match entry_type(entry) {
+        ValueType::String => types::STRING,
+        ValueType::List => types::LIST_QUICKLIST_2,
+        ValueType::Set => match set::view(entry) {
+            set::SetView::Intset(_) => types::SET_INTSET,
+            set::SetView::Listpack(_) if version >= VERSION_ACTIVE_CONSUMERS => types::SET_LISTPACK,
+            set::SetView::Listpack(_) | set::SetView::Table(_) => types::SET,
+        },
+        ValueType::Zset => match zset::view(entry) {
+            zset::ZsetView::Listpack(_) => types::ZSET_LISTPACK,
+            zset::ZsetView::Skiplist(_) => types::ZSET_2,
+        },
+        ValueType::Hash => {
+            let view = hash::view(entry, i64::MIN);
+            match (view.repr(), view.next_expiry()) {
+                (hash::HashRepr::Table(_), None) => types::HASH,
+                (hash::HashRepr::Table(_), Some(_)) => types::HASH_METADATA,
+                (hash::HashRepr::ListpackEx(_), Some(_)) => types::HASH_LISTPACK_EX,
+                _ => types::HASH_LISTPACK,
+            }
+        }
+        ValueType::Stream => super::stream::rdb_type_for(stream::view(entry)),
+        ValueType::Array => types::ARRAY,
+        _ => types::MODULE_2,
+    }
+}
+
+/// Writes an entry's value as `rdb_type`, which must come from [`rdb_type_for`].
+pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry, rdb_type: u8) {
+    match entry_type(entry) {
+        ValueType::String => write_string(out, entry),
+        ValueType::List => write_list(out, list::view(entry)),
+        ValueType::Set => write_set(out, set::view(entry), rdb_type),
+        ValueType::Zset => write_zset(out, zset::view(entry)),
+        ValueType::Hash => write_hash(out, hash::view(entry, i64::MIN)),
+        ValueType::Stream => super::stream::write_stream(out, stream::view(entry), rdb_type),
+        ValueType::Array => super::array::write_array(out, array::view(entry)),
+        _ => super::module_value::write_value(out, entry),
+    }
+}
+
+fn write_string<W: Write>(out: &mut RdbOutput<W>, entry: &Entry) {
+    match entry.payload() {
+        Payload::Int(n) => out.integer(n),
+        Payload::Inline(bytes) => out.string(bytes),
+        Payload::Blob(blob) => out.string(blob.as_slice()),
+        Payload::Object(_) => unreachable!("a string is never stored as an object"),
+    }
+}
+
+fn write_list<W: Write>(out: &mut RdbOutput<W>, list: list::ListView<'_>) {
+    match list {
+        list::ListView::Listpack(bytes) => {
+            out.length(1);
+            out.length(container::PACKED);
+            out.string(bytes);
+        }
+        list::ListView::Quicklist(list) => write_quicklist(out, list),
+    }
+}
+
+fn write_quicklist<W: Write>(out: &mut RdbOutput<W>, list: &Quicklist) {
+    out.length(list.node_count() as u64);
+    for node in list.nodes() {
+        out.length(if node.is_plain() { container::PLAIN } else { container::PACKED });
+        write_node(out, node);
+    }
+}
+
+fn write_node<W: Write>(out: &mut RdbOutput<W>, node: &QuicklistNode) {
+    match node.lzf() {
+        Some((data, len)) => out.lzf(data, len),
+        None => out.string(node.contents(&mut Vec::new())),
+    }
+}
+
+fn write_set<W: Write>(out: &mut RdbOutput<W>, set: set::SetView<'_>, rdb_type: u8) {
+    match set {
+        set::SetView::Intset(bytes) => out.string(bytes),
+        set::SetView::Listpack(bytes) if rdb_type == types::SET_LISTPACK => out.string(bytes),
+        set::SetView::Listpack(_) | set::SetView::Table(_) => {
+            out.length(set.len() as u64);
+            set.iter().for_each(|member| out.value(member));
+        }
+    }
+}
+
+fn write_zset<W: Write>(out: &mut RdbOutput<W>, zset: zset::ZsetView<'_>) {
+    match zset {
+        zset::ZsetView::Listpack(bytes) => out.string(bytes),
+        zset::ZsetView::Skiplist(set) => {
+            out.length(set.len() as u64);
+            // Write in descending order, because Redis inserts fastest at the head of its skiplist.
+            for (member, score) in set.range(0..set.len(), Direction::Backward) {
+                out.string(member);
+                out.fixed64(score.to_bits());
+            }
+        }
+    }
+}
+
+fn write_hash<W: Write>(out: &mut RdbOutput<W>, hash: hash::HashView<'_>) {
+    match (hash.repr(), hash.next_expiry()) {
+        (hash::HashRepr::Listpack(bytes), _) => out.string(bytes),
+        (hash::HashRepr::Shaped(shaped), _) => out.string(&shaped.to_listpack()),
+        (hash::HashRepr::ListpackEx(bytes), Some(next)) => {
+            out.fixed64(next as u64);
+            out.string(bytes);
+        }
+        (hash::HashRepr::ListpackEx(_), None) => {
+            let pairs: Vec<ListpackValue<'_>> =
+                hash.iter().flat_map(|item| [item.field, item.value]).collect();
+            out.string(&listpack::from_values(pairs));
+        }
+        (hash::HashRepr::Table(_), next) => {
+            if let Some(next) = next {
+                out.fixed64(next as u64);
+            }
+            out.length(hash.len() as u64);
+            for item in hash.iter() {
+                if let Some(next) = next {
+                    // Store `expire time - earliest expire time + 1`. Zero means no TTL.
+                    out.length(item.expiry.map_or(0, |at| (at - next) as u64 + 1));
+                }
+                out.value(item.field);
+                out.value(item.value);
+            }
+        }
+    }
+}
+
+const _: () =
+    assert!(VERSION_DEFAULT < VERSION_ACTIVE_CONSUMERS && VERSION_ACTIVE_CONSUMERS < VERSION_FIELD_EXPIRY);

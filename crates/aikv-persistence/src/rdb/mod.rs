@@ -1,0 +1,88 @@
+//! The RDB snapshot format of Redis, and `DUMP` payloads, which encode a single value in the same way. This
+//! module writes to any `Write` and reads incrementally from any `Read`. Files, forking and scheduling are
+//! handled by `persistence`.
+//!
+//! - `format`: opcodes, type numbers and versions. `output`, `input`: lengths and strings.
+//! - `encode`, `decode`: values. `stream`: stream values. `array`: array values. `module_value`: values of
+//!   module types. `legacy`: ziplists and zipmaps. `search_data`: the definitions of search indexes.
+//! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
+//! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
+
+mod array;
+pub mod check;
+mod decode;
+pub mod dump;
+mod encode;
+pub mod format;
+mod input;
+mod legacy;
+#[cfg(test)]
+mod legacy_tests;
+mod module_value;
+mod output;
+pub mod read;
+mod search_data;
+mod stream;
+pub mod streaming_loader;
+#[cfg(test)]
+mod tests;
+pub mod write;
+
+pub use output::Compression;
+pub use read::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+pub use streaming_loader::StreamingLoader;
+pub(crate) use write::Unseekable;
+pub use write::{AccessInfoKind, RdbContent, RdbPurpose, RdbWriteOptions, VersionPolicy};
+pub use write::{SaveObserver, write};
+
+use std::borrow::Cow;
+use std::fmt;
+use std::io;
+
+/// An error in an RDB file or `DUMP` payload, with its location.
+#[derive(Debug)]
+pub struct RdbError {
+    /// Byte offset at which the error was detected.
+    pub(crate) offset: u64,
+    pub kind: RdbErrorKind,
+}
+
+/// The cause of an [`RdbError`].
+#[derive(Debug)]
+pub enum RdbErrorKind {
+    /// Reading from the source failed.
+    Io(io::Error),
+    /// The data is truncated.
+    UnexpectedEof,
+    /// The data is malformed.
+    Corrupt(Cow<'static, str>),
+    /// The data may be valid but cannot be loaded. For example, it needs an unknown module or a newer
+    /// version, or it has more databases than the server.
+    Rejected(String),
+}
+
+impl RdbErrorKind {
+    /// Returns the error for an unknown opcode, type, encoding or version.
+    fn unknown(what: &str, number: impl fmt::Display) -> RdbErrorKind {
+        RdbErrorKind::Corrupt(Cow::Owned(format!("Unknown RDB {what} {number}")))
+    }
+}
+
+impl fmt::Display for RdbErrorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RdbErrorKind::Io(error) => write!(f, "Read error: {error}"),
+            RdbErrorKind::UnexpectedEof => f.write_str("Unexpected end of the data"),
+            RdbErrorKind::Corrupt(text) => f.write_str(text),
+            RdbErrorKind::Rejected(text) => f.write_str(text),
+        }
+    }
+}
+
+impl fmt::Display for RdbError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at offset {}", self.kind, self.offset)
+    }
+}
+
+impl std::error::Error for RdbError {}

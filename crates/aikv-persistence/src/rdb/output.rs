@@ -1,0 +1,205 @@
+//! Writes RDB primitives: lengths, integers and strings. Handles buffering, LZF compression and the running
+//! checksum. The first I/O error is saved and returned by [`RdbOutput::finish`]; output after it is
+//! discarded.
+
+use super::format::{length, special};
+use aikv_collections::listpack::ListpackValue;
+use aikv_sys::util::checksum::Crc64;
+use aikv_sys::util::lzf::Compressor;
+use aikv_sys::util::num;
+use std::io::{self, Write};
+
+/// The buffer is flushed when it reaches this many bytes.
+const BUFFER_BYTES: usize = 64 << 10;
+/// Strings up to this length are not worth compressing.
+const COMPRESS_MIN: usize = 20;
+/// Minimum number of bytes that compression must save.
+const COMPRESS_GAIN_MIN: usize = 4;
+/// Maximum length of a string that can use an integer encoding.
+const INTEGER_DIGITS_MAX: usize = 11;
+
+/// String compression in RDB output, set by `rdbcompression`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    /// Compress a string with LZF if that makes the string shorter.
+    Lzf,
+    Off,
+}
+
+impl Compression {
+    /// Converts the value of `rdbcompression`.
+    pub fn from_enabled(enabled: bool) -> Compression {
+        if enabled { Compression::Lzf } else { Compression::Off }
+    }
+}
+
+/// A buffered writer of RDB primitives.
+pub(super) struct RdbOutput<W: Write> {
+    sink: W,
+    buffer: Vec<u8>,
+    checksum: Crc64,
+    written: u64,
+    error: Option<io::Error>,
+    compressor: Option<Compressor>,
+    compress_buf: Vec<u8>,
+}
+
+impl<W: Write> RdbOutput<W> {
+    pub(super) fn new(sink: W, compression: Compression) -> Self {
+        let compressor = match compression {
+            Compression::Lzf => Some(Compressor::default()),
+            Compression::Off => None,
+        };
+        let (checksum, compress_buf) = (Crc64::new(), Vec::new());
+        RdbOutput { sink, buffer: Vec::new(), checksum, written: 0, error: None, compressor, compress_buf }
+    }
+
+    /// Returns the error of a failed write to the sink. The output must not be used afterward.
+    pub(super) fn take_error(&mut self) -> Option<io::Error> {
+        self.error.take()
+    }
+
+    /// Returns the number of bytes written so far, including buffered bytes.
+    pub(super) fn position(&self) -> u64 {
+        self.written + self.buffer.len() as u64
+    }
+
+    /// Flushes the buffer and returns the sink and the checksum of all output.
+    ///
+    /// # Errors
+    /// Returns the first error from any write to the sink.
+    pub(super) fn finish(mut self) -> io::Result<(W, Crc64)> {
+        self.flush();
+        match self.error {
+            Some(error) => Err(error),
+            None => Ok((self.sink, self.checksum)),
+        }
+    }
+
+    /// Writes the buffer to the sink.
+    pub(super) fn flush(&mut self) {
+        self.checksum.update(&self.buffer);
+        self.written += self.buffer.len() as u64;
+        if self.error.is_none() {
+            self.error = self.sink.write_all(&self.buffer).err();
+        }
+        self.buffer.clear();
+    }
+
+    /// Writes raw bytes without a length prefix.
+    #[inline]
+    pub(super) fn bytes(&mut self, bytes: &[u8]) {
+        if bytes.len() >= BUFFER_BYTES {
+            // Large strings bypass the buffer to avoid a copy.
+            self.flush();
+            self.checksum.update(bytes);
+            self.written += bytes.len() as u64;
+            if self.error.is_none() {
+                self.error = self.sink.write_all(bytes).err();
+            }
+            return;
+        }
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.flush();
+        }
+    }
+
+    #[inline]
+    pub(crate) fn byte(&mut self, byte: u8) {
+        self.bytes(&[byte]);
+    }
+
+    /// Writes a little-endian `u64`, such as a time in ms or the bits of a double.
+    pub(crate) fn fixed64(&mut self, bits: u64) {
+        self.bytes(&bits.to_le_bytes());
+    }
+
+    /// Writes a length-encoded integer. Redis: `rdbSaveLen`.
+    #[inline]
+    pub(super) fn length(&mut self, n: u64) {
+        match n {
+            0..0x40 => self.byte(length::BITS_6 << 6 | n as u8),
+            0x40..0x4000 => self.bytes(&[length::BITS_14 << 6 | (n >> 8) as u8, n as u8]),
+            0x4000..0x1_0000_0000 => {
+                self.byte(length::BITS_32);
+                self.bytes(&(n as u32).to_be_bytes());
+            }
+            _ => {
+                self.byte(length::BITS_64);
+                self.bytes(&n.to_be_bytes());
+            }
+        }
+    }
+
+    /// Writes a string in its shortest encoding. Redis: `rdbSaveRawString`.
+    #[inline]
+    pub(crate) fn string(&mut self, bytes: &[u8]) {
+        if bytes.len() <= INTEGER_DIGITS_MAX
+            && let Some(n) = num::parse_i64(bytes)
+            && let Ok(n) = i32::try_from(n)
+        {
+            return self.small_integer(n);
+        }
+        if bytes.len() > COMPRESS_MIN && self.try_write_compressed(bytes) {
+            return;
+        }
+        self.length(bytes.len() as u64);
+        self.bytes(bytes);
+    }
+
+    /// Writes an integer as an RDB string.
+    pub(crate) fn integer(&mut self, n: i64) {
+        match i32::try_from(n) {
+            Ok(n) => self.small_integer(n),
+            Err(_) => {
+                let mut digits = Vec::with_capacity(20);
+                num::push_i64(&mut digits, n);
+                self.length(digits.len() as u64);
+                self.bytes(&digits);
+            }
+        }
+    }
+
+    /// Writes a listpack element as an RDB string.
+    #[inline]
+    pub(super) fn value(&mut self, value: ListpackValue<'_>) {
+        match value {
+            ListpackValue::Int(n) => self.integer(n),
+            ListpackValue::Str(bytes) => self.string(bytes),
+        }
+    }
+
+    /// Writes a string that is already LZF-compressed. `len` is its uncompressed length.
+    pub(crate) fn lzf(&mut self, data: &[u8], len: usize) {
+        self.byte(length::SPECIAL << 6 | special::LZF);
+        self.length(data.len() as u64);
+        self.length(len as u64);
+        self.bytes(data);
+    }
+
+    fn small_integer(&mut self, n: i32) {
+        let mut special = |encoding: u8, bytes: &[u8]| {
+            self.byte(length::SPECIAL << 6 | encoding);
+            self.bytes(bytes);
+        };
+        if let Ok(n) = i8::try_from(n) {
+            special(special::INT8, &n.to_le_bytes());
+        } else if let Ok(n) = i16::try_from(n) {
+            special(special::INT16, &n.to_le_bytes());
+        } else {
+            special(special::INT32, &n.to_le_bytes());
+        }
+    }
+
+    fn try_write_compressed(&mut self, bytes: &[u8]) -> bool {
+        let Some(compressor) = &mut self.compressor else { return false };
+        let mut compress_buf = std::mem::take(&mut self.compress_buf);
+        let fits = compressor.compress(bytes, bytes.len() - COMPRESS_GAIN_MIN, &mut compress_buf);
+        if fits {
+            self.lzf(&compress_buf, bytes.len());
+        }
+        self.compress_buf = compress_buf;
+        fits
+    }
+}

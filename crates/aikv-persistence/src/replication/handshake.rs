@@ -1,0 +1,276 @@
+//! A replica's handshake with its primary, as a state machine without I/O (`syncWithMaster` in Redis).
+
+use super::ID_LENGTH;
+use super::primary_link::{LinkState, PrimaryLink};
+use aikv_db::propagation::{ReplId, ReplOffset};
+use aikv_db::resp::push_request;
+use aikv_sys::log;
+
+/// The Valkey version whose RDB format AiKv understands, sent as `REPLCONF version`. Without this option,
+/// Valkey sends the Redis 7.2 format and fails if any hash field has a TTL. Redis rejects the option, which
+/// is harmless.
+pub const VALKEY_VERSION: &[u8] = b"9.0.0";
+
+/// The handshake command whose reply is expected next, in protocol order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandshakeStep {
+    Ping,
+    /// `AUTH`, sent only if `masterauth` is set.
+    Auth,
+    /// `REPLCONF listening-port`.
+    Port,
+    /// `REPLCONF ip-address`.
+    Address,
+    /// `REPLCONF capa`.
+    Capa,
+    /// `REPLCONF version`.
+    Version,
+    /// `PSYNC`, with the `FAILOVER` option during a failover.
+    Psync,
+    /// A plain `PSYNC`. Sent if the target rejects `PSYNC ... FAILOVER` because the target is already a
+    /// primary.
+    PsyncAfterFailover,
+}
+
+/// The form of a `PSYNC` request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PsyncMode {
+    Plain,
+    /// With the `FAILOVER` option, which promotes the other server.
+    Failover,
+}
+
+/// The values that a replica sends during the handshake.
+#[derive(Clone, Debug, Default)]
+pub struct HandshakeParams {
+    /// Arguments of `AUTH`; empty to skip authentication.
+    pub auth_args: Vec<Vec<u8>>,
+    /// The listening port to announce.
+    pub port: u16,
+    /// The IP address to announce. If empty, the primary uses the connection's address.
+    pub address: String,
+    /// True to promote the other server with `PSYNC ... FAILOVER`.
+    pub failover: bool,
+}
+
+/// The action that a handshake reply calls for.
+#[derive(Debug, PartialEq, Eq)]
+pub enum HandshakeEvent {
+    /// Wait for the next reply.
+    Pending,
+    /// Send these bytes to the primary.
+    Send(Vec<u8>),
+    /// The primary accepted a partial resync, optionally under a new replication ID.
+    Continue(Option<ReplId>),
+    /// An RDB transfer follows.
+    FullResync,
+    /// The handshake failed, with the message to log.
+    Failed(String),
+}
+
+impl PrimaryLink {
+    /// Starts the handshake on a new connection and returns the `PING` to send.
+    pub fn start_handshake(&mut self) -> Vec<u8> {
+        self.state = LinkState::Handshake(HandshakeStep::Ping);
+        request(&[b"PING"])
+    }
+
+    /// Advances the handshake with one reply line, without its line ending.
+    pub fn handle_reply(&mut self, line: &[u8], params: &HandshakeParams) -> HandshakeEvent {
+        let LinkState::Handshake(step) = self.state else { return HandshakeEvent::Pending };
+        if line.is_empty() {
+            // An empty line is a keepalive.
+            return HandshakeEvent::Pending;
+        }
+        let text = String::from_utf8_lossy(line).into_owned();
+        let is_error = line.starts_with(b"-");
+        let next = match step {
+            HandshakeStep::Ping => return self.handle_ping_reply(&text, params),
+            HandshakeStep::Auth if is_error => {
+                return HandshakeEvent::Failed(format!("Unable to AUTH to MASTER: {text}"));
+            }
+            HandshakeStep::Auth => HandshakeStep::Port,
+            HandshakeStep::Port if params.address.is_empty() => HandshakeStep::Capa,
+            HandshakeStep::Port => HandshakeStep::Address,
+            HandshakeStep::Address => HandshakeStep::Capa,
+            HandshakeStep::Capa => HandshakeStep::Version,
+            HandshakeStep::Version => HandshakeStep::Psync,
+            // An earlier attempt may have promoted the target, but the connection was lost before the reply
+            // arrived.
+            HandshakeStep::Psync if params.failover && text.contains("can't be sent to a master") => {
+                self.state = LinkState::Handshake(HandshakeStep::PsyncAfterFailover);
+                return HandshakeEvent::Send(self.psync_request(PsyncMode::Plain));
+            }
+            HandshakeStep::PsyncAfterFailover if !text.starts_with("+CONTINUE") => {
+                return HandshakeEvent::Failed(format!(
+                    "Failover target is a master but refused to continue: {text}"
+                ));
+            }
+            HandshakeStep::Psync | HandshakeStep::PsyncAfterFailover => {
+                return self.handle_psync_reply(&text);
+            }
+        };
+        if is_error {
+            log::info!("(Non critical) Master does not understand REPLCONF: {text}");
+        }
+        self.state = LinkState::Handshake(next);
+        if next == HandshakeStep::Psync {
+            let mode = if params.failover { PsyncMode::Failover } else { PsyncMode::Plain };
+            HandshakeEvent::Send(self.psync_request(mode))
+        } else {
+            HandshakeEvent::Pending
+        }
+    }
+
+    /// Handles the reply to `PING` and pipelines `AUTH` and all `REPLCONF` commands.
+    fn handle_ping_reply(&mut self, reply: &str, params: &HandshakeParams) -> HandshakeEvent {
+        const ACCEPTED: [&str; 4] = ["+", "-NOAUTH", "-NOPERM", "-ERR operation not permitted"];
+        if !ACCEPTED.iter().any(|prefix| reply.starts_with(prefix)) {
+            return HandshakeEvent::Failed(format!("Error reply to PING from master: '{reply}'"));
+        }
+        log::info!("Master replied to PING, replication can continue...");
+        let mut out = Vec::new();
+        if !params.auth_args.is_empty() {
+            let auth = std::iter::once(&b"AUTH"[..]).chain(params.auth_args.iter().map(Vec::as_slice));
+            push_request(&mut out, auth.collect::<Vec<_>>().into_iter());
+        }
+        out.extend(request(&[b"REPLCONF", b"listening-port", params.port.to_string().as_bytes()]));
+        if !params.address.is_empty() {
+            out.extend(request(&[b"REPLCONF", b"ip-address", params.address.as_bytes()]));
+        }
+        out.extend(request(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]));
+        out.extend(request(&[b"REPLCONF", b"version", VALKEY_VERSION]));
+        let first = if params.auth_args.is_empty() { HandshakeStep::Port } else { HandshakeStep::Auth };
+        self.state = LinkState::Handshake(first);
+        HandshakeEvent::Send(out)
+    }
+
+    fn psync_request(&self, mode: PsyncMode) -> Vec<u8> {
+        let (id, offset) = match &self.resume_from {
+            Some((id, applied)) => {
+                let offset = (applied.0 + 1).to_string();
+                log::info!("Trying a partial resynchronization (request {id}:{offset}).");
+                (id.as_str(), offset)
+            }
+            None => {
+                log::info!("Partial resynchronization not possible (no cached master)");
+                ("?", "-1".to_owned())
+            }
+        };
+        let args: &[&[u8]] = &[b"PSYNC", id.as_bytes(), offset.as_bytes(), b"FAILOVER"];
+        request(&args[..if mode == PsyncMode::Failover { 4 } else { 3 }])
+    }
+
+    fn handle_psync_reply(&mut self, reply: &str) -> HandshakeEvent {
+        let mut tokens = reply.split_whitespace();
+        match tokens.next() {
+            Some("+FULLRESYNC") => {
+                let id = tokens.next().filter(|id| id.len() == ID_LENGTH);
+                // Offsets are signed integers in the protocol.
+                let start_offset =
+                    tokens.next().and_then(|offset| u64::try_from(offset.parse::<i64>().ok()?).ok());
+                match id.zip(start_offset) {
+                    Some((id, start_offset)) => {
+                        log::info!("Full resync from master: {id}:{start_offset}");
+                        self.full_resync_point = Some((id.to_owned(), ReplOffset(start_offset)));
+                        self.state = LinkState::Receiving(Box::default());
+                        HandshakeEvent::FullResync
+                    }
+                    None => {
+                        HandshakeEvent::Failed("Master replied with wrong +FULLRESYNC syntax.".to_owned())
+                    }
+                }
+            }
+            Some("+CONTINUE") if self.resume_from.is_some() => {
+                log::info!("Successful partial resynchronization with master.");
+                HandshakeEvent::Continue(tokens.next().filter(|id| id.len() == ID_LENGTH).map(str::to_owned))
+            }
+            Some("-NOMASTERLINK" | "-LOADING" | "-MASTERDOWN") => HandshakeEvent::Failed(format!(
+                "Master is currently unable to PSYNC but should be in the future: {reply}"
+            )),
+            Some("-ERR") if reply.contains("unknown command") => HandshakeEvent::Failed(format!(
+                "Master does not support PSYNC; replication requires Redis 2.8 or later: {reply}"
+            )),
+            _ => HandshakeEvent::Failed(format!("Unexpected reply to PSYNC from master: {reply}")),
+        }
+    }
+}
+
+fn request(args: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    push_request(&mut bytes, args.iter().copied());
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use aikv_sys::clock::MonoMs;
+
+    fn link(resume_from: Option<(ReplId, ReplOffset)>) -> PrimaryLink {
+        let mut link = PrimaryLink::new(resume_from, MonoMs::default(), 0);
+        assert_eq!(link.start_handshake(), b"*1\r\n$4\r\nPING\r\n");
+        link
+    }
+
+    #[test]
+    fn handshake_with_auth_ends_in_partial_resync() {
+        let id = "a".repeat(ID_LENGTH);
+        let params =
+            HandshakeParams { auth_args: vec![b"secret".to_vec()], port: 7, ..HandshakeParams::default() };
+        let mut link = link(Some((id.clone(), ReplOffset(99))));
+        let HandshakeEvent::Send(sent) = link.handle_reply(b"-NOAUTH Authentication required.", &params)
+        else {
+            panic!()
+        };
+        assert!(sent.starts_with(b"*2\r\n$4\r\nAUTH\r\n$6\r\nsecret\r\n*3\r\n$8\r\nREPLCONF\r\n"));
+        assert_eq!(link.handle_reply(b"+OK", &params), HandshakeEvent::Pending);
+        assert_eq!(link.handle_reply(b"-ERR what port", &params), HandshakeEvent::Pending);
+        assert_eq!(link.handle_reply(b"-ERR what version", &params), HandshakeEvent::Pending);
+        let psync = format!("*3\r\n$5\r\nPSYNC\r\n$40\r\n{id}\r\n$3\r\n100\r\n");
+        assert_eq!(link.handle_reply(b"+OK", &params), HandshakeEvent::Send(psync.into_bytes()));
+        assert_eq!(link.handle_reply(b"", &params), HandshakeEvent::Pending);
+        let other = "b".repeat(ID_LENGTH);
+        let reply = format!("+CONTINUE {other}");
+        assert_eq!(link.handle_reply(reply.as_bytes(), &params), HandshakeEvent::Continue(Some(other)));
+    }
+
+    #[test]
+    fn failover_accepts_already_promoted_target_only_with_continue() {
+        let id = "a".repeat(ID_LENGTH);
+        let params = HandshakeParams { failover: true, ..HandshakeParams::default() };
+        let plain_psync = format!("*3\r\n$5\r\nPSYNC\r\n$40\r\n{id}\r\n$3\r\n100\r\n").into_bytes();
+        let is_accepted = |reply: &str| {
+            let mut link = link(Some((id.clone(), ReplOffset(99))));
+            ["+PONG", "+OK", "+OK", "+OK"]
+                .iter()
+                .for_each(|reply| drop(link.handle_reply(reply.as_bytes(), &params)));
+            let rejection = b"-ERR PSYNC FAILOVER can't be sent to a master.";
+            assert_eq!(link.handle_reply(rejection, &params), HandshakeEvent::Send(plain_psync.clone()));
+            matches!(link.handle_reply(reply.as_bytes(), &params), HandshakeEvent::Continue(_))
+        };
+        assert!(is_accepted("+CONTINUE"));
+        // A full resync would replace this server's data with a different history. Abort the failover
+        // instead, which makes this server a primary again: two primaries are better than none.
+        assert!(!is_accepted(&format!("+FULLRESYNC {id} 5")));
+    }
+
+    #[test]
+    fn invalid_replies_fail_handshake() {
+        let params = HandshakeParams::default();
+        for (replies, expected) in [
+            (&["-ERR no"][..], "Error reply to PING"),
+            (&["+PONG", "+OK", "+OK", "+OK", "+FULLRESYNC short 5"], "wrong +FULLRESYNC"),
+            (&["+PONG", "+OK", "+OK", "+OK", "+FULLRESYNC"], "wrong +FULLRESYNC"),
+            (&["+PONG", "+OK", "+OK", "+OK", "+CONTINUE"], "Unexpected reply"),
+            (&["+PONG", "+OK", "+OK", "+OK", "$12"], "Unexpected reply"),
+            (&["+PONG", "+OK", "+OK", "+OK", "-LOADING wait"], "currently unable"),
+            (&["+PONG", "+OK", "+OK", "+OK", "-ERR unknown command 'PSYNC'"], "does not support PSYNC"),
+        ] {
+            let mut link = link(None);
+            let last = replies.iter().map(|reply| link.handle_reply(reply.as_bytes(), &params)).last();
+            let Some(HandshakeEvent::Failed(reason)) = last else { panic!("{replies:?}: {last:?}") };
+            assert!(reason.contains(expected), "{reason}");
+        }
+    }
+}

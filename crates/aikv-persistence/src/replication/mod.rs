@@ -1,0 +1,78 @@
+//! State of Redis-style (`PSYNC`) replication: this server's replicas, its link to a primary, and a
+//! `FAILOVER` in progress. `server::replication` connects this state to clients and the keyspace.
+//!
+//! The offset in a `PSYNC` request is one-based: it identifies the first missing byte, so it is one more than
+//! the replica's [`ReplOffset`].
+//!
+//! - `replicas` and `rdb_pipe`: the primary's side.
+//! - `primary_link`, `handshake` and `rdb_receiver`: the replica's side.
+//! - `failover`: the `FAILOVER` command.
+
+pub mod failover;
+pub mod handshake;
+pub mod primary_link;
+pub mod rdb_pipe;
+pub mod rdb_receiver;
+pub mod replicas;
+
+use aikv_db::propagation::ReplOffset;
+use aikv_sys::clock::MonoMs;
+pub use failover::Failover;
+pub use primary_link::PrimaryLink;
+use rdb_pipe::RdbPipe;
+use replicas::Replicas;
+use std::collections::BTreeSet;
+
+/// Length of a replication ID, and of the EOF mark that ends a diskless RDB transfer.
+pub const ID_LENGTH: usize = 40;
+
+/// Replication counters for `INFO stats`. `CONFIG RESETSTAT` clears them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReplStats {
+    /// Full resyncs served.
+    pub sync_full: u64,
+    /// Partial resyncs accepted.
+    pub sync_partial_ok: u64,
+    /// Requests for a partial resync that could not be served.
+    pub sync_partial_err: u64,
+    /// Bytes received from the primary.
+    pub input_bytes: u64,
+    /// Bytes sent to replicas.
+    pub output_bytes: u64,
+}
+
+/// The replication state of a server, which can be a replica and have replicas at the same time.
+#[derive(Default)]
+pub struct Replication {
+    pub replicas: Replicas,
+    /// The diskless RDB transfer in progress.
+    pub rdb_pipe: Option<RdbPipe>,
+    /// The link to the primary; `None` if this server is a primary.
+    pub link: Option<PrimaryLink>,
+    /// The `FAILOVER` in progress.
+    pub failover: Option<Failover>,
+    pub stats: ReplStats,
+    /// Keys with a TTL that clients wrote to this writable replica, as (expire time, database, key). The
+    /// primary will never delete them, so the replica must (`slaveKeysWithExpire` in Redis).
+    pub local_expires: BTreeSet<(i64, usize, Box<[u8]>)>,
+    /// True if clients wrote to this server while it was a replica. Those writes are not in the AOF.
+    pub has_local_writes: bool,
+    /// True if `REPLCONF GETACK` should be sent to the replicas.
+    pub getack_pending: bool,
+    /// The lowest offset from which a replica may catch up by reading the AOF. Raised when such a read fails,
+    /// so that the replica does not retry from the same offset.
+    pub min_catch_up_offset: ReplOffset,
+    /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
+    pub rdb_is_for_sync: bool,
+    /// Time at which the server last had a replica.
+    pub no_replicas_since: MonoMs,
+    /// Time of the last `PING` to the replicas.
+    pub last_ping_at: MonoMs,
+}
+
+impl Replication {
+    /// Returns true on a primary, and on a replica whose link is up.
+    pub fn is_primary_or_connected(&self) -> bool {
+        self.link.as_ref().is_none_or(PrimaryLink::is_up)
+    }
+}

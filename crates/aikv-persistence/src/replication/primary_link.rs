@@ -1,0 +1,193 @@
+//! The state of a replica's link to its primary.
+//!
+//! ```text
+//! Down -> Connecting -> Handshake -> Up                          (partial resync)
+//!                                 -> Receiving -> Loading -> Up  (full resync)
+//! ```
+//!
+//! Any failure returns to `Down`. The dataset is unchanged until the replica starts to load a new RDB.
+
+use super::handshake::HandshakeStep;
+use super::rdb_receiver::RdbReceiver;
+use aikv_db::client_id::ClientId;
+use aikv_db::propagation::{ReplId, ReplOffset};
+use aikv_sys::clock::MonoMs;
+
+/// The state of a replica's link to its primary (`repl_state` in Redis).
+pub enum LinkState {
+    /// Disconnected. Holds the time of the next attempt.
+    Down(MonoMs),
+    Connecting,
+    /// Waiting for the reply to a handshake command.
+    Handshake(HandshakeStep),
+    /// Receiving the RDB of a full resync. A diskless load also runs in this state.
+    Receiving(Box<RdbReceiver>),
+    /// Loading the received RDB file.
+    Loading,
+    /// Applying the replication stream.
+    Up,
+}
+
+/// A replica's connection to its primary, including the state that survives a reconnect.
+pub struct PrimaryLink {
+    pub(super) state: LinkState,
+    /// ID of the client that represents the connection.
+    pub client: Option<ClientId>,
+    /// Time of the last input from the primary.
+    pub last_io_at: MonoMs,
+    /// Unix time since which the link has been down; `None` while it is up.
+    down_since_s: Option<i64>,
+    /// The replication ID and offset from which to request a partial resync. `None` forces a full resync.
+    pub(super) resume_from: Option<(ReplId, ReplOffset)>,
+    /// The replication ID and offset from `+FULLRESYNC`, kept until the RDB is loaded.
+    pub(super) full_resync_point: Option<(ReplId, ReplOffset)>,
+    /// The received bytes of an incomplete transaction. These bytes are appended to this server's own
+    /// replication stream once the transaction's `EXEC` arrives.
+    pub partial_unit: Vec<u8>,
+    /// True while a local disk error keeps the replica from applying the replication stream.
+    pub stalled_on_disk: bool,
+    /// True if the primary sent `REPLCONF GETACK` and the acknowledgment is still to be sent.
+    pub ack_requested: bool,
+    /// Time of the last periodic `REPLCONF ACK` or keepalive.
+    pub last_ack_at: MonoMs,
+    /// Number of consecutive failures to receive, load or apply the primary's data.
+    failures: u32,
+    /// Delay between the end of this connection and the next attempt.
+    backoff_ms: u64,
+}
+
+/// Base interval between attempts to connect to the primary.
+pub const RECONNECT_INTERVAL_MS: u64 = 1000;
+
+impl PrimaryLink {
+    /// Creates a link in the `Down` state, due to connect immediately.
+    pub fn new(resume_from: Option<(ReplId, ReplOffset)>, now: MonoMs, now_s: i64) -> PrimaryLink {
+        PrimaryLink {
+            state: LinkState::Down(now),
+            client: None,
+            last_io_at: now,
+            down_since_s: Some(now_s),
+            resume_from,
+            full_resync_point: None,
+            partial_unit: Vec::new(),
+            stalled_on_disk: false,
+            ack_requested: false,
+            last_ack_at: MonoMs::default(),
+            failures: 0,
+            backoff_ms: 0,
+        }
+    }
+
+    #[inline]
+    pub fn state(&self) -> &LinkState {
+        &self.state
+    }
+
+    /// Returns the Unix time since which the link has been down, or `None` while it is up.
+    pub fn down_since_s(&self) -> Option<i64> {
+        self.down_since_s
+    }
+
+    /// Returns the point from which to request a partial resync, or `None` if a full resync is required.
+    pub fn resume_from(&self) -> Option<&(ReplId, ReplOffset)> {
+        self.resume_from.as_ref()
+    }
+
+    /// Returns the replication ID from `+FULLRESYNC`, until the RDB is loaded.
+    pub fn full_resync_id(&self) -> Option<&ReplId> {
+        self.full_resync_point.as_ref().map(|(id, _)| id)
+    }
+
+    /// Returns the RDB receiver in the `Receiving` state.
+    pub fn receiver_mut(&mut self) -> Option<&mut RdbReceiver> {
+        match &mut self.state {
+            LinkState::Receiving(receiver) => Some(receiver),
+            _ => None,
+        }
+    }
+
+    /// Enters `Connecting`, with `client` representing the new connection.
+    pub fn start_connecting(&mut self, client: ClientId, now: MonoMs) {
+        self.client = Some(client);
+        self.state = LinkState::Connecting;
+        self.last_io_at = now;
+    }
+
+    /// Enters `Loading`. Returns the RDB receiver if the link was in the `Receiving` state.
+    pub fn start_loading(&mut self) -> Option<Box<RdbReceiver>> {
+        match std::mem::replace(&mut self.state, LinkState::Loading) {
+            LinkState::Receiving(receiver) => Some(receiver),
+            _ => None,
+        }
+    }
+
+    /// Enters `Up`. A full resync uses [`PrimaryLink::finish_full_resync`] instead.
+    pub fn mark_up(&mut self) {
+        self.state = LinkState::Up;
+        self.down_since_s = None;
+    }
+
+    /// Enters `Up` after the RDB is loaded. Returns the replication ID and offset from `+FULLRESYNC`.
+    ///
+    /// # Panics
+    /// Panics if no full resync is in progress.
+    pub fn finish_full_resync(&mut self) -> (ReplId, ReplOffset) {
+        let point = self.full_resync_point.take().expect("a full resync starts with +FULLRESYNC");
+        self.mark_up();
+        self.failures = 0;
+        point
+    }
+
+    /// Enters `Down` and returns the previous state. The next attempt is due after the delay set by
+    /// [`PrimaryLink::back_off`], or immediately if no delay was set.
+    pub fn mark_down(&mut self, now: MonoMs) -> LinkState {
+        let retry_at = now.plus_ms(std::mem::take(&mut self.backoff_ms));
+        std::mem::replace(&mut self.state, LinkState::Down(retry_at))
+    }
+
+    /// Enters `Down`, with the next attempt due at `at` regardless of any backoff.
+    pub fn reconnect_at(&mut self, at: MonoMs) {
+        self.state = LinkState::Down(at);
+    }
+
+    /// Records the time at which a working link went down, and the point from which to resume.
+    pub fn record_outage(&mut self, resume_from: Option<(ReplId, ReplOffset)>, now_s: i64) {
+        self.resume_from = resume_from;
+        self.down_since_s = Some(now_s);
+    }
+
+    /// Discards the resume point, so that the next handshake asks for a full resync.
+    pub fn require_full_resync(&mut self) {
+        self.resume_from = None;
+    }
+
+    /// Delays the next connection attempt. Used after a failure that would probably recur on an immediate
+    /// retry, for example because the primary would resend the same data. The delay doubles with each
+    /// failure, up to 32 seconds.
+    pub fn back_off(&mut self) {
+        self.backoff_ms = RECONNECT_INTERVAL_MS << self.failures.min(5);
+        self.failures += 1;
+    }
+
+    /// Returns true if the replica is applying the replication stream.
+    #[inline]
+    pub fn is_up(&self) -> bool {
+        matches!(self.state, LinkState::Up)
+    }
+
+    /// Returns true during a full resync.
+    pub fn is_syncing(&self) -> bool {
+        matches!(self.state, LinkState::Receiving(_) | LinkState::Loading)
+    }
+
+    /// Returns the state as reported by `ROLE`.
+    pub fn state_name(&self) -> &'static str {
+        match self.state {
+            LinkState::Down(_) => "connect",
+            LinkState::Connecting => "connecting",
+            LinkState::Handshake(_) => "handshake",
+            LinkState::Receiving(_) | LinkState::Loading => "sync",
+            LinkState::Up => "connected",
+        }
+    }
+}

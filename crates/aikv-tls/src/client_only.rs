@@ -1,0 +1,49 @@
+//! A TLS context for tools, which only open connections and may have no certificate of their own.
+
+use super::pem::PemFile;
+use super::verify::{ServerVerifier, TrustStore};
+use super::{TlsContext, ciphers, no_ciphers_error};
+use rustls::server::ResolvesServerCertUsingSni;
+use rustls::{ClientConfig, ServerConfig};
+use std::sync::Arc;
+
+/// The paths of the PEM files of a TLS client.
+pub struct ClientFiles {
+    pub cacert: String,
+    pub cert: Option<String>,
+    pub key: Option<String>,
+}
+
+impl TlsContext {
+    /// Loads a context for outgoing connections. The context has no server certificate, so any incoming
+    /// handshake fails.
+    ///
+    /// # Errors
+    /// Returns a one-line message for the operator that names the file at fault.
+    pub fn for_client(files: &ClientFiles) -> Result<TlsContext, String> {
+        let provider = Arc::new(ciphers::provider("", "").map_err(|(_, reason)| reason)?);
+        let ca_file = PemFile { option: "CA certificate", path: &files.cacert };
+        let trust = TrustStore::new(ca_file.certificates()?, provider.signature_verification_algorithms)
+            .map_err(|(_, error)| {
+                ca_file.error(&format!("invalid certificate ({error})"), "regenerate it")
+            })?;
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
+        let builder = builder.with_safe_default_protocol_versions().map_err(|e| no_ciphers_error(&e))?;
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier(trust)));
+        let client = match (&files.cert, &files.key) {
+            (Some(cert), Some(key)) => {
+                let chain = PemFile { option: "client certificate", path: cert }.certificates()?;
+                let key = PemFile { option: "client key", path: key };
+                builder
+                    .with_client_auth_cert(chain, key.key("openssl pkey, or remove the password", "")?)
+                    .map_err(|error| key.error(&error.to_string(), "use a matching certificate and key"))?
+            }
+            _ => builder.with_no_client_auth(),
+        };
+        let builder = ServerConfig::builder_with_provider(provider);
+        let builder = builder.with_safe_default_protocol_versions().map_err(|e| no_ciphers_error(&e))?;
+        let no_certificates = Arc::new(ResolvesServerCertUsingSni::new());
+        let server = builder.with_no_client_auth().with_cert_resolver(no_certificates);
+        Ok(TlsContext { server: Arc::new(server), client: Arc::new(client) })
+    }
+}

@@ -1,0 +1,259 @@
+//! TLS support on top of rustls. [`TlsContext`] holds the certificates and settings from the `tls-*` options,
+//! and [`TlsStream`] encrypts any byte stream. Nothing is loaded or allocated unless an option enables TLS.
+//!
+//! This crate knows no socket, client or command, so that the certificate code can be audited alone.
+#![forbid(unsafe_code)]
+
+mod ciphers;
+mod client_only;
+mod expiry;
+mod pem;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod tickets;
+mod verify;
+mod x509;
+
+use aikv_config::{Config, TlsAuthClients};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+pub use client_only::ClientFiles;
+pub use expiry::{CertificateExpiry, certificate_expiries};
+use pem::PemFile;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::CertificateDer;
+use rustls::server::NoServerSessionStorage;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+pub use stream::{TlsStream, describe_error};
+use tickets::rotating_ticketer;
+use verify::{ClientVerifier, ServerVerifier, TrustStore};
+
+/// An immutable set of certificates, keys and protocol settings for both the server and the client role.
+/// Cloning is cheap. A reload creates a new context, and existing connections keep the old one.
+#[derive(Clone, Debug)]
+pub struct TlsContext {
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+}
+
+impl TlsContext {
+    /// Loads the files that the options refer to. Returns `None` if no option enables TLS.
+    ///
+    /// # Errors
+    /// Returns a one-line message for the operator that names the option at fault.
+    pub fn load(config: &Config) -> Result<Option<TlsContext>, String> {
+        if config.tls_port == 0 && !config.tls_replication && !config.tls_cluster {
+            return Ok(None);
+        }
+        let versions =
+            ciphers::versions(&config.tls_protocols).map_err(|reason| format!("tls-protocols: {reason}"))?;
+        let provider = ciphers::provider(&config.tls_ciphers, &config.tls_ciphersuites);
+        let provider = Arc::new(provider.map_err(|(option, reason)| format!("{option}: {reason}"))?);
+        let trust = load_trust_store(config, &provider)?;
+        let certified_key = load_identity(config, &provider, TlsRole::Server)?;
+        let client_key = if config.tls_client_cert_file.is_empty() || config.tls_client_key_file.is_empty() {
+            certified_key.clone()
+        } else {
+            load_identity(config, &provider, TlsRole::Client)?
+        };
+        let server = server_config(config, &provider, &versions, trust.clone(), certified_key)?;
+        let client = client_config(&provider, &versions, trust, client_key)?;
+        Ok(Some(TlsContext { server: Arc::new(server), client: Arc::new(client) }))
+    }
+}
+
+/// Identifies one version of a file. The ctime changes when either the contents or the permissions change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileVersion {
+    ctime_s: i64,
+    ctime_ns: i64,
+    inode: u64,
+}
+
+/// The version of each configured certificate or key file, or `None` if the file is missing.
+pub type FileVersions = Vec<Option<FileVersion>>;
+
+/// Reads the current versions of the configured files.
+pub fn file_versions(config: &Config) -> FileVersions {
+    let names = [
+        &config.tls_cert_file,
+        &config.tls_key_file,
+        &config.tls_client_cert_file,
+        &config.tls_client_key_file,
+        &config.tls_ca_cert_file,
+    ];
+    let version = |name: &String| {
+        let file = std::fs::metadata(name.as_str()).ok()?;
+        Some(FileVersion { ctime_s: file.ctime(), ctime_ns: file.ctime_nsec(), inode: file.ino() })
+    };
+    names.into_iter().map(version).collect()
+}
+
+/// Detects changed certificate files, for `tls-auto-reload-interval`.
+#[derive(Default)]
+pub struct CertWatcher {
+    last_check: MonoMs,
+    /// Versions of the files when they were last loaded.
+    loaded: FileVersions,
+    /// Versions seen by the previous check, so that a broken file triggers only one reload attempt.
+    last_seen: FileVersions,
+}
+
+impl CertWatcher {
+    /// Records the versions that were read just before a successful load.
+    pub fn mark_loaded(&mut self, versions: FileVersions) {
+        self.loaded = versions;
+    }
+
+    /// Returns true if the current file versions differ both from the loaded versions and from the versions
+    /// that the previous check saw. Checks at most once per `period_ms`; 0 disables checking.
+    pub fn poll_changed(&mut self, config: &Config, period_ms: u64, now: MonoMs) -> bool {
+        if period_ms == 0 || now < self.last_check.plus_ms(period_ms) {
+            return false;
+        }
+        self.last_check = now;
+        let current = file_versions(config);
+        let is_new = current != self.loaded && current != self.last_seen;
+        self.last_seen = current;
+        is_new
+    }
+}
+
+/// The role in which this server presents a certificate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TlsRole {
+    Server,
+    Client,
+}
+
+/// Loads a certificate chain and its private key, and checks that they match.
+fn load_identity(
+    config: &Config,
+    provider: &CryptoProvider,
+    role: TlsRole,
+) -> Result<Arc<CertifiedKey>, String> {
+    let (certificate, key, password_option, password) = match role {
+        TlsRole::Server => (
+            PemFile { option: "tls-cert-file", path: &config.tls_cert_file },
+            PemFile { option: "tls-key-file", path: &config.tls_key_file },
+            "tls-key-file-pass",
+            config.tls_key_file_pass.reveal(),
+        ),
+        TlsRole::Client => (
+            PemFile { option: "tls-client-cert-file", path: &config.tls_client_cert_file },
+            PemFile { option: "tls-client-key-file", path: &config.tls_client_key_file },
+            "tls-client-key-file-pass",
+            config.tls_client_key_file_pass.reveal(),
+        ),
+    };
+    if let Some(file) = [certificate, key].into_iter().find(|file| file.path.is_empty()) {
+        return Err(format!("{} is not set: TLS requires a certificate and its private key", file.option));
+    }
+    let chain = certificate.certificates()?;
+    let private = provider.key_provider.load_private_key(key.key(password_option, password)?);
+    let private = private.map_err(|_| {
+        let advice = format!(
+            "create another key and a request for its certificate, and have your CA sign new.csr: openssl \
+             genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out new.key && openssl x509 -x509toreq \
+             -copy_extensions copy -in {} -key new.key -out new.csr",
+            certificate.shell_path()
+        );
+        key.error("the key is not RSA (2048 to 4096 bits, not RSA-PSS), P-256, P-384 or Ed25519", &advice)
+    })?;
+    let Some(leaf) = x509::Certificate::parse(&chain[0]) else {
+        return Err(certificate.error("invalid certificate", "regenerate it"));
+    };
+    if private.public_key().is_some_and(|public| public.as_ref() != leaf.key) {
+        let reason = format!("key does not match the certificate in {}", certificate.path);
+        return Err(key.error(&reason, "use a matching certificate and key"));
+    }
+    if leaf.validity.compare(aikv_sys::clock::wall_seconds().unsigned_abs()).is_gt() {
+        log::warn!("{}", certificate.error("certificate has expired", "renew it"));
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, private)))
+}
+
+/// Loads the trusted certificates. Returns `None` if none are configured and no option requires them.
+fn load_trust_store(config: &Config, provider: &CryptoProvider) -> Result<Option<TrustStore>, String> {
+    let file = PemFile { option: "tls-ca-cert-file", path: &config.tls_ca_cert_file };
+    let mut certificates: Vec<CertificateDer<'static>> = Vec::new();
+    if !file.path.is_empty() {
+        certificates.extend(file.certificates()?);
+    }
+    if !config.tls_ca_cert_dir.is_empty() {
+        certificates.extend(pem::load_directory("tls-ca-cert-dir", &config.tls_ca_cert_dir)?);
+    }
+    let needed = [
+        ("tls-auth-clients", config.tls_port > 0 && config.tls_auth_clients != TlsAuthClients::No),
+        ("tls-replication", config.tls_replication),
+        ("tls-cluster", config.tls_cluster),
+    ];
+    if certificates.is_empty() {
+        return match needed.iter().find(|(_, needed)| *needed) {
+            None => Ok(None),
+            Some((option, _)) => {
+                Err(format!("{option} requires a CA certificate: set tls-ca-cert-file or tls-ca-cert-dir"))
+            }
+        };
+    }
+    let trust = TrustStore::new(certificates, provider.signature_verification_algorithms);
+    trust.map(Some).map_err(|(i, error)| {
+        file.error(&format!("certificate {} is invalid ({error})", i + 1), "remove or regenerate it")
+    })
+}
+
+fn server_config(
+    config: &Config,
+    provider: &Arc<CryptoProvider>,
+    versions: &[&'static SupportedProtocolVersion],
+    trust: Option<TrustStore>,
+    certified_key: Arc<CertifiedKey>,
+) -> Result<ServerConfig, String> {
+    let builder = ServerConfig::builder_with_provider(provider.clone());
+    let builder = builder.with_protocol_versions(versions).map_err(|error| no_ciphers_error(&error))?;
+    let builder = match trust.filter(|_| config.tls_auth_clients != TlsAuthClients::No) {
+        None => builder.with_no_client_auth(),
+        Some(trust) => {
+            let is_mandatory = config.tls_auth_clients == TlsAuthClients::Yes;
+            builder.with_client_cert_verifier(Arc::new(ClientVerifier::new(trust, provider, is_mandatory)))
+        }
+    };
+    let mut server = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
+    server.ignore_client_order = config.tls_prefer_server_ciphers;
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    // One ticket is enough for a client to resume its session.
+    server.send_tls13_tickets = 1;
+    if config.tls_session_caching && config.tls_session_cache_timeout > 0 {
+        server.ticketer =
+            rotating_ticketer(config.tls_session_cache_timeout).map_err(|error| error.to_string())?;
+    }
+    Ok(server)
+}
+
+fn client_config(
+    provider: &Arc<CryptoProvider>,
+    versions: &[&'static SupportedProtocolVersion],
+    trust: Option<TrustStore>,
+    certified_key: Arc<CertifiedKey>,
+) -> Result<ClientConfig, String> {
+    let builder = ClientConfig::builder_with_provider(provider.clone());
+    let builder = builder.with_protocol_versions(versions).map_err(|error| no_ciphers_error(&error))?;
+    let trust = match trust {
+        Some(trust) => trust,
+        // With an empty trust store, every outgoing TLS connection fails verification.
+        None => TrustStore::new(Vec::new(), provider.signature_verification_algorithms)
+            .map_err(|(_, error)| error.to_string())?,
+    };
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier(trust)));
+    let mut client = builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
+    client.resumption = rustls::client::Resumption::disabled();
+    Ok(client)
+}
+
+fn no_ciphers_error(error: &rustls::Error) -> String {
+    format!("tls-protocols, tls-ciphers and tls-ciphersuites leave no usable cipher suite ({error})")
+}

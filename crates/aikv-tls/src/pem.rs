@@ -1,0 +1,135 @@
+//! Loads certificates and private keys from PEM files. Every error is one line for the operator, in the form
+//! `option path: problem; advice`.
+
+use aikv_sys::util::text::io_error_text;
+use pkcs8::EncryptedPrivateKeyInfoRef;
+use rustls::pki_types::pem::{PemObject, SectionKind};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::path::{Path, PathBuf};
+
+/// A PEM file and the option that refers to it.
+#[derive(Clone, Copy)]
+pub(super) struct PemFile<'a> {
+    pub(crate) option: &'static str,
+    pub(crate) path: &'a str,
+}
+
+impl PemFile<'_> {
+    /// Formats an error message about this file.
+    pub(crate) fn error(&self, reason: &str, advice: &str) -> String {
+        format_error(self.option, Path::new(self.path), reason, advice)
+    }
+
+    /// Returns the absolute path in quotes, for a command that the operator can run in any directory.
+    pub(super) fn shell_path(&self) -> String {
+        let path = std::path::absolute(self.path).unwrap_or_else(|_| PathBuf::from(self.path));
+        format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
+    }
+
+    /// Formats the error for a key that is usable, but encrypted in an unsupported way.
+    fn encryption_error(&self, reason: &str) -> String {
+        let command = format!("openssl pkcs8 -topk8 -v2 aes-256-cbc -in {} -out new.key", self.shell_path());
+        self.error(reason, &format!("convert it with: {command}"))
+    }
+
+    fn read(&self) -> Result<Vec<u8>, String> {
+        read(self.option, Path::new(self.path))
+    }
+
+    /// Returns the certificates in the file. A file without certificates is an error.
+    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        match certificates(&self.read()?) {
+            Ok(found) if found.is_empty() => Err(self.error("no certificate found", CERTIFICATE_ADVICE)),
+            Ok(found) => Ok(found),
+            Err(error) => Err(self.error(&error, CERTIFICATE_ADVICE)),
+        }
+    }
+
+    /// Returns the private key in the file. `password` decrypts an encrypted PKCS#8 key. `password_option` is
+    /// the name of the option that holds the password, for error messages.
+    pub(super) fn key(
+        &self,
+        password_option: &str,
+        password: &str,
+    ) -> Result<PrivateKeyDer<'static>, String> {
+        let text = self.read()?;
+        let text = String::from_utf8_lossy(&text);
+        if text.contains("Proc-Type: 4,ENCRYPTED") {
+            return Err(self.encryption_error("key uses insecure legacy PEM encryption"));
+        }
+        if text.contains(ENCRYPTED) {
+            let error_message =
+                |reason| self.error(reason, &format!("set its password with {password_option}"));
+            if password.is_empty() {
+                return Err(error_message("key is encrypted"));
+            }
+            // Relabel the section, so that the PEM parser accepts it as an ordinary private key.
+            let sections =
+                sections(text.replace(ENCRYPTED, "PRIVATE KEY").as_bytes(), SectionKind::PrivateKey);
+            let der = sections.ok().and_then(|all| all.into_iter().next()).unwrap_or_default();
+            let key = EncryptedPrivateKeyInfoRef::try_from(der.as_slice()).ok();
+            let key = key.filter(|key| key.encryption_algorithm.pbes2().is_some());
+            let key =
+                key.ok_or_else(|| self.encryption_error("key uses an unsupported encryption scheme"))?;
+            let key = key.decrypt(password).map_err(|_| error_message("key cannot be decrypted"))?;
+            return Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()));
+        }
+        PrivateKeyDer::from_pem_slice(text.as_bytes())
+            .map_err(|_| self.error("no private key found", "use a PEM file with a PRIVATE KEY section"))
+    }
+}
+
+const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
+const CERTIFICATE_ADVICE: &str = "use a PEM file with a CERTIFICATE section";
+
+fn format_error(option: &str, path: &Path, reason: &str, advice: &str) -> String {
+    let path = std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path));
+    format!("{option} {}: {reason}; {advice}", path.display())
+}
+
+fn read(option: &str, path: &Path) -> Result<Vec<u8>, String> {
+    let advice = "check that the file exists and the server can read it";
+    std::fs::read(path).map_err(|error| format_error(option, path, &io_error_text(&error), advice))
+}
+
+/// Returns the certificates in a PEM text.
+fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    Ok(sections(text, SectionKind::Certificate)?.into_iter().map(CertificateDer::from).collect())
+}
+
+/// Returns the DER contents of all sections of one kind.
+fn sections(text: &[u8], wanted: SectionKind) -> Result<Vec<Vec<u8>>, String> {
+    let mut found = Vec::new();
+    for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(text) {
+        let (kind, der) = section.map_err(|error| format!("invalid PEM data ({error:?})"))?;
+        if kind == wanted {
+            found.push(der);
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the distinct certificates in all files of a directory. Files that are not certificates are
+/// ignored.
+pub(super) fn load_directory(
+    option: &'static str,
+    path: &str,
+) -> Result<Vec<CertificateDer<'static>>, String> {
+    let error_message = |reason: &str, advice: &str| format_error(option, Path::new(path), reason, advice);
+    let files = std::fs::read_dir(path).map_err(|error| {
+        error_message(&io_error_text(&error), "check that the server can read the directory")
+    })?;
+    let mut found: Vec<CertificateDer<'static>> = Vec::new();
+    for file in files.flatten().filter(|file| file.path().is_file()) {
+        let text = std::fs::read(file.path()).unwrap_or_default();
+        for certificate in certificates(&text).unwrap_or_default() {
+            if !found.contains(&certificate) {
+                found.push(certificate);
+            }
+        }
+    }
+    if found.is_empty() {
+        return Err(error_message("no certificate found", "add PEM certificate files to the directory"));
+    }
+    Ok(found)
+}

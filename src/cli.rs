@@ -1,0 +1,90 @@
+//! The entry point: parses the command line, runs the server or a tool, and reports its error.
+
+use crate::startup::{StartupError, config_failure, print, serve, write_ignoring_errors};
+use crate::tools::check_files::{check_aof, check_rdb};
+use crate::tools::{check_config, import, restore};
+use aikv_config::{CliAction, CommandLine, Config, LogLevel};
+use aikv_persistence::aof::check::CheckMode;
+use aikv_sys::crash::panic;
+use aikv_sys::logging as logger;
+use aikv_sys::util::text::io_error_text as plain;
+use aikv_sys::version::{AIKV_VERSION, REDIS_VERSION};
+use std::ffi::OsString;
+use std::io;
+use std::path::Path;
+use std::process::ExitCode;
+
+/// Runs the binary and returns its exit status.
+pub fn main() -> ExitCode {
+    panic::install_panic_hook();
+    match run() {
+        Ok(status) => ExitCode::from(status),
+        Err(failure) => {
+            write_ignoring_errors(&mut io::stderr(), &format!("Error: {failure}\n"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run() -> Result<u8, StartupError> {
+    let args = args_for_binary_name(std::env::args_os());
+    if import::is_requested(&args) {
+        return import::run(args).map(|()| 0);
+    }
+    let line = CommandLine::parse(args.into_iter()).map_err(|e| config_failure(&e))?;
+    let cwd = std::env::current_dir().map_err(|e| format!("current directory: {e}"))?;
+    match &line.action {
+        CliAction::Run => serve(&line, &cwd),
+        CliAction::Version => {
+            print(&format!("{}\n", version_line()));
+            Ok(0)
+        }
+        CliAction::Help(text) => {
+            print(text);
+            Ok(0)
+        }
+        CliAction::CheckConfig(path) => {
+            let line = CommandLine { config: Some(path.clone()), ..line.clone() };
+            let (config, warnings) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
+            warnings.iter().for_each(|warning| print(&format!("Warning: {warning}\n")));
+            check_config::check(config)?;
+            print(&format!("{}: configuration is valid\n", path.display()));
+            Ok(0)
+        }
+        CliAction::CheckAof { path, fix, truncate_to } => {
+            let mode = match (fix, truncate_to) {
+                (_, Some(seconds)) => CheckMode::TruncateTo(*seconds),
+                (true, None) => CheckMode::Fix,
+                (false, None) => CheckMode::ReadOnly,
+            };
+            check_aof(path, mode)
+        }
+        CliAction::CheckRdb(path) => check_rdb(path),
+        CliAction::Restore(backup) => {
+            let (config, _) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
+            let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
+            logger::init(quiet.log_options()).map_err(|e| format!("log: {}", plain(&e)))?;
+            restore::restore(config, &cwd.join(backup)).map(|()| 0)
+        }
+    }
+}
+
+/// Inserts `--check-aof` or `--check-rdb` if the binary was invoked through a link such as `aikv-check-aof`
+/// or `redis-check-rdb`.
+fn args_for_binary_name(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut args: Vec<OsString> = args.collect();
+    let name = args.first().and_then(|program| Path::new(program).file_name());
+    let name = name.unwrap_or_default().to_string_lossy().into_owned();
+    for flag in ["check-aof", "check-rdb"] {
+        if name.ends_with(flag) {
+            args.insert(1, format!("--{flag}").into());
+        }
+    }
+    args
+}
+
+/// Returns the output of `aikv --version`. Test harnesses of client libraries parse `v=X.Y.Z`.
+pub(crate) fn version_line() -> String {
+    let sha = env!("AIKV_GIT_SHA1");
+    format!("AiKv {AIKV_VERSION} (commit {sha}), compatible with Redis server v={REDIS_VERSION}")
+}

@@ -1,0 +1,202 @@
+//! Starts the server: loads the configuration, prepares the process and runs the event loop.
+
+pub(crate) mod data_dir;
+
+use crate::net::Reactor;
+use crate::server::Server;
+use crate::server::commands::config::reserved_files;
+use aikv_config::{CommandLine, Config, ConfigError, ConfigWarning, Supervised};
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
+use aikv_sys::crash::{self};
+use aikv_sys::log;
+use aikv_sys::signals::Signals;
+use aikv_sys::util::text::io_error_text as plain;
+use aikv_sys::version::AIKV_VERSION;
+use aikv_sys::{logging as logger, process};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+/// An error message for the operator that explains why startup failed.
+pub(crate) type StartupError = String;
+
+/// Formats an I/O error and appends a suggested fix, if there is one.
+pub(crate) fn error_with_hint(error: &io::Error) -> String {
+    let hint = match error.kind() {
+        ErrorKind::NotFound => ". Create it or choose another path.",
+        ErrorKind::PermissionDenied => ". Make the server's user its owner (chown) or choose another path.",
+        ErrorKind::ReadOnlyFilesystem => ". Under systemd, add the path to ReadWritePaths= in the unit.",
+        ErrorKind::AddrInUse => ". Stop the process using it (see lsof -i) or set another port.",
+        ErrorKind::StorageFull => ". Free up space on this disk.",
+        _ => "",
+    };
+    format!("{}{hint}", plain(error))
+}
+
+/// Writes `text` and ignores errors, so that a closed pipe (`aikv --help | head`) is not a failure.
+pub(crate) fn write_ignoring_errors(out: &mut dyn Write, text: &str) {
+    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+}
+
+pub(crate) fn print(text: &str) {
+    write_ignoring_errors(&mut io::stdout(), text);
+}
+
+/// Prints the error in Redis' format, because test harnesses search for that text. Returns AiKv's one-line
+/// message.
+pub(crate) fn config_failure(error: &ConfigError) -> StartupError {
+    write_ignoring_errors(&mut io::stderr(), &error.redis_report());
+    error.to_string()
+}
+
+pub(crate) fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
+    let (config, warnings) = Config::load(line, cwd).map_err(|e| config_failure(&e))?;
+    // The process title overwrites the memory of `argv`, so this must follow argument parsing.
+    process::prepare_title();
+    data_dir::enter(&config)?;
+    // Open the log file before daemonizing, so that an error still reaches the terminal.
+    logger::init(config.log_options())
+        .map_err(|e| format!("log file {}: {}", config.logfile, error_with_hint(&e)))?;
+    if config.should_daemonize() {
+        process::daemonize().map_err(|e| format!("daemonize: {e}"))?;
+    }
+    log_startup_banner(&config, &warnings);
+    let on_console = config.log_options().console;
+    let config_file =
+        line.config.clone().map(|path| cwd.join(path)).or_else(|| default_config_file(line, cwd));
+    let result = run_server(config, config_file);
+    if let Err(failure) = &result
+        && !on_console
+    {
+        // Standard error may be closed or redirected, so also write the error to the server log.
+        log::error!("{failure}");
+    }
+    result
+}
+
+/// Creates the server, runs the event loop until shutdown, and returns the exit status.
+fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, StartupError> {
+    if config.crash_log_enabled
+        && let Err(error) = crash::install_crash_handler(env!("AIKV_GIT_SHA1"))
+    {
+        log::warn!("Failed to install the crash handler: {error}");
+    }
+    adjust_open_files_limit(&mut config);
+    tune_process(&config);
+    remove_interrupted_rewrites(&config);
+    let locks = data_dir::lock_for_server(&mut config)?;
+    let signals = Signals::install().map_err(|e| format!("signals: {e}"))?;
+    let background = Background::start().map_err(|e| format!("background threads: {e}"))?;
+    let pidfile = config.pidfile.clone();
+    let supervised = config.supervised;
+    let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
+    server.persistence.locks = locks;
+    server.tune_process();
+    server.env.process.executable = process::executable();
+    server.env.process.argv0 = process::argv0();
+    server.env.process.config_file = config_file.map(|p| p.display().to_string()).unwrap_or_default();
+    let mut reactor = Reactor::new(server, signals).map_err(|e| error_with_hint(&e))?;
+    let pidfile = write_pidfile(&pidfile, reactor.server_mut().config.should_daemonize());
+    log::info!("Server initialized");
+    for address in reactor.addresses() {
+        log::info!("Starting AiKv server on {address}");
+    }
+    let transports = reactor.transports();
+    reactor.server_mut().start_with_data(move || {
+        log::info!("Ready to accept connections {transports}");
+        notify_systemd(supervised, sd_notify::NotifyState::Ready);
+    });
+    let result = reactor.run();
+    notify_systemd(supervised, sd_notify::NotifyState::Stopping);
+    if let Some(path) = pidfile
+        && let Err(error) = process::remove_pidfile(&path)
+    {
+        log::warn!("Failed to remove {}: {error}", path.display());
+    }
+    result.map(|status| status as u8)
+}
+
+/// Returns `./config.toml` if it exists and the configuration does not come from standard input.
+fn default_config_file(line: &CommandLine, cwd: &Path) -> Option<PathBuf> {
+    let path = cwd.join("config.toml");
+    (!line.stdin && path.is_file()).then_some(path)
+}
+
+fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
+    log::info!(
+        "AiKv is starting: version={AIKV_VERSION}, compatible with Redis {}, bits=64, PID: {}",
+        config.announced_version(),
+        process::pid()
+    );
+    for warning in warnings {
+        log::warn!("{warning}");
+    }
+}
+
+/// Deletes the temporary files that remain if the server was killed during CONFIG REWRITE or ACL SAVE. These
+/// files may contain passwords.
+fn remove_interrupted_rewrites(config: &Config) {
+    let paths = config.config_file.as_deref().into_iter().chain([Path::new(&config.aclfile)]);
+    for path in paths.filter_map(|path| path.canonicalize().ok()) {
+        let path_for_pid = |pid| aikv_sys::file::temp_path_for_pid(&path, pid);
+        aikv_sys::file::remove_stale_temp_files(aikv_sys::file::directory_of(&path), path_for_pid);
+    }
+}
+
+/// Raises the open file limit to fit `maxclients`, or lowers `maxclients` if that fails.
+fn adjust_open_files_limit(config: &mut Config) {
+    let wanted = u64::from(config.maxclients) * config.files_per_client() + reserved_files(config);
+    let limit = process::raise_open_files(wanted);
+    if limit < wanted {
+        let possible =
+            (limit.saturating_sub(reserved_files(config)) / config.files_per_client()).max(1) as u32;
+        log::warn!(
+            "maxclients lowered from {} to {possible} because of the open file limit. Raise the limit with \
+             'ulimit -n {wanted}' or LimitNOFILE in the unit file.",
+            config.maxclients
+        );
+        config.maxclients = possible;
+        config.mark_external("maxclients");
+    }
+}
+
+/// Applies `disable-thp` and `server-cpulist`. Failures are logged and are not fatal.
+fn tune_process(config: &Config) {
+    let warn = |option: &str, result: std::io::Result<()>| {
+        if let Err(error) = result {
+            log::warn!("{option}: {error}");
+        }
+    };
+    if config.disable_thp {
+        warn("disable-thp", process::disable_thp());
+    }
+    if !config.server_cpulist.is_empty() {
+        warn("server-cpulist", process::set_cpu_list(&config.server_cpulist));
+    }
+}
+
+/// Writes the pid file, if one is needed, and returns its path. A failure is logged and is not fatal.
+fn write_pidfile(configured: &str, daemonized: bool) -> Option<PathBuf> {
+    let path = match configured {
+        "" if daemonized => PathBuf::from("/var/run/aikv.pid"),
+        "" => return None,
+        path => PathBuf::from(path),
+    };
+    match process::write_pidfile(&path) {
+        Ok(()) => Some(path),
+        Err(error) => {
+            log::warn!("Failed to write the pid file {}: {error}", path.display());
+            None
+        }
+    }
+}
+
+/// Sends a state change to systemd. Does nothing under upstart or without `NOTIFY_SOCKET`.
+fn notify_systemd(supervised: Supervised, state: sd_notify::NotifyState<'_>) {
+    if matches!(supervised, Supervised::Upstart) {
+        return;
+    }
+    if let Err(error) = sd_notify::notify(&[state]) {
+        log::warn!("Failed to notify systemd: {error}");
+    }
+}

@@ -1,0 +1,190 @@
+//! Finds the dataset in the argument of `--restore`: a single file, a tar archive or a directory. Nothing
+//! here modifies the backup.
+
+use aikv_config::{Config, KEPT_DIR_PREFIX};
+use aikv_persistence::aof::manifest::Manifest;
+use aikv_persistence::persistence::data_dir::has_data_files;
+use aikv_persistence::rdb::format::has_rdb_signature;
+use aikv_sys::file;
+use flate2::read::MultiGzDecoder;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+use tar::{Archive, EntryType};
+
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+const TAR_MAGIC: &[u8] = b"ustar";
+const TAR_MAGIC_OFFSET: usize = 257;
+/// Maximum directory depth to search. This is enough for an archive that stores a full path, such as
+/// `var/lib/aikv/6379/appendonlydir`.
+const MAX_DEPTH: usize = 8;
+
+/// The files from which a dataset can be loaded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Dataset {
+    /// The manifest of a multi-part AOF.
+    Manifest(PathBuf),
+    /// The base file of a multi-part AOF that has lost its manifest, and the recreated manifest.
+    Unlisted(PathBuf, Manifest),
+    /// An RDB file, or an AOF in the format before Redis 7.
+    SingleFile(PathBuf),
+}
+
+impl Dataset {
+    pub(super) fn path(&self) -> &Path {
+        let (Dataset::Manifest(path) | Dataset::Unlisted(path, _) | Dataset::SingleFile(path)) = self;
+        path
+    }
+}
+
+/// Returns the datasets in `backup`: at most one AOF, followed by at most one RDB file. An archive is
+/// extracted into the empty directory `scratch`.
+pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+    if backup.is_dir() {
+        return search(backup, config);
+    }
+    if has_suffix(backup, ".manifest") {
+        return Ok(vec![Dataset::Manifest(backup.to_owned())]);
+    }
+    if is_aof_part(backup) {
+        let manifest = Manifest::for_unlisted_base(backup)
+            .ok_or_else(|| io::Error::other("the file is only one part of an AOF; pass its directory"))?;
+        return Ok(vec![Dataset::Unlisted(backup.to_owned(), manifest)]);
+    }
+    let head = read_head(backup)?;
+    if has_rdb_signature(&head) || head.starts_with(b"*") || head.starts_with(b"#TS:") {
+        return Ok(vec![Dataset::SingleFile(backup.to_owned())]);
+    }
+    if head.get(TAR_MAGIC_OFFSET..).is_some_and(|rest| rest.starts_with(TAR_MAGIC)) {
+        extract(open(backup)?, scratch)?;
+        return search(scratch, config);
+    }
+    Err(io::Error::other("the file is not an RDB file, an AOF or a tar archive"))
+}
+
+/// Opens a file, and decompresses it if it is in gzip format.
+pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
+    let mut magic = Vec::new();
+    File::open(path)?.take(GZIP_MAGIC.len() as u64).read_to_end(&mut magic)?;
+    let file = BufReader::new(File::open(path)?);
+    Ok(if magic == GZIP_MAGIC { Box::new(MultiGzDecoder::new(file)) } else { Box::new(file) })
+}
+
+fn read_head(path: &Path) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    open(path)?.take((TAR_MAGIC_OFFSET + TAR_MAGIC.len()) as u64).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// Extracts the files of a tar archive. Symbolic links, devices and paths outside `target` are skipped.
+fn extract(input: impl Read, target: &Path) -> io::Result<()> {
+    let mut archive = Archive::new(input);
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        // `BACKUP` creates hard links, so an archive of the data directory can contain them.
+        if matches!(entry.header().entry_type(), EntryType::Regular | EntryType::GNUSparse | EntryType::Link)
+        {
+            entry.unpack_in(target).map_err(|error| io::Error::other(with_causes(&error)))?;
+        }
+    }
+    // Read the rest of the input. An archive ends with two blocks of zeros, and the `tar` crate has read at
+    // most one, so a complete archive has bytes left. Reading to the end also verifies the gzip checksum.
+    match io::copy(&mut archive.into_inner(), &mut io::sink())? {
+        0 => Err(io::Error::other("the archive is truncated")),
+        _ => Ok(()),
+    }
+}
+
+/// Formats an error with its causes. The `tar` crate puts the reason for an error only in `Error::source`.
+fn with_causes(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {}", with_causes(cause)))
+}
+
+fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+    let mut files = Vec::new();
+    if has_data_files(root, config) {
+        // `root` is a data directory, so take only its own files and its AOF. A subdirectory, such as
+        // `data/6379`, may hold the dataset of another server.
+        list_files(root, 1, &mut files)?;
+        let is_aof = |path: &Path| has_suffix(path, ".manifest") || is_aof_part(path);
+        files.retain(|path| path.parent() == Some(root) || is_aof(path));
+    } else {
+        list_files(root, MAX_DEPTH, &mut files)?;
+    }
+    files.sort();
+    let matching = |matches: &dyn Fn(&Path) -> bool| -> Vec<PathBuf> {
+        files.iter().filter(|path| matches(path)).cloned().collect()
+    };
+    let manifests = matching(&|path| has_suffix(path, ".manifest"));
+    let is_live = |path: &Path| !file::directory_of(path).ends_with(&config.backupdirname);
+    let mut aof = choose(manifests, root, is_live)?.map(Dataset::Manifest);
+    if aof.is_none() {
+        if let Some(part) = files.iter().find(|path| is_aof_part(path)) {
+            let part = part.strip_prefix(root).unwrap_or(part).display();
+            return Err(io::Error::other(format!(
+                "the manifest of the AOF file {part} is missing; to load the AOF without it, pass its base \
+                 file"
+            )));
+        }
+        let single = matching(&|path| has_suffix(path, ".aof"));
+        aof = choose(single, root, |path| path.ends_with(&config.appendfilename))?.map(Dataset::SingleFile);
+    }
+    let is_default = |path: &Path| path.ends_with(&config.dbfilename);
+    let snapshots = matching(&|path| (has_suffix(path, ".rdb") || is_default(path)) && !is_aof_part(path));
+    let rdb = choose(snapshots, root, is_default)?.map(Dataset::SingleFile);
+    let datasets: Vec<Dataset> = aof.into_iter().chain(rdb).collect();
+    if datasets.is_empty() {
+        return Err(io::Error::other("the backup contains no RDB file and no AOF"));
+    }
+    Ok(datasets)
+}
+
+/// Returns the only candidate, or `None` if there is none. Among several candidates, exactly one must satisfy
+/// `is_preferred`, and that one is returned. Otherwise, the result is an error.
+fn choose(
+    mut candidates: Vec<PathBuf>,
+    root: &Path,
+    is_preferred: impl Fn(&Path) -> bool,
+) -> io::Result<Option<PathBuf>> {
+    if candidates.iter().any(|path| is_preferred(path)) {
+        candidates.retain(|path| is_preferred(path));
+    }
+    if candidates.len() > 1 {
+        let name = |path: &PathBuf| path.strip_prefix(root).unwrap_or(path).display().to_string();
+        let names = candidates.iter().map(name).collect::<Vec<_>>().join(", ");
+        return Err(io::Error::other(format!(
+            "the backup contains several datasets ({names}); pass one of these files, after extracting it if \
+             the backup is an archive"
+        )));
+    }
+    Ok(candidates.pop())
+}
+
+/// Lists the files under `dir`. Skips hidden files, temporary files and `kept-*` directories.
+fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        if path.is_file() {
+            if !name.starts_with('.') && !name.starts_with("temp-") {
+                files.push(path);
+            }
+        } else if entry.file_type()?.is_dir() && depth > 0 {
+            // A `kept-*` directory holds data files that were set aside earlier, so it is normally skipped.
+            // If it is the only entry in `dir`, it is the backup to restore.
+            let is_aside = name.starts_with(KEPT_DIR_PREFIX) && fs::read_dir(dir)?.count() > 1;
+            if !is_aside && !name.starts_with("temp-restore-") && name != "lost+found" {
+                list_files(&path, depth - 1, files)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn has_suffix(path: &Path, suffix: &str) -> bool {
+    path.to_string_lossy().ends_with(suffix)
+}
+
+fn is_aof_part(path: &Path) -> bool {
+    [".base.rdb", ".base.aof", ".incr.aof"].iter().any(|suffix| has_suffix(path, suffix))
+}

@@ -1,0 +1,250 @@
+//! A blocking RESP2 client that supports password authentication and TLS.
+
+use super::ToolResult;
+use crate::net::dial;
+use crate::server::migrate_conn::MigrateTransport;
+use aikv_db::resp::push_request;
+use aikv_sys::util::num;
+use aikv_tls::{TlsContext, describe_error};
+use std::fmt;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::time::Duration;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which a read or write may make no progress. Equals the default of `repl-timeout`.
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_BUFFER_BYTES: usize = 256 << 10;
+/// Limit for the length of a status, error or header line.
+const LINE_BYTES_MAX: u64 = 64 << 10;
+/// Limit for the nesting of arrays in a reply.
+const DEPTH_MAX: usize = 16;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Address {
+    pub host: String,
+    pub port: u16,
+}
+
+impl Address {
+    /// Parses `HOST:PORT`. An IPv6 address may be in brackets.
+    pub(super) fn parse(text: &str) -> Option<Address> {
+        let (host, port) = text.rsplit_once(':').filter(|_| !text.contains('/'))?;
+        Some(Address { host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().ok()? })
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.host, self.port)
+    }
+}
+
+/// The credentials for one side of the import: either all source servers or all target servers.
+#[derive(Clone)]
+pub(super) struct Access {
+    /// The arguments of AUTH: none, a password, or a user name and a password.
+    pub login: Vec<String>,
+    pub tls: Option<TlsContext>,
+    /// The names of this side's command line options for the password and for TLS, for use in error messages.
+    pub password_option: &'static str,
+    pub tls_option: &'static str,
+}
+
+/// A RESP2 value: a reply, or a command of a replication stream.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Value {
+    /// A simple or bulk string.
+    Bytes(Vec<u8>),
+    Error(String),
+    Int(i64),
+    Nil,
+    Array(Vec<Value>),
+}
+
+impl Value {
+    /// Reads one value.
+    pub(super) fn read(input: &mut impl BufRead) -> io::Result<Value> {
+        Value::read_nested(input, DEPTH_MAX)
+    }
+
+    fn read_nested(input: &mut impl BufRead, depth: usize) -> io::Result<Value> {
+        let mut line = read_line(input)?;
+        let kind = line.remove(0);
+        let number = || num::parse_i64(&line).ok_or_else(invalid_data);
+        Ok(match kind {
+            b'+' => Value::Bytes(line),
+            b'-' => Value::Error(String::from_utf8_lossy(&line).into_owned()),
+            b':' => Value::Int(number()?),
+            b'$' | b'*' if number()? < 0 => Value::Nil,
+            b'$' => {
+                // The buffer grows with the data that arrives, so a false length cannot exhaust the memory.
+                let len = number()?.unsigned_abs();
+                let mut bytes = Vec::with_capacity(len.min(LINE_BYTES_MAX) as usize);
+                input.take(len).read_to_end(&mut bytes)?;
+                input.read_exact(&mut [0; 2])?;
+                Value::Bytes(bytes)
+            }
+            b'*' if depth > 0 => {
+                let items = (0..number()?).map(|_| Value::read_nested(input, depth - 1));
+                Value::Array(items.collect::<io::Result<_>>()?)
+            }
+            _ => return Err(invalid_data()),
+        })
+    }
+
+    /// Returns the first error in this value. Arrays are searched too, because the reply of EXEC contains its
+    /// errors in an array.
+    pub(super) fn error(&self) -> Option<&str> {
+        match self {
+            Value::Error(text) => Some(text),
+            Value::Array(items) => items.iter().find_map(Value::error),
+            _ => None,
+        }
+    }
+
+    /// Returns all strings in this value, in order.
+    pub(super) fn into_strings(self) -> Vec<Vec<u8>> {
+        match self {
+            Value::Bytes(bytes) => vec![bytes],
+            Value::Array(items) => items.into_iter().flat_map(Value::into_strings).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(super) fn into_text(self) -> String {
+        String::from_utf8_lossy(&self.into_strings().concat()).into_owned()
+    }
+}
+
+fn invalid_data() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "the response is not in the Redis protocol")
+}
+
+/// Reads a line without its terminator. Skips empty lines, which a primary sends while it prepares an RDB.
+fn read_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    while line.is_empty() {
+        input.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+        match line.pop() {
+            Some(b'\n') => drop(line.pop_if(|byte| *byte == b'\r')),
+            _ if line.len() as u64 + 1 == LINE_BYTES_MAX => return Err(invalid_data()),
+            _ => return Err(ErrorKind::UnexpectedEof.into()),
+        }
+    }
+    Ok(line)
+}
+
+/// A socket that counts the bytes that it has received.
+struct Socket {
+    transport: Box<dyn MigrateTransport>,
+    read_timeout: Duration,
+    received_bytes: u64,
+}
+
+impl Read for Socket {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let count = self.transport.receive(buf, self.read_timeout)?;
+        self.received_bytes += count as u64;
+        Ok(count)
+    }
+}
+
+pub(super) struct Connection {
+    address: Address,
+    input: BufReader<Socket>,
+}
+
+impl Connection {
+    /// Connects, authenticates and checks that the server responds.
+    pub(super) fn open(address: &Address, access: &Access) -> ToolResult<Connection> {
+        let transport = dial(&address.host, address.port, CONNECT_TIMEOUT, access.tls.as_ref())
+            .map_err(|error| format!("Cannot connect to {address}: {}", describe_error(&error)))?;
+        let socket = Socket { transport, read_timeout: IO_TIMEOUT, received_bytes: 0 };
+        let input = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
+        let mut connection = Connection { address: address.clone(), input };
+        let mut greeting: Vec<&[u8]> = vec![if access.login.is_empty() { b"PING" } else { b"AUTH" }];
+        greeting.extend(access.login.iter().map(String::as_bytes));
+        let Access { password_option, tls_option, .. } = access;
+        match connection.try_call(&greeting) {
+            Ok(Value::Error(error)) if access.login.is_empty() && !error.starts_with("NOAUTH") => {
+                Err(format!("{address} is not ready: {error}"))
+            }
+            Ok(Value::Error(error)) => Err(format!("{address}: {error} Check --{password_option}")),
+            Ok(_) => Ok(connection),
+            Err(error) if access.tls.is_none() => Err(format!("{error}. For TLS, use --{tls_option}")),
+            Err(error) => Err(format!("{error}. The server may require a client certificate")),
+        }
+    }
+
+    pub(super) fn address(&self) -> &Address {
+        &self.address
+    }
+
+    fn describe(&self, error: &io::Error) -> String {
+        let reason = match error.kind() {
+            ErrorKind::UnexpectedEof => "the server closed it".to_owned(),
+            _ => describe_error(error),
+        };
+        format!("Lost the connection to {}: {reason}", self.address)
+    }
+
+    pub(super) fn send_bytes(&mut self, bytes: &[u8]) -> ToolResult<()> {
+        self.input.get_mut().transport.send(bytes, IO_TIMEOUT).map_err(|error| self.describe(&error))
+    }
+
+    pub(super) fn send(&mut self, args: &[&[u8]]) -> ToolResult<()> {
+        let mut request = Vec::new();
+        push_request(&mut request, args.iter().copied());
+        self.send_bytes(&request)
+    }
+
+    pub(super) fn read_value(&mut self) -> ToolResult<Value> {
+        Value::read(&mut self.input).map_err(|error| self.describe(&error))
+    }
+
+    pub(super) fn read_line(&mut self) -> ToolResult<Vec<u8>> {
+        read_line(&mut self.input).map_err(|error| self.describe(&error))
+    }
+
+    /// Runs a command and returns its reply, which may be an error reply.
+    pub(super) fn try_call(&mut self, args: &[&[u8]]) -> ToolResult<Value> {
+        self.send(args)?;
+        self.read_value()
+    }
+
+    /// Runs a command that must succeed.
+    pub(super) fn call(&mut self, args: &[&[u8]]) -> ToolResult<Value> {
+        let reply = self.try_call(args)?;
+        match reply.error() {
+            Some(error) => Err(format!("{} rejected {}: {error}", self.address, args[0].escape_ascii())),
+            None => Ok(reply),
+        }
+    }
+
+    /// Returns the number of bytes that were read and processed.
+    pub(super) fn position(&self) -> u64 {
+        self.input.get_ref().received_bytes - self.input.buffer().len() as u64
+    }
+
+    pub(super) fn has_buffered_input(&self) -> bool {
+        !self.input.buffer().is_empty()
+    }
+
+    /// Waits for input or for the end of the stream. Returns false after `timeout`.
+    pub(super) fn wait_for_input(&mut self, timeout: Duration) -> ToolResult<bool> {
+        self.input.get_mut().read_timeout = timeout;
+        let result = self.input.fill_buf().map(drop);
+        self.input.get_mut().read_timeout = IO_TIMEOUT;
+        match result {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::TimedOut => Ok(false),
+            Err(error) => Err(self.describe(&error)),
+        }
+    }
+}
+
+impl Read for Connection {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.input.read(buf)
+    }
+}

@@ -1,0 +1,142 @@
+//! Uses INFO and CLUSTER NODES to find the primaries of a server or cluster, and the slots that each primary
+//! owns.
+
+use super::ToolResult;
+use crate::tools::connection::{Address, Connection};
+use aikv_sys::util::hash_slot::SLOTS;
+use std::ops::RangeInclusive;
+
+/// The reply of INFO.
+pub(super) struct Info(String);
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct KeyCounts {
+    pub keys: u64,
+    /// Number of keys that have a TTL, plus the number of hashes that have a field with a TTL.
+    pub volatile: u64,
+}
+
+impl Info {
+    pub(super) fn fetch(connection: &mut Connection) -> ToolResult<Info> {
+        Ok(Info(connection.call(&[b"INFO"])?.into_text()))
+    }
+
+    /// Returns the value of a field, or an empty string if it is missing.
+    pub(super) fn field(&self, name: &str) -> &str {
+        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default()
+    }
+
+    pub(super) fn repl_offset(&self) -> u64 {
+        self.field("master_repl_offset").parse().unwrap_or(0)
+    }
+
+    /// Returns the databases that have keys.
+    pub(super) fn databases(&self) -> impl Iterator<Item = u64> {
+        self.0.lines().filter_map(|line| line.strip_prefix("db")?.split_once(":keys=")?.0.parse().ok())
+    }
+
+    pub(super) fn key_counts(&self) -> KeyCounts {
+        let mut counts = KeyCounts::default();
+        for db in self.databases() {
+            for (name, value) in self.field(&format!("db{db}")).split(',').filter_map(|s| s.split_once('=')) {
+                match name {
+                    "keys" => counts.keys += value.parse().unwrap_or(0),
+                    "expires" | "subexpiry" | "keys_with_volatile_items" => {
+                        counts.volatile += value.parse().unwrap_or(0)
+                    }
+                    _ => {}
+                }
+            }
+        }
+        counts
+    }
+}
+
+/// A standalone server, or the primary of a shard.
+#[derive(Clone, Debug)]
+pub(super) struct Primary {
+    /// The node ID. Empty for a standalone server.
+    id: String,
+    pub address: Address,
+    slots: Vec<RangeInclusive<u16>>,
+}
+
+impl Primary {
+    pub(super) fn slots(&self) -> impl Iterator<Item = u16> {
+        self.slots.iter().cloned().flatten()
+    }
+
+    pub(super) fn has_slots(&self) -> bool {
+        !self.slots.is_empty()
+    }
+}
+
+/// The primaries of a cluster as one node sees them. A standalone server is one primary with all slots.
+#[derive(Clone, Debug)]
+pub(super) struct Layout {
+    pub is_cluster: bool,
+    pub is_valkey: bool,
+    /// Sorted by node ID.
+    pub primaries: Vec<Primary>,
+}
+
+impl Layout {
+    /// Fetches the layout from a server.
+    ///
+    /// # Errors
+    /// Fails if the server takes part in a slot migration, during which a key may be on either node.
+    pub(super) fn fetch(connection: &mut Connection) -> ToolResult<Layout> {
+        let address = connection.address().clone();
+        let info = Info::fetch(connection)?;
+        let is_valkey = info.field("server_name") == "valkey";
+        if info.field("cluster_enabled") != "1" {
+            let server = Primary { id: String::new(), address, slots: vec![0..=SLOTS - 1] };
+            return Ok(Layout { is_cluster: false, is_valkey, primaries: vec![server] });
+        }
+        let nodes = connection.call(&[b"CLUSTER", b"NODES"])?.into_text();
+        if let Some(open) = nodes.split_whitespace().find_map(|word| word.strip_prefix('[')) {
+            let slot = open.split('-').next().unwrap_or_default();
+            return Err(format!(
+                "The cluster of {address} is resharding (slot {slot}). Wait until that has ended, or run \
+                 redis-cli --cluster fix, and start the import again"
+            ));
+        }
+        let mut primaries: Vec<_> = nodes.lines().filter_map(|line| parse_primary(line, &address)).collect();
+        primaries.sort_by(|a, b| a.id.cmp(&b.id));
+        Ok(Layout { is_cluster: true, is_valkey, primaries })
+    }
+
+    /// Returns true if every slot has the same primary in both layouts.
+    pub(super) fn has_same_owners(&self, other: &Layout) -> bool {
+        self.owners().eq(other.owners())
+    }
+
+    fn owners(&self) -> impl Iterator<Item = (&str, &[RangeInclusive<u16>])> {
+        let owners = self.primaries.iter().filter(|primary| primary.has_slots());
+        owners.map(|primary| (primary.id.as_str(), primary.slots.as_slice()))
+    }
+}
+
+/// Parses a line of CLUSTER NODES. `seed` is the address of the node that sent the reply. Returns `None` for
+/// a replica, and for a primary that has no slots and cannot be reached.
+fn parse_primary(line: &str, seed: &Address) -> Option<Primary> {
+    /// Index of the first slot range in the line.
+    const SLOTS_FIELD: usize = 8;
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [id, endpoint, flags, ..] = fields[..] else { return None };
+    let has_flag = |flag: &str| flags.split(',').any(|found| found == flag);
+    let parse_range = |text: &&str| {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        Some(first.parse().ok()?..=last.parse::<u16>().ok()?.min(SLOTS - 1))
+    };
+    let slots: Vec<_> = fields.iter().skip(SLOTS_FIELD).filter_map(parse_range).collect();
+    let is_unreachable = ["fail", "noaddr", "handshake"].into_iter().any(has_flag);
+    if !has_flag("master") || (slots.is_empty() && is_unreachable) {
+        return None;
+    }
+    // For the seed itself, use the address that was dialed. That address is known to work, whereas a node may
+    // not know its own address.
+    let address =
+        if has_flag("myself") { seed.clone() } else { Address::parse(endpoint.split('@').next()?)? };
+    Some(Primary { id: id.to_owned(), address, slots })
+}

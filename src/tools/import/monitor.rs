@@ -1,0 +1,173 @@
+//! The main thread of an import: starts the threads of the sources, prints the progress and the lag, watches
+//! for failovers and resharding, and decides when an import with `--follow` may end.
+
+use super::options::ImportMode;
+use super::source::{Progress, ServerSource, Source, SourceReport};
+use super::target::Target;
+use super::{ToolResult, report};
+use crate::tools::connection::Connection;
+use aikv_sys::clock::Clock;
+use aikv_sys::signals::{Signal, Signals};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
+
+/// Interval between checks of the sources. The sources must be idle for at least this long before the import
+/// ends.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of checks per progress line.
+const POLLS_PER_LINE: u64 = 4;
+
+/// A running source and a connection for checking it.
+struct WatchedServer {
+    server: Arc<ServerSource>,
+    connection: Connection,
+    progress: Arc<Progress>,
+    /// The source's replication offset at the last check.
+    offset: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Running,
+    /// The operator has asked the import to end, but clients may still write to the source.
+    Draining,
+    /// The source threads apply the rest of their replication streams and then exit.
+    Finishing,
+}
+
+pub(super) struct Monitor {
+    results: Receiver<ToolResult<SourceReport>>,
+    progress: Vec<Arc<Progress>>,
+    servers: Vec<WatchedServer>,
+    /// `Some` with `--follow`. Without that option, no signal handler is installed, so a signal ends the
+    /// process.
+    signals: Option<Signals>,
+    phase: Phase,
+    clock: Clock,
+    started_ns: u64,
+    /// The number of applied client writes at the last check.
+    client_writes: u64,
+    /// Number of consecutive checks that found no new client write and no lag.
+    idle_polls: u32,
+}
+
+impl Monitor {
+    /// Starts one thread per source.
+    pub(super) fn start(
+        sources: Vec<Source>,
+        target: &Target,
+        mode: ImportMode,
+        signals: Option<Signals>,
+    ) -> ToolResult<Monitor> {
+        let (sender, results) = channel();
+        let (mut all_progress, mut servers) = (Vec::new(), Vec::new());
+        for source in sources {
+            report(&format!("Importing {source}"));
+            let (progress, sender, target) =
+                (Arc::<Progress>::default(), sender.clone(), target.duplicate()?);
+            all_progress.push(Arc::clone(&progress));
+            if let Source::Server(server) = &source {
+                let (connection, progress) = (server.connect()?, Arc::clone(&progress));
+                servers.push(WatchedServer { server: Arc::clone(server), connection, progress, offset: 0 });
+            }
+            let work = move || drop(sender.send(source.run(target, &progress, mode)));
+            let thread = std::thread::Builder::new().name("aikv-import".to_owned());
+            thread.spawn(work).map_err(|error| format!("Cannot start a thread: {error}"))?;
+        }
+        let clock = Clock::real();
+        Ok(Monitor {
+            results,
+            progress: all_progress,
+            servers,
+            signals,
+            phase: Phase::Running,
+            started_ns: clock.mono_ns(),
+            clock,
+            client_writes: 0,
+            idle_polls: 0,
+        })
+    }
+
+    /// Waits until all sources are imported, or until the first error.
+    pub(super) fn run(mut self) -> ToolResult<Vec<SourceReport>> {
+        let (mut reports, mut polls) = (Vec::new(), 0_u64);
+        while reports.len() < self.progress.len() {
+            match self.results.recv_timeout(POLL_INTERVAL) {
+                Ok(result) => reports.push(result?),
+                Err(RecvTimeoutError::Disconnected) => return Err("An import thread has crashed".to_owned()),
+                Err(RecvTimeoutError::Timeout) => {
+                    self.poll_sources()?;
+                    self.advance_phase()?;
+                    polls += 1;
+                    if polls.is_multiple_of(POLLS_PER_LINE) {
+                        report(&self.status());
+                    }
+                }
+            }
+        }
+        // Check the sources once more. If a slot moved after the last check, its keys could be missing from
+        // the target.
+        self.poll_sources()?;
+        if self.signals.is_none() {
+            report(&self.status());
+        }
+        Ok(reports)
+    }
+
+    fn poll_sources(&mut self) -> ToolResult<()> {
+        // Measure the lag against the source offsets from the previous check. A source keeps propagating the
+        // deletion of expired keys even without client writes, so the import might never reach the current
+        // offsets.
+        let has_caught_up = self.lag_bytes() == Some(0);
+        let client_writes = self.progress.iter().map(|progress| progress.client_writes()).sum();
+        let is_idle = has_caught_up && client_writes == self.client_writes;
+        self.idle_polls = if is_idle { self.idle_polls.saturating_add(1) } else { 0 };
+        self.client_writes = client_writes;
+        for watched in &mut self.servers {
+            watched.offset = watched.server.poll(&mut watched.connection)?.repl_offset();
+        }
+        Ok(())
+    }
+
+    /// Returns how many bytes of the streams are not applied yet, or `None` while a snapshot is being copied.
+    fn lag_bytes(&self) -> Option<u64> {
+        let lag =
+            |watched: &WatchedServer| Some(watched.offset.saturating_sub(watched.progress.applied_offset()?));
+        self.servers.iter().map(lag).sum::<Option<u64>>().filter(|_| self.signals.is_some())
+    }
+
+    fn advance_phase(&mut self) -> ToolResult<()> {
+        /// One idle check is not enough, because it may have used source offsets that were read before the
+        /// operator's signal.
+        const IDLE_POLLS_NEEDED: u32 = 2;
+        let signals = self.signals.as_ref().map(Signals::take).unwrap_or_default();
+        if signals.iter().any(|signal| matches!(signal, Signal::Interrupt | Signal::Terminate)) {
+            if self.phase != Phase::Running || self.lag_bytes().is_none() {
+                return Err("Aborted by a signal".to_owned());
+            }
+            report("Ending as soon as the source receives no more writes. Press Ctrl-C again to abort.");
+            self.phase = Phase::Draining;
+            self.idle_polls = 0;
+        }
+        if self.phase == Phase::Draining && self.idle_polls >= IDLE_POLLS_NEEDED {
+            self.phase = Phase::Finishing;
+            self.progress.iter().for_each(|progress| progress.request_finish());
+        }
+        Ok(())
+    }
+
+    fn status(&self) -> String {
+        if let Some(lag_bytes) = self.lag_bytes() {
+            let state =
+                if self.phase == Phase::Draining { "Waiting for writes to stop" } else { "Following" };
+            return format!("{state}: lag {lag_bytes} bytes, {} writes applied", self.client_writes);
+        }
+        let keys: u64 = self.progress.iter().map(|progress| progress.keys()).sum();
+        let elapsed_ms = ((self.clock.mono_ns() - self.started_ns) / 1_000_000).max(1);
+        let total: u64 = self.servers.iter().map(|watched| watched.server.initial_keys()).sum();
+        let has_total = self.servers.len() == self.progress.len();
+        let of_total = if has_total { format!(" of about {total}") } else { String::new() };
+        format!("Copying: {keys}{of_total} keys, {} keys/s", keys * 1000 / elapsed_ms)
+    }
+}

@@ -1,0 +1,326 @@
+//! Finds and checks the sources of an import, and implements the thread that imports each source.
+
+use super::layout::{Info, Layout, Primary};
+use super::options::{ImportMode, ImportOptions};
+use super::snapshot::{self, Item, SnapshotWriter};
+use super::stream::StreamApplier;
+use super::target::{Target, show};
+use super::{ToolResult, report};
+use crate::tools::connection::{Access, Address, Connection};
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Width of the time buckets in which expire times are counted. Counting by bucket limits the memory use.
+const EXPIRY_BUCKET_MS: i64 = 10_000;
+/// Maximum number of buckets. Beyond this limit, the buckets with the latest expire times are dropped.
+const EXPIRY_BUCKETS_MAX: usize = 100_000;
+/// Maximum time that a source's thread blocks while waiting for data on the replication stream. After each
+/// wait, the thread acknowledges its offset to the source.
+const IDLE_WAIT: Duration = Duration::from_millis(100);
+/// When a source's thread runs out of input, it reports its applied offset to the main thread. Under
+/// continuous input, it reports the offset after this many bytes of the stream.
+const PUBLISH_INTERVAL_BYTES: u64 = 1 << 20;
+
+/// Advice that is appended to every error caused by a failover or resharding of the source.
+pub(super) const START_AGAIN: &str = "When the source is stable, empty the target and start the import again";
+
+/// The result of importing one source.
+#[derive(Default)]
+pub(super) struct SourceReport {
+    /// Number of keys written to the target. With `--follow`, this is instead the number of keys that the
+    /// source had when the import ended.
+    pub keys: u64,
+    pub replaced: u64,
+    /// Keys that were skipped because they had expired.
+    pub expired: u64,
+    pub libraries: u64,
+    /// For each time bucket, the number of written keys that may expire in that bucket.
+    expiries: BTreeMap<i64, u64>,
+}
+
+impl SourceReport {
+    pub(super) fn count_key(&mut self, expiry_ms: Option<i64>) {
+        self.keys += 1;
+        if let Some(at_ms) = expiry_ms {
+            *self.expiries.entry(at_ms / EXPIRY_BUCKET_MS).or_default() += 1;
+            if self.expiries.len() > EXPIRY_BUCKETS_MAX {
+                self.expiries.pop_last();
+            }
+        }
+    }
+
+    /// Returns an upper bound for the number of written keys that have expired by `now_ms`.
+    pub(super) fn keys_due_by(&self, now_ms: i64) -> u64 {
+        self.expiries.range(..=now_ms / EXPIRY_BUCKET_MS).map(|(_, keys)| keys).sum()
+    }
+}
+
+/// The state that a source's thread shares with the main thread.
+#[derive(Default)]
+pub(super) struct Progress {
+    keys: AtomicU64,
+    /// The replication offset that the target has acknowledged. Unset until the snapshot is copied.
+    applied_offset: OnceLock<AtomicU64>,
+    client_writes: AtomicU64,
+    should_finish: AtomicBool,
+}
+
+impl Progress {
+    pub(super) fn keys(&self) -> u64 {
+        self.keys.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_keys(&self, keys: u64) {
+        self.keys.store(keys, Ordering::Relaxed);
+    }
+
+    pub(super) fn applied_offset(&self) -> Option<u64> {
+        self.applied_offset.get().map(|offset| offset.load(Ordering::SeqCst))
+    }
+
+    /// Returns the number of applied writes that must have come from clients. Deletions do not count, because
+    /// expiry causes them too.
+    pub(super) fn client_writes(&self) -> u64 {
+        self.client_writes.load(Ordering::SeqCst)
+    }
+
+    fn publish(&self, offset: u64, client_writes: u64) {
+        self.client_writes.store(client_writes, Ordering::SeqCst);
+        self.applied_offset.get_or_init(|| AtomicU64::new(offset)).store(offset, Ordering::SeqCst);
+    }
+
+    /// Makes the thread apply all writes that the source has made so far, and then exit.
+    pub(super) fn request_finish(&self) {
+        self.should_finish.store(true, Ordering::SeqCst);
+    }
+}
+
+#[derive(Clone)]
+pub(super) enum Source {
+    File(PathBuf),
+    Server(Arc<ServerSource>),
+}
+
+/// A standalone server, or the primary of one shard.
+pub(super) struct ServerSource {
+    address: Address,
+    access: Access,
+    /// Whether the server owns each slot.
+    slots: Vec<bool>,
+    /// The layout of the server's cluster when the import started. `info` is the server's INFO from that
+    /// time.
+    layout: Layout,
+    info: Info,
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Source::File(path) => path.display().fmt(f),
+            Source::Server(server) => server.address.fmt(f),
+        }
+    }
+}
+
+/// Resolves the sources on the command line. The address of one cluster node expands to one source for each
+/// shard of that cluster.
+pub(super) fn discover(options: &ImportOptions) -> ToolResult<Vec<Source>> {
+    let (mut sources, mut run_ids, mut deployments) = (Vec::new(), BTreeSet::new(), 0);
+    for name in &options.sources {
+        let path = Path::new(name);
+        if path.is_file() && options.mode == ImportMode::Follow {
+            return Err(format!("--follow needs a running server, but {} is a file", path.display()));
+        } else if path.is_file() {
+            sources.push(Source::File(path.to_owned()));
+            continue;
+        }
+        let address = Address::parse(&name.to_string_lossy())
+            .ok_or_else(|| format!("The source {} is neither an RDB file nor HOST:PORT", path.display()))?;
+        let layout = Layout::fetch(&mut Connection::open(&address, &options.source_access)?)?;
+        let known = sources.len();
+        for primary in layout.primaries.iter().filter(|primary| primary.has_slots()) {
+            let server = ServerSource::new(primary, &layout, &options.source_access)?;
+            // Skip duplicates, which occur if the command line lists several nodes of one cluster.
+            if run_ids.insert(server.identity()) {
+                sources.push(Source::Server(Arc::new(server)));
+            }
+        }
+        if !layout.primaries.iter().any(Primary::has_slots) {
+            return Err(format!("The cluster of the source {address} has no slots assigned"));
+        }
+        deployments += usize::from(sources.len() > known);
+    }
+    if options.mode == ImportMode::Follow && deployments > 1 {
+        return Err(
+            "--follow takes one server or one cluster, because the writes of independent sources could \
+                    overwrite each other"
+                .to_owned(),
+        );
+    }
+    Ok(sources)
+}
+
+impl Source {
+    /// Checks for problems that would make the import fail, before anything is written. A file is read
+    /// completely, because its checksum is at the end.
+    pub(super) fn check(&self, target: &mut Target) -> ToolResult<()> {
+        let result = match self {
+            Source::File(path) => {
+                report(&format!("Checking {self}"));
+                snapshot::read_file(path, &mut |item| match item {
+                    Item::Key { db, .. } => target.select(db),
+                    Item::Search(catalog) => {
+                        catalog.indexes.iter().try_for_each(|index| target.select(index.db as u64))
+                    }
+                    _ => Ok(()),
+                })
+            }
+            Source::Server(server) => {
+                let run_id = server.info.field("run_id");
+                if target.infos()?.iter().any(|info| !run_id.is_empty() && info.field("run_id") == run_id) {
+                    return Err(format!("{self} is both a source and the target"));
+                }
+                server.info.databases().try_for_each(|db| target.select(db))
+            }
+        };
+        result.map_err(|error| format!("{self}: {error}"))
+    }
+
+    /// Imports this source. Runs on the source's own thread.
+    pub(super) fn run(
+        &self,
+        mut target: Target,
+        progress: &Progress,
+        mode: ImportMode,
+    ) -> ToolResult<SourceReport> {
+        let result = match self {
+            Source::File(path) => {
+                let mut writer = SnapshotWriter::new(&mut target, progress, mode);
+                snapshot::read_file(path, &mut |item| writer.write(item)).and_then(|()| writer.finish())
+            }
+            Source::Server(server) => server.run(target, progress, mode),
+        };
+        result.map_err(|error| format!("Source {self}: {error}"))
+    }
+}
+
+impl ServerSource {
+    fn new(primary: &Primary, layout: &Layout, access: &Access) -> ToolResult<ServerSource> {
+        let mut slots = vec![false; usize::from(SLOTS)];
+        primary.slots().for_each(|slot| slots[usize::from(slot)] = true);
+        let (address, access, layout) = (primary.address.clone(), access.clone(), layout.clone());
+        let mut connection = Connection::open(&address, &access)?;
+        let info = Info::fetch(&mut connection)?;
+        let server = ServerSource { address, access, slots, layout, info };
+        server.poll(&mut connection)?;
+        Ok(server)
+    }
+
+    /// Returns a name for the server that does not depend on the address by which it was reached.
+    fn identity(&self) -> String {
+        match self.info.field("run_id") {
+            "" => self.address.to_string(),
+            run_id => run_id.to_owned(),
+        }
+    }
+
+    pub(super) fn connect(&self) -> ToolResult<Connection> {
+        Connection::open(&self.address, &self.access)
+    }
+
+    /// Returns the number of keys that the server had when the import started.
+    pub(super) fn initial_keys(&self) -> u64 {
+        self.info.key_counts().keys
+    }
+
+    /// Returns the server's current INFO.
+    ///
+    /// # Errors
+    /// Fails after a failover, a resharding or the loss of the server's link to its primary. The server may
+    /// then be missing writes to the slots that it had when the import started.
+    pub(super) fn poll(&self, connection: &mut Connection) -> ToolResult<Info> {
+        let address = &self.address;
+        let info = Info::fetch(connection).map_err(link_lost)?;
+        if info.field("role") != self.info.field("role") {
+            return Err(format!("The source {address} has failed over. {START_AGAIN}"));
+        }
+        if !self.layout.is_cluster && info.field("master_link_status") == "down" {
+            return Err(format!("The source {address} is a replica without a link to its primary"));
+        }
+        if self.layout.is_cluster && !Layout::fetch(connection)?.has_same_owners(&self.layout) {
+            return Err(format!(
+                "The source has resharded or failed over: {address} reports other slot owners. {START_AGAIN}"
+            ));
+        }
+        Ok(info)
+    }
+
+    fn run(&self, mut target: Target, progress: &Progress, mode: ImportMode) -> ToolResult<SourceReport> {
+        if mode == ImportMode::Follow {
+            target.broadcast(&[b"CLIENT", b"IMPORT-SOURCE", b"ON"])?;
+        }
+        let mut link = self.connect()?;
+        let mut writer = SnapshotWriter::new(&mut target, progress, mode);
+        let offset = snapshot::read_full_resync(&mut link, &mut |item| match item {
+            Item::Key { entry, .. } if !self.slots[usize::from(key_slot(entry.key()))] => Err(format!(
+                "The node has the key '{}' but does not own its slot. If the cluster is not resharding, run \
+                 redis-cli --cluster fix --cluster-search-multiple-owners",
+                show(entry.key())
+            )),
+            item => writer.write(item),
+        })?;
+        let mut report = writer.finish()?;
+        if mode == ImportMode::Follow {
+            let applier = StreamApplier::new(target, &self.slots, self.layout.is_cluster);
+            report.keys = self.follow(link, offset, applier, progress)?;
+        }
+        Ok(report)
+    }
+
+    /// Applies the replication stream from `start_offset` until the main thread asks this thread to finish.
+    /// Returns the number of keys that the source had at the last applied offset.
+    fn follow(
+        &self,
+        mut link: Connection,
+        start_offset: u64,
+        mut applier: StreamApplier<'_>,
+        progress: &Progress,
+    ) -> ToolResult<u64> {
+        let start_position = link.position();
+        let (mut offset, mut published) = (start_offset, start_offset);
+        let mut last_info: Option<Info> = None;
+        loop {
+            let is_due = !link.has_buffered_input() || offset - published >= PUBLISH_INTERVAL_BYTES;
+            if is_due && !applier.is_in_transaction() {
+                applier.sync()?;
+                published = offset;
+                progress.publish(offset, applier.client_writes());
+                link.send(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()]).map_err(link_lost)?;
+                if last_info.is_none() && progress.should_finish.load(Ordering::SeqCst) {
+                    // INFO reports the replication offset and the key count from the same instant. The thread
+                    // stops at that offset, so that the count can be compared with the target.
+                    last_info = Some(self.poll(&mut self.connect()?)?);
+                }
+            }
+            if let Some(info) = last_info.as_ref().filter(|info| offset >= info.repl_offset()) {
+                return applier.sync().map(|()| info.key_counts().keys);
+            }
+            if link.has_buffered_input() || link.wait_for_input(IDLE_WAIT).map_err(link_lost)? {
+                applier.apply(link.read_value().map_err(link_lost)?.into_strings())?;
+                offset = start_offset + (link.position() - start_position);
+            }
+        }
+    }
+}
+
+fn link_lost(error: String) -> String {
+    format!(
+        "{error}. The source has failed over or stopped, or has dropped the import because of its \
+         client-output-buffer-limit for replicas (see its server log). {START_AGAIN}"
+    )
+}

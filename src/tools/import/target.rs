@@ -1,0 +1,234 @@
+//! Writes to the target: routes commands by hash slot and pipelines them.
+//!
+//! One batch is in flight while the next one is encoded. Any error reply ends the import, including a
+//! redirect: after a failover of the target, the outcome of the batch in flight is unknown.
+
+use super::ToolResult;
+use super::layout::{Info, KeyCounts, Layout};
+use crate::tools::connection::{Access, Address, Connection, Value};
+use aikv_db::resp::push_request;
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
+
+/// The queued commands are sent when their size, summed over all nodes, reaches this many bytes.
+const BATCH_BYTES: usize = 256 << 10;
+/// Number of bytes of a key that an error message shows.
+const SHOWN_KEY_BYTES: usize = 100;
+
+/// Encoded commands for one node.
+#[derive(Default)]
+struct Batch {
+    bytes: Vec<u8>,
+    commands: usize,
+}
+
+/// A primary of the target.
+struct TargetNode {
+    connection: Connection,
+    queued: Batch,
+    /// The batch whose replies are unread. It is kept so that an error can name the command and its key.
+    in_flight: Batch,
+    /// The import enabled `import-mode` on this node and must disable it.
+    must_leave_import_mode: bool,
+}
+
+impl TargetNode {
+    /// Reads the replies of the batch in flight and returns the sum of the integers among them.
+    fn read_replies(&mut self) -> ToolResult<u64> {
+        let mut sum = 0_u64;
+        for index in 0..std::mem::take(&mut self.in_flight.commands) {
+            let reply = self.connection.read_value()?;
+            if let Some(error) = reply.error() {
+                return Err(self.describe_rejection(index, error));
+            }
+            if let Value::Int(number) = reply {
+                sum = sum.wrapping_add(number.unsigned_abs());
+            }
+        }
+        self.in_flight.bytes.clear();
+        Ok(sum)
+    }
+
+    fn describe_rejection(&self, index: usize, error: &str) -> String {
+        let mut input = self.in_flight.bytes.as_slice();
+        let command = std::iter::from_fn(|| Value::read(&mut input).ok()).nth(index);
+        let args = command.map(Value::into_strings).unwrap_or_default();
+        let shown: Vec<String> = args.iter().take(2).map(|arg| show(arg)).collect();
+        let advice = match error.split(' ').next() {
+            Some("BUSYKEY") => "The target or another source has this key. To overwrite it, use --replace",
+            Some("MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN" | "READONLY") => {
+                "The target has failed over, is resharding or is down. Import again when it is stable"
+            }
+            Some("OOM") => "Raise maxmemory on the target",
+            _ => "See the server log of the target",
+        };
+        let (address, error) = (self.connection.address(), error.trim_end_matches('.'));
+        format!("{address} rejected {}: {error}. {advice}", shown.join(" "))
+    }
+}
+
+/// Formats a key or command name for a message.
+pub(super) fn show(bytes: &[u8]) -> String {
+    bytes[..bytes.len().min(SHOWN_KEY_BYTES)].escape_ascii().to_string()
+}
+
+/// One connection to each primary of the target.
+pub(super) struct Target {
+    layout: Layout,
+    access: Access,
+    nodes: Vec<TargetNode>,
+    /// The index in `nodes` of each slot's owner.
+    owners: Vec<usize>,
+    db: u64,
+    queued_bytes: usize,
+    integer_reply_sum: u64,
+}
+
+impl Target {
+    /// Connects to the server at `address` or, if that is a cluster node, to all primaries of its cluster.
+    pub(super) fn discover(address: &Address, access: &Access) -> ToolResult<Target> {
+        let mut seed = Connection::open(address, access)?;
+        let layout = Layout::fetch(&mut seed)?;
+        if !layout.is_cluster && Info::fetch(&mut seed)?.field("role") != "master" {
+            return Err(format!("The target {address} is a replica. Import to its primary"));
+        }
+        let assigned: usize = layout.primaries.iter().map(|primary| primary.slots().count()).sum();
+        if assigned < usize::from(SLOTS) {
+            return Err(format!(
+                "The cluster of {address} has assigned only {assigned} of {SLOTS} slots. Create it first, \
+                 with redis-cli --cluster create"
+            ));
+        }
+        Target::connect(layout, access.clone())
+    }
+
+    /// Opens another set of connections, for the thread of a source.
+    pub(super) fn duplicate(&self) -> ToolResult<Target> {
+        Target::connect(self.layout.clone(), self.access.clone())
+    }
+
+    fn connect(layout: Layout, access: Access) -> ToolResult<Target> {
+        let (mut nodes, mut owners) = (Vec::new(), vec![0; usize::from(SLOTS)]);
+        for (index, primary) in layout.primaries.iter().enumerate() {
+            primary.slots().for_each(|slot| owners[usize::from(slot)] = index);
+            let connection = Connection::open(&primary.address, &access)?;
+            let (queued, in_flight) = (Batch::default(), Batch::default());
+            nodes.push(TargetNode { connection, queued, in_flight, must_leave_import_mode: false });
+        }
+        Ok(Target { layout, access, nodes, owners, db: 0, queued_bytes: 0, integer_reply_sum: 0 })
+    }
+
+    pub(super) fn is_cluster(&self) -> bool {
+        self.layout.is_cluster
+    }
+
+    pub(super) fn is_valkey(&self) -> bool {
+        self.layout.is_valkey
+    }
+
+    /// Queues a command for the owner of `slot`.
+    pub(super) fn push(&mut self, slot: u16, args: &[&[u8]]) -> ToolResult<()> {
+        let batch = &mut self.nodes[self.owners[usize::from(slot)]].queued;
+        let start = batch.bytes.len();
+        push_request(&mut batch.bytes, args.iter().copied());
+        batch.commands += 1;
+        self.queued_bytes += batch.bytes.len() - start;
+        if self.queued_bytes >= BATCH_BYTES { self.send_batch() } else { Ok(()) }
+    }
+
+    fn send_batch(&mut self) -> ToolResult<()> {
+        self.queued_bytes = 0;
+        for node in &mut self.nodes {
+            self.integer_reply_sum = self.integer_reply_sum.wrapping_add(node.read_replies()?);
+            std::mem::swap(&mut node.queued, &mut node.in_flight);
+            node.connection.send_bytes(&node.in_flight.bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the target has acknowledged all queued commands.
+    pub(super) fn sync(&mut self) -> ToolResult<()> {
+        self.send_batch()?;
+        self.send_batch()
+    }
+
+    /// Returns the sum of the integer replies to all queued commands that were acknowledged.
+    pub(super) fn integer_reply_sum(&self) -> u64 {
+        self.integer_reply_sum
+    }
+
+    /// Waits until all queued commands are acknowledged, then returns the connections.
+    pub(super) fn connections(&mut self) -> ToolResult<impl Iterator<Item = &mut Connection>> {
+        self.sync()?;
+        Ok(self.nodes.iter_mut().map(|node| &mut node.connection))
+    }
+
+    /// Runs a command on the owner of `key`, after all queued commands.
+    pub(super) fn call(&mut self, key: &[u8], args: &[&[u8]]) -> ToolResult<Value> {
+        self.sync()?;
+        self.nodes[self.owners[usize::from(key_slot(key))]].connection.call(args)
+    }
+
+    /// Runs a command on all primaries, after all queued commands.
+    pub(super) fn broadcast(&mut self, args: &[&[u8]]) -> ToolResult<()> {
+        self.connections()?.try_for_each(|connection| connection.call(args).map(drop))
+    }
+
+    /// Selects a database. SELECT is not pipelined, because after a failure the following commands would
+    /// write to the wrong database.
+    pub(super) fn select(&mut self, db: u64) -> ToolResult<()> {
+        if db != self.db {
+            self.sync()?;
+            let advice =
+                if self.is_cluster() { "Import to a standalone server" } else { "Raise `databases`" };
+            self.broadcast(&[b"SELECT", db.to_string().as_bytes()])
+                .map_err(|error| format!("The source uses database {db}, but {error}. {advice}"))?;
+            self.db = db;
+        }
+        Ok(())
+    }
+
+    pub(super) fn selected_db(&self) -> u64 {
+        self.db
+    }
+
+    /// Returns INFO of each primary.
+    pub(super) fn infos(&mut self) -> ToolResult<Vec<Info>> {
+        self.connections()?.map(Info::fetch).collect()
+    }
+
+    pub(super) fn key_counts(&mut self) -> ToolResult<KeyCounts> {
+        let add = |a: KeyCounts, b: KeyCounts| KeyCounts {
+            keys: a.keys + b.keys,
+            volatile: a.volatile + b.volatile,
+        };
+        Ok(self.infos()?.iter().map(Info::key_counts).fold(KeyCounts::default(), add))
+    }
+
+    /// Stops the target from expiring keys. Otherwise a key could be lost. Suppose that a client extends a
+    /// TTL on the source just before the key expires. The client's command may reach the target after the old
+    /// expire time, and by then the target would have deleted the key. Keys that really expire are still
+    /// removed, because the source propagates their deletion.
+    pub(super) fn enter_import_mode(&mut self) -> ToolResult<()> {
+        for node in &mut self.nodes {
+            node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"]).map_err(|error| {
+                format!("{error}. --follow needs a target with the option import-mode (AiKv or Valkey)")
+            })?;
+            node.must_leave_import_mode = true;
+        }
+        Ok(())
+    }
+
+    /// Lets the target expire keys again. Opens new connections, because the existing ones may be broken.
+    pub(super) fn leave_import_mode(&mut self) -> ToolResult<()> {
+        let leave = |node: &TargetNode| {
+            let mut connection = Connection::open(node.connection.address(), &self.access)?;
+            connection.call(&[b"CONFIG", b"SET", b"import-mode", b"no"])
+        };
+        let nodes = self.nodes.iter().filter(|node| node.must_leave_import_mode);
+        let errors: Vec<String> = nodes.filter_map(|node| leave(node).err()).collect();
+        if errors.is_empty() {
+            return Ok(());
+        }
+        Err(format!("{}. No key expires there until you run CONFIG SET import-mode no", errors.join(". ")))
+    }
+}

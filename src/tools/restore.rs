@@ -1,0 +1,199 @@
+//! Implements `aikv --restore`. A server without sockets loads a copy of the backup and saves the result as
+//! an RDB file. Loading verifies everything that a real start would verify. Only then are the existing data
+//! files moved aside and replaced by the new RDB file. Both storage engines (`memory` and `aidb`) can start
+//! from that file.
+
+use super::ToolResult;
+use super::backup_source::{self, Dataset};
+use crate::server::Server;
+use crate::server::environment::NetOp;
+use crate::startup::{data_dir, print};
+use aikv_cluster::node_file;
+use aikv_config::{Config, Engine};
+use aikv_persistence::aof::manifest::{AofDir, Manifest};
+use aikv_persistence::persistence::aof_dir_in;
+use aikv_persistence::persistence::kept::{KeptDir, restore_command};
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
+use aikv_sys::util::text::io_error_text;
+use aikv_sys::{file, fork, process};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Path, PathBuf};
+
+const SCRATCH_PREFIX: &str = "temp-restore-";
+
+/// A verified dataset, saved in the scratch directory.
+struct Verified {
+    rdb: PathBuf,
+    keys: usize,
+    is_empty: bool,
+}
+
+/// Replaces the data in the configured directory with `backup`, which must be an absolute path.
+pub(crate) fn restore(mut config: Config, backup: &Path) -> ToolResult<()> {
+    let failed = |reason: String| format!("Cannot restore {}: {reason}", backup.display());
+    fs::metadata(backup).map_err(|error| failed(io_error_text(&error)))?;
+    data_dir::enter(&config)?;
+    let _locks = data_dir::lock_for_restore(&mut config)?;
+    if config.cluster_enabled || node_file::has_node_file(config.identifying_port()) {
+        return Err(failed(
+            "a cluster node keeps its data in the Raft log. See 'Back up and restore a cluster' in \
+             docs/backup.md"
+                .to_owned(),
+        ));
+    }
+    remove_stale_scratch_dirs();
+    // The scratch directory is in the data directory, so that the result can be renamed into place.
+    let scratch = config.dir.join(format!("{SCRATCH_PREFIX}{}", process::pid()));
+    let restored = verify(&config, backup, &scratch)
+        .map_err(|reason| failed(format!("{reason}. The data directory is unchanged.")))
+        .and_then(|verified| install(&config, &verified).map_err(|error| failed(io_error_text(&error))));
+    // Ignore an error here, because the next restore removes whatever remains.
+    let _ = fs::remove_dir_all(&scratch);
+    restored
+}
+
+/// Deletes the copies that interrupted restores left in the working directory.
+fn remove_stale_scratch_dirs() {
+    for entry in fs::read_dir(".").into_iter().flatten().flatten() {
+        let pid = entry.file_name().to_str().and_then(|name| name.strip_prefix(SCRATCH_PREFIX)?.parse().ok());
+        if pid.is_some_and(|pid| pid == process::pid() || !fork::is_running(pid)) {
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+}
+
+/// Loads the AOF of the backup, or its RDB file if the AOF is missing or empty.
+fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, String> {
+    let extracted = scratch.join("archive");
+    let found = fs::create_dir_all(&extracted)
+        .and_then(|()| backup_source::find_datasets(backup, &extracted, config));
+    let datasets = found.map_err(|error| io_error_text(&error))?;
+    let name = |dataset: &Dataset| {
+        dataset.path().strip_prefix(&extracted).unwrap_or(dataset.path()).display().to_string()
+    };
+    for (index, dataset) in datasets.iter().enumerate() {
+        print(&format!("Verifying {}\n", name(dataset)));
+        let verified = load_and_save(config, dataset, &scratch.join(index.to_string()))?;
+        match datasets.get(index + 1) {
+            Some(_) if verified.is_empty => continue,
+            Some(rdb) => print(&format!("Not using {}, because the AOF takes precedence\n", name(rdb))),
+            None => {}
+        }
+        return Ok(verified);
+    }
+    unreachable!("a backup has at least one dataset")
+}
+
+/// Loads a copy of `dataset` in the new directory `dir`, and saves it there as an RDB file.
+fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verified, String> {
+    let config = Config {
+        dir: dir.to_owned(),
+        storage_engine: Engine::Memory,
+        appendonly: true,
+        // These options decide whether the server can load the data, and which format it must save.
+        databases: config.databases,
+        renamed_commands: config.renamed_commands.clone(),
+        aof_load_truncated: config.aof_load_truncated,
+        rdb_version: config.rdb_version,
+        rdbcompression: config.rdbcompression,
+        lua_memory_limit: config.lua_memory_limit,
+        ..Config::default()
+    };
+    let (aof_dir, rdb) = (aof_dir_in(dir.to_owned(), &config), dir.join(&config.dbfilename));
+    let copied = copy_as_aof(dataset, &aof_dir).and_then(|()| process::chdir(dir));
+    copied.map_err(|error| io_error_text(&error))?;
+    let mut server = Server::new(config, Clock::real(), process::os_random_u64(), Background::inline())?;
+    server.start_with_data(|| {});
+    loop {
+        for request in server.env.take_net_requests() {
+            if let NetOp::Fail(error) = request {
+                return Err(name_original(&error, dataset, &aof_dir));
+            }
+        }
+        if !server.is_loading() {
+            break;
+        }
+        server.begin_iteration();
+        server.before_sleep();
+    }
+    server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
+    Ok(Verified { rdb, keys: server.total_keys(), is_empty: server.is_dataset_empty() })
+}
+
+/// Copies `dataset` to `aof_dir`. The backup is not loaded in place, because loading can truncate an AOF. A
+/// backup that is a single file becomes the base file of the AOF. A base file may contain RDB data, commands,
+/// or both.
+fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
+    fs::create_dir_all(aof_dir.path())?;
+    let copy = |from: &Path, to: &Path| {
+        let copied =
+            backup_source::open(from).and_then(|mut from| io::copy(&mut from, &mut File::create(to)?));
+        let name = from.file_name().unwrap_or_default().display();
+        copied.map(drop).map_err(|error| io::Error::other(format!("{name}: {}", io_error_text(&error))))
+    };
+    let copy_listed = |next_to: &Path, manifest: &Manifest| {
+        for entry in manifest.files() {
+            copy(&next_to.with_file_name(&entry.name), &aof_dir.file(&entry.name))?;
+        }
+        manifest.store(&aof_dir.manifest_path())
+    };
+    match dataset {
+        Dataset::SingleFile(path) => {
+            copy(path, &aof_dir.file(&aof_dir.aof_name))?;
+            if fs::metadata(aof_dir.file(&aof_dir.aof_name))?.len() == 0 {
+                return Err(io::Error::other("the file is empty"));
+            }
+            Manifest::for_legacy_file(&aof_dir.aof_name).store(&aof_dir.manifest_path())
+        }
+        Dataset::Manifest(path) => {
+            let invalid = |error| io::Error::other(format!("the AOF manifest is invalid: {error}"));
+            let mut manifest = Manifest::parse(&fs::read(path)?).map_err(invalid)?;
+            manifest.history.clear();
+            copy_listed(path, &manifest)
+        }
+        Dataset::Unlisted(path, manifest) => copy_listed(path, manifest),
+    }
+}
+
+/// Replaces the paths of the copies in a load error with the names of the original files.
+fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
+    // The server reports paths without symbolic links.
+    let copies = fs::canonicalize(aof_dir.path()).unwrap_or_default();
+    let error = error.replace(&format!("{}/", copies.display()), "");
+    match dataset {
+        Dataset::SingleFile(path) => {
+            error.replace(&aof_dir.aof_name, &path.file_name().unwrap_or_default().to_string_lossy())
+        }
+        Dataset::Manifest(_) | Dataset::Unlisted(..) => error,
+    }
+}
+
+/// Moves the existing data aside and puts the verified RDB file in its place. The old AOF is moved aside
+/// last. After an interrupted restore, the next start therefore loads the old AOF or the new RDB file, or
+/// reports that both exist.
+fn install(config: &Config, verified: &Verified) -> io::Result<()> {
+    let (aof_dir, target) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
+    // Give the new RDB file the same owner as the data directory. If root runs the restore, the service user
+    // must still be able to read the file.
+    let dir = fs::metadata(&config.dir)?;
+    let _ = chown(&verified.rdb, Some(dir.uid()), Some(dir.gid()));
+    let mut kept = KeptDir::new(&config.dir, Clock::real().wall_ms() / 1000);
+    let installed = kept
+        .keep_file(Path::new(&config.dbfilename))
+        .and_then(|()| file::rename_durably(&verified.rdb, &target))
+        .and_then(|()| kept.keep_aof(&aof_dir))
+        .and_then(|()| kept.keep_file(Path::new(&config.appendfilename)));
+    if let Some(path) = kept.path() {
+        let undo = restore_command(config, path);
+        print(&format!(
+            "Moved the previous data to {}. To go back to it, run:\n    {undo}\n",
+            path.display()
+        ));
+    }
+    installed?;
+    print(&format!("Restored {} keys to {}. Start the server now.\n", verified.keys, target.display()));
+    Ok(())
+}
