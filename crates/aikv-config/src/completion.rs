@@ -15,7 +15,7 @@ const SWITCHES: [(&str, &str); 5] = [
 
 /// Returns the possible values of an enum or boolean option, or an empty list for any other option.
 fn choices(option: &OptionSpec) -> Vec<String> {
-    let described = (option.describe)();
+    let described = option.value(&crate::Config::default()).describe();
     let values: Vec<String> = match described.as_str() {
         "yes or no" => vec!["yes".to_owned(), "no".to_owned()],
         text => text.split(", ").map(str::to_owned).collect(),

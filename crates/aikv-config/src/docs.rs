@@ -79,9 +79,9 @@ pub fn config_markdown() -> String {
             for line in option.doc {
                 out.push_str(&format!("{}\n", line.trim_start()));
             }
-            let value = value((option.literal)(&default));
+            let value = value(option.value(&default).literal());
             out.push_str(&format!("\n- TOML: `{} = {value}` (the default)\n", option.toml_key()));
-            out.push_str(&format!("- Values: {}\n", (option.describe)()));
+            out.push_str(&format!("- Values: {}\n", option.value(&default).describe()));
             let variable = variable_name(option);
             let from_file =
                 if option.has(SENSITIVE) { format!(" or `{variable}_FILE`") } else { String::new() };
@@ -107,7 +107,7 @@ pub fn config_markdown() -> String {
 fn ignored_table(default: &Config) -> String {
     let row = |option: &OptionSpec| {
         let names: Vec<String> = option.names().map(|name| format!("`{name}`")).collect();
-        let (section, value) = (option.section.name(), value((option.literal)(default)));
+        let (section, value) = (option.section.name(), value(option.value(default).literal()));
         Some(format!("| {} | `[{section}]` | `{value}` | {} |\n", names.join(", "), option.note?))
     };
     let mut rows: Vec<String> = OPTIONS.iter().filter_map(row).collect();

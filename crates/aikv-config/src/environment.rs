@@ -184,7 +184,7 @@ pub struct ExternalValue {
 
 impl ExternalValue {
     fn of(option: &OptionSpec, config: &Config) -> ExternalValue {
-        let args = (option.conf_args)(&config.for_next_start()).join("\n");
+        let args = option.value(&config.for_next_start()).conf_args().join("\n");
         ExternalValue { option: option.name, args: Secret::from(args.as_str()) }
     }
 }

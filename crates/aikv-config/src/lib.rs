@@ -205,7 +205,7 @@ impl Config {
         let mut found = Vec::new();
         for option in OPTIONS {
             for name in option.names().filter(|name| is_match(name, option.has(HIDDEN))) {
-                found.push((name, (option.format_bytes)(self)));
+                found.push((name, option.value(self).bytes()));
             }
         }
         found
@@ -274,7 +274,7 @@ impl Config {
             let option = lookup(name).ok_or_else(|| SetError::Unknown(lossy(name)))?;
             let reject = |reason: &str| SetError::Failed { option: lossy(name), reason: reason.to_owned() };
             let is_same_value =
-                || option.has(ALLOW_SAME_VALUE) && (option.format_value)(self).as_bytes() == *value;
+                || option.has(ALLOW_SAME_VALUE) && option.value(self).text().as_bytes() == *value;
             if option.has(IMMUTABLE) && !is_same_value() {
                 return Err(reject("can't set immutable config"));
             }
@@ -331,7 +331,7 @@ mod tests {
             assert!(config.contains(&format!(" {field}: ")), "{field} is not a field");
             assert!(!option.doc.is_empty() && option.doc.iter().all(|line| line.starts_with(' ')));
             assert!(option.doc.last().unwrap().ends_with('.'), "{}", option.name);
-            assert!(!(option.describe)().is_empty());
+            assert!(!option.value(&Config::default()).describe().is_empty());
         }
         let mut keys = HashSet::new();
         for option in OPTIONS {
@@ -344,7 +344,7 @@ mod tests {
         let default = Config::default();
         for option in OPTIONS {
             let mut config = default.clone();
-            let text = (option.format_value)(&default);
+            let text = option.value(&default).text();
             let args: Vec<&[u8]> = if option.has(MULTI_ARG) && !text.is_empty() {
                 text.split(' ').map(str::as_bytes).collect()
             } else {

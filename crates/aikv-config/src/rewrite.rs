@@ -150,7 +150,7 @@ impl ConfFile {
     fn update_option(&mut self, option: &'static OptionSpec, config: &Config, scope: RewriteScope) {
         let kind = LineKind::Option(option.name);
         let is_current = (option.is_equal)(&self.loaded.config, config);
-        let mut args = (option.conf_args)(config);
+        let mut args = option.value(config).conf_args();
         let to_lines =
             |args: Vec<String>| args.iter().map(|args| format!("{} {args}", option.name)).collect();
         if self.included.is_set(option.name) {
@@ -220,7 +220,7 @@ fn rewrite_toml(config: &Config, old: &[u8], scope: RewriteScope) -> Result<Stri
     let mut loaded = Loader::new(&config.start_dir);
     toml_file::read(&mut loaded, old, path)?;
     for option in OPTIONS.iter().filter(|option| !config.is_external(option)) {
-        if std::str::from_utf8(&(option.format_bytes)(config)).is_err() {
+        if std::str::from_utf8(&option.value(config).bytes()).is_err() {
             let reason = format!("{} is not valid UTF-8, which TOML requires", option.name);
             return Err(ConfigError::at(&location, reason));
         }
@@ -229,18 +229,18 @@ fn rewrite_toml(config: &Config, old: &[u8], scope: RewriteScope) -> Result<Stri
             let mut keys = table.iter().map(|(key, _)| key.to_owned());
             keys.find(|key| is_key_of(key, option))
         });
-        let needed = !(option.conf_args)(config).is_empty();
+        let needed = !option.value(config).conf_args().is_empty();
         match (table, key) {
             (Some(table), Some(key)) if !needed => {
                 table.remove(&key);
             }
             (Some(table), Some(key)) if !(option.is_equal)(&loaded.config, config) => {
                 let item = table.get_mut(&key).expect("the key was found in this table");
-                set_value(item, value((option.literal)(config)));
+                set_value(item, value(option.value(config).literal()));
             }
             (Some(_), Some(_)) => {}
             _ if needed && config.should_add(option, scope) => {
-                let item = Item::Value(value((option.literal)(config)));
+                let item = Item::Value(value(option.value(config).literal()));
                 section(&mut document, option.section).insert(&option.toml_key(), item);
             }
             _ => {}

@@ -16,6 +16,16 @@ pub(super) trait Setting<V> {
     /// `old`.
     fn parse(&self, args: &[&[u8]], old: &V, occurrence: Occurrence) -> Result<V, ValueError>;
 
+    /// Parses `args` into `value`, and returns true if the value changed.
+    #[inline(never)] // Hundreds of options share a few instances.
+    fn assign(&self, value: &mut V, args: &[&[u8]], occurrence: Occurrence) -> Result<bool, ValueError>
+    where
+        V: PartialEq,
+    {
+        let new = self.parse(args, value, occurrence)?;
+        Ok(std::mem::replace(value, new) != *value)
+    }
+
     /// Formats the value for CONFIG GET.
     fn show(&self, value: &V) -> String;
 
@@ -42,6 +52,48 @@ pub(super) trait Setting<V> {
 
     /// Describes the accepted values, for the generated documentation.
     fn describe(&self) -> String;
+}
+
+/// The value of an option of any type.
+pub trait OptionValue {
+    /// Formats the value as text.
+    fn text(&self) -> String;
+    /// Formats the value for CONFIG GET. The result differs from that of `text` only for a password.
+    fn bytes(&self) -> Vec<u8>;
+    /// Converts the value for a TOML file.
+    fn literal(&self) -> TomlValue;
+    /// Formats the arguments for redis.conf, one string per line.
+    fn conf_args(&self) -> Vec<String>;
+    /// Describes the accepted values.
+    fn describe(&self) -> String;
+}
+
+/// A value and the [`Setting`] that formats it.
+pub(super) struct Typed<'a, S, V> {
+    pub(super) setting: S,
+    pub(super) value: &'a V,
+}
+
+impl<S: Setting<V>, V> OptionValue for Typed<'_, S, V> {
+    fn text(&self) -> String {
+        self.setting.show(self.value)
+    }
+
+    fn bytes(&self) -> Vec<u8> {
+        self.setting.bytes(self.value)
+    }
+
+    fn literal(&self) -> TomlValue {
+        self.setting.literal(self.value)
+    }
+
+    fn conf_args(&self) -> Vec<String> {
+        self.setting.conf(self.value)
+    }
+
+    fn describe(&self) -> String {
+        self.setting.describe()
+    }
 }
 
 /// Whether a directive is the first for its option. Some options, such as `save`, accumulate repeated

@@ -1,7 +1,8 @@
 //! Defines [`OptionSpec`] (the metadata of one option) and the `options!` macro. For each entry of the option
 //! table, the macro generates a `Config` field, a default value and an `OptionSpec`.
 
-use super::{Config, Occurrence, TomlValue, ValueError};
+use super::setting::OptionValue;
+use super::{Config, Occurrence, ValueError};
 
 /// Bit flags of an option, modeled on the `*_CONFIG` flags in Redis.
 pub type OptionFlags = u16;
@@ -143,18 +144,10 @@ pub struct OptionSpec {
     pub doc: &'static [&'static str],
     /// Parses and stores a value.
     pub(crate) set: SetFn,
-    /// Formats the value as text.
-    pub format_value: fn(&Config) -> String,
-    /// Formats the value for CONFIG GET. The result differs from that of `format_value` only for a password.
-    pub(crate) format_bytes: fn(&Config) -> Vec<u8>,
-    /// Converts the value for a TOML file.
-    pub literal: fn(&Config) -> TomlValue,
-    /// Formats the arguments for redis.conf, one string per line.
-    pub(crate) conf_args: fn(&Config) -> Vec<String>,
+    /// Pairs the option's value with its syntax.
+    pub(crate) view: fn(&Config) -> Box<dyn OptionValue + '_>,
     /// Returns true if the option has the same value in both configurations.
     pub(crate) is_equal: fn(&Config, &Config) -> bool,
-    /// Describes the accepted values.
-    pub(crate) describe: fn() -> String,
 }
 
 impl OptionSpec {
@@ -170,13 +163,14 @@ impl OptionSpec {
         note: None,
         doc: &[],
         set: |_, _, _| Ok(false),
-        format_value: |_| String::new(),
-        format_bytes: |_| Vec::new(),
-        literal: |_| TomlValue::Bool(false),
-        conf_args: |_| Vec::new(),
+        view: |_| unreachable!("every entry sets `view`"),
         is_equal: |_, _| true,
-        describe: String::new,
     };
+
+    /// Returns the option's value in `config`, for formatting.
+    pub fn value<'a>(&self, config: &'a Config) -> Box<dyn OptionValue + 'a> {
+        (self.view)(config)
+    }
 
     /// Returns true if all of `flags` are set.
     pub fn has(&self, flags: OptionFlags) -> bool {
@@ -244,25 +238,20 @@ macro_rules! options {
         }
 
         /// Every option, in the order of the generated files.
-        pub static OPTIONS: &[super::OptionSpec] = &[ $( $( super::OptionSpec {
-            name: $name,
-            section: super::Section::$section,
-            flags: $flags,
-            doc: &[$($doc),+],
-            set: |config, args, occurrence| {
-                let value: $type = $kind.parse(args, &config.$field, occurrence)?;
-                let changed = value != config.$field;
-                config.$field = value;
-                Ok(changed)
-            },
-            format_value: |config| $kind.show(&config.$field),
-            format_bytes: |config| $kind.bytes(&config.$field),
-            literal: |config| $kind.literal(&config.$field),
-            conf_args: |config| $kind.conf(&config.$field),
-            is_equal: |one, other| one.$field == other.$field,
-            describe: || Setting::<$type>::describe(&$kind),
-            $( $attribute: $value, )*
-            ..super::OptionSpec::BASE
+        // Each entry is a constant of its own, because type checking is quadratic in the closures of an item.
+        pub static OPTIONS: &[super::OptionSpec] = &[ $( $( {
+            const SPEC: super::OptionSpec = super::OptionSpec {
+                name: $name,
+                section: super::Section::$section,
+                flags: $flags,
+                doc: &[$($doc),+],
+                set: |config, args, occurrence| $kind.assign(&mut config.$field, args, occurrence),
+                view: |config| Box::new(super::setting::Typed { setting: $kind, value: &config.$field }),
+                is_equal: |one, other| one.$field == other.$field,
+                $( $attribute: $value, )*
+                ..super::OptionSpec::BASE
+            };
+            SPEC
         }, )+ )+ ];
     };
 }

@@ -117,9 +117,9 @@ fn list(ctx: &mut ServerCtx<'_>, detail: Detail) -> CmdResult {
         Proto::Resp3 => reply.map(options.len()),
     }
     for option in options {
-        let value = match (option.spec.literal)(&ctx.server.config) {
+        let value = match option.spec.value(&ctx.server.config).literal() {
             TomlValue::Bool(is_set) => is_set.to_string(),
-            _ => (option.spec.format_value)(&ctx.server.config),
+            _ => option.spec.value(&ctx.server.config).text(),
         };
         write_option(reply, &option, &value, detail);
     }
@@ -159,7 +159,7 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         _ if number.is_some_and(|n| n < 0) && RESULT_LIMITS.contains(&spec.name) => UNLIMITED.as_bytes(),
         value => value,
     };
-    let is_numeric = parse_i64((spec.format_value)(&ctx.server.config).as_bytes()).is_some();
+    let is_numeric = parse_i64(spec.value(&ctx.server.config).text().as_bytes()).is_some();
     // Search options are read where they are used, so there is no hook to run.
     ctx.server.config.set(&[(spec.name.as_bytes(), value)]).map_err(|_| match number {
         _ if !is_numeric => CmdError::text(format!("Invalid {name} value")),
