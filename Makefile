@@ -25,7 +25,7 @@ PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all ha cluster profile check check-packaging test lint rustdoc docs bench bench-search install deb dist fuzz sim clean
+.PHONY: all toolchain ha cluster profile check check-packaging test lint rustdoc docs bench bench-search install deb dist fuzz sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
@@ -36,9 +36,18 @@ bench: export AIKV_PROFILED := yes
 endif
 
 # Use a symbolic link, because a copy could not be overwritten while a server is running from it.
-all:
-	$(CARGO) build --release
+all: toolchain
+	$(CARGO) build --release -p aikv
 	ln -sf $(TARGET)/release/aikv aikv
+
+# Without this check, an outdated Cargo fails to parse the manifest, and a missing C compiler fails a build script.
+RUST_VERSION := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+toolchain:
+	@found=$$($(CARGO) --version 2>/dev/null | cut -d' ' -f2); \
+	[ "$$(printf '%s\n' $(RUST_VERSION) "$$found" | sort -V | head -1)" = $(RUST_VERSION) ] || { \
+		echo "AiKv needs Rust $(RUST_VERSION) or later (found: $${found:-none}). Install it from https://rustup.rs" >&2; exit 1; }
+	@$(CC) --version >/dev/null 2>&1 || { \
+		echo "AiKv needs a C compiler ($(CC) was not found). On Debian: apt-get install build-essential" >&2; exit 1; }
 
 HA_PORT ?= 7001
 HA_SERVICE_PORT ?= 6381
