@@ -48,7 +48,9 @@ const COMPARISONS_PER_STEP: usize = 4;
 /// The limit that a request has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exceeded {
+    /// `request-memory-limit`.
     Memory,
+    /// `request-work-limit`.
     Work,
 }
 
@@ -65,11 +67,15 @@ impl Exceeded {
 /// The limits of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BudgetLimits {
+    /// By how much the request may increase the used memory.
     pub(crate) memory_bytes: usize,
+    /// The work, in steps of about 10 ns. `usize::MAX` sets no limit.
     pub(crate) steps: usize,
 }
 
 impl BudgetLimits {
+    /// Reads `request-memory-limit`, where 0 means automatic, and `request-work-limit`, where 0 means no
+    /// limit.
     pub fn from_config(config: &Config) -> BudgetLimits {
         static SYSTEM_BYTES: LazyLock<u64> = LazyLock::new(total_system_memory);
         let automatic = match config.maxmemory {
@@ -142,11 +148,15 @@ impl Budget {
         self.memory_limit().saturating_sub(self.allocated_bytes())
     }
 
+    /// Returns the steps that can still be charged, or `usize::MAX` for an exempt command.
     pub fn steps_left(&self) -> usize {
         if self.is_exempt { usize::MAX } else { self.steps_left.get() }
     }
 
     /// Returns an error if the running command has reached a limit.
+    ///
+    /// # Errors
+    /// The error names the limit that was reached last.
     #[inline]
     pub fn status(&self) -> Result<(), Exceeded> {
         self.exceeded.get().map_or(Ok(()), Err)
@@ -203,6 +213,7 @@ impl Budget {
 
 /// The interface for the server.
 impl Budget {
+    /// Creates an unused budget.
     pub fn new(limits: BudgetLimits) -> Budget {
         Budget {
             limits,
@@ -214,10 +225,12 @@ impl Budget {
         }
     }
 
+    /// Replaces the limits after CONFIG SET. The remaining steps of the running request do not change.
     pub fn set_limits(&mut self, limits: BudgetLimits) {
         self.limits = limits;
     }
 
+    /// Restores the full limits at the start of an execution unit.
     #[inline]
     pub fn begin_request(&mut self) {
         self.renew_work();
@@ -248,11 +261,13 @@ impl Budget {
         self.steps_left.set(steps.min(self.limits.steps));
     }
 
+    /// Suspends or restores the limits. Commands from the AOF or from a primary are exempt.
     #[inline]
     pub fn set_exempt(&mut self, is_exempt: bool) {
         self.is_exempt = is_exempt;
     }
 
+    /// Returns true while the limits are suspended.
     #[inline]
     pub fn is_exempt(&self) -> bool {
         self.is_exempt
@@ -292,6 +307,7 @@ pub struct Estimate<'b> {
 }
 
 impl<'b> Estimate<'b> {
+    /// Starts an estimate without any changes.
     pub fn new(budget: &'b Budget) -> Estimate<'b> {
         Estimate { budget, bytes: 0 }
     }

@@ -7,10 +7,15 @@ use crate::schema::FieldId;
 /// The value of a hash field, or one match of a JSON path. The value of a hash field is always a string.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value<'a> {
+    /// A hash value or a JSON string.
     String(Cow<'a, [u8]>),
+    /// A JSON number.
     Number(f64),
+    /// A JSON boolean.
     Bool(bool),
+    /// JSON `null`.
     Null,
+    /// A JSON array.
     Array(Vec<Value<'a>>),
     /// A JSON object, which no field type accepts.
     Object,
@@ -20,9 +25,13 @@ pub enum Value<'a> {
 /// find a precompiled JSON path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attribute {
+    /// A field of the schema.
     Field(FieldId),
+    /// The LANGUAGE_FIELD.
     Language,
+    /// The SCORE_FIELD.
     Score,
+    /// The PAYLOAD_FIELD.
     Payload,
 }
 

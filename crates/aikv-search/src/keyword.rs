@@ -6,10 +6,11 @@ macro_rules! keyword_enum {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum $name {
-            $($(#[$doc])* $variant,)*
+            $(#[doc = concat!("`", $keyword, "`.")] $(#[$doc])* $variant,)*
         }
 
         impl $name {
+            /// All variants, in the order of their declaration.
             pub const ALL: &'static [$name] = &[$($name::$variant,)*];
 
             /// Returns the keyword as Redis spells it in replies.

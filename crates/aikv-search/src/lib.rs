@@ -1,4 +1,16 @@
 //! The indexes, query language and aggregation pipeline of AiKv.
+//!
+//! - [`index::Index`] holds the documents that a [`schema::Schema`] describes. [`analysis`] splits their text
+//!   into terms.
+//! - [`query`] parses the query language, and an [`exec::Execution`] finds and ranks the matches.
+//! - [`aggregate`] and [`expr`] turn matches into the rows of FT.AGGREGATE and FT.HYBRID.
+//! - [`highlight`] and [`spelling`] implement HIGHLIGHT, SUMMARIZE and FT.SPELLCHECK.
+//!
+//! A write is visible to the next query. Long work is resumable, and the index may change between two calls.
+//! Each call gets a [`work::Work`] that determines when to pause.
+//!
+//! The crate knows no keyspace, protocol, configuration, file or clock. An index stores no copy of its
+//! documents, and reads them through the traits in [`document`].
 #![forbid(unsafe_code)]
 
 #[macro_use]

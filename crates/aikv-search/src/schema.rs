@@ -17,8 +17,10 @@ pub struct FieldId(pub usize);
 /// The type of the keys that an index covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KeyType {
+    /// `ON HASH`
     #[default]
     Hash,
+    /// `ON JSON`
     Json,
 }
 
@@ -28,12 +30,15 @@ bitflags! {
     pub struct IndexFlags: u8 {
         /// Word positions are not stored, so a phrase matches wherever all its words occur.
         const NO_OFFSETS = 1;
+        /// NOHL: queries with HIGHLIGHT or SUMMARIZE are rejected.
         const NO_HIGHLIGHT = 1 << 1;
         /// A query that names one text field searches all text fields.
         const NO_FIELDS = 1 << 2;
         /// Every term counts as occurring once.
         const NO_FREQS = 1 << 3;
+        /// A hint that is only reported and saved.
         const MAX_TEXT_FIELDS = 1 << 4;
+        /// FT.CREATE does not index the keys that already exist.
         const SKIP_INITIAL_SCAN = 1 << 5;
         /// Set if FT.CREATE was given the LANGUAGE option, even with the default language.
         const NAMES_LANGUAGE = 1 << 6;
@@ -42,11 +47,15 @@ bitflags! {
     /// The options of a field that have no argument.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct FieldFlags: u8 {
+        /// The index keeps the value for sorting, so that SORTBY need not open the key.
         const SORTABLE = 1;
         /// UNF: the sort key keeps its case.
         const UNNORMALIZED = 1 << 1;
+        /// Queries cannot match the field.
         const NO_INDEX = 1 << 2;
+        /// `ismissing` can find the documents that lack the field.
         const INDEX_MISSING = 1 << 3;
+        /// Queries can match the empty string.
         const INDEX_EMPTY = 1 << 4;
         /// A hint without effect.
         const WITH_SUFFIX_TRIE = 1 << 5;
@@ -56,22 +65,29 @@ bitflags! {
 /// Everything that FT.CREATE specifies, apart from the name of the index.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Schema {
+    /// Keys of other types are ignored.
     pub key_type: KeyType,
     /// If the list is empty, the index covers all keys.
     pub prefixes: Vec<Vec<u8>>,
     /// The text of the FILTER expression. The caller of `Index::update` evaluates it.
     pub filter: Option<Vec<u8>>,
+    /// The stemming language of a document that has no language field.
     pub language: Language,
+    /// The hash field or JSON path that holds a document's language.
     pub language_field: Option<Vec<u8>>,
     /// The score of a document that has no score field.
     pub score: f64,
+    /// The hash field or JSON path that holds a document's score.
     pub score_field: Option<Vec<u8>>,
+    /// The hash field or JSON path that holds a document's payload.
     pub payload_field: Option<Vec<u8>>,
     /// `None` selects the default English stop words.
     pub stop_words: Option<Vec<Vec<u8>>>,
     /// TEMPORARY: the index is dropped after this many seconds without use.
     pub idle_timeout_s: Option<u64>,
+    /// The options without an argument.
     pub flags: IndexFlags,
+    /// The fields, indexed by [`FieldId`].
     pub fields: Vec<Field>,
 }
 
@@ -127,13 +143,16 @@ impl Schema {
     }
 }
 
+/// One entry of the SCHEMA clause.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Field {
     /// The hash field or JSON path. FT.INFO calls it the identifier.
     pub path: Vec<u8>,
     /// The name in queries: the argument of AS, or else the path. FT.INFO calls it the attribute.
     pub name: Vec<u8>,
+    /// The type, with the options that depend on it.
     pub kind: FieldKind,
+    /// The options that several types share.
     pub flags: FieldFlags,
 }
 
@@ -143,22 +162,31 @@ impl Field {
         Field { path: path.to_vec(), name: path.to_vec(), kind, flags: FieldFlags::empty() }
     }
 
+    /// Returns true if the field is SORTABLE.
     pub fn is_sortable(&self) -> bool {
         self.flags.contains(FieldFlags::SORTABLE)
     }
 
+    /// Returns true unless the field is NOINDEX.
     pub fn is_indexed(&self) -> bool {
         !self.flags.contains(FieldFlags::NO_INDEX)
     }
 }
 
+/// The type of a field.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FieldKind {
+    /// TEXT: words for full-text search.
     Text(TextOptions),
+    /// TAG: strings that match as a whole.
     Tag(TagOptions),
+    /// NUMERIC: numbers for range queries.
     Numeric,
+    /// GEO: points for radius queries.
     Geo,
+    /// GEOSHAPE: points and polygons in well-known text.
     GeoShape(CoordinateSystem),
+    /// VECTOR: vectors for KNN and range queries.
     Vector(VectorOptions),
 }
 
@@ -176,9 +204,12 @@ impl FieldKind {
     }
 }
 
+/// The options of a TEXT field.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct TextOptions {
+    /// WEIGHT: how much a word in this field counts toward a score.
     pub weight: f64,
+    /// NOSTEM: words are indexed without their stems.
     pub no_stem: bool,
     /// PHONETIC. All matchers (`dm:en`, `dm:fr`, `dm:pt` and `dm:es`) are Double Metaphone.
     pub phonetic: bool,
@@ -190,10 +221,12 @@ impl Default for TextOptions {
     }
 }
 
+/// The options of a TAG field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TagOptions {
     /// `None` keeps each string whole.
     pub separator: Option<u8>,
+    /// CASESENSITIVE: tags are not converted to lowercase.
     pub case_sensitive: bool,
 }
 
@@ -205,6 +238,7 @@ impl TagOptions {
 }
 
 keyword_enum! {
+    /// The coordinates of a GEOSHAPE field: Cartesian, or longitude and latitude.
     pub enum CoordinateSystem {
         Flat = "FLAT",
         Spherical = "SPHERICAL",
@@ -212,6 +246,7 @@ keyword_enum! {
 }
 
 keyword_enum! {
+    /// The kind of index that a VECTOR field uses.
     pub enum VectorAlgorithm {
         Flat = "FLAT",
         Hnsw = "HNSW",
@@ -244,6 +279,7 @@ impl VectorType {
 }
 
 keyword_enum! {
+    /// The DISTANCE_METRIC of a VECTOR field.
     pub enum DistanceMetric {
         /// The squared Euclidean distance.
         L2 = "L2",
@@ -253,26 +289,36 @@ keyword_enum! {
     }
 }
 
+/// The options of a VECTOR field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VectorOptions {
+    /// Determines whether the field has a graph.
     pub algorithm: VectorAlgorithm,
+    /// TYPE: the format of each component in a binary vector.
     pub element_type: VectorType,
+    /// DIM: the number of components.
     pub dimensions: usize,
+    /// The distance by which neighbors are ranked.
     pub metric: DistanceMetric,
     /// The HNSW parameter M, which limits the number of links that a graph node has on each level.
     pub m: usize,
+    /// The number of candidates to consider when a vector is linked into the graph.
     pub ef_construction: usize,
     /// `None` if EF_RUNTIME was not given.
     pub ef_runtime: Option<usize>,
+    /// EPSILON, which has no effect on queries.
     pub epsilon: f64,
     /// Attributes that have no effect, such as those of SVS-VAMANA. These attributes are stored only so that
     /// they can be reported back unchanged.
     pub hints: Vec<VectorHint>,
 }
 
+/// An attribute of a VECTOR field that is stored but not used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VectorHint {
+    /// The keyword in uppercase.
     pub name: String,
+    /// The validated value as text.
     pub value: String,
 }
 

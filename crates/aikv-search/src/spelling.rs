@@ -20,6 +20,7 @@ pub struct Dictionaries {
 }
 
 impl Dictionaries {
+    /// Returns true if there is no dictionary.
     pub fn is_empty(&self) -> bool {
         self.by_name.is_empty()
     }
@@ -29,6 +30,7 @@ impl Dictionaries {
         self.by_name.iter().map(|(name, words)| (name.as_slice(), words))
     }
 
+    /// Returns the words of a dictionary, or `None` if it does not exist.
     pub fn get(&self, name: &[u8]) -> Option<&BTreeSet<Vec<u8>>> {
         self.by_name.get(name)
     }
@@ -78,12 +80,14 @@ pub struct Misspelling {
 /// A replacement for a misspelled word.
 #[derive(Debug, PartialEq)]
 pub struct Correction<'a> {
+    /// A word from the index or from an included dictionary.
     pub word: &'a [u8],
     /// The fraction of documents that contain the word.
     pub score: f64,
 }
 
 impl Misspelling {
+    /// Returns the query word that needs a correction.
     pub fn word(&self) -> &[u8] {
         &self.word
     }
@@ -119,6 +123,7 @@ pub struct SpellCheck {
 }
 
 impl SpellCheck {
+    /// Collects the words of `query` that are neither in the index nor in an excluded dictionary.
     pub fn new(
         index: &Index,
         dictionaries: &Dictionaries,
@@ -146,6 +151,7 @@ impl SpellCheck {
         &self.misspellings
     }
 
+    /// Continues the search for corrections until it ends or `work` runs out.
     pub fn step(&mut self, index: &Index, dictionaries: &Dictionaries, work: &mut Work) -> Progress {
         let scans_per_word = 1 + self.options.include.len();
         while let Some(misspelling) = self.misspellings.get_mut(self.scans / scans_per_word) {

@@ -12,6 +12,7 @@ pub(crate) struct TextClause<'a> {
     pub(crate) is_negated: bool,
 }
 
+/// The words or the pattern that a text clause searches for.
 #[derive(Clone, Copy)]
 pub(crate) enum ClauseKind<'a> {
     Term(&'a String),

@@ -43,6 +43,7 @@ impl Work {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Progress {
+    /// The task has finished.
     Done,
     /// The allowance ran out. Call the task again.
     Pending,

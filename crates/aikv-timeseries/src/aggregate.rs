@@ -6,21 +6,35 @@ use crate::{Sample, Span};
 /// A function that combines the samples of a bucket. RDB files number the variants in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Aggregator {
+    /// The smallest value.
     Min,
+    /// The largest value.
     Max,
+    /// The sum of the values.
     Sum,
+    /// The arithmetic mean.
     Avg,
+    /// The number of values other than NaN.
     Count,
+    /// The value with the lowest timestamp.
     First,
+    /// The value with the highest timestamp.
     Last,
+    /// The largest value minus the smallest.
     Range,
+    /// `std.p`: the population standard deviation.
     StdPopulation,
+    /// `std.s`: the sample standard deviation.
     StdSample,
+    /// `var.p`: the population variance.
     VarPopulation,
+    /// `var.s`: the sample variance.
     VarSample,
     /// The time-weighted average of the line that connects the samples.
     Twa,
+    /// The number of NaN values.
     CountNan,
+    /// The number of values, including NaN.
     CountAll,
 }
 

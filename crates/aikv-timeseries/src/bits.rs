@@ -1,5 +1,6 @@
 //! Bit streams in 64-bit words, starting at the lowest bit of the first word.
 
+/// Packs numbers of any bit width into 64-bit words.
 #[derive(Default)]
 pub(crate) struct BitWriter {
     words: Vec<u64>,

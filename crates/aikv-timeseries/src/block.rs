@@ -17,6 +17,7 @@ pub(crate) const MAX_BLOCK_SAMPLES: usize = 256;
 const POWERS_OF_TEN: [f64; 10] = [1.0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 const WIDTH_BITS: u32 = 7;
 
+/// How a block stores its values: as scaled integers, with XOR compression, or unchanged.
 #[derive(Clone, Copy)]
 enum ValueFormat {
     Decimal { places: u8 },
@@ -34,6 +35,7 @@ pub(crate) struct Summary {
     pub(crate) sum: f64,
 }
 
+/// Up to [`MAX_BLOCK_SAMPLES`] consecutive samples in encoded form.
 #[derive(Clone)]
 pub(crate) struct Block {
     span: Span,

@@ -38,15 +38,21 @@ const CHUNK_HEADER_BYTES: usize = 64;
 
 /// Receives the fields of a value.
 pub trait FieldSink {
+    /// Writes a field like `RedisModule_SaveUnsigned`.
     fn unsigned(&mut self, number: u64);
+    /// Writes a field like `RedisModule_SaveDouble`.
     fn double(&mut self, number: f64);
+    /// Writes a field like `RedisModule_SaveStringBuffer`.
     fn string(&mut self, bytes: &[u8]);
 }
 
 /// Provides the fields of a value. A method returns `None` if the next field is missing or of another type.
 pub trait FieldSource {
+    /// Reads a field written by [`FieldSink::unsigned`].
     fn unsigned(&mut self) -> Option<u64>;
+    /// Reads a field written by [`FieldSink::double`].
     fn double(&mut self) -> Option<f64>;
+    /// Reads a field written by [`FieldSink::string`].
     fn string(&mut self) -> Option<Vec<u8>>;
 }
 
@@ -61,6 +67,7 @@ pub fn version(series: &Series) -> u16 {
     if has_nan { NAN_VERSION } else { IGNORE_VERSION }
 }
 
+/// Writes a series in the format of RedisTimeSeries, which repeats the key inside the value.
 pub fn save(series: &Series, key: &[u8], out: &mut dyn FieldSink) {
     let (settings, last) = (series.settings(), series.last().unwrap_or_default());
     out.string(key);

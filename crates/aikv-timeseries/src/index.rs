@@ -13,12 +13,14 @@ use std::hash::BuildHasher;
 /// The memory of one `Posting`, assuming that the B-tree nodes are two thirds full.
 const POSTING_BYTES: usize = 36;
 
+/// States that a series has a label. Sorts by label, so that the series of one label are adjacent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Posting {
     label_hash: u64,
     key_hash: u64,
 }
 
+/// Finds series by label. The index holds only hashes, so the caller must check each candidate's labels.
 #[derive(Default)]
 pub struct LabelIndex {
     /// The number of times that each pair of label hash and key hash was inserted. The number exceeds 1 if a
@@ -28,6 +30,7 @@ pub struct LabelIndex {
 }
 
 impl LabelIndex {
+    /// Returns true if no series with a label is indexed.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.postings.is_empty()
@@ -47,12 +50,14 @@ impl LabelIndex {
         Posting { label_hash: self.hasher.hash_one(label), key_hash }
     }
 
+    /// Adds the labels of the series whose key has this hash.
     pub fn insert(&mut self, key_hash: u64, labels: Labels<&[u8]>) {
         for label in labels.iter() {
             *self.postings.entry(self.posting(label, key_hash)).or_default() += 1;
         }
     }
 
+    /// Undoes one [`LabelIndex::insert`] with the same arguments.
     pub fn remove(&mut self, key_hash: u64, labels: Labels<&[u8]>) {
         for label in labels.iter() {
             match self.postings.entry(self.posting(label, key_hash)) {

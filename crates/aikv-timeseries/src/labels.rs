@@ -4,9 +4,12 @@
 /// other length is written as this marker plus eight bytes.
 const LONG_LENGTH: u8 = u8::MAX;
 
+/// One pair of the LABELS option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Label<'a> {
+    /// The left side of `name=value` in a filter.
     pub name: &'a [u8],
+    /// The right side of `name=value` in a filter.
     pub value: &'a [u8],
 }
 
@@ -30,6 +33,7 @@ impl<'a> FromIterator<Label<'a>> for Labels {
 }
 
 impl Labels {
+    /// Borrows the labels for reading.
     pub fn view(&self) -> Labels<&[u8]> {
         Labels(&self.0)
     }
@@ -41,10 +45,12 @@ impl<'a> Labels<&'a [u8]> {
         Labels(bytes)
     }
 
+    /// Returns the encoded form of all labels.
     pub fn as_bytes(self) -> &'a [u8] {
         self.0
     }
 
+    /// Returns the labels in their stored order.
     pub fn iter(self) -> impl Iterator<Item = Label<'a>> {
         let mut rest = self.0;
         std::iter::from_fn(move || Some(Label { name: take_text(&mut rest)?, value: take_text(&mut rest)? }))
@@ -64,8 +70,10 @@ fn take_text<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     bytes.split_off(..len)
 }
 
+/// The reason why the expressions of FILTER were rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FilterError {
+    /// An expression is malformed.
     Syntax,
     /// The filter has no expression of the form `name=value` or `name=(a,b)`. The label index needs such an
     /// expression to look up the matching series.
@@ -137,6 +145,7 @@ impl LabelFilter {
         if has_positive { Ok(LabelFilter { matchers }) } else { Err(FilterError::NoPositiveMatcher) }
     }
 
+    /// Returns true if the labels satisfy every expression.
     pub fn matches(&self, labels: Labels<&[u8]>) -> bool {
         self.matchers.iter().all(|matcher| matcher.matches(labels))
     }

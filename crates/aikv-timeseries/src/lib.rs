@@ -1,5 +1,8 @@
 //! Time series with the behavior of RedisTimeSeries. This crate has no keyspace, clock or protocol.
 //!
+//! A [`Series`] holds [`Sample`]s in ascending order, at most one per timestamp, and a [`RangeQuery`] reads
+//! them. A series never reaches another series: a [`Rule`] returns [`Update`]s, which the caller applies.
+//!
 //! - `series`: one series with its settings, and the writes to it.
 //! - `samples`, `block`: the samples in memory.
 //! - `reader`, `aggregate`, `query`: range queries.
@@ -48,19 +51,24 @@ pub const MAX_TIMESTAMP: u64 = i64::MAX as u64;
 pub struct Sample {
     /// At most [`MAX_TIMESTAMP`]. By convention, Unix time in ms.
     pub timestamp: u64,
+    /// Can be NaN.
     pub value: f64,
 }
 
 /// A range of timestamps that includes both ends. The range is empty if `from` is above `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
+    /// The lowest timestamp.
     pub from: u64,
+    /// The highest timestamp.
     pub to: u64,
 }
 
 impl Span {
+    /// Every valid timestamp: `- +` in TS.RANGE.
     pub const ALL: Span = Span { from: 0, to: MAX_TIMESTAMP };
 
+    /// Returns true if `timestamp` is between the ends or equals one.
     pub fn contains(self, timestamp: u64) -> bool {
         (self.from..=self.to).contains(&timestamp)
     }

@@ -9,7 +9,9 @@ const UNITS_MS: [(char, u64); 5] =
 /// One rule of the policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DefaultRule {
+    /// The function that combines the samples of a bucket.
     pub aggregator: Aggregator,
+    /// The intervals that each become one sample of the destination.
     pub buckets: Buckets,
     /// The retention of the destination.
     pub retention_ms: u64,

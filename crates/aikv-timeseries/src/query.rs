@@ -13,29 +13,40 @@ const ROWS_PER_CHECK: usize = 1024;
 /// Which point of a bucket is used as the timestamp of the bucket's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketTimestamp {
+    /// The start of the bucket.
     Start,
+    /// The start plus half the duration, rounded down.
     Middle,
+    /// The start of the next bucket.
     End,
 }
 
+/// The AGGREGATION clause of a range query.
 #[derive(Clone, Debug)]
 pub struct Aggregation {
     /// At least one.
     pub aggregators: Vec<Aggregator>,
+    /// The intervals that each become one row.
     pub buckets: Buckets,
+    /// The BUCKETTIMESTAMP option.
     pub timestamp: BucketTimestamp,
     /// Whether empty buckets produce rows too. Applies only between the first and the last sample of the
     /// series.
     pub reports_empty: bool,
 }
 
+/// The arguments of TS.RANGE or TS.REVRANGE.
 #[derive(Clone, Debug)]
 pub struct RangeQuery {
+    /// The timestamps to read.
     pub span: Span,
+    /// The order of the rows.
     pub direction: Direction,
+    /// Applies to the samples before they are aggregated.
     pub filter: SampleFilter,
     /// At least 1.
     pub max_rows: usize,
+    /// With `None`, each sample is a row.
     pub aggregation: Option<Aggregation>,
 }
 
@@ -44,10 +55,12 @@ pub struct RangeQuery {
 pub struct Row<'a>(&'a [[u8; CELL_BYTES]]);
 
 impl Row<'_> {
+    /// Returns the timestamp of the sample or bucket.
     pub fn timestamp(self) -> u64 {
         u64::from_le_bytes(self.0[0])
     }
 
+    /// Returns the value of the sample, or one value per aggregator.
     pub fn values(self) -> impl ExactSizeIterator<Item = f64> {
         self.0[1..].iter().map(|cell| f64::from_le_bytes(*cell))
     }

@@ -11,6 +11,7 @@ use std::ops::{Range, RangeInclusive};
 pub struct SampleFilter {
     /// In ascending order.
     pub timestamps: Option<Vec<u64>>,
+    /// The accepted values, which never include NaN.
     pub values: Option<RangeInclusive<f64>>,
 }
 
@@ -54,6 +55,7 @@ pub(crate) enum Summation {
     Reproducible,
 }
 
+/// A cache entry with the decoded samples of one segment.
 #[derive(Default)]
 struct Decoded {
     segment: Option<usize>,

@@ -10,13 +10,18 @@ use crate::{Aggregator, Buckets, Sample, Span};
 /// A change that a rule makes to its destination.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Change {
+    /// Adds or replaces the sample of a bucket.
     Put(Sample),
+    /// Removes the samples in a range.
     Delete(Span),
 }
 
+/// A write to another series, which the caller must apply.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Update {
+    /// The key of that series.
     pub destination: Box<[u8]>,
+    /// The write to apply.
     pub change: Change,
 }
 
@@ -41,6 +46,7 @@ impl OpenBucket {
     }
 }
 
+/// A rule of TS.CREATERULE, with the state of its unfinished bucket.
 #[derive(Clone)]
 pub struct Rule {
     pub(crate) destination: Box<[u8]>,
@@ -51,18 +57,22 @@ pub struct Rule {
 }
 
 impl Rule {
+    /// Creates a rule that starts with the next sample of its source.
     pub fn new(destination: &[u8], aggregator: Aggregator, buckets: Buckets) -> Rule {
         Rule { destination: destination.into(), aggregator, buckets, open: None }
     }
 
+    /// Returns the key of the series that receives the results.
     pub fn destination(&self) -> &[u8] {
         &self.destination
     }
 
+    /// Returns the function that combines the samples of a bucket.
     pub fn aggregator(&self) -> Aggregator {
         self.aggregator
     }
 
+    /// Returns the intervals that each become one sample of the destination.
     pub fn buckets(&self) -> Buckets {
         self.buckets
     }

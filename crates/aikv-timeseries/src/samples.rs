@@ -20,10 +20,13 @@ const BLOCKS_PER_DEFRAG_STEP: usize = 256;
 pub struct BlockInfo {
     /// `None` if there are no samples.
     pub span: Option<Span>,
+    /// The number of stored samples.
     pub samples: usize,
+    /// The size of the sample data, without the header.
     pub bytes: usize,
 }
 
+/// The samples of a series in ascending order: encoded blocks, followed by a plain tail.
 #[derive(Clone, Default)]
 pub(crate) struct Samples {
     blocks: VecDeque<Block>,

@@ -12,8 +12,10 @@ use std::ops::RangeInclusive;
 /// Updating one destination costs about as much as decoding this many samples.
 const WORK_PER_RULE: usize = 20;
 
+/// The ENCODING option of a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
+    /// Values are stored as scaled integers or with XOR compression.
     Compressed,
     /// Values take eight bytes each.
     Uncompressed,
@@ -25,10 +27,15 @@ pub enum Encoding {
 pub enum DuplicatePolicy {
     /// The new sample is rejected.
     Block,
+    /// The new value replaces the stored one.
     Last,
+    /// The stored value is kept.
     First,
+    /// The smaller value is kept.
     Min,
+    /// The larger value is kept.
     Max,
+    /// The new value is added to the stored one.
     Sum,
 }
 
@@ -59,12 +66,14 @@ impl DuplicatePolicy {
     }
 }
 
+/// The options of TS.CREATE, apart from the labels.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Settings {
     /// The maximum age of a sample, relative to the newest sample. 0 keeps all samples.
     pub retention_ms: u64,
     /// The size of the chunks in files.
     pub chunk_bytes: u32,
+    /// Whether values are compressed.
     pub encoding: Encoding,
     /// `None` selects the server's default. A series loaded from a Redis Stack RDB file can have `None` here.
     pub duplicate_policy: Option<DuplicatePolicy>,
@@ -72,6 +81,7 @@ pub struct Settings {
     /// time and value. This field is the limit for the time, and `ignore_value_diff` is the limit for the
     /// value.
     pub ignore_time_diff_ms: u64,
+    /// The limit for the value (see `ignore_time_diff_ms`).
     pub ignore_value_diff: f64,
 }
 
@@ -80,14 +90,17 @@ impl Settings {
     pub const CHUNK_BYTES: RangeInclusive<u32> = 48..=1_048_576;
 }
 
+/// The outcome of a write that was not rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Added {
+    /// The sample was inserted, or merged according to the duplicate policy.
     Stored,
     /// The new sample was ignored because it is too close to the newest stored sample. Holds the timestamp of
     /// that stored sample.
     Ignored(u64),
 }
 
+/// The reason why a sample was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddError {
     /// The sample is older than the retention period.
@@ -115,10 +128,12 @@ pub struct Series {
 }
 
 impl Series {
+    /// Creates a series without samples or rules.
     pub fn new(settings: Settings, labels: Labels) -> Series {
         Series { settings, labels, samples: Samples::default(), links: None }
     }
 
+    /// Returns the options from TS.CREATE and TS.ALTER.
     #[inline]
     pub fn settings(&self) -> &Settings {
         &self.settings
@@ -131,6 +146,7 @@ impl Series {
         self.samples.drop_blocks_before(self.retained().from);
     }
 
+    /// Returns the labels by which filters select this series.
     pub fn labels(&self) -> Labels<&[u8]> {
         self.labels.view()
     }
@@ -156,10 +172,12 @@ impl Series {
         Reader::new(&self.samples, self.retained())
     }
 
+    /// Returns the oldest sample within the retention period.
     pub fn first(&self) -> Option<Sample> {
         self.reader().find(Span::ALL, Direction::Forward, |_| true)
     }
 
+    /// Returns the sample with the highest timestamp.
     #[inline]
     pub fn last(&self) -> Option<Sample> {
         self.samples.last()
@@ -175,6 +193,7 @@ impl Series {
         self.samples.blocks().len() + 1
     }
 
+    /// Describes the storage for `TS.INFO DEBUG`, oldest block first.
     pub fn describe_blocks(&self) -> impl Iterator<Item = BlockInfo> {
         self.samples.describe_blocks()
     }
@@ -291,10 +310,12 @@ impl Series {
         self.links.as_ref()?.source.as_deref()
     }
 
+    /// Returns the compaction rules that have this series as their source.
     pub fn rules(&self) -> &[Rule] {
         self.links.as_ref().map_or(&[], |links| &links.rules)
     }
 
+    /// Finds the rule that writes to the key `destination`.
     pub fn rule_to(&self, destination: &[u8]) -> Option<&Rule> {
         self.rules().iter().find(|rule| rule.destination() == destination)
     }
@@ -318,10 +339,12 @@ impl Series {
         self.links.take_if(|links| links.source.is_none() && links.rules.is_empty());
     }
 
+    /// Records the key whose rule writes to this series. `None` removes the link.
     pub fn set_source(&mut self, source: Option<&[u8]>) {
         self.change_links(|links| links.source = source.map(Box::from));
     }
 
+    /// Appends a rule. The caller must validate the destination and call [`Series::set_source`] on it.
     pub fn add_rule(&mut self, rule: Rule) {
         self.change_links(|links| {
             if links.rules.is_empty() {

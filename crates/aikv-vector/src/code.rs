@@ -84,6 +84,7 @@ impl Quantization {
         if dim < MIN_QUANTIZED_DIMENSIONS { Quantization::Float } else { Quantization::Int8 }
     }
 
+    /// Returns the size of one stored vector with `dim` components.
     pub fn code_bytes(self, dim: usize) -> usize {
         match self {
             Quantization::Float => 4 * dim,
@@ -115,6 +116,7 @@ impl<'a> Code<'a> {
         Code { bytes, scale: Scale { range, norm, error: 0.0 } }
     }
 
+    /// Returns the components in the format of the index's [`Quantization`].
     pub fn bytes(self) -> &'a [u8] {
         self.bytes
     }

@@ -6,11 +6,14 @@ use crate::saved::{self, GraphSnapshot, InvalidGraph, SavedNode};
 use crate::{MAX_DIMENSIONS, NodeId};
 use std::collections::BTreeSet;
 
+/// The settings with which a [`VectorIndex`] is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexOptions {
     /// The number of components, from 1 to [`MAX_DIMENSIONS`].
     pub dim: usize,
+    /// The distance by which neighbors are ranked.
     pub metric: Metric,
+    /// The precision with which vectors are stored.
     pub quantization: Quantization,
     /// With `None`, the index is flat, and every search is a scan.
     pub graph: Option<GraphOptions>,
@@ -51,6 +54,7 @@ impl VectorIndex {
         }
     }
 
+    /// Returns the settings of the index.
     pub fn options(&self) -> IndexOptions {
         self.options
     }
@@ -59,6 +63,7 @@ impl VectorIndex {
         self.codes.rows() - self.free.len()
     }
 
+    /// Returns true if the index holds no vector.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -114,6 +119,7 @@ impl VectorIndex {
         self.codes.set(id, code.as_code());
     }
 
+    /// Returns the number of vectors that are waiting to be linked into the graph.
     pub fn unlinked_len(&self) -> usize {
         self.unlinked.len()
     }
@@ -168,6 +174,7 @@ impl VectorIndex {
         self.toggle_live(NodeId(self.codes.rows() as u32));
     }
 
+    /// Returns the stored form of a vector, which must exist.
     pub fn code(&self, id: NodeId) -> Code<'_> {
         self.codes.get(id)
     }
@@ -187,14 +194,17 @@ impl VectorIndex {
         self.graph.as_ref().map_or(0, |graph| graph.levels(id))
     }
 
+    /// Returns the highest level of the graph, or 0 if no node is linked.
     pub fn max_level(&self) -> usize {
         self.graph.as_ref().and_then(Graph::entry).map_or(0, |entry| self.levels(entry) - 1)
     }
 
+    /// Returns the neighbors of a node on one level. A flat index has none.
     pub fn links(&self, id: NodeId, level: usize) -> &[NodeId] {
         self.graph.as_ref().map_or(&[], |graph| graph.links(id, level))
     }
 
+    /// Returns the estimated heap size of the codes, the graph and the ID sets.
     pub fn memory_bytes(&self) -> usize {
         let id_bytes = (self.free.capacity() + 2 * self.unlinked.len()) * size_of::<NodeId>();
         let graph_bytes = self.graph.as_ref().map_or(0, Graph::memory_bytes);

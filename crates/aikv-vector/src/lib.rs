@@ -1,6 +1,10 @@
 //! Quantized vectors and the HNSW graph of AiKv. Vector sets and the vector fields of search indexes are both
 //! built on [`VectorIndex`], and queried with [`Search`].
 //!
+//! An index stores each vector as a [`Code`] under a [`NodeId`], and knows no keys or documents. The caller
+//! maps IDs to its own names, and gives a search its filter and the exact distances through a [`Source`].
+//! [`GraphSnapshot`] and [`GraphImport`] save and restore the links.
+//!
 //! The crate has no I/O, clock or randomness: the same operations always produce the same graph.
 #![forbid(unsafe_code)]
 
@@ -32,14 +36,17 @@ pub const MAX_DIMENSIONS: usize = 65_536;
 pub struct NodeId(u32);
 
 impl NodeId {
+    /// Wraps a number without checking that the node exists.
     pub const fn new(id: u32) -> NodeId {
         NodeId(id)
     }
 
+    /// Returns the number, for compact storage.
     pub const fn get(self) -> u32 {
         self.0
     }
 
+    /// Returns the number as a position in an array.
     pub const fn index(self) -> usize {
         self.0 as usize
     }
@@ -48,7 +55,9 @@ impl NodeId {
 /// A node and its distance from a query. Neighbors are ordered by distance, and then by ID.
 #[derive(Clone, Copy, Debug)]
 pub struct Neighbor {
+    /// The node that was found.
     pub id: NodeId,
+    /// The distance in the index's [`Metric`]. Smaller is nearer.
     pub distance: f32,
 }
 

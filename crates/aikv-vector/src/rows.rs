@@ -10,7 +10,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// The storage of consecutive rows.
 pub trait Chunk<T>: Default {
+    /// Returns the items of all rows in the chunk.
     fn items(&self) -> &Vec<T>;
+    /// Returns the items for writing. A shared chunk is copied first.
     fn items_mut(&mut self) -> &mut Vec<T>;
 }
 
@@ -41,6 +43,7 @@ impl<T: Clone> Chunk<T> for Arc<Vec<T>> {
 /// Rows that are cheap to clone, because a clone shares each chunk until one side writes to it.
 pub type SharedRows<T> = Rows<T, Arc<Vec<T>>>;
 
+/// An array of equally wide rows, indexed by [`NodeId`].
 #[derive(Clone)]
 pub struct Rows<T, C = Vec<T>> {
     /// All chunks except the last are full, and none is empty.
@@ -54,6 +57,7 @@ pub struct Rows<T, C = Vec<T>> {
 }
 
 impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
+    /// Creates an empty array with `width` items per row.
     pub fn new(width: usize) -> Self {
         let shift = (CHUNK_BYTES / (width * size_of::<T>()).max(1)).max(1).ilog2();
         Rows { chunks: Vec::new(), width, shift, len: 0, item: PhantomData }
@@ -64,6 +68,7 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
         self.len
     }
 
+    /// Returns true if `id` has a row, even if its node has been removed.
     #[inline]
     pub fn contains(&self, id: NodeId) -> bool {
         id.index() < self.len
@@ -74,6 +79,7 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
         (id.index() & ((1 << self.shift) - 1)) * self.width
     }
 
+    /// Returns the row of `id`, which must exist.
     #[inline]
     pub fn row(&self, id: NodeId) -> &[T] {
         &self.chunks[id.index() >> self.shift].items()[self.offset(id)..][..self.width]
@@ -121,6 +127,7 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
         self.len -= 1;
     }
 
+    /// Returns the heap size, including chunks that are shared.
     pub fn memory_bytes(&self) -> usize {
         let full_items = self.chunks.len().saturating_sub(1) * (self.width << self.shift);
         let items = full_items + self.chunks.last().map_or(0, |chunk| chunk.items().capacity());

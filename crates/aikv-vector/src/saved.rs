@@ -45,6 +45,7 @@ impl GraphSnapshot {
         self.0.ids()
     }
 
+    /// Appends the links in the format that [`GraphImport`] reads.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut positions = vec![0u32; self.ids().last().map_or(0, |id| id.index() + 1)];
         self.ids().zip(0..).for_each(|(id, position)| positions[id.index()] = position);
@@ -82,6 +83,7 @@ pub enum ImportStep {
     Copied,
     /// A node got replacements for its missing neighbors, which can take as long as a search.
     Repaired,
+    /// No node is left to copy or repair.
     Finished,
 }
 

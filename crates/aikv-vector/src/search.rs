@@ -47,6 +47,7 @@ pub trait Source {
     fn rescore(&mut self, id: NodeId, estimate: f32) -> Option<f32>;
 }
 
+/// How a [`Search`] finds its candidates.
 pub enum Strategy {
     /// An exact scan of all nodes.
     Scan,
@@ -54,14 +55,19 @@ pub enum Strategy {
     Among(Vec<NodeId>),
     /// A graph traversal that keeps at least `ef` candidates. The search falls back to a scan if the index
     /// has no graph, the filter rejects too many nodes, or the traversal finds too few results.
-    Graph { ef: usize },
+    Graph {
+        /// A higher number improves recall and costs more comparisons.
+        ef: usize,
+    },
 }
 
+/// What a [`Search`] must find.
 pub struct SearchOptions {
     /// The maximum number of results. With a radius, `usize::MAX` requests all nodes within it.
     pub limit: usize,
     /// The largest distance of a result.
     pub radius: Option<f32>,
+    /// Determines the cost, and whether the result is exact.
     pub strategy: Strategy,
 }
 
@@ -120,6 +126,7 @@ pub struct Search {
 }
 
 impl Search {
+    /// Starts a search for the neighbors of `query`, which must have the dimension of the index.
     pub fn new(index: &VectorIndex, query: &[f32], options: SearchOptions) -> Search {
         let mut search = Search {
             query: index.codes().encode(query),

@@ -275,6 +275,9 @@ pub(super) fn modify_existing<R>(
 
 /// Implements HSET and HMSET. Sets the field-value pairs, which start at argument 2, and returns the number
 /// of new fields.
+///
+/// # Errors
+/// Fails if a field has no value, or if the key holds another type.
 pub fn set_fields(ctx: &mut Ctx<'_>) -> Result<usize, CmdError> {
     let args = ctx.args;
     let (pairs, rest) = ((args.len() - 2) / 2, args.len() % 2);

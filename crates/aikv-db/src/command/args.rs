@@ -6,34 +6,52 @@ use crate::resp::Args;
 use aikv_sys::util::num;
 
 /// Parses an integer argument.
+///
+/// # Errors
+/// Fails unless the text is a 64-bit integer in canonical form.
 #[inline]
 pub fn int(bytes: &[u8]) -> Result<i64, CmdError> {
     num::parse_i64(bytes).ok_or(error::NOT_INTEGER)
 }
 
 /// Parses an integer argument and returns `error` if it is outside `min..=max`.
+///
+/// # Errors
+/// Text that is not an integer fails as in [`int`], and not with `error`.
 pub fn int_in(bytes: &[u8], min: i64, max: i64, error: CmdError) -> Result<i64, CmdError> {
     let n = int(bytes)?;
     if (min..=max).contains(&n) { Ok(n) } else { Err(error) }
 }
 
 /// Parses a non-negative integer argument and returns `error` for any other input.
+///
+/// # Errors
+/// Unlike [`int_in`], fails with `error` even if the text is not an integer.
 pub fn non_negative(bytes: &[u8], error: CmdError) -> Result<usize, CmdError> {
     num::parse_i64(bytes).and_then(|n| usize::try_from(n).ok()).ok_or(error)
 }
 
 /// Parses an integer argument that must fit in 32 bits.
+///
+/// # Errors
+/// Fails as [`int`] does, or with a message that gives the 32-bit range.
 pub fn int32(bytes: &[u8]) -> Result<i32, CmdError> {
     i32::try_from(int(bytes)?).map_err(|_| error::NOT_INT32)
 }
 
 /// Parses a database index, which must be less than `databases`.
+///
+/// # Errors
+/// Fails as [`int32`] does, or if there is no such database.
 pub fn db_index(bytes: &[u8], databases: usize) -> Result<usize, CmdError> {
     let index = usize::try_from(int32(bytes)?).map_err(|_| error::DB_OUT_OF_RANGE)?;
     if index < databases { Ok(index) } else { Err(error::DB_OUT_OF_RANGE) }
 }
 
 /// Parses a floating-point argument.
+///
+/// # Errors
+/// Fails for NaN and for text that is not a number. Infinity is accepted.
 pub fn float(bytes: &[u8]) -> Result<f64, CmdError> {
     num::parse_f64(bytes).ok_or(error::NOT_FLOAT)
 }
@@ -45,6 +63,9 @@ pub fn is_keyword(bytes: &[u8], keyword: &str) -> bool {
 }
 
 /// Parses a blocking timeout in (possibly fractional) seconds and returns milliseconds. 0 means no timeout.
+///
+/// # Errors
+/// Fails if the timeout is not a number, is negative, or overflows when added to `now_ms`.
 pub fn timeout_ms(bytes: &[u8], now_ms: i64) -> Result<i64, CmdError> {
     let seconds = num::parse_f64(bytes).ok_or(error::TIMEOUT_NOT_FLOAT)?;
     // Rounding up turns a negative timeout of less than one millisecond into zero. The cast saturates.
@@ -52,6 +73,9 @@ pub fn timeout_ms(bytes: &[u8], now_ms: i64) -> Result<i64, CmdError> {
 }
 
 /// Parses a blocking timeout that is given in whole milliseconds. 0 means no timeout.
+///
+/// # Errors
+/// Fails if the timeout is not an integer, is negative, or overflows when added to `now_ms`.
 pub fn timeout_in_ms(bytes: &[u8], now_ms: i64) -> Result<i64, CmdError> {
     const NOT_INTEGER: CmdError = CmdError::new("ERR timeout is not an integer or out of range");
     check_timeout(num::parse_i64(bytes).ok_or(NOT_INTEGER)?, now_ms)
@@ -82,6 +106,7 @@ impl<'a> ArgCursor<'a> {
         self.pos >= self.args.len()
     }
 
+    /// Returns the number of unread arguments.
     pub fn remaining(&self) -> usize {
         self.args.len().saturating_sub(self.pos)
     }
@@ -96,7 +121,10 @@ impl<'a> ArgCursor<'a> {
         self.args.try_get(self.pos)
     }
 
-    /// Consumes the next argument. A missing argument is a syntax error.
+    /// Consumes the next argument.
+    ///
+    /// # Errors
+    /// A missing argument is a syntax error.
     pub fn take(&mut self) -> Result<&'a [u8], CmdError> {
         let bytes = self.args.try_get(self.pos).ok_or(error::SYNTAX)?;
         self.pos += 1;
@@ -110,7 +138,10 @@ impl<'a> ArgCursor<'a> {
         matched
     }
 
-    /// Consumes the next argument as an integer. A missing argument is a syntax error.
+    /// Consumes the next argument as an integer.
+    ///
+    /// # Errors
+    /// A missing argument is a syntax error.
     pub fn int(&mut self) -> Result<i64, CmdError> {
         int(self.take()?)
     }
@@ -120,7 +151,10 @@ impl<'a> ArgCursor<'a> {
 /// Clients cannot read longer arrays.
 const MAX_REPEATED_PICKS: u64 = u32::MAX as u64;
 
-/// Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER. Rejects `i64::MIN`, which cannot be negated.
+/// Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER.
+///
+/// # Errors
+/// Rejects `i64::MIN`, which cannot be negated.
 pub fn parse_random_count(bytes: &[u8]) -> Result<i64, CmdError> {
     match int(bytes)? {
         i64::MIN => Err(RANDOM_COUNT),
@@ -136,6 +170,9 @@ const RANDOM_COUNT: CmdError = CmdError::new(
 pub const PICK_STEPS: usize = 2;
 
 /// Returns the number of elements to pick for a negative count, which allows duplicates.
+///
+/// # Errors
+/// Fails if the reply would be longer than clients can read.
 pub fn repeated_count(count: i64) -> Result<usize, CmdError> {
     let picks = count.unsigned_abs();
     if picks > MAX_REPEATED_PICKS { Err(error::OUT_OF_RANGE) } else { Ok(picks as usize) }

@@ -26,9 +26,13 @@ const KEY_WORK: usize = 40;
 /// The state of the server that is needed to read the documents of an index.
 #[derive(Clone, Copy)]
 pub struct Dataset<'a> {
+    /// The index that was queried.
     pub entry: &'a CatalogEntry,
+    /// The source of the values that the index does not store.
     pub ks: &'a Keyspace,
+    /// The request budget, which pays for reading the keys.
     pub budget: &'a Budget,
+    /// A document that expires at or before this Unix time counts as expired.
     pub expiry_cutoff_ms: i64,
 }
 
@@ -46,8 +50,11 @@ pub struct Hits {
 
 /// The input row of one match.
 pub struct HitRow<'a> {
+    /// The values of the plan's inputs.
     pub row: Row,
+    /// The key of the matching document.
     pub key: &'a [u8],
+    /// Zero if the query needed no scores.
     pub score: f64,
     /// The first distance that the query yields. If the query has a KNN clause, this is the KNN distance.
     pub distance: Option<f64>,
@@ -66,6 +73,7 @@ impl Hits {
         self.results.distance((*self.distances.get(position)?)?, id)
     }
 
+    /// Returns the number of matches that have not been read yet.
     pub fn remaining(&self) -> usize {
         self.results.hits().len() - self.position
     }
@@ -216,6 +224,7 @@ impl RowSource for HitSource<'_> {
 
 /// The rows that enter a pipeline.
 pub enum PipelineInput {
+    /// The matches of a local query, whose documents are read on demand.
     Hits(Box<Hits>),
     /// Rows that have been read already: either by other shards, or by FT.HYBRID to fuse the results of its
     /// queries.
@@ -228,6 +237,7 @@ impl From<Vec<Row>> for PipelineInput {
     }
 }
 
+/// A pipeline with its plan and its input. A cursor keeps an aggregation between commands.
 pub struct Aggregation {
     index: IndexId,
     plan: Plan,
@@ -249,14 +259,17 @@ impl Aggregation {
         self.input = input;
     }
 
+    /// Returns the index that was queried, which may have been dropped since.
     pub fn index(&self) -> IndexId {
         self.index
     }
 
+    /// Returns the plan, which names the columns of the output rows.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
+    /// Returns the total for the reply, as defined by [`Pipeline::total`].
     pub fn total(&self) -> usize {
         self.pipeline.total()
     }

@@ -48,6 +48,7 @@ pub enum FlushPolicy {
 /// Counters for INFO and the metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CatalogStats {
+    /// Queries that were started.
     pub queries: u64,
     /// Queries that reached their TIMEOUT.
     pub timeouts: u64,
@@ -85,8 +86,11 @@ pub struct Catalog {
     last_id: IndexId,
     flush_policy: FlushPolicy,
     step_work: usize,
+    /// Counters that the query commands update.
     pub stats: CatalogStats,
+    /// The open cursors of all indexes.
     pub cursors: Cursors,
+    /// The word lists of FT.DICTADD, which belong to no index or database.
     pub dictionaries: Dictionaries,
 }
 
@@ -110,6 +114,7 @@ impl Default for Catalog {
 }
 
 impl Catalog {
+    /// Returns true if there is no index. Dictionaries do not count.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
@@ -125,6 +130,7 @@ impl Catalog {
         self.entries.get(&id)
     }
 
+    /// Returns `None` if the index has been dropped.
     pub fn get_mut(&mut self, id: IndexId) -> Option<&mut CatalogEntry> {
         self.entries.get_mut(&id)
     }
@@ -134,10 +140,12 @@ impl Catalog {
         self.find_name(db, name).or_else(|| self.find_alias(db, name))
     }
 
+    /// Finds an index by its own name, ignoring aliases.
     pub fn find_name(&self, db: usize, name: &[u8]) -> Option<IndexId> {
         self.find_in(&self.names, db, name)
     }
 
+    /// Finds the index that an alias refers to.
     pub fn find_alias(&self, db: usize, alias: &[u8]) -> Option<IndexId> {
         self.find_in(&self.aliases, db, alias)
     }
@@ -156,10 +164,12 @@ impl Catalog {
         Work::new(self.step_work as u64)
     }
 
+    /// Sets the amount that [`Catalog::work`] grants. Zero is treated as 1.
     pub fn set_step_work(&mut self, units: usize) {
         self.step_work = units.max(1);
     }
 
+    /// Sets what a later flush does to the indexes.
     pub fn set_flush_policy(&mut self, policy: FlushPolicy) {
         self.flush_policy = policy;
     }
@@ -387,6 +397,7 @@ impl Catalog {
 
     // ---- Background work ----
 
+    /// Returns true if an index may have keys to scan or maintenance to do.
     #[inline]
     pub fn has_background_work(&self) -> bool {
         !self.busy.is_empty()

@@ -16,13 +16,17 @@ pub struct CursorId(pub i64);
 pub struct CursorOptions {
     /// The number of rows in one reply.
     pub page_rows: usize,
+    /// MAXIDLE: the cursor expires after this time without a read.
     pub max_idle_ms: u64,
     /// The time limit of each read. `None` sets no limit.
     pub timeout_ms: Option<u64>,
 }
 
+/// An unfinished aggregation that FT.CURSOR READ continues.
 pub struct Cursor {
+    /// The source of the remaining rows.
     pub aggregation: Aggregation,
+    /// The page size and the time limits.
     pub options: CursorOptions,
 }
 
@@ -31,6 +35,7 @@ struct IdleCursor {
     expiry_unix_ms: i64,
 }
 
+/// The cursors that are waiting for their next read.
 #[derive(Default)]
 pub struct Cursors {
     idle: BTreeMap<CursorId, IdleCursor>,
@@ -45,6 +50,7 @@ impl Cursors {
         self.last_id
     }
 
+    /// Stores a cursor until its next read, and starts its idle time.
     pub fn insert(&mut self, id: CursorId, cursor: Cursor, now_unix_ms: i64) {
         let expiry_unix_ms = now_unix_ms.saturating_add_unsigned(cursor.options.max_idle_ms);
         self.idle.insert(id, IdleCursor { cursor, expiry_unix_ms });
@@ -59,10 +65,17 @@ impl Cursors {
         self.idle.remove(&id).map(|idle| idle.cursor)
     }
 
+    /// Returns the number of idle cursors of all indexes.
     pub fn len(&self) -> usize {
         self.idle.len()
     }
 
+    /// Returns true if no cursor is idle.
+    pub fn is_empty(&self) -> bool {
+        self.idle.is_empty()
+    }
+
+    /// Returns the number of idle cursors of one index. Visits every cursor.
     pub fn count_of(&self, index: IndexId) -> usize {
         self.idle.values().filter(|idle| idle.cursor.aggregation.index() == index).count()
     }

@@ -4,7 +4,9 @@
 use crate::value::module_type::{FieldReader, ModuleField, read_terminated, terminated};
 use aikv_search::spelling::Dictionaries;
 
+/// The module type under which RediSearch saves its dictionaries.
 pub const TYPE_NAME: &str = "scdtype00";
+/// The encoding version of that module type.
 pub const VERSION: u16 = 1;
 /// Limits the size of a command in a rewritten AOF.
 const WORDS_PER_COMMAND: usize = 64;

@@ -27,6 +27,7 @@ pub enum JsonFormat {
 /// A field of a document in a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReturnedField {
+    /// The name that the reply shows.
     pub name: Vec<u8>,
     /// `None` is the JSON value `null`.
     pub value: Option<Vec<u8>>,

@@ -98,34 +98,42 @@ impl CatalogEntry {
         Ok(entry)
     }
 
+    /// Returns the ID by which tasks and cursors refer to this index.
     pub fn id(&self) -> IndexId {
         self.id
     }
 
+    /// Returns the name given to FT.CREATE.
     pub fn name(&self) -> &[u8] {
         &self.name
     }
 
+    /// Returns the database whose keys are indexed.
     pub fn db(&self) -> usize {
         self.db
     }
 
+    /// Returns the names added by FT.ALIASADD and FT.ALIASUPDATE.
     pub fn aliases(&self) -> &[Vec<u8>] {
         &self.aliases
     }
 
+    /// Returns the arguments that recreate the schema (see [`Definition`]).
     pub fn definition(&self) -> &[Vec<u8>] {
         &self.definition
     }
 
+    /// Returns the engine's index, which lacks the writes that the catalog has not applied yet.
     pub fn index(&self) -> &Index {
         &self.index
     }
 
+    /// Returns the engine's index for changes that do not come from keys, such as synonyms.
     pub fn index_mut(&mut self) -> &mut Index {
         &mut self.index
     }
 
+    /// Returns the parsed definition.
     pub fn schema(&self) -> &Schema {
         self.index.schema()
     }
@@ -135,6 +143,7 @@ impl CatalogEntry {
         self.documents(ks).get(key)
     }
 
+    /// Returns the view of the keyspace through which the engine reads this index's documents.
     pub fn documents<'a>(&'a self, ks: &'a Keyspace) -> KeyDocuments<'a> {
         KeyDocuments { ks, db: self.db, key_type: self.schema().key_type, paths: &self.paths }
     }
@@ -299,6 +308,7 @@ impl CatalogEntry {
         self.usage.idle_since = None;
     }
 
+    /// Returns the number of commands that have used the index, for FT.INFO.
     pub fn uses(&self) -> u64 {
         self.usage.commands
     }
@@ -308,10 +318,12 @@ impl CatalogEntry {
         self.usage.dialects |= 1 << dialect;
     }
 
+    /// Returns true if a query has used this dialect, from 1 to 4.
     pub fn has_used_dialect(&self, dialect: u8) -> bool {
         self.usage.dialects & (1 << dialect) != 0
     }
 
+    /// Adds to the time that background work has spent on this index.
     pub fn record_background_time(&mut self, ns: u64) {
         self.usage.background_ns += ns;
     }

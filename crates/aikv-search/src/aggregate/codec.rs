@@ -14,6 +14,7 @@ const MAP: u8 = 5;
 /// The deepest nesting that the decoder accepts. Real input rows have at most one level of arrays and maps.
 const MAX_DEPTH: usize = 8;
 
+/// Encodes rows for another node, which reads them with [`decode_row`].
 pub fn encode_rows(rows: &[Row]) -> Vec<u8> {
     let mut out = Vec::new();
     for row in rows {
@@ -73,6 +74,7 @@ pub fn decode_row(bytes: &mut &[u8]) -> Option<Row> {
     Some(row)
 }
 
+/// Reads the values that [`encode_rows`] has written.
 struct Decoder<'a> {
     rest: &'a [u8],
 }

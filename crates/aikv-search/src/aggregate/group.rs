@@ -23,12 +23,14 @@ const LOOKUP_WORK: usize = 4;
 /// The work of creating or freeing a group or a distinct value. This estimate includes a cache miss.
 const ALLOCATION_WORK: usize = 16;
 
+/// A GROUPBY step whose properties are bound to columns.
 #[derive(Clone, Debug)]
 pub(super) struct Grouping {
     pub(crate) keys: Vec<usize>,
     pub(crate) reducers: Vec<Reducer<usize>>,
 }
 
+/// The rows with one key, reduced to one accumulator per reducer.
 struct Group {
     key: Box<[Value]>,
     accumulators: Vec<Accumulator>,
@@ -47,6 +49,7 @@ fn widen(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
+/// The running state of a GROUPBY step.
 pub(super) struct Grouper {
     grouping: Grouping,
     /// Maps each key to its position in `groups`. The positions are invalid after the first `pop`.

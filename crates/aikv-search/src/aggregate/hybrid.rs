@@ -23,13 +23,17 @@ const DEFAULT_LINEAR_WEIGHTS: [f64; 2] = [0.3, 0.7];
 /// only if it has such an alias.
 const RANGE_DISTANCE: &str = "__vsim_distance";
 
+/// One of the two queries of FT.HYBRID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ranking {
+    /// The SEARCH clause.
     Text,
+    /// The VSIM clause.
     Vector,
 }
 
 impl Ranking {
+    /// Both rankings, in the order of their clauses.
     pub const ALL: [Ranking; 2] = [Ranking::Text, Ranking::Vector];
 
     /// Returns the keyword of the ranking's clause.
@@ -41,12 +45,14 @@ impl Ranking {
     }
 }
 
+/// The selection of the VSIM clause: KNN with its K, or RANGE with its radius.
 #[derive(Clone, Copy, Debug)]
 enum Neighbors {
     Nearest(usize),
     Within(f64),
 }
 
+/// The method of the COMBINE clause.
 #[derive(Clone, Copy, Debug)]
 enum Fusion {
     /// Reciprocal rank fusion: each ranking adds `1 / (constant + rank)`.
@@ -196,10 +202,12 @@ impl Hybrid {
         parse_alias(args, &mut self.combined_alias).map(|_| ())
     }
 
+    /// Returns the SCORER of the SEARCH clause, if one was given.
     pub fn scorer(&self) -> Option<Scorer> {
         self.scorer
     }
 
+    /// Returns the field of the VSIM clause, without the `@`.
     pub fn vector_field(&self) -> &str {
         &self.vector_field
     }
@@ -333,12 +341,14 @@ impl Hybrid {
     }
 }
 
+/// A hit of one ranking, before fusion.
 struct Candidate {
     row: Row,
     key: Value,
     score: f64,
 }
 
+/// A document after fusion, with its combined score.
 struct Fused {
     row: Row,
     combined: f64,

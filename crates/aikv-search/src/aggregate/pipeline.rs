@@ -21,7 +21,9 @@ const BYTES_PER_WORK_UNIT: usize = 16;
 /// The settings of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
+    /// `search-max-aggregate-results`.
     pub max_rows: usize,
+    /// `search-max-aggregate-groups`, which applies to each GROUPBY.
     pub max_groups: usize,
     /// The limit for the rows and groups that the stages retain.
     pub max_memory_bytes: usize,
@@ -49,11 +51,14 @@ impl RowSource for std::vec::IntoIter<Row> {
     }
 }
 
+/// The result of [`Pipeline::poll`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output {
+    /// The next row of the result.
     Row(Row),
     /// The `Work` allowance ran out. Call `poll` again.
     Pending,
+    /// All rows have been returned.
     Done,
 }
 
@@ -74,6 +79,7 @@ impl Memory {
     }
 }
 
+/// An operation of the plan, with its running state.
 enum Stage {
     Apply { expr: BoundExpr, column: usize },
     Filter(BoundExpr),
@@ -82,6 +88,7 @@ enum Stage {
     Limit { window: Window, input_rows: usize },
 }
 
+/// A resumable run of a [`Plan`], which turns input rows into result rows.
 pub struct Pipeline {
     stages: Vec<Stage>,
     /// The stage that is being emptied, or `None` while the source is read.

@@ -16,7 +16,9 @@ use std::sync::Arc;
 /// Where the value of a column comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
+    /// The document's key.
     Key,
+    /// The document's score.
     Score,
     /// A number that the query yields under an alias: a vector distance, or a score of FT.HYBRID.
     Yielded(usize),
@@ -36,7 +38,9 @@ pub enum Source {
 /// A value that the query computes for each document.
 #[derive(Clone, Debug)]
 pub struct Property {
+    /// The name by which steps refer to the value, without `@`.
     pub name: String,
+    /// Where the value comes from.
     pub source: Source,
     /// True if the reply includes the property by default. Otherwise the reply includes it only if a LOAD
     /// names it.
@@ -53,10 +57,13 @@ pub struct Input {
 /// One property of a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cell<'a> {
+    /// The name that the reply shows.
     pub name: &'a [u8],
+    /// The value in this row.
     pub value: &'a Value,
 }
 
+/// An expression whose properties are bound to columns.
 #[derive(Clone, Debug)]
 pub(super) struct BoundExpr {
     pub(crate) expr: Expr,
@@ -64,6 +71,7 @@ pub(super) struct BoundExpr {
     pub(crate) columns: Vec<usize>,
 }
 
+/// A step whose properties are bound to columns.
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
     Apply { expr: BoundExpr, column: usize },
@@ -73,12 +81,14 @@ pub(super) enum Operation {
     Limit(Window),
 }
 
+/// A named position in a row.
 #[derive(Clone, Debug)]
 struct Column {
     name: String,
     role: Role,
 }
 
+/// How a column appears in the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Returned,
@@ -131,6 +141,7 @@ impl Plan {
         Ok(planner.plan)
     }
 
+    /// Returns the values that the caller must read from each document.
     pub fn inputs(&self) -> &[Input] {
         &self.inputs
     }
@@ -172,6 +183,7 @@ impl Plan {
     }
 }
 
+/// Builds a [`Plan`], one step at a time.
 struct Planner<'a> {
     plan: Plan,
     schema: &'a Schema,

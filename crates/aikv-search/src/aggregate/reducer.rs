@@ -12,6 +12,7 @@ use std::sync::Arc;
 const MAX_SAMPLE_SIZE: usize = 1000;
 
 keyword_enum! {
+    /// The function that REDUCE names.
     pub enum Function {
         Count = "COUNT",
         CountDistinct = "COUNT_DISTINCT",
@@ -158,6 +159,7 @@ pub(super) enum Accumulator {
     },
 }
 
+/// Running statistics of the numbers in a group.
 pub(super) struct Moments {
     count: f64,
     sum: f64,

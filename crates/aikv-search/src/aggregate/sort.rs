@@ -80,6 +80,7 @@ fn compare_rows(keys: &[SortKey<usize>], left: &[Option<Value>], right: &[Option
     orderings.find(|ordering| ordering.is_ne()).unwrap_or(Ordering::Equal)
 }
 
+/// A row in the heap. Each entry refers to the sort keys, because `Ord` takes no context.
 struct Entry {
     keys: Arc<[SortKey<usize>]>,
     /// The position in the input, which breaks ties.

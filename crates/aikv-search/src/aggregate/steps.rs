@@ -19,6 +19,7 @@ pub struct Steps {
     list: Vec<Step>,
 }
 
+/// One parsed step, which still refers to properties by name.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Load(Vec<Load>),
@@ -29,6 +30,7 @@ pub(super) enum Step {
     Arrange(Arrangement),
 }
 
+/// One `identifier [AS name]` of LOAD.
 #[derive(Clone, Debug)]
 pub(super) struct Load {
     /// A property, a hash field or a JSON path.
@@ -36,6 +38,7 @@ pub(super) struct Load {
     pub(crate) name: String,
 }
 
+/// A REDUCE clause with the name of its result.
 #[derive(Clone, Debug)]
 pub(super) struct NamedReducer {
     pub(crate) reducer: Reducer<String>,

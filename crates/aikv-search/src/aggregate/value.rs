@@ -16,20 +16,29 @@ pub type Row = Vec<Option<Value>>;
 /// arrays and maps.
 #[derive(Clone, Debug)]
 pub enum Value {
+    /// An explicit null, which differs from a missing cell.
     Null,
+    /// A number. Booleans are 0 and 1.
     Number(f64),
+    /// Bytes that need not be valid UTF-8.
     String(Arc<[u8]>),
+    /// Several values, such as the result of TOLIST.
     Array(Arc<[Value]>),
+    /// Named values, such as the fields of `LOAD *`.
     Map(Arc<[MapEntry]>),
 }
 
+/// One named value of a [`Value::Map`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MapEntry {
+    /// The name of a field or property.
     pub name: Arc<[u8]>,
+    /// The value under that name.
     pub value: Value,
 }
 
 impl Value {
+    /// Copies `bytes` into a string value.
     pub fn string(bytes: impl AsRef<[u8]>) -> Value {
         Value::String(bytes.as_ref().into())
     }

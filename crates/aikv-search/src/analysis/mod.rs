@@ -5,8 +5,8 @@ mod patterns;
 mod tokenizer;
 
 pub use language::{Language, phonetic_code, stem};
+pub(crate) use patterns::is_within_distance;
 pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher, Matcher};
-pub(crate) use patterns::{is_within_distance, matches_wildcard};
 pub(crate) use tokenizer::{CjkRuns, fold_case, is_cjk};
 pub use tokenizer::{Token, tokenize};
 pub(crate) use tokenizer::{cjk_pair, split_query_word, whole_words};
@@ -56,10 +56,6 @@ impl Synonyms {
     /// Returns each word with the IDs of its groups.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[Vec<u8>])> {
         self.groups_by_word.iter().map(|(word, groups)| (word.as_slice(), groups.as_slice()))
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.groups_by_word.is_empty()
     }
 
     pub(crate) fn add(&mut self, group: &[u8], word: &[u8]) {

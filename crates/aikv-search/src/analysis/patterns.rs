@@ -78,6 +78,7 @@ pub(crate) fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
     FuzzyMatcher::new(a, max).check(b) == FuzzyMatch::Yes
 }
 
+/// The result of comparing a term with a fuzzy word or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FuzzyMatch {
     Yes,

@@ -8,6 +8,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+/// One word of a text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token<'a> {
     /// The word in lowercase and without escapes. Invalid UTF-8 is replaced with U+FFFD.
@@ -26,6 +27,7 @@ pub(crate) enum CjkRuns {
     Whole,
 }
 
+/// The role of a character in splitting text into words.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Class {
     Word,

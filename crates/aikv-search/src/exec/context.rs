@@ -73,6 +73,7 @@ impl Needs {
     }
 }
 
+/// The index and the limits that a query uses during one time slice.
 pub(super) struct Context<'a> {
     pub(super) index: &'a Index,
     pub(super) source: &'a dyn DocumentSource,

@@ -39,27 +39,16 @@ use crate::index::{DocId, Index};
 use crate::query::{Node, NodeKind, Query};
 use crate::work::{Progress, Work};
 
+/// A matching document that was selected for the result.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Hit {
+    /// The ID that the document had when the query found it.
     pub id: DocId,
     /// Zero if the request needed no scores.
     pub score: f64,
 }
 
-/// Runs a query to completion.
-///
-/// # Errors
-/// Fails if the query does not fit the schema or exceeds a limit.
-pub(crate) fn search(
-    index: &Index,
-    source: &dyn DocumentSource,
-    request: Request,
-) -> Result<Results, ExecError> {
-    let mut execution = Execution::new(index, request)?;
-    while execution.step(index, source, &mut Work::unlimited())? == Progress::Pending {}
-    Ok(execution.finish(index))
-}
-
+/// The stages of an execution, in order.
 enum Phase {
     /// Removes the expired documents from the candidates. Holds the last expiry that was processed, so that
     /// the next slice can resume after it.
@@ -84,6 +73,7 @@ pub struct Execution {
     earlier: Option<Box<Execution>>,
 }
 
+/// The progress of an execution, which lasts from one time slice to the next.
 struct State {
     plan: Plan,
     scoring: Scoring,
@@ -133,12 +123,6 @@ impl Execution {
             state,
             earlier: None,
         })
-    }
-
-    /// Returns the names under which the query yields vector distances. The name from a KNN clause comes
-    /// first.
-    pub(crate) fn distance_names(&self) -> &[Vec<u8>] {
-        &self.state.plan.distance_names
     }
 
     /// Advances the expiry cutoff. A document that expires at or before the cutoff cannot be a hit.
@@ -373,6 +357,7 @@ impl Results {
         self.total
     }
 
+    /// Returns the selected documents in the requested order.
     pub fn hits(&self) -> &[Hit] {
         &self.ranked.hits
     }
@@ -382,6 +367,7 @@ impl Results {
         self.ranked.keys.get(position)?.as_ref()
     }
 
+    /// Returns the names of the vector distances. The name from a KNN clause comes first.
     pub fn distance_names(&self) -> &[Vec<u8>] {
         &self.plan.distance_names
     }

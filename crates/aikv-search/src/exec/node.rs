@@ -15,6 +15,7 @@ use crate::index::DocId;
 use crate::schema::FieldId;
 use crate::work::Progress;
 
+/// A clause of a running query.
 pub(super) struct Node {
     pub(super) kind: Kind,
     pub(super) weight: f64,
@@ -25,6 +26,7 @@ pub(super) struct Node {
     pub(super) estimate: u64,
 }
 
+/// The operator or leaf of a [`Node`], with its progress.
 pub(super) enum Kind {
     Nothing,
     All,
@@ -133,6 +135,7 @@ impl Node {
     }
 }
 
+/// An AND clause in progress. Each child narrows the candidates of the next.
 pub(super) struct Intersection {
     /// Never empty.
     children: Vec<Node>,
@@ -186,6 +189,7 @@ impl Intersection {
     }
 }
 
+/// An OR clause in progress.
 pub(super) struct Union {
     children: Vec<Node>,
     finished: usize,

@@ -38,6 +38,7 @@ const EVERYTHING_ESTIMATE: u64 = RANGE_ESTIMATE + 4;
 
 type Planned = Result<Node, ExecError>;
 
+/// A query that is bound to the fields of an index and ready to run.
 pub(super) struct Plan {
     pub(super) root: Node,
     pub(super) knn: Option<VectorLeaf>,
@@ -126,6 +127,7 @@ struct Scope {
     phonetic: Option<bool>,
 }
 
+/// Checks a parsed query against the schema and builds its [`Plan`].
 struct Planner<'a> {
     index: &'a Index,
     request: &'a Request,

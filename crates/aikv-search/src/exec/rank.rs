@@ -24,7 +24,9 @@ const MAX_BATCH_LEN: usize = 512;
 /// The value by which a hit was sorted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SortKey {
+    /// A numeric value or a vector distance.
     Number(f64),
+    /// A text or a tag.
     String(Vec<u8>),
 }
 
@@ -112,6 +114,7 @@ struct Comparison {
     ids: Direction,
 }
 
+/// A hit with the value by which it competes for a place in the result.
 struct Candidate {
     key: Option<SortKey>,
     hit: Hit,

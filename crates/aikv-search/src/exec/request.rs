@@ -6,6 +6,7 @@ use crate::query::{Dialect, Query};
 use crate::schema::FieldId;
 
 keyword_enum! {
+    /// The scoring function that the SCORER option names.
     pub enum Scorer {
         TfIdf = "TFIDF",
         TfIdfDocNorm = "TFIDF.DOCNORM",
@@ -21,23 +22,32 @@ keyword_enum! {
     }
 }
 
+/// The direction of SORTBY.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
+    /// ASC: the smallest value first.
     Ascending,
+    /// DESC: the largest value first.
     Descending,
 }
 
+/// The order of the hits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
     /// The highest score first. With KNN, the nearest document first.
     Score,
+    /// By the value of a field.
     Field {
+        /// The field that SORTBY names.
         field: FieldId,
+        /// ASC or DESC.
         direction: Direction,
     },
     /// By one of the query's distance names.
     Distance {
+        /// The name that SORTBY gives.
         name: Vec<u8>,
+        /// ASC puts the nearest document first.
         direction: Direction,
     },
     /// By document ID, which needs no sorting. With KNN, the nearest document first.
@@ -51,6 +61,7 @@ pub struct Limits {
     pub max_expansions: usize,
     /// As in Redis, a prefix, suffix or infix with fewer bytes matches nothing.
     pub min_prefix_len: usize,
+    /// The limit for the matches, positions and hits that the query retains.
     pub max_memory_bytes: usize,
     /// The limit for work that cannot be interrupted: planning, comparing the word positions of one document,
     /// and catching up with writes. The unit is that of [`Work`](crate::work::Work).
@@ -68,28 +79,39 @@ impl Default for Limits {
     }
 }
 
+/// Returns true for the keys that a query may reveal.
 pub type KeyFilter = Box<dyn Fn(&[u8]) -> bool>;
 
+/// A query with all options that affect its hits.
 pub struct Request {
+    /// The condition to match, with its KNN clause.
     pub query: Query,
     /// In dialect 1, a clause with an unknown field matches nothing. In later dialects, it is an error.
     pub dialect: Dialect,
+    /// Determines which matches are among the first `limit`.
     pub order: Order,
     /// The number of hits to return, including those that the caller skips. With a limit of zero, the query
     /// only counts the matches.
     pub limit: usize,
+    /// The function that computes the scores.
     pub scorer: Scorer,
+    /// The divisor that BM25STD.TANH applies before `tanh`.
     pub tanh_factor: f64,
     /// If false, scores are computed only if they determine the order or must be explained.
     pub with_scores: bool,
+    /// EXPLAINSCORE: the results must be able to explain their scores.
     pub explain_scores: bool,
     /// Disables stems, synonyms and phonetic matching.
     pub verbatim: bool,
     /// `None` selects the language of the index.
     pub language: Option<Language>,
+    /// INKEYS: only these keys can match. `None` allows all keys.
     pub in_keys: Option<Vec<Vec<u8>>>,
+    /// INFIELDS: words are searched only in these fields. `None` allows all text fields.
     pub in_fields: Option<Vec<FieldId>>,
+    /// SLOP: the number of other words allowed between the query's words. `None` sets no limit.
     pub slop: Option<u32>,
+    /// INORDER: the words must occur in the order of the query.
     pub in_order: bool,
     /// The payload that the Hamming scorer compares with.
     pub payload: Option<Vec<u8>>,
@@ -100,6 +122,7 @@ pub struct Request {
     /// Set by a caller that reads the hits later and looks up changed documents by their keys. The query then
     /// keeps a hit even if its document has changed. A query with a vector search ignores this flag.
     pub keeps_changed_hits: bool,
+    /// The query fails if it exceeds one of these.
     pub limits: Limits,
 }
 
@@ -138,43 +161,78 @@ impl Request {
 /// The `Display` text is the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExecError {
+    /// A clause names a field that is not in the schema.
     #[error("Unknown field at offset {offset} near {name}")]
-    UnknownField { offset: usize, name: String },
+    UnknownField {
+        /// The byte position in the query.
+        offset: usize,
+        /// The name of the field.
+        name: String,
+    },
+    /// A clause does not suit the type of its field.
     #[error("Expected a {expected} field at offset {offset} near {name}")]
-    WrongFieldType { expected: &'static str, offset: usize, name: String },
+    WrongFieldType {
+        /// The type that the clause needs.
+        expected: &'static str,
+        /// The byte position in the query.
+        offset: usize,
+        /// The name of the field.
+        name: String,
+    },
+    /// `ismissing` names a field without INDEXMISSING.
     #[error("'ismissing' requires field '{0}' to be defined with 'INDEXMISSING'")]
     MissingNotIndexed(String),
+    /// The query searches for an empty string in a field without INDEXEMPTY.
     #[error("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")]
     EmptyNotIndexed,
+    /// `$phonetic` is used on a field without PHONETIC.
     #[error("field does not support phonetics")]
     NotPhonetic,
+    /// The shape in the query is invalid.
     #[error("Error querying geoshape index: {0}")]
     Shape(#[from] ShapeError),
+    /// The query vector does not fit the field's type and dimension.
     #[error(
         "Error parsing vector similarity query: query vector blob size ({actual}) does not match index's \
          expected size ({expected})."
     )]
-    BlobSize { actual: usize, expected: usize },
+    BlobSize {
+        /// The bytes given.
+        actual: usize,
+        /// The bytes of one vector.
+        expected: usize,
+    },
+    /// The query vector contains NaN or infinity.
     #[error("Error parsing vector similarity query: the query vector has a component that is not finite")]
     VectorNotFinite,
+    /// EF_RUNTIME is given for a FLAT field.
     #[error("Error parsing vector similarity parameters: Invalid option")]
     VectorOption,
+    /// The name of a distance is also the name of a field.
     #[error("Property `{0}` already exists in schema")]
     DistanceNameInSchema(String),
+    /// Two vector clauses yield their distances under the same name.
     #[error("Property `{0}` specified more than once")]
     DuplicateDistanceName(String),
+    /// SORTBY names neither a field nor a distance.
     #[error("Property `{0}` not loaded nor in schema")]
     UnknownSortKey(String),
+    /// A pattern exceeds the fixed length limit.
     #[error("A prefix, suffix or wildcard pattern is too long")]
     PatternTooLong,
+    /// The vector and shape clauses exceed their fixed limits.
     #[error("The query has too many vector or shape clauses, or its shapes have too many points")]
     TooManyCostlyClauses,
+    /// [`Limits::max_expansions`] is exceeded.
     #[error("The query expands to more terms than search-max-prefix-expansions allows")]
     TooManyExpansions,
+    /// [`Limits::max_memory_bytes`] is exceeded.
     #[error("The query needs more memory than one request may use")]
     OutOfMemory,
+    /// [`Limits::max_pause_work`] is exceeded.
     #[error("ERR the request needs more work than request-work-limit allows")]
     TooMuchWork,
+    /// The index was cleared between two time slices.
     #[error("The index was emptied while the query was running")]
     IndexCleared,
 }

@@ -27,7 +27,9 @@ const CLAUSE_WORK: usize = 8;
 /// One step in the calculation of a score.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Explanation {
+    /// The line that EXPLAINSCORE shows.
     pub text: String,
+    /// The steps whose results this step combines.
     pub children: Vec<Explanation>,
 }
 

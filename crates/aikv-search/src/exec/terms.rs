@@ -27,6 +27,7 @@ const ENTRIES_PER_BLOCK: u64 = 200;
 /// The work of one lookup in a B-tree.
 pub(super) const LOOKUP_WORK: usize = 30;
 
+/// One term to look up, and the text fields in which it counts.
 pub(super) struct Term {
     pub(super) text: SmallBytes,
     fields: FieldMask,
@@ -66,6 +67,7 @@ struct ListCursor {
     counted: Option<u64>,
 }
 
+/// Matches the documents that contain any of several terms, such as a word and its expansions.
 #[derive(Default)]
 pub(super) struct TermsLeaf {
     terms: Vec<Term>,

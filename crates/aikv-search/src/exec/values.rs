@@ -26,6 +26,7 @@ const MAX_CELL_RADIUS_METERS: f64 = 500_000.0;
 /// and every document that can still match is tested instead.
 const MAX_TREE_CANDIDATES: usize = 10_000;
 
+/// An alternative of a tag clause that has yet to be looked up.
 pub(super) enum TagQuery {
     Exact(Vec<u8>),
     /// `from` is the next tag to examine.
@@ -35,6 +36,7 @@ pub(super) enum TagQuery {
     },
 }
 
+/// Matches the documents that have any of several tags.
 pub(super) struct TagsLeaf {
     field: FieldId,
     pending: Vec<TagQuery>,
@@ -114,6 +116,7 @@ impl TagsLeaf {
     }
 }
 
+/// The condition of a numeric or geo clause, applied to the 64-bit keys of a value index.
 #[derive(Clone, Copy)]
 enum KeyTest {
     Number { min: u64, max: u64 },
@@ -214,6 +217,7 @@ impl RangeLeaf {
     }
 }
 
+/// Matches the documents whose shape has a relation to the shape in the query.
 pub(super) struct ShapeLeaf {
     field: FieldId,
     relation: ShapeRelation,

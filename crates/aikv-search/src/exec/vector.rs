@@ -18,12 +18,14 @@ const WORK_PER_COMPARISON: usize = 3;
 /// interrupted.
 const MAX_LISTED_NODES: u64 = 50_000;
 
+/// What a vector clause selects: the k nearest documents, or all within a distance.
 #[derive(Clone, Copy)]
 pub(super) enum Target {
     Nearest(usize),
     Radius(f32),
 }
 
+/// A KNN or VECTOR_RANGE clause in progress.
 pub(super) struct VectorLeaf {
     field: FieldId,
     query: Vec<f32>,
@@ -122,6 +124,7 @@ impl VectorLeaf {
     }
 }
 
+/// Gives a vector search its filter and the exact distances.
 struct Candidates<'a> {
     index: &'a Index,
     keys: &'a dyn DocumentSource,

@@ -10,6 +10,7 @@ pub(super) const MAX_BYTES: usize = 64 << 20;
 /// The bytes that can be copied or compared in one unit of work.
 const BYTES_PER_WORK_UNIT: usize = 16;
 
+/// The evaluation of one expression on one row.
 pub(super) struct Evaluation<'a> {
     properties: &'a [String],
     lookup: Lookup<'a>,

@@ -15,6 +15,7 @@ const DEFAULT_MATCHED_TERMS: usize = 100;
 const EARTH_RADIUS_METERS: f64 = 6_372_797.560_856;
 
 keyword_enum! {
+    /// A function that an expression can call.
     pub enum Function {
         Abs = "abs",
         Case = "case",
@@ -125,6 +126,7 @@ impl Function {
     }
 }
 
+/// The evaluated arguments of a function call.
 struct Arguments<'a> {
     function: Function,
     values: &'a [Value],

@@ -56,6 +56,7 @@ impl Expr {
     }
 }
 
+/// A node in the syntax tree of an expression.
 #[derive(Clone, Debug, PartialEq)]
 enum Node {
     Literal(Value),
@@ -74,6 +75,7 @@ enum Node {
     },
 }
 
+/// An operator of a chain with its right operand.
 #[derive(Clone, Debug, PartialEq)]
 struct Operation {
     operator: Operator,
@@ -101,32 +103,56 @@ enum Operator {
 /// The reason why an expression could not be parsed or evaluated. `Display` writes the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExprError {
+    /// The text does not follow the grammar.
     #[error("Syntax error at offset {offset} near '{near}'")]
-    Syntax { offset: usize, near: String },
+    Syntax {
+        /// The byte position in the expression.
+        offset: usize,
+        /// The latest operand.
+        near: String,
+    },
+    /// A bare word is neither a constant nor a function call.
     #[error("Unknown symbol '{0}'")]
     UnknownSymbol(String),
+    /// A call names no known function.
     #[error("Unknown function name '{0}'")]
     UnknownFunction(String),
+    /// The named function has too few or too many arguments.
     #[error("Invalid arguments for function '{0}'")]
     ArgumentCount(&'static str),
+    /// The expression exceeds a fixed limit of the parser.
     #[error("The expression is too long or too deeply nested")]
     TooComplex,
+    /// One evaluation exceeds the fixed limit on processed bytes.
     #[error("The expression processes too much data")]
     TooMuchData,
+    /// The row lacks the named property.
     #[error("{0}: has no value, consider using EXISTS if applicable")]
     NoValue(String),
+    /// An operand of arithmetic cannot be converted to a number.
     #[error("Could not convert value to a number")]
     NotANumber,
+    /// A number is compared with a value that cannot be converted to one.
     #[error("Error converting string '{0}' to number")]
     Incomparable(String),
+    /// The argument of `to_number` is not numeric.
     #[error("to_number: cannot convert string '{0}'")]
     ToNumber(String),
+    /// A function cannot use the type of an argument.
     #[error("Invalid type for argument {position} in function '{function}'")]
-    ArgumentType { position: usize, function: &'static str },
+    ArgumentType {
+        /// The index of the argument.
+        position: usize,
+        /// The name of the function.
+        function: &'static str,
+    },
+    /// `format` has more specifiers than values.
     #[error("Not enough arguments for format")]
     FormatArguments,
+    /// `format` has an unsupported `%` specifier.
     #[error("Unknown format specifier passed")]
     FormatSpecifier,
+    /// An argument of `geodistance` is not a location.
     #[error("Invalid geo string")]
     GeoString,
 }

@@ -28,6 +28,7 @@ const OPERATORS: [(&str, Operator); 14] = [
     ("^", Operator::Power),
 ];
 
+/// How tightly an operator binds, weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Precedence {
     Or,

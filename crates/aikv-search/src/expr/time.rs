@@ -23,6 +23,7 @@ const MONTHS: [&str; 12] = [
     "December",
 ];
 
+/// A point in time with its UTC date.
 pub(super) struct DateTime {
     /// Unix time.
     seconds: i64,
@@ -172,6 +173,7 @@ pub(super) fn parse(text: &[u8], pattern: &[u8]) -> Option<i64> {
     Some(scanner.unix_time.unwrap_or(days * SECONDS_PER_DAY + scanner.seconds))
 }
 
+/// The state of `parsetime`: the unread text and the parts of the date found so far.
 #[derive(Default)]
 struct Scanner<'a> {
     text: &'a [u8],

@@ -37,12 +37,14 @@ struct Scoped<T> {
     settings: T,
 }
 
+/// The texts that HIGHLIGHT puts around each match.
 #[derive(Clone, Debug, Default)]
 struct Tags {
     open: Vec<u8>,
     close: Vec<u8>,
 }
 
+/// The settings of SUMMARIZE.
 #[derive(Clone, Debug)]
 struct Summary {
     fragments: usize,
@@ -58,15 +60,19 @@ pub enum MarkupError {
     Highlight,
     #[error("Bad arguments for SUMMARIZE")]
     Summarize,
+    /// FIELDS names a field that is not in the schema.
     #[error("No such property `{0}`")]
     UnknownField(String),
+    /// The index was created with NOOFFSETS or NOHL.
     #[error("Cannot use highlight/summarize because NOOFSETS was specified at index level")]
     Disabled,
+    /// The work or the added bytes exceed their limit.
     #[error("The highlighted text exceeds the request budget")]
     TooExpensive,
 }
 
 impl Markup {
+    /// Returns true if the query has a HIGHLIGHT or SUMMARIZE clause.
     pub fn is_active(&self) -> bool {
         !self.highlights.is_empty() || !self.summaries.is_empty()
     }

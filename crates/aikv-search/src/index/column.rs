@@ -12,6 +12,7 @@ pub(crate) struct Column<T> {
     capacity: usize,
 }
 
+/// The cells of a range of consecutive document IDs.
 #[derive(Default)]
 struct Chunk<T> {
     cells: Vec<T>,

@@ -28,12 +28,14 @@ impl TermId {
     }
 }
 
+/// A term with its posting list.
 #[derive(Default)]
 struct Slot {
     term: SmallBytes,
     postings: Postings,
 }
 
+/// The slots by term ID, in chunks so that growth never copies them all.
 #[derive(Default)]
 struct Slots {
     chunks: Vec<Vec<Slot>>,
@@ -61,6 +63,7 @@ impl Slots {
     }
 }
 
+/// Maps each term to its posting list, and keeps the words sorted for pattern searches.
 pub(super) struct Dictionary {
     slots: Slots,
     free: RoaringBitmap,

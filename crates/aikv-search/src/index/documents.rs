@@ -64,12 +64,14 @@ impl Generation {
     }
 }
 
+/// A document's expire time in Unix ms. Sorts by time first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Expiry {
     pub(crate) at_ms: i64,
     pub(crate) id: DocId,
 }
 
+/// The document table, which assigns IDs to keys and holds the data that belongs to no field.
 pub(crate) struct Documents {
     live: Arc<RoaringBitmap>,
     /// Oldest first. A retired ID is purged when its generation and all older ones have no snapshots.

@@ -14,6 +14,7 @@ use crate::analysis::fold_case;
 use crate::document::Value;
 use crate::schema::{CoordinateSystem, Field, FieldFlags, FieldKind, KeyType};
 
+/// The structure that indexes the values of one field.
 pub(crate) enum Store {
     /// The field is NOINDEX and not SORTABLE, so its values are not even read.
     Ignored,
@@ -39,6 +40,7 @@ pub(super) enum Content<'a> {
     Vectors(Vec<Vector>),
 }
 
+/// The validated value of one field in one document, ready to be indexed.
 #[derive(Default)]
 pub(super) struct FieldRecord<'a> {
     pub(super) content: Content<'a>,
@@ -47,6 +49,7 @@ pub(super) struct FieldRecord<'a> {
     is_missing: bool,
 }
 
+/// Everything that the index keeps for one field of the schema.
 pub(crate) struct FieldIndex {
     pub(super) store: Store,
     /// The strings to sort by. In a TAG field, a document has no entry here if its sort string equals its

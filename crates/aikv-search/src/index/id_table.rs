@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// short pause.
 const TABLES: usize = 256;
 
+/// A hash table of IDs. The caller stores the strings that the IDs stand for.
 pub(super) struct IdTable {
     seed: u64,
     /// Empty until the first insertion.

@@ -72,17 +72,22 @@ impl Default for IndexSettings {
 pub enum Change {
     /// No indexed value changed. The expire time may have changed.
     Unchanged,
+    /// The key was already indexed, and an indexed value changed.
     Updated,
+    /// The key was not in the index before.
     Added,
 }
 
 /// A value that the index can provide without opening the key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ColumnValue<'a> {
+    /// The value of a NUMERIC field.
     Number(f64),
+    /// A text or a tag, in the form that the index stores.
     String(&'a [u8]),
 }
 
+/// The documents of one FT.CREATE, with the structures that find them by text, value and vector.
 pub struct Index {
     schema: Schema,
     settings: IndexSettings,
@@ -94,7 +99,7 @@ pub struct Index {
     fields: Vec<FieldIndex>,
     garbage: Garbage,
     failures: Failures,
-    /// The number of calls to [`Index::clear`].
+    /// The number of calls to `Index::clear`.
     epoch: u64,
 }
 
@@ -118,14 +123,17 @@ impl Index {
         index
     }
 
+    /// Returns the schema, including the fields that were added later.
     pub fn schema(&self) -> &Schema {
         &self.schema
     }
 
+    /// Returns the settings that come from the server and not from FT.CREATE.
     pub fn settings(&self) -> &IndexSettings {
         &self.settings
     }
 
+    /// Returns the schema's stop words, or the default list.
     pub fn stop_words(&self) -> &StopWords {
         &self.stop_words
     }
@@ -138,11 +146,13 @@ impl Index {
     }
 
     /// Removes all documents. Executions in progress fail, and existing results become meaningless.
+    #[cfg(test)]
     pub(crate) fn clear(&mut self) {
         let empty = Index::new(self.schema.clone(), self.settings);
         *self = Index { synonyms: std::mem::take(&mut self.synonyms), epoch: self.epoch + 1, ..empty };
     }
 
+    /// Returns the groups of FT.SYNUPDATE.
     pub fn synonyms(&self) -> &Synonyms {
         &self.synonyms
     }
@@ -158,14 +168,17 @@ impl Index {
         self.documents.live().len() as usize
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if the index has no live document.
+    pub fn is_empty(&self) -> bool {
         self.documents.live().is_empty()
     }
 
+    /// Returns the current ID of a key, or `None` if the key is not indexed. An update can change the ID.
     pub fn doc_id(&self, key: &[u8]) -> Option<DocId> {
         self.documents.find(key)
     }
 
+    /// Returns the key of a document that is live or still visible to a query.
     pub fn key(&self, id: DocId) -> &[u8] {
         self.documents.key(id)
     }
@@ -185,10 +198,12 @@ impl Index {
         self.documents.live().range(after.map_or(0, |id| id.0 + 1)..).next().map(DocId)
     }
 
+    /// Returns the value of the document's PAYLOAD_FIELD, if there is one.
     pub fn payload(&self, id: DocId) -> Option<&[u8]> {
         self.documents.metadata(id).payload.as_deref()
     }
 
+    /// Returns the document's own language, or else that of the schema.
     pub fn language(&self, id: DocId) -> Language {
         self.documents.metadata(id).language.unwrap_or(self.schema.language)
     }

@@ -128,6 +128,7 @@ impl<'a> Posting<'a> {
     }
 }
 
+/// One document of a posting list, with its encoded fields, frequency and positions.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry<'a> {
     pub(crate) id: u32,
@@ -164,6 +165,7 @@ impl<'a> Iterator for Entries<'a> {
     }
 }
 
+/// Consecutive encoded entries. `last_id` lets a search skip the block without decoding it.
 #[derive(Default)]
 struct Block {
     last_id: u32,
@@ -280,6 +282,7 @@ impl LongList {
     }
 }
 
+/// The posting list of one term.
 pub(crate) enum Postings {
     Short(SmallBytes),
     Long(Box<LongList>),

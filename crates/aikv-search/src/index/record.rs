@@ -19,24 +19,49 @@ const MAX_QUOTED_BYTES: usize = 128;
 /// The reason why a document is left out of an index. FT.INFO reports the `Display` text.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum IndexingError {
+    /// A NUMERIC field holds this text, which is not a number.
     #[error("Invalid numeric value: '{0}'")]
     Number(String),
+    /// A GEO field does not hold a longitude and a latitude.
     #[error("Invalid geo string")]
     GeoString,
+    /// A point is outside the area that a geohash covers.
     #[error("Invalid geo coordinates: {longitude:.6}, {latitude:.6}")]
-    GeoCoordinates { longitude: f64, latitude: f64 },
+    GeoCoordinates {
+        /// Degrees east.
+        longitude: f64,
+        /// Degrees north.
+        latitude: f64,
+    },
+    /// A GEOSHAPE field holds an invalid shape.
     #[error("Error indexing geoshape: {0}")]
     Shape(#[from] ShapeError),
+    /// A GEOSHAPE field has several values.
     #[error("GEOSHAPE fields can only contain one shape")]
     MultipleShapes,
+    /// A binary vector does not fit the field's type and dimension.
     #[error("Could not add vector with blob size {actual} (expected size {expected})")]
-    BlobSize { actual: usize, expected: usize },
+    BlobSize {
+        /// The bytes given.
+        actual: usize,
+        /// The bytes of one vector.
+        expected: usize,
+    },
+    /// A JSON vector does not fit the field's dimension.
     #[error("Invalid vector length. Expected {expected}, got {actual}")]
-    VectorLength { actual: usize, expected: usize },
+    VectorLength {
+        /// The components given.
+        actual: usize,
+        /// The DIM of the field.
+        expected: usize,
+    },
+    /// A component of a vector is not a finite number.
     #[error("VECTOR fields can only contain arrays of finite numbers")]
     VectorComponent,
+    /// A JSON value does not suit a TEXT or TAG field.
     #[error("TEXT/TAG fields can only contain strings or nulls")]
     NotString,
+    /// A JSON value does not suit a NUMERIC field.
     #[error("NUMERIC fields can only contain numeric or nulls")]
     NotNumber,
 }

@@ -20,6 +20,7 @@ const COPY_WORK: usize = 100;
 /// The work of finding new links for one node.
 const REPAIR_WORK: usize = 2_000;
 
+/// The bytes of a saved graph are invalid, so its links must be computed again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the saved vector graph is corrupt")]
 pub struct CorruptGraph;
@@ -29,6 +30,7 @@ pub struct CorruptGraph;
 #[derive(Clone)]
 pub struct SavedGraph(Form);
 
+/// A graph as bytes from a file, or as a copy-on-write view that has yet to be encoded.
 #[derive(Clone)]
 enum Form {
     Encoded(Arc<Vec<u8>>),
@@ -47,6 +49,7 @@ impl SavedGraph {
         self.0 = Form::Encoded(data);
     }
 
+    /// Returns the bytes for a file: the hash seed, a fingerprint of each vector, and the links.
     pub fn encode(&self) -> Cow<'_, [u8]> {
         let (seed, fingerprints, links) = match &self.0 {
             Form::Encoded(data) => return Cow::Borrowed(data),

@@ -16,18 +16,24 @@ const MAX_POINTS: usize = 4_096;
 /// Products of larger coordinates could overflow.
 const MAX_FLAT_COORDINATE: f64 = 1e50;
 
+/// The reason why the well-known text of a shape was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShapeError {
+    /// The text is malformed or describes another kind of geometry.
     #[error("Expected a POINT or POLYGON in well-known text")]
     Syntax,
+    /// A point is outside the field's coordinate system.
     #[error("A coordinate is out of range")]
     Coordinate,
+    /// The polygon exceeds the fixed limit on points.
     #[error("A polygon can have at most {MAX_POINTS} points")]
     TooLarge,
+    /// The polygon is degenerate or intersects itself.
     #[error("invalid geometry")]
     Invalid,
 }
 
+/// A point or polygon with its bounding box.
 #[derive(PartialEq)]
 pub(crate) struct Shape {
     geometry: Geometry,
@@ -120,6 +126,7 @@ fn parse_coordinates(text: &str, system: CoordinateSystem) -> Result<Coord, Shap
 
 type TreeEntry = GeomWithData<Rectangle<[f64; 2]>, DocId>;
 
+/// The shapes of one field, with an R-tree of their bounding boxes.
 #[derive(Default)]
 pub(crate) struct ShapeIndex {
     shapes: Column<Option<Box<Shape>>>,

@@ -8,6 +8,7 @@ use std::ops::Deref;
 
 const INLINE_BYTES: usize = 22;
 
+/// A byte string that needs no allocation if it is short.
 #[derive(Clone, Debug)]
 pub(crate) enum SmallBytes {
     Inline { len: u8, bytes: [u8; INLINE_BYTES] },

@@ -8,8 +8,11 @@ use crate::schema::FieldId;
 /// The documents that were left out of an index because of an invalid value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failures {
+    /// The number of failed attempts, which can include one key several times.
     pub count: u64,
+    /// The reason for the latest failure.
     pub last_error: Option<String>,
+    /// The key of the latest failure.
     pub last_key: Option<Vec<u8>>,
 }
 
@@ -24,27 +27,40 @@ impl Failures {
 /// Counts of terms and postings include dead documents until a sweep. Sizes are estimates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IndexStats {
+    /// The number of live documents.
     pub documents: u64,
     /// The number of IDs in use or awaiting reuse.
     pub max_doc_id: u64,
+    /// The number of distinct terms, including derived ones such as stems.
     pub terms: u64,
     /// The number of text postings, tags, numbers and points.
     pub records: u64,
+    /// The number of blocks in the posting lists of all terms.
     pub posting_blocks: u64,
+    /// The number of stored word positions.
     pub positions: u64,
     pub(crate) unlinked_vectors: u64,
+    /// The terms, their posting lists and the synonyms.
     pub text_bytes: usize,
     /// The part of `text_bytes` that holds positions, at one byte each.
     pub position_bytes: usize,
+    /// The indexes of all TAG fields.
     pub tag_bytes: usize,
     /// Includes geo fields.
     pub numeric_bytes: usize,
+    /// The codes and graphs of all VECTOR fields.
     pub vector_bytes: usize,
+    /// The shapes and R-trees of all GEOSHAPE fields.
     pub geoshape_bytes: usize,
+    /// The sort keys of all fields.
     pub sortable_bytes: usize,
+    /// The data that is kept per document ID.
     pub doc_table_bytes: usize,
+    /// The table that maps keys to document IDs.
     pub key_table_bytes: usize,
+    /// The number of finished sweeps, which remove the postings of dead documents.
     pub sweeps: u64,
+    /// The bytes of postings that sweeps have removed.
     pub swept_bytes: u64,
 }
 
@@ -89,6 +105,7 @@ impl Index {
         stats
     }
 
+    /// Returns the estimated size of the whole index.
     pub fn memory_bytes(&self) -> usize {
         let stats = self.stats();
         stats.text_bytes
@@ -101,15 +118,12 @@ impl Index {
             + stats.key_table_bytes
     }
 
-    /// Returns zero if `field` is not a VECTOR field.
-    pub(crate) fn vector_bytes(&self, field: FieldId) -> usize {
-        self.field(field).vectors().map_or(0, |vectors| vectors.memory_bytes())
-    }
-
+    /// Returns the indexing failures of all fields.
     pub fn failures(&self) -> &Failures {
         &self.failures
     }
 
+    /// Returns the indexing failures that one field has caused.
     pub fn field_failures(&self, field: FieldId) -> &Failures {
         &self.field(field).failures
     }

@@ -54,6 +54,7 @@ pub(super) struct Analyzer<'a> {
     pub(super) output: DocumentTerms,
 }
 
+/// Collects the terms of one document before they enter the posting lists.
 #[derive(Default)]
 pub(super) struct DocumentTerms {
     drafts: HashMap<SmallBytes, Draft>,
@@ -151,6 +152,7 @@ pub(super) struct SweepCursor {
     id: u32,
 }
 
+/// Totals over all posting lists, for FT.INFO.
 #[derive(Clone, Copy, Default)]
 pub(super) struct TextCounters {
     pub(super) records: u64,
@@ -172,6 +174,7 @@ impl TextCounters {
     }
 }
 
+/// The inverted index that all TEXT fields share.
 pub(crate) struct TextIndex {
     dictionary: Dictionary,
     counters: TextCounters,

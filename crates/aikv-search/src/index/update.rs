@@ -42,6 +42,7 @@ impl Garbage {
     }
 }
 
+/// A resumable pass that removes the postings of the dead documents `ids`.
 struct Sweep {
     ids: RoaringBitmap,
     cursor: SweepCursor,

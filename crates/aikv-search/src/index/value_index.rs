@@ -16,6 +16,7 @@ const MAX_ARRAY_LEN: usize = 64;
 /// A tag is reference-counted, so that the ordered map and the column share one copy.
 pub(crate) type Tag = Arc<[u8]>;
 
+/// A value that a [`ValueIndex`] can hold: a tag, an encoded number or a geohash.
 pub(crate) trait Key: Ord + Clone {
     fn heap_bytes(&self) -> usize;
 }
@@ -134,6 +135,7 @@ impl IdSet {
     }
 }
 
+/// Maps each value of a field to its documents, and each document to its values.
 pub(crate) struct ValueIndex<K> {
     sets: BTreeMap<K, IdSet>,
     column: Column<Values<K>>,

@@ -47,6 +47,7 @@ pub(super) struct Vector {
     pub(super) fingerprint: u64,
 }
 
+/// The vectors of one field, with the mapping between documents and nodes.
 pub(crate) struct VectorField {
     index: VectorIndex,
     seed: u64,

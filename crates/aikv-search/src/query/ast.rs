@@ -9,6 +9,7 @@ pub struct Query {
     /// The condition that documents must match. If `knn` is set, the nearest neighbors are chosen from the
     /// matching documents.
     pub root: Node,
+    /// The `=>[KNN ...]` clause, if there is one.
     pub knn: Option<Knn>,
 }
 
@@ -32,17 +33,21 @@ impl Query {
     }
 }
 
+/// A clause of a query, with the clauses nested in it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
+    /// The condition of the clause.
     pub kind: NodeKind,
     pub(crate) attributes: Attributes,
 }
 
 impl Node {
+    /// Creates a node without attributes.
     pub fn new(kind: NodeKind) -> Node {
         Node { kind, attributes: Attributes::default() }
     }
 
+    /// Returns the direct operands. A leaf has none.
     pub fn children(&self) -> &[Node] {
         match &self.kind {
             NodeKind::And(children) | NodeKind::Or(children) => children,
@@ -78,6 +83,7 @@ impl Node {
     }
 }
 
+/// The kinds of clauses in the query language.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NodeKind {
     /// Matches nothing: the query is empty or has only stop words. This kind occurs only at the root.
@@ -93,42 +99,59 @@ pub enum NodeKind {
     Pattern(Pattern),
     /// `%word%`, with a Levenshtein distance from 1 to 3.
     Fuzzy {
+        /// The word between the percent signs.
         term: String,
+        /// The number of percent signs on each side.
         distance: u8,
     },
+    /// `a b`
     And(Vec<Node>),
+    /// `a|b`
     Or(Vec<Node>),
+    /// `-child`
     Not(Box<Node>),
     /// `~child`
     Optional(Box<Node>),
     /// `@a|b:child` restricts the text nodes in `child` to some fields. If restrictions are nested, a field
     /// is searched only if every restriction names it.
     InFields {
+        /// The fields to search.
         fields: Vec<FieldName>,
+        /// The restricted clause.
         child: Box<Node>,
     },
     /// `@field:{a | b}`
     Tags {
+        /// A TAG field.
         field: FieldName,
+        /// A document must have at least one of these.
         values: Vec<TagValue>,
     },
     /// `@field:[min max]`, or a comparison such as `@field > 5`. The parser represents `@field != 5` as a
     /// `Not` node around the range `[5 5]`.
     Numeric {
+        /// A NUMERIC field.
         field: FieldName,
+        /// The accepted values.
         range: NumericRange,
     },
     /// `@field:[longitude latitude radius unit]`
     Geo {
+        /// A GEO field.
         field: FieldName,
+        /// The area that must contain a point of the document.
         circle: Circle,
     },
     /// `@field:[WITHIN $shape]`. The text of the shape has not been validated.
     Shape {
+        /// A GEOSHAPE field.
         field: FieldName,
+        /// The predicate before the shape.
         relation: ShapeRelation,
+        /// The shape in well-known text.
         wkt: String,
     },
+    /// `@field:[VECTOR_RANGE radius $vector]`
     VectorRange(Box<VectorRange>),
     /// `ismissing(@field)`
     Missing(FieldName),
@@ -137,6 +160,7 @@ pub enum NodeKind {
 /// The name of a field, without the `@`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldName {
+    /// The name, which has not been checked against a schema.
     pub name: String,
     /// The position of the `@` in the query, for error messages.
     pub offset: usize,
@@ -148,22 +172,29 @@ pub struct Attributes {
     pub(crate) weight: Option<f64>,
     pub(crate) slop: Option<u32>,
     pub(crate) in_order: Option<bool>,
+    /// `$phonetic`: whether words that sound alike match.
     pub phonetic: Option<bool>,
     /// Disables the matching of stems, synonyms and phonetic codes. The query syntax cannot set this.
     pub is_verbatim: bool,
 }
 
+/// A pattern that expands to the matching words or tags of an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern {
+    /// How `text` is matched.
     pub kind: PatternKind,
     /// The text without the enclosing `*` or `w'...'`.
     pub text: String,
 }
 
+/// The syntax of a [`Pattern`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatternKind {
+    /// `text*`
     Prefix,
+    /// `*text`
     Suffix,
+    /// `*text*`
     Infix,
     /// `?` matches one character, and `*` matches any number of characters. A backslash in the text escapes
     /// the next character.
@@ -176,15 +207,20 @@ pub enum TagValue {
     /// If the tag consists of several unquoted words, they are joined with single spaces. An empty tag can be
     /// searched for only in a field with INDEXEMPTY.
     Exact(Vec<u8>),
+    /// Any tag that matches the pattern.
     Pattern(Pattern),
 }
 
 /// A range of numbers. The bounds may be infinite but not NaN, and `min` may exceed `max`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct NumericRange {
+    /// The lower bound.
     pub min: f64,
+    /// The upper bound.
     pub max: f64,
+    /// True for `(min`.
     pub excludes_min: bool,
+    /// True for `(max`.
     pub excludes_max: bool,
 }
 
@@ -193,18 +229,23 @@ impl NumericRange {
         NumericRange { min, max, excludes_min: false, excludes_max: false }
     }
 
+    #[cfg(test)]
     pub(crate) fn contains(&self, value: f64) -> bool {
         let is_above = if self.excludes_min { value > self.min } else { value >= self.min };
         is_above && if self.excludes_max { value < self.max } else { value <= self.max }
     }
 }
 
+/// An area on the surface of the earth.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Circle {
+    /// The center, in degrees east.
     pub longitude: f64,
+    /// The center, in degrees north.
     pub latitude: f64,
     /// The radius in `unit`.
     pub radius: f64,
+    /// The unit given in the query.
     pub unit: DistanceUnit,
 }
 
@@ -220,15 +261,21 @@ impl Circle {
     }
 }
 
+/// The unit of a radius.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DistanceUnit {
+    /// `m`
     Meters,
+    /// `km`
     Kilometers,
+    /// `mi`
     Miles,
+    /// `ft`
     Feet,
 }
 
 impl DistanceUnit {
+    /// Parses an abbreviation such as `km`, ignoring case.
     pub fn parse(name: &[u8]) -> Option<DistanceUnit> {
         let units = [Self::Meters, Self::Kilometers, Self::Miles, Self::Feet];
         units.into_iter().find(|unit| name.eq_ignore_ascii_case(unit.name().as_bytes()))
@@ -247,15 +294,20 @@ impl DistanceUnit {
 /// How the shape in a document must relate to the shape in the query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShapeRelation {
+    /// The document's shape lies inside the query's shape.
     Within,
+    /// The query's shape lies inside the document's shape.
     Contains,
+    /// The shapes share a point.
     Intersects,
+    /// The shapes share no point.
     Disjoint,
 }
 
 /// `=>[KNN k @field $vector ...]`
 #[derive(Clone, Debug, PartialEq)]
 pub struct Knn {
+    /// The maximum number of documents to find.
     pub k: usize,
     pub(crate) search: VectorSearch,
 }
@@ -293,6 +345,7 @@ pub(crate) struct VectorSearch {
     pub(crate) options: Vec<VectorOption>,
 }
 
+/// An option of a vector clause, before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VectorOption {
     pub(crate) name: String,

@@ -38,6 +38,7 @@ pub fn explain(query: &Query, expander: &dyn Expander) -> Result<String, ParseEr
     if printer.is_full() { Err(ParseError::TooLarge) } else { Ok(printer.text) }
 }
 
+/// Writes the indented text of FT.EXPLAIN.
 struct Printer<'a> {
     text: String,
     depth: usize,

@@ -25,6 +25,7 @@ pub(super) enum TokenKind {
     End,
 }
 
+/// The operator in a clause such as `@field >= 5`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
     Equal,

@@ -22,7 +22,9 @@ use std::collections::HashMap;
 /// The version of the query syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dialect {
+    /// The original syntax.
     V1,
+    /// The syntax with parameters and vector clauses.
     V2,
     /// Has the syntax of dialect 2, but a reply contains all values that a JSON path matches. Dialect 4 is a
     /// synonym.
@@ -30,6 +32,7 @@ pub enum Dialect {
 }
 
 impl Dialect {
+    /// Converts the argument of DIALECT. Returns `None` outside 1 to 4.
     pub fn from_number(number: u64) -> Option<Dialect> {
         match number {
             1 => Some(Dialect::V1),
@@ -72,7 +75,9 @@ impl Params {
 /// The settings that affect how the text of a query is interpreted.
 #[derive(Clone, Copy)]
 pub struct ParseOptions<'a> {
+    /// The version of the syntax.
     pub dialect: Dialect,
+    /// The values that replace `$name`.
     pub params: &'a Params,
     /// Returns true for a stop word. The parser passes the word in lowercase.
     pub is_stop_word: &'a dyn Fn(&str) -> bool,
@@ -84,58 +89,99 @@ pub struct ParseOptions<'a> {
 /// The reason why a query was rejected. `Display` writes the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
+    /// The text does not follow the grammar.
     #[error("Syntax error at offset {offset} near {near}")]
-    Syntax { offset: usize, near: String },
+    Syntax {
+        /// The byte position in the query.
+        offset: usize,
+        /// The text that the reply quotes.
+        near: String,
+    },
+    /// The word at this byte position is not a shape predicate such as WITHIN.
     #[error("Syntax error: Expecting a geoshape predicate at offset {0}")]
     ShapeRelation(usize),
+    /// [`ParseOptions::max_depth`] or the parser's own limit is exceeded.
     #[error("The query is nested more deeply than search-max-query-depth allows")]
     TooDeep,
+    /// The text, its tokens, its parameters or its explanation exceed a fixed limit.
     #[error("The query is too large")]
     TooLarge,
+    /// The arguments of PARAMS are not pairs of a name and a value.
     #[error("Parameters must be specified in PARAM VALUE pairs")]
     UnpairedParameter,
+    /// PARAMS defines this name twice.
     #[error("Duplicate parameter `{0}`")]
     DuplicateParameter(String),
+    /// The query uses a name that PARAMS does not define.
     #[error("No such parameter `{0}`")]
     UnknownParameter(String),
+    /// A parameter does not hold the number that its place requires.
     #[error("Invalid numeric value ({value}) for parameter `{name}`")]
-    NumericParameter { name: String, value: String },
+    NumericParameter {
+        /// The name without `$`.
+        name: String,
+        /// The rejected text.
+        value: String,
+    },
+    /// The minimum of a range is not a number.
     #[error("Bad lower range: {0}")]
     LowerBound(String),
+    /// The maximum of a range is not a number.
     #[error("Bad upper range: {0}")]
     UpperBound(String),
+    /// The unit of a radius is not a [`DistanceUnit`].
     #[error("Invalid GeoFilter unit")]
     GeoUnit,
+    /// The center of a circle is out of range.
     #[error("Invalid GeoFilter lat/lon")]
     GeoCoordinates,
+    /// The radius of a circle is out of range.
     #[error("Invalid GeoFilter radius")]
     GeoRadius,
+    /// `=>{...}` names an attribute that the clause does not have.
     #[error("Invalid attribute {0}")]
     UnknownAttribute(String),
+    /// An attribute in `=>{...}` has an invalid value.
     #[error("Invalid value ({value}) for `{name}`")]
-    AttributeValue { name: String, value: String },
+    AttributeValue {
+        /// The name of the attribute.
+        name: String,
+        /// The rejected text.
+        value: String,
+    },
+    /// One vector clause gives its distance two names.
     #[error("Distance field was specified twice for vector query: {0} and {1}")]
     DuplicateDistanceAlias(String, String),
+    /// The radius of VECTOR_RANGE is below zero.
     #[error("Error parsing vector similarity query: negative radius ({0}) given in a range query")]
     NegativeRadius(String),
+    /// An option of a vector clause is invalid.
     #[error("Error parsing vector similarity parameters: {0}")]
     VectorOption(VectorOptionError),
 }
 
+/// The reason why an option of a vector clause was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VectorOptionError {
+    /// There is no such option.
     #[error("Invalid option")]
     Unknown,
+    /// The option is repeated.
     #[error("Parameter was specified twice")]
     Duplicate,
+    /// The value is malformed or out of range.
     #[error("Invalid value was given")]
     Value,
+    /// HYBRID_POLICY names no known policy.
     #[error("invalid hybrid policy was given")]
     Policy,
+    /// The option needs a KNN clause with a filter.
     #[error("hybrid query attributes were sent for a non-hybrid query")]
     NotHybrid,
+    /// The option needs a VECTOR_RANGE clause.
     #[error("range query attributes were sent for a non-range query")]
     NotRange,
+    /// The named option conflicts with `HYBRID_POLICY ADHOC_BF`.
     #[error("'{0}' is irrelevant for 'ADHOC_BF' policy")]
     NeedsBatches(&'static str),
 }

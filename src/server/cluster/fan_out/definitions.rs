@@ -93,7 +93,9 @@ impl Server {
         let (mut keyspace, mut catalog) = (self.new_temp_keyspace(), Catalog::default());
         let before = decode_catalog(definitions.entries()).ok_or_else(|| INVALID_ENTRY.to_owned());
         before
-            .and_then(|before| before.install(&mut catalog, &mut keyspace, &self.config))
+            .and_then(|before| {
+                before.install(&mut catalog, &mut keyspace, &self.config).map_err(|error| error.to_string())
+            })
             .map_err(|error| CmdError::text(format!("ERR {error}")))?;
         let (args, mut reply, mut run) = (call.args.as_args(), Reply::new(call.proto), None);
         let name = call.command.spec.name;
@@ -158,9 +160,11 @@ impl Server {
         let topology = Arc::clone(cluster.topology());
         let wanted = decode_catalog(topology.definitions.entries());
         cluster.definitions.applied = Some(topology);
-        let result = wanted
-            .ok_or_else(|| INVALID_ENTRY.to_owned())
-            .and_then(|wanted| wanted.impose_on(&mut self.search, &mut self.keyspace, &self.config));
+        let result = wanted.ok_or_else(|| INVALID_ENTRY.to_owned()).and_then(|wanted| {
+            wanted
+                .impose_on(&mut self.search, &mut self.keyspace, &self.config)
+                .map_err(|error| error.to_string())
+        });
         if let Err(error) = result {
             // The node can safely keep running. A query fails if any shard lacks the index, so clients never
             // get an incomplete result.

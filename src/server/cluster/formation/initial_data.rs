@@ -47,7 +47,7 @@ impl RdbVisitor for InitialDataCheck {
     }
 
     fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        catalog.validate(self.databases as usize)
+        catalog.validate(self.databases as usize).map_err(|error| error.to_string())
     }
 
     fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {

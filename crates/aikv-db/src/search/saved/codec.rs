@@ -53,9 +53,11 @@ impl SavedIndex {
 /// The result of offering an aux field to [`SavedCatalog::read_aux_field`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuxField {
+    /// The field holds search data and needs no further handling.
     Consumed,
     /// The field has nothing to do with search.
     Other,
+    /// The field holds an index definition that cannot be decoded.
     Corrupt,
 }
 
@@ -72,6 +74,7 @@ impl SavedCatalog {
         }
     }
 
+    /// Adds the contents of a field that [`SavedCatalog::write_aux_fields`] has emitted.
     pub fn read_aux_field(&mut self, name: &[u8], value: &[u8]) -> AuxField {
         if name == INDEX_FIELD.as_bytes() {
             let Some(index) = SavedIndex::decode(value) else { return AuxField::Corrupt };

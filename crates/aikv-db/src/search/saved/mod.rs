@@ -30,14 +30,18 @@ pub type CommandLine = Vec<Vec<u8>>;
 /// The definitions of all indexes, their vector graphs, and the spelling dictionaries.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SavedCatalog {
+    /// The indexes of all databases.
     pub indexes: Vec<SavedIndex>,
+    /// The word lists of FT.DICTADD.
     pub dictionaries: Dictionaries,
 }
 
 /// One index without its documents.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SavedIndex {
+    /// The database whose keys are indexed.
     pub db: usize,
+    /// The name given to FT.CREATE.
     pub name: Vec<u8>,
     pub(crate) definition: Definition,
     pub(crate) aliases: BTreeSet<Vec<u8>>,
@@ -45,6 +49,32 @@ pub struct SavedIndex {
     /// The graph of each HNSW field. A graph is only a cache: without it, the links between the vectors are
     /// computed again.
     pub(crate) graphs: BTreeMap<FieldId, SavedGraph>,
+}
+
+/// The reason why a saved index cannot be created. `Display` writes a message for the operator.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The server lacks the database of the index.
+    #[error(
+        "Cannot create the search index '{}': it is in database {db}, but there are only {databases}",
+        .name.escape_ascii()
+    )]
+    NoDatabase {
+        /// The name of the index.
+        name: Vec<u8>,
+        /// The database of the index.
+        db: usize,
+        /// The server's number of databases.
+        databases: usize,
+    },
+    /// The definition is invalid or conflicts with the catalog.
+    #[error("Cannot create the search index '{}': {}", .name.escape_ascii(), .reason.0)]
+    Rejected {
+        /// The name of the index.
+        name: Vec<u8>,
+        /// The error that FT.CREATE would return.
+        reason: SearchError,
+    },
 }
 
 impl Catalog {
@@ -70,6 +100,7 @@ impl SavedCatalog {
         saved
     }
 
+    /// Returns true if there is neither an index nor a dictionary.
     pub fn is_empty(&self) -> bool {
         self.indexes.is_empty() && self.dictionaries.is_empty()
     }
@@ -77,14 +108,13 @@ impl SavedCatalog {
     /// Checks that a server with this number of databases can create the indexes.
     ///
     /// # Errors
-    /// Returns a message that names the index.
-    pub fn validate(&self, databases: usize) -> Result<(), String> {
+    /// Returns an error that names the index.
+    pub fn validate(&self, databases: usize) -> Result<(), RestoreError> {
         for index in &self.indexes {
             if index.db >= databases {
-                let reason = format!("it is in database {}, but there are only {databases}", index.db);
-                return Err(index.describe_failure(&SearchError(reason.into())));
+                return Err(RestoreError::NoDatabase { name: index.name.clone(), db: index.db, databases });
             }
-            definition::parse(&index.definition).map_err(|error| index.describe_failure(&error))?;
+            definition::parse(&index.definition).map_err(|error| index.rejected(error))?;
         }
         Ok(())
     }
@@ -94,13 +124,13 @@ impl SavedCatalog {
     /// then indexes the keys.
     ///
     /// # Errors
-    /// Returns a message that names the first index that cannot be created.
+    /// Returns an error that names the first index that cannot be created.
     pub fn install(
         &self,
         catalog: &mut Catalog,
         keyspace: &mut Keyspace,
         config: &Config,
-    ) -> Result<(), String> {
+    ) -> Result<(), RestoreError> {
         // Apply the pending changes first. Otherwise an earlier flush would remove what is installed here.
         catalog.sync(keyspace);
         catalog.dictionaries.clone_from(&self.dictionaries);
@@ -108,8 +138,7 @@ impl SavedCatalog {
             if let Some(old) = catalog.find_name(index.db, &index.name) {
                 catalog.remove(keyspace, old);
             }
-            let id =
-                index.create(catalog, keyspace, config).map_err(|error| index.describe_failure(&error))?;
+            let id = index.create(catalog, keyspace, config).map_err(|error| index.rejected(error))?;
             index.add_aliases(catalog, id);
         }
         Ok(())
@@ -182,10 +211,11 @@ impl SavedIndex {
         }
     }
 
-    fn describe_failure(&self, error: &SearchError) -> String {
-        format!("Cannot create the search index '{}': {}", self.name.escape_ascii(), error.0)
+    fn rejected(&self, reason: SearchError) -> RestoreError {
+        RestoreError::Rejected { name: self.name.clone(), reason }
     }
 
+    /// Returns the FT.CREATE command, which includes the fields that FT.ALTER has added.
     pub fn create_command(&self) -> CommandLine {
         [&[b"FT.CREATE".to_vec(), self.name.clone()], self.definition.as_slice()].concat()
     }

@@ -2,7 +2,7 @@
 //! every node makes its catalog match the entries.
 
 use super::codec::decode_strings;
-use super::{SavedCatalog, SavedIndex};
+use super::{RestoreError, SavedCatalog, SavedIndex};
 use crate::keyspace::Keyspace;
 use crate::resp::byte_list::encode_list;
 use crate::search::{Catalog, IndexId, SearchError};
@@ -43,13 +43,13 @@ impl SavedCatalog {
     /// its definition is unchanged or only gains fields or synonyms. Any other existing index is dropped.
     ///
     /// # Errors
-    /// Returns a message that names the first index that cannot be created.
+    /// Returns an error that names the first index that cannot be created.
     pub fn impose_on(
         &self,
         catalog: &mut Catalog,
         keyspace: &mut Keyspace,
         config: &Config,
-    ) -> Result<(), String> {
+    ) -> Result<(), RestoreError> {
         // Apply the pending changes first, because a flush among them would invalidate the index IDs that are
         // collected below.
         catalog.sync(keyspace);
@@ -66,9 +66,7 @@ impl SavedCatalog {
         for index in &self.indexes {
             let id = match catalog.find_name(index.db, &index.name) {
                 Some(id) => id,
-                None => {
-                    index.create(catalog, keyspace, config).map_err(|error| index.describe_failure(&error))?
-                }
+                None => index.create(catalog, keyspace, config).map_err(|error| index.rejected(error))?,
             };
             index.add_aliases(catalog, id);
         }

@@ -115,7 +115,9 @@ impl RdbLoad {
     /// Creates the search indexes of the RDB. A diskless load leaves this to its caller, because the old
     /// dataset may still be in use when the load ends.
     pub fn install_search_indexes(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), RejectReason> {
-        std::mem::take(&mut self.stats.search).install(ctx.search, ctx.keyspace, ctx.config)
+        std::mem::take(&mut self.stats.search)
+            .install(ctx.search, ctx.keyspace, ctx.config)
+            .map_err(|error| error.to_string())
     }
 
     /// Returns true if the entire RDB has been loaded.
@@ -379,7 +381,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     }
 
     fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        catalog.validate(self.keyspace.databases())?;
+        catalog.validate(self.keyspace.databases()).map_err(|error| error.to_string())?;
         self.stats.search = catalog;
         Ok(())
     }

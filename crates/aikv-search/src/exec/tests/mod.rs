@@ -13,6 +13,13 @@ use crate::index::{Change, IndexSettings};
 use crate::query::{self, Dialect, Params, ParseOptions};
 use crate::schema::*;
 
+/// Runs a query to completion.
+fn search(index: &Index, source: &dyn DocumentSource, request: Request) -> Result<Results, ExecError> {
+    let mut execution = Execution::new(index, request)?;
+    while execution.step(index, source, &mut Work::unlimited())? == Progress::Pending {}
+    Ok(execution.finish(index))
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Doc {
     values: BTreeMap<Vec<u8>, Vec<Value<'static>>>,

@@ -9,6 +9,7 @@ use aikv_search::schema::{CoordinateSystem, DistanceMetric, FieldFlags, VectorTy
 pub use read::load;
 pub use write::save;
 
+/// The module type under which RediSearch saves its index definitions.
 pub const TYPE_NAME: &str = "ft_index0";
 /// The version that AiKv writes, which is that of Redis Stack 7.4. It is also the oldest that AiKv reads.
 pub const VERSION: u16 = 23;
