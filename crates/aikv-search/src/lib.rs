@@ -2,6 +2,7 @@
 //!
 //! - [`index::Index`] holds the documents that a [`schema::Schema`] describes. [`analysis`] splits their text
 //!   into terms.
+//! - [`args::Arguments`] is the cursor with which every FT.* command reads its options.
 //! - [`query`] parses the query language, and an [`exec::Execution`] finds and ranks the matches.
 //! - [`aggregate`] and [`expr`] turn matches into the rows of FT.AGGREGATE and FT.HYBRID.
 //! - [`highlight`] and [`spelling`] implement HIGHLIGHT, SUMMARIZE and FT.SPELLCHECK.
@@ -18,6 +19,7 @@ mod keyword;
 
 pub mod aggregate;
 pub mod analysis;
+pub mod args;
 pub mod document;
 pub mod exec;
 pub mod expr;

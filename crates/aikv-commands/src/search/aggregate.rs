@@ -4,8 +4,9 @@ use super::pipeline::{
     Completeness, LocalQuery, Page, PipelineRequest, new_aggregation, write_aggregate_row,
 };
 use super::{READS, READS_INDEX, allow_partial_result, find_index, index_entry};
-use aikv_db::command::args::{self, ArgCursor};
+use aikv_db::command::args;
 use aikv_db::command::cluster_scope::ClusterScope;
+use aikv_db::command::error::SYNTAX;
 use aikv_db::command::spec::{Flags, SPEC, Spec};
 use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
@@ -13,6 +14,7 @@ use aikv_db::search::IndexId;
 use aikv_db::search::aggregation::PipelineInput;
 use aikv_db::search::cursors::{Cursor, CursorId};
 use aikv_search::aggregate::{Plan, Property, SCORE_PROPERTY, Source};
+use aikv_search::args::{Arguments, parse_count};
 use aikv_search::exec::{Order, Request};
 use aikv_search::query::Query;
 
@@ -103,9 +105,11 @@ pub(super) struct AggregateCall {
 impl AggregateCall {
     pub(super) fn parse(ctx: &mut Ctx<'_>) -> Result<AggregateCall, CmdError> {
         let id = find_index(ctx, ctx.args.get(1))?;
-        let request = PipelineRequest::parse(ctx.args.skip(2), ctx.args.len() - 3, ctx.config)?;
-        let query =
-            request.options.parse_query(ctx.args.get(2), index_entry(ctx, id)?.index(), ctx.config)?;
+        let args: Vec<_> = ctx.args.skip(2).iter().collect();
+        let mut rest = Arguments::new(&args);
+        let text = rest.take().ok_or(SYNTAX)?;
+        let request = PipelineRequest::parse(rest, ctx.config)?;
+        let query = request.options.parse_query(text, index_entry(ctx, id)?.index(), ctx.config)?;
         let returned = |name, source| Property { name, source, is_returned: true };
         let distances = query.distance_names().into_iter().enumerate();
         let mut properties: Vec<_> =
@@ -202,14 +206,15 @@ fn take_cursor(ctx: &mut Ctx<'_>, id: CursorId) -> Option<Cursor> {
 
 fn read_cursor(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = cursor_id(ctx)?;
-    let mut options = ArgCursor::new(ctx.args, 4);
+    let args: Vec<_> = ctx.args.skip(4).iter().collect();
+    let mut options = Arguments::new(&args);
     let mut page_rows = None;
     // Ignore all options except COUNT, as Redis does. For example, redis-py can send MAXIDLE.
-    while !options.is_done() {
-        let is_count = args::is_keyword(options.take()?, "COUNT");
-        let value = args::non_negative(options.take()?, CmdError::new("Bad value for COUNT"));
-        if is_count {
-            page_rows = Some(value?).filter(|rows| *rows > 0);
+    while let Some(option) = options.take() {
+        let value = options.take().ok_or(SYNTAX)?;
+        if args::is_keyword(option, "COUNT") {
+            let rows = parse_count(value, 0).map_err(|_| CmdError::new("Bad value for COUNT"))?;
+            page_rows = Some(rows).filter(|rows| *rows > 0);
         }
     }
     let mut cursor = take_cursor(ctx, id).ok_or(CmdError::new("Cursor not found"))?;

@@ -1,7 +1,6 @@
 //! FT.HYBRID, which runs a text query and a vector query and fuses their rankings. The syntax and the replies
 //! follow Redis 8.4.
 
-use super::options::engine_error;
 use super::pipeline::{
     LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor, write_cells,
 };
@@ -12,7 +11,8 @@ use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn};
 use aikv_db::search::IndexId;
 use aikv_db::search::cursors::{Cursor, CursorOptions};
-use aikv_search::aggregate::{Arguments, Hybrid, Plan, Ranking, Row};
+use aikv_search::aggregate::{Hybrid, Plan, Ranking, Row};
+use aikv_search::args::Arguments;
 use aikv_search::exec::{Direction, Order, Request, Scorer};
 use aikv_search::schema::{DistanceMetric, FieldKind};
 use aikv_sys::clock;
@@ -60,8 +60,8 @@ impl HybridCall {
         let id = find_index(ctx, ctx.args.get(1))?;
         let args: Vec<&[u8]> = ctx.args.skip(2).iter().collect();
         let mut rest = Arguments::new(&args);
-        let clauses = Hybrid::parse(&mut rest).map_err(engine_error)?;
-        let mut request = PipelineRequest::parse(ctx.args.skip(2), rest.rest().len(), ctx.config)?;
+        let clauses = Hybrid::parse(&mut rest)?;
+        let mut request = PipelineRequest::parse(rest, ctx.config)?;
         // Use at least dialect 2, because dialect 1 does not support query parameters. The scorer defaults to
         // BM25STD, as in Redis 8, which introduced this command.
         request.options.dialect = Some(request.options.dialect_number(ctx.config).max(2));

@@ -7,14 +7,15 @@ use super::deletion::Deletion;
 use super::{
     READS, READS_INDEX, UNKNOWN_INDEX, WRITES, WRITES_INDEX, find_index, index_entry, prepare_index,
 };
-use aikv_db::command::args::{ArgCursor, is_keyword};
+use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::wrong_arity;
 use aikv_db::command::spec::{Acl, Deprecated, Flags, Spec};
 use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, Propagate};
 use aikv_db::resp::{Args, OwnedArgs};
-use aikv_db::search::{Definition, IndexId, Readiness, definition, delete_keys, quoted};
+use aikv_db::search::{Definition, IndexId, Readiness, definition, delete_keys};
+use aikv_search::args::{Arguments, quoted};
 use aikv_search::schema::{Field, FieldKind, IndexFlags};
 
 const CREATE: Spec = Spec {
@@ -223,7 +224,8 @@ struct Alteration {
 
 fn parse_alteration(ctx: &mut Ctx<'_>) -> Result<Alteration, CmdError> {
     let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
-    let mut cursor = ArgCursor::new(ctx.args, 2);
+    let args: Vec<_> = ctx.args.skip(2).iter().collect();
+    let mut cursor = Arguments::new(&args);
     let skips_scan = cursor.take_keyword("SKIPINITIALSCAN");
     if !cursor.take_keyword("SCHEMA") {
         return Err(CmdError::new("ALTER must be followed by SCHEMA"));
@@ -231,7 +233,7 @@ fn parse_alteration(ctx: &mut Ctx<'_>) -> Result<Alteration, CmdError> {
     if !cursor.take_keyword("ADD") {
         return Err(CmdError::new("Unknown action passed to ALTER SCHEMA"));
     }
-    Ok(Alteration { id, skips_scan, fields: args_from(ctx, cursor.index()) })
+    Ok(Alteration { id, skips_scan, fields: cursor.to_vec() })
 }
 
 fn alter(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -26,7 +26,8 @@ use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::task::TIMED_OUT;
 use aikv_db::command::{CmdError, Ctx};
-use aikv_db::search::{CatalogEntry, IndexId, Readiness, quoted};
+use aikv_db::search::{CatalogEntry, IndexId, Readiness};
+use aikv_search::args::quoted;
 
 /// Spec defaults for all search commands.
 pub const SEARCH: Spec = Spec { flags: Flags::MODULE, acl: Acl::SEARCH, group: "search", ..SPEC };

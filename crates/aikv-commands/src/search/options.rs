@@ -1,9 +1,9 @@
 //! The options that all query commands share, and their translation into a request for the engine.
 
 use aikv_config::Config;
-use aikv_db::command::args::ArgCursor;
 use aikv_db::command::{CmdError, Ctx};
-use aikv_db::search::{ArgError, JsonFormat, SearchError, parse_count, quoted};
+use aikv_db::search::JsonFormat;
+use aikv_search::args::{ArgError, Arguments, Problem, parse_count, quoted};
 use aikv_search::exec::{Limits, Request, Scorer};
 use aikv_search::index::Index;
 use aikv_search::query::{self, Dialect, Params, ParseOptions, Query};
@@ -43,7 +43,7 @@ pub(crate) struct QueryOptions {
 
 impl QueryOptions {
     /// Consumes the next option. Returns false if the next argument is not one of these options.
-    pub(crate) fn parse_option(&mut self, cursor: &mut ArgCursor<'_>) -> Result<bool, CmdError> {
+    pub(crate) fn parse_option(&mut self, cursor: &mut Arguments<'_>) -> Result<bool, CmdError> {
         if cursor.take_keyword("VERBATIM") {
             self.verbatim = true;
         } else if cursor.take_keyword("NOSTOPWORDS") {
@@ -51,35 +51,35 @@ impl QueryOptions {
         } else if cursor.take_keyword("INORDER") {
             self.in_order = true;
         } else if cursor.take_keyword("PARAMS") {
-            let params = Params::from_pairs(&take_list(cursor, "PARAMS")?).map_err(engine_error)?;
+            let params = Params::from_pairs(cursor.list("PARAMS")?.rest()).map_err(engine_error)?;
             if self.params.replace(params).is_some() {
                 return Err(REPEATED_PARAMS);
             }
         } else if cursor.take_keyword("DIALECT") {
-            let arg = cursor.take().map_err(|_| CmdError::new("Need an argument for DIALECT"))?;
-            let dialect = parse_count(Some(arg), 1).ok().filter(|number| *number <= 4);
+            let arg = cursor.take().ok_or(CmdError::new("Need an argument for DIALECT"))?;
+            let dialect = parse_count(arg, 1).ok().filter(|number| *number <= 4);
             self.dialect = Some(dialect.ok_or(INVALID_DIALECT)? as u8);
         } else if cursor.take_keyword("TIMEOUT") {
-            let arg = cursor.take().map_err(|_| CmdError::new("Need argument for TIMEOUT"))?;
-            let ms = parse_count(Some(arg), 0);
+            let arg = cursor.take().ok_or(CmdError::new("Need argument for TIMEOUT"))?;
+            let ms = parse_count(arg, 0);
             self.timeout_ms =
                 Some(ms.map_err(|_| CmdError::new("TIMEOUT requires a non negative integer"))? as u64);
         } else if cursor.take_keyword("SCORER") {
-            let name = take_value(cursor, "SCORER")?;
+            let name = cursor.value("SCORER")?;
             let unknown = || CmdError::text(format!("No such scorer {}", quoted(name)));
             self.scorer = Some(Scorer::parse(name).ok_or_else(unknown)?);
         } else if cursor.take_keyword("LANGUAGE") {
-            let language = Language::parse(take_value(cursor, "LANGUAGE")?);
+            let language = Language::parse(cursor.value("LANGUAGE")?);
             self.language = Some(language.ok_or(CmdError::new("No such language"))?);
         } else if cursor.take_keyword("SLOP") {
-            self.slop = match parse_count(cursor.take().ok(), 0) {
+            self.slop = match cursor.count("SLOP", 0) {
                 Ok(slop) => Some(slop.try_into().unwrap_or(u32::MAX)),
                 // A negative slop sets no limit.
-                Err(ArgError::OutOfRange) => None,
-                Err(error) => return Err(error.for_option("SLOP").into()),
+                Err(ArgError::BadValue(_, Problem::OutOfRange)) => None,
+                Err(error) => return Err(error.into()),
             };
         } else if cursor.take_keyword("FORMAT") {
-            self.format = parse_format(take_value(cursor, "FORMAT")?)?;
+            self.format = parse_format(cursor.value("FORMAT")?)?;
         } else {
             return Ok(false);
         }
@@ -163,16 +163,5 @@ fn parse_format(name: &[u8]) -> Result<ValueFormat, CmdError> {
 
 /// Converts an engine error to a command error. The error's text becomes the reply, with no prefix added.
 pub(crate) fn engine_error(error: impl Display) -> CmdError {
-    SearchError::text(error).into()
-}
-
-/// Consumes the argument of an option.
-pub(crate) fn take_value<'a>(cursor: &mut ArgCursor<'a>, option: &str) -> Result<&'a [u8], CmdError> {
-    cursor.take().map_err(|_| ArgError::Missing.for_option(option).into())
-}
-
-/// Consumes a count and that many arguments.
-pub(crate) fn take_list<'a>(cursor: &mut ArgCursor<'a>, option: &str) -> Result<Vec<&'a [u8]>, CmdError> {
-    let count = parse_count(cursor.take().ok(), 0).map_err(|error| error.for_option(option))?;
-    (0..count).map(|_| take_value(cursor, option)).collect()
+    CmdError::text(error.to_string())
 }

@@ -6,16 +6,14 @@ use super::rows::EncodedRows;
 use super::{TIMEOUT_WARNING, index_entry, prepare_index, timeout_ms};
 use aikv_config::Config;
 use aikv_db::budget::BYTES_PER_STEP;
-use aikv_db::command::args::ArgCursor;
 use aikv_db::command::task::Progress;
 use aikv_db::command::{CmdError, Ctx};
-use aikv_db::resp::{Args, Proto, Reply};
+use aikv_db::resp::{Proto, Reply};
 use aikv_db::search::aggregation::{Aggregation, Dataset, HitRow, Hits};
 use aikv_db::search::cursors::{Cursor, CursorId, CursorOptions};
-use aikv_db::search::{IndexId, JsonFormat, Readiness, quoted};
-use aikv_search::aggregate::{
-    Arguments, Limits, Output, Plan, Property, Row, Steps, Value, format_number, row_bytes,
-};
+use aikv_db::search::{IndexId, JsonFormat, Readiness};
+use aikv_search::aggregate::{Limits, Output, Plan, Property, Row, Steps, Value, format_number, row_bytes};
+use aikv_search::args::Arguments;
 use aikv_search::exec::{Execution, Request};
 
 const TOO_MANY_CURSORS: CmdError = CmdError::new("Too many cursors allocated for index");
@@ -30,27 +28,20 @@ pub(super) struct PipelineRequest {
 }
 
 impl PipelineRequest {
-    /// Parses the last `count` arguments in `args`. The first argument in `args` must be the query.
-    pub(super) fn parse(args: Args<'_>, count: usize, config: &Config) -> Result<PipelineRequest, CmdError> {
-        let all: Vec<&[u8]> = args.iter().collect();
-        let mut rest = Arguments::new(&all[all.len() - count..]);
+    /// Parses the remaining arguments. The cursor must have started at the query.
+    pub(super) fn parse(mut rest: Arguments<'_>, config: &Config) -> Result<PipelineRequest, CmdError> {
         let mut request = PipelineRequest::default();
-        while let Some(keyword) = rest.rest().first() {
-            let position = all.len() - rest.rest().len();
-            let mut cursor = ArgCursor::new(args, position);
-            if request.options.parse_option(&mut cursor)? {
-                rest = Arguments::new(&all[all.len() - cursor.remaining()..]);
-            } else if rest.eat("ADDSCORES") {
+        while !rest.is_done() {
+            if rest.take_keyword("ADDSCORES") {
                 request.adds_scores = true;
-            } else if rest.eat("WITHCURSOR") {
+            } else if rest.take_keyword("WITHCURSOR") {
                 request.cursor = Some(parse_cursor_options(&mut rest, config)?);
-            } else if rest.eat("WITHCOUNT") || rest.eat("WITHOUTCOUNT") {
+            } else if rest.take_keyword("WITHCOUNT") || rest.take_keyword("WITHOUTCOUNT") {
                 // Ignore both options, because the total is always exact.
-            } else if !request.steps.parse_step(&mut rest).map_err(engine_error)? {
-                let keyword = quoted(keyword);
-                return Err(CmdError::text(format!(
-                    "Unknown argument `{keyword}` at position {position} for <main>"
-                )));
+            } else if !request.options.parse_option(&mut rest)?
+                && !request.steps.parse_step(&mut rest).map_err(engine_error)?
+            {
+                return Err(rest.unknown_option().into());
             }
         }
         if request.options.format == ValueFormat::Expand {
@@ -81,10 +72,10 @@ impl PipelineRequest {
 fn parse_cursor_options(args: &mut Arguments<'_>, config: &Config) -> Result<CursorOptions, CmdError> {
     let (mut page_rows, mut max_idle_ms) = (config.search_cursor_read_size, config.search_cursor_max_idle);
     loop {
-        if args.eat("COUNT") {
-            page_rows = args.positive_count("COUNT").map_err(engine_error)?;
-        } else if args.eat("MAXIDLE") {
-            max_idle_ms = max_idle_ms.min(args.positive_count("MAXIDLE").map_err(engine_error)? as u64);
+        if args.take_keyword("COUNT") {
+            page_rows = args.count("COUNT", 1)?;
+        } else if args.take_keyword("MAXIDLE") {
+            max_idle_ms = max_idle_ms.min(args.count("MAXIDLE", 1)? as u64);
         } else {
             return Ok(CursorOptions { page_rows, max_idle_ms, timeout_ms: None });
         }

@@ -1,11 +1,12 @@
 //! The arguments of FT.SEARCH. Parsing needs no index; field names are resolved when the query starts.
 
-use super::options::{QueryOptions, engine_error, take_list, take_value};
+use super::options::QueryOptions;
 use aikv_config::Config;
 use aikv_db::command::CmdError;
-use aikv_db::command::args::{ArgCursor, is_keyword};
+use aikv_db::command::error::SYNTAX;
 use aikv_db::resp::Args;
-use aikv_db::search::{parse_count, parse_number, quoted};
+use aikv_search::aggregate::Window;
+use aikv_search::args::{Arguments, parse_number, quoted};
 use aikv_search::exec::Direction;
 use aikv_search::highlight::Markup;
 use aikv_search::query::{Circle, DistanceUnit, FieldName, Node, NodeKind, NumericRange, ParseError};
@@ -67,15 +68,12 @@ pub(crate) struct SearchRequest {
 impl SearchRequest {
     /// Parses the query, which must be present, and the options after it.
     pub(crate) fn parse(args: Args<'_>, config: &Config) -> Result<SearchRequest, CmdError> {
-        let mut cursor = ArgCursor::new(args, 0);
-        let query = cursor.take()?.to_vec();
+        let args: Vec<_> = args.iter().collect();
+        let mut cursor = Arguments::new(&args);
+        let query = cursor.take().ok_or(SYNTAX)?.to_vec();
         let mut request = SearchRequest { query, limit: DEFAULT_LIMIT, ..SearchRequest::default() };
         while !cursor.is_done() {
-            if cursor.peek().is_some_and(Markup::is_keyword) {
-                let mut rest = (cursor.index()..args.len()).map(|i| args.get(i)).peekable();
-                request.markup.parse_option(&mut rest).map_err(engine_error)?;
-                cursor = ArgCursor::new(args, args.len() - rest.len());
-            } else if !request.options.parse_option(&mut cursor)? {
+            if !request.markup.parse_option(&mut cursor)? && !request.options.parse_option(&mut cursor)? {
                 request.parse_option(&mut cursor, config)?;
             }
         }
@@ -89,44 +87,34 @@ impl SearchRequest {
         Ok(request)
     }
 
-    fn parse_option(&mut self, cursor: &mut ArgCursor<'_>, config: &Config) -> Result<(), CmdError> {
-        let owned = |list: Vec<&[u8]>| list.into_iter().map(<[u8]>::to_vec).collect::<Vec<_>>();
-        let (position, option) = (cursor.index(), cursor.take()?);
-        match option.to_ascii_uppercase().as_slice() {
+    fn parse_option(&mut self, cursor: &mut Arguments<'_>, config: &Config) -> Result<(), CmdError> {
+        let start = *cursor;
+        match cursor.take().unwrap_or_default().to_ascii_uppercase().as_slice() {
             b"NOCONTENT" => self.content = Content::None,
-            b"RETURN" => self.add_projections(&take_list(cursor, "RETURN")?)?,
+            b"RETURN" => self.add_projections(cursor.list("RETURN")?)?,
             b"WITHSCORES" => self.with_scores = true,
             b"EXPLAINSCORE" => self.explains_scores = true,
             b"WITHPAYLOADS" => self.with_payloads = true,
             b"WITHSORTKEYS" => self.with_sort_keys = true,
             b"LIMIT" => self.parse_limit(cursor, config.search_max_search_results)?,
             b"SORTBY" => self.sort_by = Some(parse_sort_by(cursor)?),
-            b"INKEYS" => self.in_keys = Some(owned(take_list(cursor, "INKEYS")?)),
-            b"INFIELDS" => self.in_fields = Some(owned(take_list(cursor, "INFIELDS")?)),
-            b"PAYLOAD" => self.payload = Some(take_value(cursor, "PAYLOAD")?.to_vec()),
+            b"INKEYS" => self.in_keys = Some(cursor.list("INKEYS")?.to_vec()),
+            b"INFIELDS" => self.in_fields = Some(cursor.list("INFIELDS")?.to_vec()),
+            b"PAYLOAD" => self.payload = Some(cursor.value("PAYLOAD")?.to_vec()),
             b"FILTER" => self.filters.push(parse_numeric_filter(cursor)?),
             b"GEOFILTER" => self.filters.push(parse_geo_filter(cursor)?),
             // Ignore EXPANDER. Custom query expanders come from extensions, which AiKv does not have, and
             // Redis also ignores an expander that it does not know.
-            b"EXPANDER" => _ = take_value(cursor, "EXPANDER")?,
+            b"EXPANDER" => _ = cursor.value("EXPANDER")?,
             // Ignore both options, because the total is always exact.
             b"WITHCOUNT" | b"WITHOUTCOUNT" => {}
-            _ => {
-                let text = format!("Unknown argument `{}` at position {position} for <main>", quoted(option));
-                return Err(CmdError::text(text));
-            }
+            _ => return Err(start.unknown_option().into()),
         }
         Ok(())
     }
 
-    fn parse_limit(&mut self, cursor: &mut ArgCursor<'_>, max: usize) -> Result<(), CmdError> {
-        if cursor.remaining() < 2 {
-            return Err(CmdError::new("LIMIT requires two arguments"));
-        }
-        let mut number = || {
-            parse_count(cursor.take().ok(), 0).map_err(|_| CmdError::new("LIMIT needs two numeric arguments"))
-        };
-        (self.offset, self.limit) = (number()?, number()?);
+    fn parse_limit(&mut self, cursor: &mut Arguments<'_>, max: usize) -> Result<(), CmdError> {
+        Window { offset: self.offset, count: self.limit } = Window::parse(cursor)?;
         if self.limit > max {
             return Err(CmdError::text(format!("LIMIT exceeds maximum of {max}")));
         }
@@ -137,18 +125,15 @@ impl SearchRequest {
     }
 
     /// RETURN may be repeated, and NOCONTENT overrides it.
-    fn add_projections(&mut self, mut args: &[&[u8]]) -> Result<(), CmdError> {
+    fn add_projections(&mut self, mut args: Arguments<'_>) -> Result<(), CmdError> {
         let mut fields = match std::mem::replace(&mut self.content, Content::None) {
             Content::None => return Ok(()),
             Content::All => Vec::new(),
             Content::Fields(fields) => fields,
         };
-        while let Some(source) = args.split_off_first() {
-            let mut name = source;
-            if args.first().is_some_and(|arg| is_keyword(arg, "AS")) {
-                let missing = CmdError::new("RETURN path AS name - must be accompanied with NAME");
-                name = &args.split_off(..2).ok_or(missing)?[1];
-            }
+        while let Some(source) = args.take() {
+            let missing = CmdError::new("RETURN path AS name - must be accompanied with NAME");
+            let name = if args.take_keyword("AS") { args.take().ok_or(missing)? } else { source };
             fields.push(Projection { source: source.to_vec(), name: name.to_vec() });
         }
         if !fields.is_empty() {
@@ -158,21 +143,20 @@ impl SearchRequest {
     }
 }
 
-fn parse_sort_by(cursor: &mut ArgCursor<'_>) -> Result<SortBy, CmdError> {
-    let name = cursor.take().map_err(|_| CmdError::new("Bad SORTBY arguments"))?.to_vec();
+fn parse_sort_by(cursor: &mut Arguments<'_>) -> Result<SortBy, CmdError> {
+    let name = cursor.take().ok_or(CmdError::new("Bad SORTBY arguments"))?.to_vec();
     let is_descending = !cursor.take_keyword("ASC") && cursor.take_keyword("DESC");
     Ok(SortBy { name, direction: if is_descending { Direction::Descending } else { Direction::Ascending } })
 }
 
-fn take_field_name(cursor: &mut ArgCursor<'_>) -> Result<FieldName, CmdError> {
-    Ok(FieldName { name: String::from_utf8_lossy(cursor.take()?).into_owned(), offset: 0 })
+fn field_name(arg: &[u8]) -> FieldName {
+    FieldName { name: String::from_utf8_lossy(arg).into_owned(), offset: 0 }
 }
 
-fn parse_numeric_filter(cursor: &mut ArgCursor<'_>) -> Result<Node, CmdError> {
-    if cursor.remaining() < 3 {
+fn parse_numeric_filter(cursor: &mut Arguments<'_>) -> Result<Node, CmdError> {
+    let Some(&[field, lower, upper]) = cursor.take_many(3) else {
         return Err(CmdError::new("FILTER requires 3 arguments"));
-    }
-    let (field, lower, upper) = (take_field_name(cursor)?, cursor.take()?, cursor.take()?);
+    };
     let bound = |arg: &[u8], error: fn(String) -> ParseError| {
         let number = num::parse_f64(arg.strip_prefix(b"(").unwrap_or(arg));
         number.ok_or_else(|| CmdError::text(error(quoted(arg).into_owned()).to_string()))
@@ -183,17 +167,17 @@ fn parse_numeric_filter(cursor: &mut ArgCursor<'_>) -> Result<Node, CmdError> {
         excludes_min: lower.starts_with(b"("),
         excludes_max: upper.starts_with(b"("),
     };
-    Ok(Node::new(NodeKind::Numeric { field, range }))
+    Ok(Node::new(NodeKind::Numeric { field: field_name(field), range }))
 }
 
-fn parse_geo_filter(cursor: &mut ArgCursor<'_>) -> Result<Node, CmdError> {
-    if cursor.remaining() < 5 {
+fn parse_geo_filter(cursor: &mut Arguments<'_>) -> Result<Node, CmdError> {
+    if cursor.rest().len() < 5 {
         return Err(CmdError::new("GEOFILTER requires 5 arguments"));
     }
-    let field = take_field_name(cursor)?;
-    let mut number = |name: &str| parse_number(cursor.take().ok()).map_err(|error| error.for_option(name));
+    let field = field_name(cursor.value("GEOFILTER")?);
+    let mut number = |name: &str| cursor.parse(name, parse_number);
     let (longitude, latitude, radius) = (number("<lon>")?, number("<lat>")?, number("<radius>")?);
-    let unit = cursor.take()?;
+    let unit = cursor.value("GEOFILTER")?;
     let unit = DistanceUnit::parse(unit)
         .ok_or_else(|| CmdError::text(format!("Unknown distance unit {}", quoted(unit))))?;
     if longitude.abs() > 180.0 || latitude.abs() > 90.0 {

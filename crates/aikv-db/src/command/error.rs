@@ -9,6 +9,7 @@ use crate::search::SearchError;
 use crate::value::hyperloglog::CorruptHll;
 use crate::value::json::JsonError;
 use crate::value::sketch::t_digest::Overflow;
+use aikv_search::args::ArgError;
 
 /// An error reply: the code and the message, without the leading `-`.
 #[derive(Clone, Debug)]
@@ -80,7 +81,13 @@ impl From<CorruptHll> for CmdError {
 
 impl From<SearchError> for CmdError {
     fn from(error: SearchError) -> CmdError {
-        CmdError::text(error.0.into_owned())
+        CmdError::text(error.to_string())
+    }
+}
+
+impl From<ArgError> for CmdError {
+    fn from(error: ArgError) -> CmdError {
+        CmdError::text(error.to_string())
     }
 }
 

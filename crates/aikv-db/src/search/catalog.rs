@@ -18,10 +18,6 @@ use aikv_sys::clock::MonoMs;
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
 
-const INDEX_EXISTS: SearchError = SearchError::new("Index already exists");
-const ALIAS_EXISTS: SearchError = SearchError::new("Alias already exists");
-const UNKNOWN_INDEX: SearchError = SearchError::new("Unknown index name");
-
 /// Identifies an index for as long as it exists. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IndexId(u64);
@@ -192,7 +188,7 @@ impl Catalog {
         // index.
         self.sync(ks);
         if self.find_name(db, name).is_some() {
-            return Err(INDEX_EXISTS);
+            return Err(SearchError::IndexExists);
         }
         let settings = IndexSettings {
             seed: ks.rng.next_u64(),
@@ -236,7 +232,7 @@ impl Catalog {
     /// # Errors
     /// Fails without a change if a field is invalid.
     pub fn alter(&mut self, id: IndexId, args: &[Vec<u8>]) -> Result<(), SearchError> {
-        let entry = self.entries.get_mut(&id).ok_or(UNKNOWN_INDEX)?;
+        let entry = self.entries.get_mut(&id).ok_or(SearchError::UnknownIndex)?;
         let fields = definition::parse_added_fields(entry.definition(), args)?;
         entry.add_fields(args, fields);
         Ok(())
@@ -276,9 +272,9 @@ impl Catalog {
     /// # Errors
     /// Fails if the database of the index already has this alias.
     pub fn add_alias(&mut self, id: IndexId, alias: &[u8]) -> Result<(), SearchError> {
-        let db = self.get(id).ok_or(UNKNOWN_INDEX)?.db;
+        let db = self.get(id).ok_or(SearchError::UnknownIndex)?.db;
         if self.find_alias(db, alias).is_some() {
-            return Err(ALIAS_EXISTS);
+            return Err(SearchError::AliasExists);
         }
         self.entries.entry(id).and_modify(|entry| entry.aliases.push(alias.to_vec()));
         self.aliases.insert(alias, id);

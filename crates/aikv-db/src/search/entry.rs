@@ -77,7 +77,7 @@ impl CatalogEntry {
         settings: IndexSettings,
     ) -> Result<CatalogEntry, SearchError> {
         let schema = definition::parse(&definition)?;
-        let filter = schema.filter.as_deref().map(Expr::parse).transpose().map_err(SearchError::text)?;
+        let filter = schema.filter.as_deref().map(Expr::parse).transpose()?;
         let mut entry = CatalogEntry {
             id,
             name: name.to_vec(),

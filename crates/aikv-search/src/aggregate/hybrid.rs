@@ -4,9 +4,10 @@
 //! the key, the score and the ranking that found the hit. Candidates from several shards can be concatenated
 //! before they are fused.
 
-use super::AggregateError::{self, Malformed};
 use super::value::set_cell;
-use super::{Arguments, KEY_PROPERTY, Plan, Property, Row, SCORE_PROPERTY, Source, Steps, Value};
+use super::{AggregateError, KEY_PROPERTY, Plan, Property, Row, SCORE_PROPERTY, Source, Steps, Value};
+use crate::args::ArgError::{self, Malformed};
+use crate::args::Arguments;
 use crate::exec::Scorer;
 use crate::query::{
     self, FieldName, Knn, Node, NodeKind, ParseOptions, Query, VectorOption, VectorRange, VectorSearch,
@@ -85,12 +86,12 @@ impl Hybrid {
     ///
     /// # Errors
     /// Fails if a clause is missing or malformed.
-    pub fn parse(args: &mut Arguments<'_>) -> Result<Hybrid, AggregateError> {
-        if !args.eat("SEARCH") {
+    pub fn parse(args: &mut Arguments<'_>) -> Result<Hybrid, ArgError> {
+        if !args.take_keyword("SEARCH") {
             return Err(Malformed("SEARCH argument is required"));
         }
         let mut hybrid = Hybrid {
-            text: args.bytes("SEARCH")?.to_vec(),
+            text: args.value("SEARCH")?.to_vec(),
             scorer: None,
             vector_field: String::new(),
             vector: Vec::new(),
@@ -102,12 +103,12 @@ impl Hybrid {
             aliases: [None, None],
             combined_alias: None,
         };
-        while !args.eat("VSIM") {
-            if args.eat("SCORER") {
+        while !args.take_keyword("VSIM") {
+            if args.take_keyword("SCORER") {
                 hybrid.scorer =
-                    Some(Scorer::parse(args.bytes("SCORER")?).ok_or(Malformed("No such scorer"))?);
+                    Some(Scorer::parse(args.value("SCORER")?).ok_or(Malformed("No such scorer"))?);
             } else if !parse_alias(args, &mut hybrid.aliases[Ranking::Text as usize])? {
-                return Err(if args.is_empty() {
+                return Err(if args.is_done() {
                     Malformed("VSIM argument is required")
                 } else {
                     args.unknown("SEARCH")
@@ -115,24 +116,24 @@ impl Hybrid {
             }
         }
         hybrid.parse_vector_clause(args)?;
-        if args.eat("COMBINE") {
+        if args.take_keyword("COMBINE") {
             hybrid.parse_combine(args)?;
         }
         Ok(hybrid)
     }
 
-    fn parse_vector_clause(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
-        let field = args.bytes("VSIM")?.strip_prefix(b"@");
+    fn parse_vector_clause(&mut self, args: &mut Arguments<'_>) -> Result<(), ArgError> {
+        let field = args.value("VSIM")?.strip_prefix(b"@");
         self.vector_field = lossy(field.ok_or(Malformed("Missing @ prefix for vector field name"))?);
-        self.vector = args.bytes("VSIM")?.to_vec();
-        if args.eat("KNN") {
+        self.vector = args.value("VSIM")?.to_vec();
+        if args.take_keyword("KNN") {
             let mut list = self.parse_vector_options(args.list("KNN")?, "K")?;
-            self.neighbors = Neighbors::Nearest(list.positive_count("K")?);
-        } else if args.eat("RANGE") {
+            self.neighbors = Neighbors::Nearest(list.count("K", 1)?);
+        } else if args.take_keyword("RANGE") {
             let mut list = self.parse_vector_options(args.list("RANGE")?, "RADIUS")?;
-            self.neighbors = Neighbors::Within(list.number("RADIUS")?);
+            self.neighbors = Neighbors::Within(list.non_negative("RADIUS")?);
         }
-        if args.eat("FILTER") {
+        if args.take_keyword("FILTER") {
             self.parse_filter(args)?;
         }
         parse_alias(args, &mut self.aliases[Ranking::Vector as usize]).map(|_| ())
@@ -144,12 +145,12 @@ impl Hybrid {
         &mut self,
         mut list: Arguments<'a>,
         required: &'static str,
-    ) -> Result<Arguments<'a>, AggregateError> {
+    ) -> Result<Arguments<'a>, ArgError> {
         let mut value = Arguments::new(&[]);
-        while !list.is_empty() {
-            if list.eat(required) {
+        while !list.is_done() {
+            if list.take_keyword(required) {
                 value = list;
-                list.bytes(required)?;
+                list.value(required)?;
             } else if !parse_alias(&mut list, &mut self.aliases[Ranking::Vector as usize])? {
                 self.vector_options
                     .push(VectorOption { name: list.text("VSIM")?, value: list.text("VSIM")? });
@@ -160,41 +161,45 @@ impl Hybrid {
 
     /// Reads `query [POLICY policy] [BATCH_SIZE size]`, which may be preceded by a count. POLICY and
     /// BATCH_SIZE are only hints, so they are validated and then ignored.
-    fn parse_filter(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
+    fn parse_filter(&mut self, args: &mut Arguments<'_>) -> Result<(), ArgError> {
         let mut after_list = *args;
-        let mut list = after_list.list("FILTER").ok().filter(|list| !list.is_empty());
+        let mut list = after_list.list("FILTER").ok().filter(|list| !list.is_done());
         if list.is_some() {
             *args = after_list;
         }
         let args = list.as_mut().unwrap_or(args);
-        self.filter = Some(args.bytes("FILTER")?.to_vec());
+        self.filter = Some(args.value("FILTER")?.to_vec());
         loop {
-            if args.eat("BATCH_SIZE") {
-                args.positive_count("BATCH_SIZE")?;
-            } else if !args.eat("POLICY") {
+            if args.take_keyword("BATCH_SIZE") {
+                args.count("BATCH_SIZE", 1)?;
+            } else if !args.take_keyword("POLICY") {
                 return Ok(());
-            } else if !["ADHOC", "ADHOC_BF", "BATCHES"].iter().any(|policy| args.eat(policy)) {
+            } else if !["ADHOC", "ADHOC_BF", "BATCHES"].iter().any(|policy| args.take_keyword(policy)) {
                 return Err(args.unknown("POLICY"));
             }
         }
     }
 
-    fn parse_combine(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
-        if args.eat("LINEAR") {
+    fn parse_combine(&mut self, args: &mut Arguments<'_>) -> Result<(), ArgError> {
+        if args.take_keyword("LINEAR") {
             self.fusion = Fusion::Linear { weights: DEFAULT_LINEAR_WEIGHTS };
-        } else if !args.eat("RRF") {
+        } else if !args.take_keyword("RRF") {
             return Err(args.unknown("COMBINE"));
         }
         let has_list = args.rest().first().is_some_and(|arg| arg.first().is_some_and(u8::is_ascii_digit));
         let mut list = if has_list { args.list("COMBINE")? } else { Arguments::new(&[]) };
-        while !list.is_empty() {
+        while !list.is_done() {
             match &mut self.fusion {
-                Fusion::Reciprocal { constant } if list.eat("CONSTANT") => {
-                    *constant = list.number("CONSTANT")?
+                Fusion::Reciprocal { constant } if list.take_keyword("CONSTANT") => {
+                    *constant = list.non_negative("CONSTANT")?
                 }
-                Fusion::Linear { weights } if list.eat("ALPHA") => weights[0] = list.number("ALPHA")?,
-                Fusion::Linear { weights } if list.eat("BETA") => weights[1] = list.number("BETA")?,
-                _ if list.eat("WINDOW") => self.window = list.positive_count("WINDOW")?,
+                Fusion::Linear { weights } if list.take_keyword("ALPHA") => {
+                    weights[0] = list.non_negative("ALPHA")?
+                }
+                Fusion::Linear { weights } if list.take_keyword("BETA") => {
+                    weights[1] = list.non_negative("BETA")?
+                }
+                _ if list.take_keyword("WINDOW") => self.window = list.count("WINDOW", 1)?,
                 _ if parse_alias(&mut list, &mut self.combined_alias)? => {}
                 _ => return Err(list.unknown("COMBINE")),
             }
@@ -371,8 +376,8 @@ impl Fused {
 }
 
 /// Consumes `YIELD_SCORE_AS name`, and returns whether it was present.
-fn parse_alias(args: &mut Arguments<'_>, alias: &mut Option<String>) -> Result<bool, AggregateError> {
-    let is_present = args.eat("YIELD_SCORE_AS");
+fn parse_alias(args: &mut Arguments<'_>, alias: &mut Option<String>) -> Result<bool, ArgError> {
+    let is_present = args.take_keyword("YIELD_SCORE_AS");
     if is_present {
         *alias = Some(args.text("YIELD_SCORE_AS")?);
     }
@@ -384,7 +389,7 @@ fn parse_without_vectors(text: &[u8], options: &ParseOptions<'_>) -> Result<Node
     let mut has_vectors = query.knn.is_some();
     query.root.visit(&mut |node| has_vectors |= matches!(node.kind, NodeKind::VectorRange(_)));
     if has_vectors {
-        return Err(Malformed("Vector expressions are not allowed in FT.HYBRID SEARCH or FILTER"));
+        return Err(Malformed("Vector expressions are not allowed in FT.HYBRID SEARCH or FILTER").into());
     }
     Ok(query.root)
 }

@@ -5,7 +5,6 @@
 //! an input row. A [`Pipeline`] needs only the input rows and not the documents, so it can run on any node of
 //! a cluster.
 
-mod arguments;
 mod codec;
 mod group;
 mod hybrid;
@@ -18,14 +17,15 @@ mod steps;
 mod tests;
 mod value;
 
-pub use arguments::Arguments;
 pub use codec::{decode_row, encode_rows};
 pub use hybrid::{Hybrid, Ranking};
 pub use pipeline::{Limits, Output, Pipeline, RowSource};
 pub use plan::{Cell, Input, Plan, Property, Source};
+pub use sort::Window;
 pub use steps::Steps;
 pub use value::{MapEntry, Row, Value, format_number, row_bytes};
 
+use crate::args::ArgError;
 use crate::expr::ExprError;
 use crate::query::ParseError;
 
@@ -37,13 +37,9 @@ pub const SCORE_PROPERTY: &str = "__score";
 /// The reason why an aggregation was rejected or failed. `Display` writes the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AggregateError {
-    #[error("Bad arguments for {option}: {problem}")]
-    BadArguments { option: &'static str, problem: ArgumentProblem },
-    /// A malformed option that has its own error message.
-    #[error("{0}")]
-    Malformed(&'static str),
-    #[error("Unknown argument `{argument}` in {option}")]
-    UnknownArgument { argument: String, option: &'static str },
+    /// A clause is malformed.
+    #[error(transparent)]
+    Argument(#[from] ArgError),
     /// A property of GROUPBY lacks its `@`.
     #[error("Bad arguments for GROUPBY: Unknown property `{0}`. Did you mean `@{0}`?")]
     BareGroupProperty(String),
@@ -92,14 +88,4 @@ pub enum AggregateError {
     /// A query of FT.HYBRID is invalid.
     #[error(transparent)]
     Query(#[from] ParseError),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ArgumentProblem {
-    #[error("Expected an argument, but none provided")]
-    Missing,
-    #[error("Could not convert argument to expected type")]
-    WrongType,
-    #[error("Value is outside acceptable bounds")]
-    OutOfRange,
 }

@@ -8,6 +8,7 @@ use super::sort::{SortKey, Window};
 use super::steps::{Arrangement, DEFAULT_WINDOW, Load, MAX_PROPERTIES, NamedReducer, Step};
 use super::value::cell;
 use super::{AggregateError, KEY_PROPERTY, Row, Steps, Value};
+use crate::args::ArgError::Malformed;
 use crate::expr::{Expr, MATCHED_TERMS};
 use crate::schema::{FieldId, Schema};
 use hashbrown::HashMap;
@@ -196,7 +197,7 @@ impl Planner<'_> {
     fn add_step(&mut self, step: &Step) -> Result<(), AggregateError> {
         let operation = match step {
             Step::Load(_) | Step::LoadAll if self.is_grouped => {
-                return Err(AggregateError::Malformed("LOAD cannot be applied after projectors or reducers"));
+                return Err(Malformed("LOAD cannot be applied after projectors or reducers").into());
             }
             Step::Load(loads) => return loads.iter().try_for_each(|load| self.load(load)),
             Step::LoadAll if self.loads_all() => return Ok(()),

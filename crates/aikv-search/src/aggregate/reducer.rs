@@ -1,10 +1,12 @@
 //! The reducers of GROUPBY: their arguments, and their state for one group.
 
-use super::arguments::{Arguments, property_name};
 use super::pipeline::Memory;
 use super::sort::{SortKey, Sorter, Window};
+use super::steps::property_name;
 use super::value::cell;
-use super::{AggregateError, AggregateError::Malformed, MapEntry, Row, Value};
+use super::{AggregateError, MapEntry, Row, Value};
+use crate::args::ArgError::{self, Malformed};
+use crate::args::Arguments;
 use aikv_sys::util::rng::Rng;
 use std::collections::{BTreeSet, btree_set};
 use std::sync::Arc;
@@ -61,38 +63,38 @@ impl Reducer<String> {
             is_distinct: false,
         };
         match function {
-            Function::Count if !args.is_empty() => return Err(Malformed("Count accepts 0 values only")),
+            Function::Count if !args.is_done() => return Err(Malformed("Count accepts 0 values only").into()),
             Function::Count => {}
-            _ if args.is_empty() => return Err(AggregateError::ReducerArguments(function.name())),
+            _ if args.is_done() => return Err(AggregateError::ReducerArguments(function.name())),
             Function::Collect => reducer.parse_collect(&mut args)?,
             _ => reducer.parse_single_input(&mut args)?,
         }
-        if args.is_empty() { Ok(reducer) } else { Err(args.unknown(function.name())) }
+        if args.is_done() { Ok(reducer) } else { Err(args.unknown(function.name()).into()) }
     }
 
-    fn parse_single_input(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
+    fn parse_single_input(&mut self, args: &mut Arguments<'_>) -> Result<(), ArgError> {
         let name = self.function.name();
-        self.inputs.push(args.property(name)?);
+        self.inputs.push(property_name(args.value(name)?));
         match self.function {
             Function::Quantile => {
-                let quantile = args.number(name).ok().filter(|quantile| *quantile <= 1.0);
+                let quantile = args.non_negative(name).ok().filter(|quantile| *quantile <= 1.0);
                 self.quantile = quantile.ok_or(Malformed("Percentage must be between 0.0 and 1.0"))?;
                 // Redis estimates quantiles and accepts a resolution argument. AiKv computes exact quantiles,
                 // so it ignores that argument.
-                if !args.is_empty() {
-                    args.positive_count(name)?;
+                if !args.is_done() {
+                    args.count(name, 1)?;
                 }
             }
             Function::RandomSample => {
-                self.window.count = args.count(name)?;
+                self.window.count = args.count(name, 0)?;
                 if self.window.count > MAX_SAMPLE_SIZE {
                     return Err(Malformed("Sample size too large"));
                 }
             }
             Function::FirstValue => {
                 self.window.count = 1;
-                if args.eat("BY") {
-                    let property = args.property(name)?;
+                if args.take_keyword("BY") {
+                    let property = property_name(args.value(name)?);
                     self.order.push(SortKey::with_direction(property, args));
                 }
             }
@@ -104,21 +106,21 @@ impl Reducer<String> {
     /// Parses the arguments of COLLECT. `FIELDS *` leaves `inputs` empty, and `bind` selects the properties
     /// later.
     fn parse_collect(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
-        if !args.eat("FIELDS") {
-            return Err(Malformed("Bad arguments for COLLECT: FIELDS must come first"));
+        if !args.take_keyword("FIELDS") {
+            return Err(Malformed("Bad arguments for COLLECT: FIELDS must come first").into());
         }
-        if !args.eat("*") {
+        if !args.take_keyword("*") {
             self.inputs = args.list("FIELDS")?.rest().iter().map(|arg| property_name(arg)).collect();
             if self.inputs.is_empty() {
                 return Err(AggregateError::ReducerArguments("FIELDS"));
             }
         }
         loop {
-            if args.eat("DISTINCT") {
+            if args.take_keyword("DISTINCT") {
                 self.is_distinct = true;
-            } else if args.eat("SORTBY") {
+            } else if args.take_keyword("SORTBY") {
                 self.order = SortKey::parse_list(args)?;
-            } else if args.eat("LIMIT") {
+            } else if args.take_keyword("LIMIT") {
                 self.window = Window::parse(args)?;
             } else {
                 return Ok(());

@@ -1,11 +1,11 @@
 //! Sorts rows and keeps only the best ones, meaning those that sort first. The rows are in a heap, so the
 //! caller can pause after adding or removing any row.
 
-use super::arguments::Arguments;
 use super::pipeline::Memory;
 use super::steps::parse_list;
 use super::value::cell;
 use super::{AggregateError, Row, Value, row_bytes};
+use crate::args::{ArgError, Arguments};
 use crate::exec::Direction;
 use crate::query::lossy;
 use std::cmp::Ordering;
@@ -24,7 +24,7 @@ impl SortKey<String> {
     pub(super) fn parse_list(args: &mut Arguments<'_>) -> Result<Vec<Self>, AggregateError> {
         let mut list = parse_list(args, "SORTBY")?;
         let mut keys = Vec::new();
-        while let Some(arg) = list.pop() {
+        while let Some(arg) = list.take() {
             let name = arg.strip_prefix(b"@").ok_or_else(|| AggregateError::SortDirection(lossy(arg)))?;
             keys.push(SortKey::with_direction(lossy(name), &mut list));
         }
@@ -32,7 +32,7 @@ impl SortKey<String> {
     }
 
     pub(super) fn with_direction(property: String, args: &mut Arguments<'_>) -> Self {
-        let is_descending = !args.eat("ASC") && args.eat("DESC");
+        let is_descending = !args.take_keyword("ASC") && args.take_keyword("DESC");
         SortKey {
             property,
             direction: if is_descending { Direction::Descending } else { Direction::Ascending },
@@ -42,21 +42,27 @@ impl SortKey<String> {
 
 /// The rows that LIMIT keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Window {
-    pub(crate) offset: usize,
-    pub(crate) count: usize,
+pub struct Window {
+    /// The number of rows to skip.
+    pub offset: usize,
+    /// The maximum number of rows to keep after those.
+    pub count: usize,
 }
 
 impl Window {
     pub(super) const ALL: Window = Window { offset: 0, count: usize::MAX };
 
-    pub(super) fn parse(args: &mut Arguments<'_>) -> Result<Window, AggregateError> {
+    /// Consumes the two arguments of LIMIT.
+    ///
+    /// # Errors
+    /// Fails unless two non-negative integers follow.
+    pub fn parse(args: &mut Arguments<'_>) -> Result<Window, ArgError> {
         if args.rest().len() < 2 {
-            return Err(AggregateError::Malformed("LIMIT requires two arguments"));
+            return Err(ArgError::Malformed("LIMIT requires two arguments"));
         }
-        match (args.count("LIMIT"), args.count("LIMIT")) {
+        match (args.count("LIMIT", 0), args.count("LIMIT", 0)) {
             (Ok(offset), Ok(count)) => Ok(Window { offset, count }),
-            _ => Err(AggregateError::Malformed("LIMIT needs two numeric arguments")),
+            _ => Err(ArgError::Malformed("LIMIT needs two numeric arguments")),
         }
     }
 

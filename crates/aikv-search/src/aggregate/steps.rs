@@ -1,9 +1,10 @@
 //! Parses the steps of an aggregation: LOAD, APPLY, FILTER, GROUPBY, SORTBY and LIMIT.
 
-use super::arguments::{Arguments, property_name};
+use super::AggregateError;
 use super::reducer::Reducer;
 use super::sort::{SortKey, Window};
-use super::{AggregateError, AggregateError::Malformed};
+use crate::args::ArgError::{self, Malformed};
+use crate::args::Arguments;
 use crate::expr::Expr;
 use crate::query::lossy;
 
@@ -59,19 +60,19 @@ impl Steps {
     /// # Errors
     /// Fails if the step is malformed.
     pub fn parse_step(&mut self, args: &mut Arguments<'_>) -> Result<bool, AggregateError> {
-        if args.eat("LOAD") {
+        if args.take_keyword("LOAD") {
             self.list.push(parse_load(args)?);
-        } else if args.eat("APPLY") {
-            let text = args.bytes("APPLY/FILTER")?;
+        } else if args.take_keyword("APPLY") {
+            let text = args.value("APPLY/FILTER")?;
             let name = parse_alias(args)?.unwrap_or_else(|| lossy(text));
             self.list.push(Step::Apply { expr: Expr::parse(text)?, name });
-        } else if args.eat("FILTER") {
-            self.list.push(Step::Filter(Expr::parse(args.bytes("APPLY/FILTER")?)?));
-        } else if args.eat("GROUPBY") {
+        } else if args.take_keyword("FILTER") {
+            self.list.push(Step::Filter(Expr::parse(args.value("APPLY/FILTER")?)?));
+        } else if args.take_keyword("GROUPBY") {
             self.list.push(parse_group(args)?);
-        } else if args.eat("SORTBY") {
+        } else if args.take_keyword("SORTBY") {
             self.parse_sort(args)?;
-        } else if args.eat("LIMIT") {
+        } else if args.take_keyword("LIMIT") {
             let window = Window::parse(args)?;
             self.arrange(|arrangement| arrangement.window = Some(window));
         } else {
@@ -95,7 +96,7 @@ impl Steps {
 
     fn parse_sort(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
         let keys = SortKey::parse_list(args)?;
-        let max = if args.eat("MAX") { args.count("MAX")? } else { 0 };
+        let max = if args.take_keyword("MAX") { args.count("MAX", 0)? } else { 0 };
         let is_repeated = self.arrange(|arrangement| {
             if max > 0 {
                 arrangement.window.get_or_insert(DEFAULT_WINDOW).count = max;
@@ -105,7 +106,8 @@ impl Steps {
         if is_repeated {
             return Err(Malformed(
                 "Multiple SORTBY steps are not allowed. Sort multiple fields in a single step",
-            ));
+            )
+            .into());
         }
         Ok(())
     }
@@ -134,17 +136,22 @@ pub(super) fn parse_list<'a>(
         .ok_or(AggregateError::TooComplex)
 }
 
-fn parse_alias(args: &mut Arguments<'_>) -> Result<Option<String>, AggregateError> {
-    args.eat("AS").then(|| args.pop().map(lossy).ok_or(Malformed("AS needs argument"))).transpose()
+/// Returns the name of a property, which may be given with or without a leading `@`.
+pub(super) fn property_name(arg: &[u8]) -> String {
+    lossy(arg.strip_prefix(b"@").unwrap_or(arg))
+}
+
+fn parse_alias(args: &mut Arguments<'_>) -> Result<Option<String>, ArgError> {
+    args.take_keyword("AS").then(|| args.take().map(lossy).ok_or(Malformed("AS needs argument"))).transpose()
 }
 
 fn parse_load(args: &mut Arguments<'_>) -> Result<Step, AggregateError> {
-    if args.eat("*") {
+    if args.take_keyword("*") {
         return Ok(Step::LoadAll);
     }
     let mut list = parse_list(args, "LOAD")?;
     let mut loads = Vec::new();
-    while let Some(identifier) = list.pop().map(property_name) {
+    while let Some(identifier) = list.take().map(property_name) {
         let alias = parse_alias(&mut list);
         let alias = alias.map_err(|_| Malformed("LOAD path AS name - must be accompanied with NAME"))?;
         loads.push(Load { name: alias.unwrap_or_else(|| identifier.clone()), identifier });
@@ -160,7 +167,7 @@ fn parse_group(args: &mut Arguments<'_>) -> Result<Step, AggregateError> {
         ));
     }
     let mut reducers = Vec::new();
-    while args.eat("REDUCE") {
+    while args.take_keyword("REDUCE") {
         let function = args.text("REDUCE")?;
         let list = parse_list(args, "REDUCE")?;
         let reducer = Reducer::parse(&function, list)?;

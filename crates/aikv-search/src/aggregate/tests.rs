@@ -2,6 +2,7 @@
 //! work, so that the pipeline pauses as often as possible.
 
 use super::*;
+use crate::args::Arguments;
 use crate::query::{Dialect, NodeKind, Params, ParseOptions, lossy};
 use crate::schema::{Field, FieldKind, Schema};
 use crate::work::Work;
@@ -32,7 +33,7 @@ fn split(command: &str) -> Vec<&[u8]> {
 fn parse_steps(args: &mut Arguments<'_>) -> Result<Steps, AggregateError> {
     let mut steps = Steps::default();
     while steps.parse_step(args)? {}
-    if args.is_empty() { Ok(steps) } else { Err(args.unknown("test")) }
+    if args.is_done() { Ok(steps) } else { Err(args.unknown("test").into()) }
 }
 
 fn show(value: &Value) -> String {
@@ -275,8 +276,8 @@ fn rows_survive_encoding_and_damage_never_panics() {
 fn random_arguments_never_panic() {
     let pieces = "LOAD 1 g|LOAD *|APPLY split(@g) AS n|APPLY @n+1|FILTER @n|GROUPBY 1 @g|GROUPBY 0|\
         GROUPBY 2 @n @g|REDUCE TOLIST 1 @n AS n|REDUCE QUANTILE 2 @n 1|REDUCE RANDOM_SAMPLE 2 @g 0|\
-        REDUCE COLLECT 2 FIELDS *|REDUCE FIRST_VALUE 3 @g BY|SORTBY 1 @n|MAX 1|LIMIT 1e30 1|LIMIT 1 0|AS g|\
-        SORTBY|LOAD|2|1e30|@g|KNN 2 K 1|KNN 1 K|RANGE 0|FILTER 1|COMBINE RRF|COMBINE LINEAR 2 WINDOW 1e30|\
+        REDUCE COLLECT 2 FIELDS *|REDUCE FIRST_VALUE 3 @g BY|SORTBY 1 @n|MAX 1|LIMIT 9e18 1|LIMIT 1 0|AS g|\
+        SORTBY|LOAD|2|9e18|@g|KNN 2 K 1|KNN 1 K|RANGE 0|FILTER 1|COMBINE RRF|COMBINE LINEAR 2 WINDOW 9e18|\
         YIELD_SCORE_AS g";
     let pieces: Vec<&str> = pieces.split('|').collect();
     let mut rng = Rng::from_seed(test_seed());

@@ -8,13 +8,13 @@ mod render;
 #[cfg(test)]
 mod tests;
 
+use crate::args::{ArgError, Arguments};
 use crate::index::Index;
 use crate::query::Query;
 use crate::schema::{Field, FieldId, FieldKind, IndexFlags, Language, Schema};
 use crate::text_clauses::text_clauses;
 use matcher::FieldMatcher;
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::iter::Peekable;
 
 /// The work of preparing one word of the query for one field.
 const CLAUSE_WORK: usize = 100;
@@ -56,10 +56,6 @@ struct Summary {
 /// `Display` gives the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MarkupError {
-    #[error("Bad arguments for HIGHLIGHT")]
-    Highlight,
-    #[error("Bad arguments for SUMMARIZE")]
-    Summarize,
     /// FIELDS names a field that is not in the schema.
     #[error("No such property `{0}`")]
     UnknownField(String),
@@ -83,26 +79,20 @@ impl Markup {
         highlights.chain(self.summaries.iter().map(|clause| 1 + clause.fields.len())).sum()
     }
 
-    /// Returns true if `arg` starts a clause for [`Markup::parse_option`].
-    pub fn is_keyword(arg: &[u8]) -> bool {
-        arg.eq_ignore_ascii_case(b"HIGHLIGHT") || arg.eq_ignore_ascii_case(b"SUMMARIZE")
-    }
-
-    /// Consumes a HIGHLIGHT or SUMMARIZE clause, including its keyword. Does nothing for other arguments.
+    /// Consumes a HIGHLIGHT or SUMMARIZE clause, including its keyword. Returns false for other arguments.
     ///
     /// # Errors
     /// Fails if the clause is malformed.
-    pub fn parse_option<'a>(
-        &mut self,
-        args: &mut Peekable<impl Iterator<Item = &'a [u8]>>,
-    ) -> Result<(), MarkupError> {
-        let mut args = Arguments(args);
+    pub fn parse_option(&mut self, args: &mut Arguments<'_>) -> Result<bool, ArgError> {
         if args.take_keyword("HIGHLIGHT") {
-            self.highlights.push(args.highlight().ok_or(MarkupError::Highlight)?);
+            self.highlights.push(parse_tags(args).ok_or(ArgError::Malformed("Bad arguments for HIGHLIGHT"))?);
         } else if args.take_keyword("SUMMARIZE") {
-            self.summaries.push(args.summary().ok_or(MarkupError::Summarize)?);
+            self.summaries
+                .push(parse_summary(args).ok_or(ArgError::Malformed("Bad arguments for SUMMARIZE"))?);
+        } else {
+            return Ok(false);
         }
-        Ok(())
+        Ok(true)
     }
 
     /// # Errors
@@ -130,49 +120,32 @@ fn settings_for<'a, T>(clauses: &'a [Scoped<T>], field: &Field) -> Option<&'a T>
     clauses.iter().rfind(|clause| applies(&clause.fields)).map(|clause| &clause.settings)
 }
 
-/// The arguments that remain to be parsed. The methods return `None` for a malformed clause.
-struct Arguments<'r, I: Iterator>(&'r mut Peekable<I>);
+fn parse_fields(args: &mut Arguments<'_>) -> Option<Vec<Vec<u8>>> {
+    Some(if args.take_keyword("FIELDS") { args.list("FIELDS").ok()?.to_vec() } else { Vec::new() })
+}
 
-impl<'a, I: Iterator<Item = &'a [u8]>> Arguments<'_, I> {
-    fn take(&mut self) -> Option<&'a [u8]> {
-        self.0.next()
+fn parse_tags(args: &mut Arguments<'_>) -> Option<Scoped<Tags>> {
+    let fields = parse_fields(args)?;
+    let mut settings = Tags { open: b"<b>".to_vec(), close: b"</b>".to_vec() };
+    if args.take_keyword("TAGS") {
+        settings = Tags { open: args.take()?.to_vec(), close: args.take()?.to_vec() };
     }
+    Some(Scoped { fields, settings })
+}
 
-    fn take_keyword(&mut self, keyword: &str) -> bool {
-        self.0.next_if(|arg| arg.eq_ignore_ascii_case(keyword.as_bytes())).is_some()
-    }
-
-    fn number(&mut self) -> Option<usize> {
-        str::from_utf8(self.take()?).ok()?.parse::<u32>().ok().map(|number| number as usize)
-    }
-
-    fn fields(&mut self) -> Option<Vec<Vec<u8>>> {
-        let count = if self.take_keyword("FIELDS") { self.number()? } else { 0 };
-        (0..count).map(|_| self.take().map(<[u8]>::to_vec)).collect()
-    }
-
-    fn highlight(&mut self) -> Option<Scoped<Tags>> {
-        let fields = self.fields()?;
-        let mut settings = Tags { open: b"<b>".to_vec(), close: b"</b>".to_vec() };
-        if self.take_keyword("TAGS") {
-            settings = Tags { open: self.take()?.to_vec(), close: self.take()?.to_vec() };
-        }
-        Some(Scoped { fields, settings })
-    }
-
-    fn summary(&mut self) -> Option<Scoped<Summary>> {
-        let fields = self.fields()?;
-        let mut settings = Summary { fragments: 3, context_words: 20, separator: b"... ".to_vec() };
-        loop {
-            if self.take_keyword("FRAGS") {
-                settings.fragments = self.number()?;
-            } else if self.take_keyword("LEN") {
-                settings.context_words = self.number()?;
-            } else if self.take_keyword("SEPARATOR") {
-                settings.separator = self.take()?.to_vec();
-            } else {
-                return Some(Scoped { fields, settings });
-            }
+fn parse_summary(args: &mut Arguments<'_>) -> Option<Scoped<Summary>> {
+    let fields = parse_fields(args)?;
+    let mut settings = Summary { fragments: 3, context_words: 20, separator: b"... ".to_vec() };
+    let fits_32_bits = |count: &usize| u32::try_from(*count).is_ok();
+    loop {
+        if args.take_keyword("FRAGS") {
+            settings.fragments = args.count("FRAGS", 0).ok().filter(fits_32_bits)?;
+        } else if args.take_keyword("LEN") {
+            settings.context_words = args.count("LEN", 0).ok().filter(fits_32_bits)?;
+        } else if args.take_keyword("SEPARATOR") {
+            settings.separator = args.take()?.to_vec();
+        } else {
+            return Some(Scoped { fields, settings });
         }
     }
 }

@@ -11,6 +11,14 @@ const LONG_TEXT: &str = "one two three four five six seven eight nine ten eleven
     thirteen fourteen fifteen sixteen seventeen eighteen nineteen twenty alpha beta gamma delta run epsilon \
     zeta eta   theta iota kappa lambda dog.";
 
+fn parse_markup(options: &str) -> Result<Markup, ArgError> {
+    let words: Vec<_> = options.split(' ').map(str::as_bytes).collect();
+    let (mut args, mut markup) = (Arguments::new(&words), Markup::default());
+    while markup.parse_option(&mut args)? {}
+    assert!(args.is_done());
+    Ok(markup)
+}
+
 /// Applies `options` to `text` as the value of the field `t`.
 fn try_mark(query: &str, options: &str, text: &str, mut allowance: Allowance) -> Result<String, MarkupError> {
     let fields = [b"t", b"u"].map(|name| Field::new(name, FieldKind::Text(TextOptions::default()))).to_vec();
@@ -20,12 +28,7 @@ fn try_mark(query: &str, options: &str, text: &str, mut allowance: Allowance) ->
     let syntax =
         ParseOptions { dialect: Dialect::V2, params: &params, is_stop_word: &|_| false, max_depth: 9 };
     let query = parse(query.as_bytes(), &syntax).unwrap();
-    let mut args = options.split(' ').map(str::as_bytes).peekable();
-    let mut markup = Markup::default();
-    while args.peek().is_some_and(|arg| Markup::is_keyword(arg)) {
-        markup.parse_option(&mut args)?;
-    }
-    assert_eq!(args.next(), None);
+    let markup = parse_markup(options).unwrap();
     markup.validate(index.schema())?;
     let mut text = text.as_bytes().to_vec();
     Highlighter::new(markup, query, Some(Language::English)).apply(
@@ -95,9 +98,9 @@ fn summary_prefers_fragments_with_more_distinct_words() {
 #[test]
 fn invalid_or_expensive_markup_is_rejected() {
     let error = |options, allowance| try_mark("one", options, LONG_TEXT, allowance).unwrap_err();
-    assert_eq!(error("HIGHLIGHT FIELDS 2 t", AMPLE), MarkupError::Highlight);
-    assert_eq!(error("HIGHLIGHT TAGS a", AMPLE), MarkupError::Highlight);
-    assert_eq!(error("SUMMARIZE LEN -1", AMPLE), MarkupError::Summarize);
+    assert_eq!(parse_markup("HIGHLIGHT FIELDS 2 t").unwrap_err().to_string(), "Bad arguments for HIGHLIGHT");
+    assert_eq!(parse_markup("HIGHLIGHT TAGS a").unwrap_err().to_string(), "Bad arguments for HIGHLIGHT");
+    assert_eq!(parse_markup("SUMMARIZE LEN -1").unwrap_err().to_string(), "Bad arguments for SUMMARIZE");
     assert_eq!(error("SUMMARIZE FIELDS 1 x", AMPLE), MarkupError::UnknownField("x".to_owned()));
     assert_eq!(error("HIGHLIGHT", Allowance { bytes: 6, ..AMPLE }), MarkupError::TooExpensive);
     assert_eq!(error("HIGHLIGHT", Allowance { work: 100, ..AMPLE }), MarkupError::TooExpensive);

@@ -9,13 +9,14 @@ use crate::search::{
     prepare_index, query,
 };
 use aikv_db::budget::{Budget, Exceeded};
-use aikv_db::command::args::ArgCursor;
+use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::Spec;
 use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{Ctx, DataFn, Outcome};
-use aikv_db::resp::{Args, OwnedArgs, Proto, Reply};
+use aikv_db::resp::{OwnedArgs, Proto, Reply};
 use aikv_db::search::{IndexId, Readiness};
+use aikv_search::args::Arguments;
 use aikv_search::exec::{Execution, Order, Request};
 use aikv_search::query::{Node, NodeKind, PatternKind, Query};
 use aikv_sys::clock::boot_time_us;
@@ -35,8 +36,9 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
 
 fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
     let start_us = boot_time_us();
-    let mut cursor = ArgCursor::new(ctx.args, 2);
-    let handler: DataFn = match cursor.take()?.to_ascii_uppercase().as_slice() {
+    let args: Vec<_> = ctx.args.skip(2).iter().collect();
+    let mut cursor = Arguments::new(&args);
+    let handler: DataFn = match cursor.take().unwrap_or_default().to_ascii_uppercase().as_slice() {
         b"SEARCH" => query::search,
         b"AGGREGATE" => aggregate::aggregate,
         b"HYBRID" => hybrid::hybrid,
@@ -48,11 +50,11 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
     if !cursor.take_keyword("QUERY") || cursor.is_done() {
         return Err(CmdError::new("The QUERY keyword is expected"));
     }
-    let rest = ctx.args.skip(cursor.index());
-    let options = scan_options(rest.skip(1))?;
+    let rest = ctx.args.skip(ctx.args.len() - cursor.rest().len());
+    let options = scan_options(Arguments::new(&cursor.rest()[1..]))?;
     // The text query of FT.HYBRID follows the keyword SEARCH. Only the clauses of that text query are
     // profiled, not the vector query.
-    let is_hybrid = ArgCursor::new(ctx.args, 2).take_keyword("HYBRID");
+    let is_hybrid = is_keyword(ctx.args.get(2), "HYBRID");
     let text = rest.try_get(usize::from(is_hybrid)).unwrap_or_default();
     let id = find_index(ctx, ctx.args.get(1))?;
     let query = options.parse_query(text, index_entry(ctx, id)?.index(), ctx.config);
@@ -80,14 +82,14 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// Extracts the options that determine which documents match. Skips other options, because the profiled
 /// command validates them.
-fn scan_options(args: Args<'_>) -> Result<QueryOptions, CmdError> {
-    let (mut options, mut cursor) = (QueryOptions::default(), ArgCursor::new(args, 0));
+fn scan_options(mut cursor: Arguments<'_>) -> Result<QueryOptions, CmdError> {
+    let mut options = QueryOptions::default();
     while !cursor.is_done() {
         if cursor.take_keyword("WITHCURSOR") {
             return Err(CmdError::new("FT.PROFILE does not support cursor"));
         }
         if options.parse_option(&mut cursor) == Ok(false) {
-            cursor.take()?;
+            cursor.take();
         }
     }
     Ok(options)

@@ -3,13 +3,14 @@
 use super::vocabulary::UNKNOWN_INDEX_CAPITALIZED;
 use crate::search::options::QueryOptions;
 use crate::search::{READS_INDEX, find_index, prepare_index};
-use aikv_db::command::args::{ArgCursor, is_keyword};
+use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::Spec;
 use aikv_db::command::task::{self, Progress, Task};
 use aikv_db::command::{Ctx, DataFn};
 use aikv_db::resp::{Proto, Reply};
-use aikv_db::search::{IndexId, Readiness, parse_count, quoted};
+use aikv_db::search::{IndexId, Readiness};
+use aikv_search::args::{Arguments, parse_count, quoted};
 use aikv_search::query::Query;
 use aikv_search::spelling::{Dictionaries, Misspelling, SpellCheck, SpellCheckOptions};
 
@@ -37,16 +38,17 @@ fn spellcheck(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_CAPITALIZED)?;
     let mut options = SpellCheckOptions { distance: 1, include: Vec::new(), exclude: Vec::new() };
     let mut query_options = QueryOptions::default();
-    let mut cursor = ArgCursor::new(ctx.args, 3);
+    let args: Vec<_> = ctx.args.skip(3).iter().collect();
+    let mut cursor = Arguments::new(&args);
     while !cursor.is_done() {
         if cursor.take_keyword("DISTANCE") {
-            let distance = parse_count(Some(cursor.take().map_err(|_| NO_DISTANCE)?), 1).ok();
+            let distance = parse_count(cursor.take().ok_or(NO_DISTANCE)?, 1).ok();
             options.distance = distance.filter(|distance| *distance <= MAX_DISTANCE).ok_or(BAD_DISTANCE)?;
         } else if cursor.take_keyword("TERMS") {
             parse_terms(&mut cursor, &ctx.search.dictionaries, &mut options)?;
         } else if !query_options.parse_option(&mut cursor)? {
             // Redis ignores unknown arguments.
-            cursor.take()?;
+            cursor.take();
         }
     }
     let index = ctx.search.get(id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.index();
@@ -55,11 +57,11 @@ fn spellcheck(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn parse_terms(
-    cursor: &mut ArgCursor<'_>,
+    cursor: &mut Arguments<'_>,
     dictionaries: &Dictionaries,
     options: &mut SpellCheckOptions,
 ) -> Result<(), CmdError> {
-    let (Ok(operation), Ok(name)) = (cursor.take(), cursor.take()) else { return Err(NO_TERMS) };
+    let Some(&[operation, name]) = cursor.take_many(2) else { return Err(NO_TERMS) };
     let names = match operation {
         _ if is_keyword(operation, "INCLUDE") => &mut options.include,
         _ if is_keyword(operation, "EXCLUDE") => &mut options.exclude,

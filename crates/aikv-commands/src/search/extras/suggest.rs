@@ -2,7 +2,7 @@
 //! keys, and are independent of any index.
 
 use crate::search::{READS, WRITES};
-use aikv_db::command::args::{ArgCursor, is_keyword};
+use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
 use aikv_db::command::spec::{Flags, READS_KEY, Spec, access, key};
@@ -12,6 +12,7 @@ use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::value::ValueType;
 use aikv_db::value::module_type::{payload, view, view_mut};
 use aikv_db::value::suggestions::{PrefixMatch, Suggestions};
+use aikv_search::args::{Arguments, Problem, parse_count};
 use aikv_sys::util::num;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
@@ -79,14 +80,15 @@ const TRIM_FACTOR: f32 = 10.0;
 
 fn sugadd(ctx: &mut Ctx<'_>) -> CmdResult {
     let (key, text) = (ctx.key(1), ctx.args.get(2));
-    let mut options = ArgCursor::new(ctx.args, 4);
+    let args: Vec<_> = ctx.args.skip(4).iter().collect();
+    let mut options = Arguments::new(&args);
     let (mut is_increment, mut new_payload) = (false, &b""[..]);
-    while let Ok(option) = options.take() {
+    while let Some(option) = options.take() {
         if is_keyword(option, "INCR") {
             is_increment = true;
         } else if is_keyword(option, "PAYLOAD") {
             let missing = CmdError::new("Invalid payload: Expected an argument, but none provided");
-            new_payload = options.take().map_err(|_| missing)?;
+            new_payload = options.take().ok_or(missing)?;
         } else {
             return Err(CmdError::text(
                 [b"Unknown argument `", clip(option, MAX_QUOTED_BYTES), b"`"].concat(),
@@ -127,16 +129,16 @@ struct Lookup {
 }
 
 impl Lookup {
-    fn parse(mut options: ArgCursor<'_>) -> Result<Lookup, CmdError> {
+    fn parse(mut options: Arguments<'_>) -> Result<Lookup, CmdError> {
         let (mode, count) = (PrefixMatch::Exact, DEFAULT_COUNT);
         let mut lookup = Lookup { mode, count, trim: false, with_scores: false, with_payloads: false };
-        while let Ok(option) = options.take() {
+        while let Some(option) = options.take() {
             match &clip(option, MAX_QUOTED_BYTES).to_ascii_uppercase()[..] {
                 b"FUZZY" => lookup.mode = PrefixMatch::Fuzzy,
                 b"TRIM" => lookup.trim = true,
                 b"WITHSCORES" => lookup.with_scores = true,
                 b"WITHPAYLOADS" => lookup.with_payloads = true,
-                b"MAX" => lookup.count = parse_count(options.take().ok())?,
+                b"MAX" => lookup.count = parse_max(options.take())?,
                 _ => {
                     let option = clip(option, MAX_QUOTED_BYTES);
                     return Err(CmdError::text([b"Unrecognized argument: ", option].concat()));
@@ -147,13 +149,9 @@ impl Lookup {
     }
 }
 
-fn parse_count(arg: Option<&[u8]>) -> Result<usize, CmdError> {
-    match arg.map(num::parse_i64) {
-        Some(Some(count @ 1..)) => Ok(count as usize),
-        Some(Some(_)) => Err(CmdError::new("MAX: Value is outside acceptable bounds")),
-        Some(None) => Err(CmdError::new("MAX: Could not convert argument to expected type")),
-        None => Err(CmdError::new("MAX: Expected an argument, but none provided")),
-    }
+fn parse_max(arg: Option<&[u8]>) -> Result<usize, CmdError> {
+    let count = arg.ok_or(Problem::Missing).and_then(|arg| parse_count(arg, 1));
+    count.map_err(|problem| CmdError::text(format!("MAX: {problem}")))
 }
 
 fn sugget(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -161,7 +159,7 @@ fn sugget(ctx: &mut Ctx<'_>) -> CmdResult {
     if prefix.len() >= PREFIX_BYTES_LIMIT {
         return Err(CmdError::new("Invalid query length"));
     }
-    let lookup = Lookup::parse(ArgCursor::new(ctx.args, 3))?;
+    let lookup = Lookup::parse(Arguments::new(&ctx.args.skip(3).iter().collect::<Vec<_>>()))?;
     let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Suggestions)?;
     let suggestions = entry.as_deref().and_then(view::<Suggestions>);
     let mut found = suggestions.map_or_else(Vec::new, |all| all.lookup(prefix, lookup.mode, lookup.count));

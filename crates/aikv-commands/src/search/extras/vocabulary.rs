@@ -2,13 +2,13 @@
 
 use crate::search::rows::EncodedRows;
 use crate::search::{READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, prepare_index};
-use aikv_db::command::args::ArgCursor;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, Spec};
 use aikv_db::command::task::{self, Progress, Task};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::search::{IndexId, Readiness};
+use aikv_search::args::Arguments;
 use aikv_search::schema::{FieldId, FieldKind};
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
@@ -96,10 +96,10 @@ impl Task for TagValues {
 
 fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
-    let mut cursor = ArgCursor::new(ctx.args, 3);
+    let args: Vec<_> = ctx.args.skip(3).iter().collect();
+    let mut cursor = Arguments::new(&args);
     let skips_scan = cursor.take_keyword("SKIPINITIALSCAN");
-    let words: Vec<&[u8]> = ctx.args.iter().skip(cursor.index()).collect();
-    ctx.search.get_mut(id).ok_or(UNKNOWN_INDEX)?.index_mut().add_synonyms(ctx.args.get(2), &words);
+    ctx.search.get_mut(id).ok_or(UNKNOWN_INDEX)?.index_mut().add_synonyms(ctx.args.get(2), cursor.rest());
     if !skips_scan {
         ctx.search.rescan(id);
     }

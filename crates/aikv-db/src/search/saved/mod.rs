@@ -68,7 +68,7 @@ pub enum RestoreError {
         databases: usize,
     },
     /// The definition is invalid or conflicts with the catalog.
-    #[error("Cannot create the search index '{}': {}", .name.escape_ascii(), .reason.0)]
+    #[error("Cannot create the search index '{}': {reason}", .name.escape_ascii())]
     Rejected {
         /// The name of the index.
         name: Vec<u8>,
@@ -114,7 +114,7 @@ impl SavedCatalog {
             if index.db >= databases {
                 return Err(RestoreError::NoDatabase { name: index.name.clone(), db: index.db, databases });
             }
-            definition::parse(&index.definition).map_err(|error| index.rejected(error))?;
+            definition::parse(&index.definition).map_err(|error| index.rejected(error.into()))?;
         }
         Ok(())
     }
