@@ -6,7 +6,7 @@ use super::Server;
 use aikv_clients::client::AdmissionFlags;
 use aikv_clients::client::limits::{ClientLimits, client_memory_max};
 use aikv_config::Appendfsync;
-use aikv_db::budget::BudgetLimits;
+use aikv_db::budget::request_limits;
 use aikv_db::keyspace::ExpirePolicy;
 use aikv_db::keyspace::change_log::{EventClass, Subscribers};
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ impl Server {
         self.active_checks = self.compute_active_checks();
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
         self.slow_threshold_ns = self.compute_slow_threshold_ns();
-        self.budget.set_limits(BudgetLimits::from_config(&self.config));
+        self.budget.set_limits(request_limits(&self.config));
         self.refresh_expire_policy();
         let had_limit = self.clients.limits.memory_max > 0;
         self.clients.limits = self.compute_client_limits();

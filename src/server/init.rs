@@ -14,7 +14,7 @@ use aikv_clients::client::{AdmissionFlags, BlockedClients, Clients};
 use aikv_clients::pubsub::Pubsub;
 use aikv_clients::tracking::Tracking;
 use aikv_config::Config;
-use aikv_db::budget::{Budget, BudgetLimits};
+use aikv_db::budget::{Budget, request_limits};
 use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use aikv_db::keyspace::{Keyspace, LazyFreeHandle};
 use aikv_db::propagation::{ReplIds, ReplOffset, ReplStream};
@@ -39,7 +39,7 @@ impl Server {
         let acl = Acl::new(CommandCatalog::new(table.commands().iter().map(|c| c.spec).collect()));
         let stats = Stats::new(table.commands().len());
         let scripting = ScriptState::new(config.lua_memory_limit as usize, seed);
-        let budget = Budget::new(BudgetLimits::from_config(&config));
+        let budget = Budget::new(request_limits(&config));
         let mut server = Server {
             config,
             keyspace,

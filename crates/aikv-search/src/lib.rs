@@ -8,7 +8,7 @@
 //! - [`highlight`] and [`spelling`] implement HIGHLIGHT, SUMMARIZE and FT.SPELLCHECK.
 //!
 //! A write is visible to the next query. Long work is resumable, and the index may change between two calls.
-//! Each call gets a [`work::Work`] that determines when to pause.
+//! Each call gets a [`Budget`](aikv_sys::budget::Budget) that determines when to pause.
 //!
 //! The crate knows no keyspace, protocol, configuration, file or clock. An index stores no copy of its
 //! documents, and reads them through the traits in [`document`].

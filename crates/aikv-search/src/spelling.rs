@@ -5,7 +5,8 @@ use crate::index::Index;
 use crate::query::Query;
 use crate::schema::FieldId;
 use crate::text_clauses::{TextClause, text_clauses};
-use crate::work::{Progress, Work};
+use crate::work::Progress;
+use aikv_sys::budget::Budget;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -100,13 +101,13 @@ impl Misspelling {
         corrections
     }
 
-    fn score(&self, index: &Index, correction: &[u8], work: &mut Work) -> f64 {
+    fn score(&self, index: &Index, correction: &[u8], work: &Budget) -> f64 {
         let count_in = |field| index.term_document_count(correction, field);
         let documents = match &self.fields {
             None => count_in(None),
             Some(fields) => fields.iter().map(|field| count_in(Some(*field))).max().unwrap_or(0),
         };
-        work.charge(documents as usize);
+        work.spend(documents as usize);
         documents as f64 / index.len().max(1) as f64
     }
 }
@@ -152,7 +153,7 @@ impl SpellCheck {
     }
 
     /// Continues the search for corrections until it ends or `work` runs out.
-    pub fn step(&mut self, index: &Index, dictionaries: &Dictionaries, work: &mut Work) -> Progress {
+    pub fn step(&mut self, index: &Index, dictionaries: &Dictionaries, work: &Budget) -> Progress {
         let scans_per_word = 1 + self.options.include.len();
         while let Some(misspelling) = self.misspellings.get_mut(self.scans / scans_per_word) {
             let resume_after = self.last_word.take();
@@ -167,7 +168,7 @@ impl SpellCheck {
                 }
             };
             for candidate in candidates {
-                work.charge(COMPARISON_WORK_PER_BYTE * misspelling.word.len());
+                work.spend(COMPARISON_WORK_PER_BYTE * misspelling.word.len());
                 if is_within_distance(&misspelling.word, candidate, self.options.distance) {
                     let score = misspelling.score(index, candidate, work);
                     if score > 0.0 || dictionary.is_some() {
@@ -180,7 +181,7 @@ impl SpellCheck {
                 }
             }
             self.scans += 1;
-            work.charge(1);
+            work.spend(1);
             if work.is_exhausted() {
                 return Progress::Pending;
             }

@@ -8,6 +8,7 @@
 pub mod alloc;
 pub mod background;
 pub mod blocking_socket;
+pub mod budget;
 pub mod clock;
 pub mod crash;
 pub mod defrag;

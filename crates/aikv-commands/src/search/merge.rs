@@ -39,7 +39,7 @@ struct Merge<T> {
 
 impl<T> Task for Merge<T> {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
-        let mut work = ctx.search.work();
+        let work = ctx.search.work();
         while let Some(part) = self.parts.front_mut() {
             if work.is_exhausted() {
                 return Ok(Progress::Pending);
@@ -47,7 +47,7 @@ impl<T> Task for Merge<T> {
             let mut rest = &part[..];
             self.rows.push((self.decode)(&mut rest).ok_or(INVALID_PART)?);
             let row_bytes = part.len() - rest.len();
-            work.charge(ROW_WORK + row_bytes / BYTES_PER_WORK_UNIT);
+            work.spend(ROW_WORK + row_bytes / BYTES_PER_WORK_UNIT);
             part.advance(row_bytes);
             if part.is_empty() {
                 self.parts.pop_front();

@@ -125,7 +125,7 @@ impl LocalQuery {
         }
         if let Some(execution) = &mut self.execution {
             execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
-            let progress = execution.step(entry.index(), &entry.documents(ctx.ks), &mut ctx.search.work());
+            let progress = execution.step(entry.index(), &entry.documents(ctx.ks), &ctx.search.work());
             if progress.map_err(engine_error)? == Progress::Pending {
                 return Ok(Progress::Pending);
             }
@@ -155,10 +155,10 @@ impl LocalQuery {
         mut visit: impl FnMut(HitRow<'_>),
     ) -> Result<Progress, CmdError> {
         let Some(hits) = &mut self.hits else { return Ok(Progress::Done) };
-        let (dataset, mut work) = (dataset(ctx, self.id)?, ctx.search.work());
+        let (dataset, work) = (dataset(ctx, self.id)?, ctx.search.work());
         while hits.remaining() > 0 && !work.is_exhausted() {
-            if let Some(hit) = hits.read(plan, dataset, &mut work) {
-                work.charge(row_bytes(&hit.row) / BYTES_PER_STEP);
+            if let Some(hit) = hits.read(plan, dataset, &work) {
+                work.spend(row_bytes(&hit.row) / BYTES_PER_STEP);
                 visit(hit);
             }
             ctx.budget.status()?;
@@ -196,14 +196,13 @@ impl Page {
         if prepare_index(ctx, self.aggregation.index())? == Readiness::Building {
             return Ok(Progress::Pending);
         }
-        let (dataset, mut work) = (dataset(ctx, self.aggregation.index())?, ctx.search.work());
+        let (dataset, work) = (dataset(ctx, self.aggregation.index())?, ctx.search.work());
         while self.rows.len() < self.cursor.map_or(usize::MAX, |options| options.page_rows) && !self.is_last {
-            let output = self.aggregation.poll(dataset, &mut work);
+            let output = self.aggregation.poll(dataset, &work);
             ctx.budget.status()?;
             match output.map_err(engine_error)? {
                 Output::Row(row) => {
-                    self.rows
-                        .push(ctx.budget, &mut work, |reply| write(reply, self.aggregation.plan(), &row))?;
+                    self.rows.push(ctx.budget, &work, |reply| write(reply, self.aggregation.plan(), &row))?;
                 }
                 Output::Pending => return Ok(Progress::Pending),
                 Output::Done => self.is_last = true,

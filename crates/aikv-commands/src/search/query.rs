@@ -7,6 +7,7 @@ use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
 use super::request::{Content, SearchRequest};
 use super::{READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, timeout_ms};
 use aikv_db::budget::BYTES_PER_STEP;
+use aikv_db::budget::Budget;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
 use aikv_db::command::task::{Progress, Task, continue_with};
@@ -16,11 +17,10 @@ use aikv_db::search::{CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness,
 use aikv_search::aggregate::format_number;
 use aikv_search::args::quoted;
 use aikv_search::exec::{Execution, Explanation, Hit, Order, Request, Results, SortKey};
-use aikv_search::highlight::{Allowance, Highlighter};
+use aikv_search::highlight::Highlighter;
 use aikv_search::index::DocId;
 use aikv_search::query::{Node, NodeKind, Query};
 use aikv_search::schema::{KeyType, Schema};
-use aikv_search::work::Work;
 use foldhash::HashMap;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
@@ -148,7 +148,7 @@ impl Task for SearchTask {
                     let entry = index_entry(ctx, self.id)?;
                     execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
                     let progress =
-                        execution.step(entry.index(), &entry.documents(ctx.ks), &mut ctx.search.work());
+                        execution.step(entry.index(), &entry.documents(ctx.ks), &ctx.search.work());
                     progress.map_err(engine_error)?
                 }
                 Phase::Loading(loader) => loader.step(ctx, index_entry(ctx, self.id)?, &self.request)?,
@@ -288,7 +288,7 @@ impl PageLoader {
         entry: &CatalogEntry,
         request: &SearchRequest,
     ) -> Result<Progress, CmdError> {
-        self.load(ctx, entry, request, &mut ctx.search.work(), |_| None)
+        self.load(ctx, entry, request, &ctx.search.work(), |_| None)
     }
 
     /// Reads the entire page without yielding, so that writes cannot force yet another attempt. Reuses the
@@ -302,7 +302,7 @@ impl PageLoader {
     ) -> Result<(), CmdError> {
         let positions: HashMap<DocId, usize> = earlier.ids.into_iter().zip(0..).collect();
         let reuse = |id| Some(std::mem::take(&mut earlier.rows[*positions.get(&id)?]));
-        self.load(ctx, entry, request, &mut Work::unlimited(), reuse).map(|_| ())
+        self.load(ctx, entry, request, &Budget::unlimited(), reuse).map(|_| ())
     }
 
     fn load(
@@ -310,7 +310,7 @@ impl PageLoader {
         ctx: &Ctx<'_>,
         entry: &CatalogEntry,
         request: &SearchRequest,
-        work: &mut Work,
+        work: &Budget,
         mut reuse: impl FnMut(DocId) -> Option<SearchRow>,
     ) -> Result<Progress, CmdError> {
         let (index, results) = (entry.index(), &self.results);
@@ -322,7 +322,7 @@ impl PageLoader {
             }
             let (position, steps_left) = (self.position, ctx.budget.steps_left());
             self.position += 1;
-            work.charge(ROW_WORK);
+            work.spend(ROW_WORK);
             let row = match reuse(hit.id) {
                 Some(row) => SearchRow { score: hit.score, ..row },
                 None if index.is_visible(hit.id, ctx.expiry_cutoff_ms()) => {
@@ -335,7 +335,7 @@ impl PageLoader {
                     continue;
                 }
             };
-            work.charge(steps_left.saturating_sub(ctx.budget.steps_left()));
+            work.spend(steps_left.saturating_sub(ctx.budget.steps_left()));
             self.ids.push(hit.id);
             self.rows.push(row);
         }
@@ -414,7 +414,7 @@ impl RowLoader<'_> {
         position: usize,
         request: &SearchRequest,
         columns: &[Column<'_>],
-        work: &mut Work,
+        work: &Budget,
     ) -> Result<SearchRow, CmdError> {
         let (index, results) = (self.entry.index(), self.results);
         let hit = &results.hits()[position];
@@ -433,13 +433,14 @@ impl RowLoader<'_> {
 
     fn highlight(&self, highlighter: &mut Highlighter, row: &mut SearchRow) -> Result<(), CmdError> {
         let (budget, index) = (self.ctx.budget, self.entry.index());
-        let mut allowance = Allowance { work: budget.steps_left(), bytes: budget.bytes_left() };
+        // Highlighting has its own error reply, which the server would replace if the request budget failed.
+        let allowance = Budget::with_quota(budget.steps_left(), budget.bytes_left());
         for field in &mut row.fields {
             if let Some(text) = &mut field.value {
-                highlighter.apply(index, &field.name, text, &mut allowance).map_err(engine_error)?;
+                highlighter.apply(index, &field.name, text, &allowance).map_err(engine_error)?;
             }
         }
-        Ok(budget.charge(budget.steps_left() - allowance.work)?)
+        Ok(budget.charge(budget.steps_left() - allowance.steps_left())?)
     }
 
     fn load_fields(&self, hit: &Hit, columns: &[Column<'_>]) -> Result<Vec<ReturnedField>, CmdError> {

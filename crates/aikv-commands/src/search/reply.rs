@@ -79,12 +79,11 @@ impl PageWriter {
     }
 
     pub(super) fn step(&mut self, ctx: &mut Ctx<'_>, request: &SearchRequest) -> Result<Progress, CmdError> {
-        let mut work = ctx.search.work();
+        let work = ctx.search.work();
         while !work.is_exhausted()
             && let Some(row) = self.rows.next()
         {
-            self.encoded
-                .push(ctx.budget, &mut work, |reply| (self.format.write_row)(reply, request, &row))?;
+            self.encoded.push(ctx.budget, &work, |reply| (self.format.write_row)(reply, request, &row))?;
         }
         if self.rows.len() > 0 {
             return Ok(Progress::Pending);

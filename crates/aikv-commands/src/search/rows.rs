@@ -5,7 +5,6 @@ use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::Ctx;
 use aikv_db::resp::Reply;
 use aikv_db::resp::reply::{OutputPart, SHARED_BYTES_MIN};
-use aikv_search::work::Work;
 use bytes::Bytes;
 
 /// Size of a chunk of encoded rows. It is large enough that the client's output buffer shares the chunk
@@ -49,7 +48,7 @@ impl EncodedRows {
     pub(super) fn push(
         &mut self,
         budget: &Budget,
-        work: &mut Work,
+        work: &Budget,
         write: impl FnOnce(&mut Reply),
     ) -> Result<(), Exceeded> {
         let start = self.tail.pending_bytes();
@@ -58,7 +57,7 @@ impl EncodedRows {
             return Err(Exceeded::Memory);
         }
         self.len += 1;
-        work.charge(ROW_WORK + (self.tail.pending_bytes() - start) / BYTES_PER_WORK_UNIT);
+        work.spend(ROW_WORK + (self.tail.pending_bytes() - start) / BYTES_PER_WORK_UNIT);
         if self.tail.pending_bytes() >= CHUNK_BYTES {
             self.chunks.push(self.tail.take().into());
             budget.reserve(0)?;

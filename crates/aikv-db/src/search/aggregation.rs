@@ -13,7 +13,6 @@ use aikv_search::analysis;
 use aikv_search::exec::{Hit, Results};
 use aikv_search::index::{ColumnValue, DocId};
 use aikv_search::schema::{FieldId, FieldKind, KeyType};
-use aikv_search::work::Work;
 use aikv_sys::util::num::parse_f64;
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashSet};
@@ -79,7 +78,7 @@ impl Hits {
     }
 
     /// Reads the next match. Returns `None` if its document no longer exists.
-    pub fn read<'a>(&mut self, plan: &Plan, dataset: Dataset<'a>, work: &mut Work) -> Option<HitRow<'a>> {
+    pub fn read<'a>(&mut self, plan: &Plan, dataset: Dataset<'a>, work: &Budget) -> Option<HitRow<'a>> {
         let mut row = Row::new();
         let hit = self.read_into(&mut row, plan, dataset, work)?;
         let key = dataset.entry.index().key(hit.id);
@@ -87,16 +86,10 @@ impl Hits {
     }
 
     #[inline]
-    fn read_into(
-        &mut self,
-        row: &mut Row,
-        plan: &Plan,
-        dataset: Dataset<'_>,
-        work: &mut Work,
-    ) -> Option<Hit> {
+    fn read_into(&mut self, row: &mut Row, plan: &Plan, dataset: Dataset<'_>, work: &Budget) -> Option<Hit> {
         let hit = *self.results.hits().get(self.position)?;
         self.position += 1;
-        work.charge(VALUE_WORK * (1 + plan.inputs().len()));
+        work.spend(VALUE_WORK * (1 + plan.inputs().len()));
         let index = dataset.entry.index();
         let id = if self.results.is_visible(index, hit.id, dataset.expiry_cutoff_ms) {
             hit.id
@@ -106,7 +99,7 @@ impl Hits {
         let reader = DocumentReader { hits: self, dataset, hit, id, document: OnceCell::new() };
         plan.read_row(row, |source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
         if reader.document.get().is_some() {
-            work.charge(KEY_WORK);
+            work.spend(KEY_WORK);
         }
         Some(hit)
     }
@@ -217,7 +210,7 @@ impl RowSource for HitSource<'_> {
     }
 
     #[inline]
-    fn next_row(&mut self, row: &mut Row, work: &mut Work) -> bool {
+    fn next_row(&mut self, row: &mut Row, work: &Budget) -> bool {
         self.hits.read_into(row, self.plan, self.dataset, work).is_some()
     }
 }
@@ -278,7 +271,7 @@ impl Aggregation {
     ///
     /// # Errors
     /// Fails if an expression fails or a limit is exceeded.
-    pub fn poll(&mut self, dataset: Dataset<'_>, work: &mut Work) -> Result<Output, AggregateError> {
+    pub fn poll(&mut self, dataset: Dataset<'_>, work: &Budget) -> Result<Output, AggregateError> {
         match &mut self.input {
             PipelineInput::Hits(hits) => {
                 self.pipeline.poll(&mut HitSource { hits, plan: &self.plan, dataset }, work)

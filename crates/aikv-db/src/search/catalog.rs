@@ -8,12 +8,13 @@
 use super::cursors::Cursors;
 use super::prefixes::PrefixTable;
 use super::{CatalogEntry, Definition, SearchError, definition};
+use crate::budget::Budget;
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers, event};
 use crate::keyspace::{DeleteReason, HashedKey, Keyspace};
 use aikv_config::Config;
 use aikv_search::index::{Index, IndexSettings};
 use aikv_search::spelling::Dictionaries;
-use aikv_search::work::{Progress, Work};
+use aikv_search::work::{Progress, QUANTUM};
 use aikv_sys::clock::MonoMs;
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,7 +102,7 @@ impl Default for Catalog {
             last_served: IndexId(0),
             last_id: IndexId(0),
             flush_policy: FlushPolicy::default(),
-            step_work: Work::QUANTUM as usize,
+            step_work: QUANTUM,
             stats: CatalogStats::default(),
             cursors: Cursors::default(),
             dictionaries: Dictionaries::default(),
@@ -156,8 +157,8 @@ impl Catalog {
     }
 
     /// Returns the amount of work that one step may do.
-    pub fn work(&self) -> Work {
-        Work::new(self.step_work as u64)
+    pub fn work(&self) -> Budget {
+        Budget::with_steps(self.step_work)
     }
 
     /// Sets the amount that [`Catalog::work`] grants. Zero is treated as 1.
@@ -259,7 +260,7 @@ impl Catalog {
     pub fn document_keys(&mut self, ks: &mut Keyspace, id: IndexId) -> Vec<Vec<u8>> {
         self.sync(ks);
         let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
-        while entry.build(ks, &mut Work::unlimited()) == Progress::Pending {}
+        while entry.build(ks, &Budget::unlimited()) == Progress::Pending {}
         let index = entry.index();
         let ids = std::iter::successors(index.next_document(None), |last| index.next_document(Some(*last)));
         ids.map(|id| index.key(id).to_vec()).collect()
@@ -384,8 +385,8 @@ impl Catalog {
     /// Returns `None` if the index has been dropped.
     pub fn prepare(&mut self, ks: &mut Keyspace, id: IndexId) -> Option<Readiness> {
         self.sync(ks);
-        let mut work = self.work();
-        Some(match self.entries.get_mut(&id)?.build(ks, &mut work) {
+        let work = self.work();
+        Some(match self.entries.get_mut(&id)?.build(ks, &work) {
             Progress::Done => Readiness::Ready,
             Progress::Pending => Readiness::Building,
         })
@@ -402,13 +403,11 @@ impl Catalog {
     /// Does one step of background work for the next index that has any, and returns that index.
     pub fn step_background_work(&mut self, ks: &mut Keyspace) -> Option<&mut CatalogEntry> {
         self.sync(ks);
-        let mut work = self.work();
+        let work = self.work();
         let next = self.busy.range(IndexId(self.last_served.0 + 1)..).next();
         self.last_served = *next.or(self.busy.first())?;
         let entry = self.entries.get_mut(&self.last_served)?;
-        if entry.build(ks, &mut work) == Progress::Done
-            && entry.index_mut().maintain(&mut work) == Progress::Done
-        {
+        if entry.build(ks, &work) == Progress::Done && entry.index_mut().maintain(&work) == Progress::Done {
             self.busy.remove(&entry.id);
         }
         Some(entry)

@@ -1,7 +1,7 @@
 //! Reads hashes and JSON values for the engine and for the replies of queries. Reading a key here has no side
 //! effects: it counts no hit, does not change the LRU or LFU field, and deletes nothing.
 
-use super::path_allowance::PathAllowance;
+use super::path_budget::{BASE_STEPS, extended_steps};
 use crate::budget::{Budget, Exceeded};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::hash::{self, HashView};
@@ -14,6 +14,7 @@ use aikv_search::document::{Attribute, Document, DocumentSource, Value};
 use aikv_search::schema::{KeyType, Schema};
 use aikv_sys::util::num;
 use std::borrow::Cow;
+use std::cell::Cell;
 
 /// How a reply shows the matches of a JSON path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +85,9 @@ pub struct KeyDocument<'a> {
     paths: &'a SchemaPaths,
     budget: Option<&'a Budget>,
     /// Limits the work of evaluating JSON paths when that work is not charged to `budget`.
-    allowance: PathAllowance,
+    path_budget: Budget,
+    /// True once `path_budget` has been extended according to the size of the document.
+    is_extended: Cell<bool>,
 }
 
 impl<'a> KeyDocument<'a> {
@@ -155,7 +158,7 @@ impl<'a> KeyDocument<'a> {
     fn select<'n>(&self, path: &JsonPath, root: &'n Node) -> Result<Vec<&'n Node>, Exceeded> {
         match self.budget {
             Some(budget) => path.select(root, budget),
-            None => self.allowance.spend(root, |budget| path.select(root, budget)),
+            None => self.within_path_budget(root, |budget| path.select(root, budget)),
         }
     }
 
@@ -193,6 +196,22 @@ impl<'a> KeyDocument<'a> {
         }
     }
 
+    /// Runs `read` within `path_budget`. The first time that the budget runs out, it is extended according to
+    /// the size of the document `root`, and `read` runs again.
+    fn within_path_budget<T>(
+        &self,
+        root: &Node,
+        read: impl Fn(&Budget) -> Result<T, Exceeded>,
+    ) -> Result<T, Exceeded> {
+        let mut result = read(&self.path_budget);
+        if result.is_err() && !self.is_extended.replace(true) {
+            self.path_budget.reset_steps(extended_steps(root));
+            result = read(&self.path_budget);
+        }
+        self.path_budget.reset_steps(if result.is_ok() { self.path_budget.steps_left() } else { 0 });
+        result
+    }
+
     fn json_values<'n>(&self, path: Option<&JsonPath>, root: &'n Node) -> Vec<Value<'n>> {
         let Some(path) = path else { return Vec::new() };
         // Charge the budget for converting the matched values, not only for evaluating the path. A path such
@@ -202,7 +221,7 @@ impl<'a> KeyDocument<'a> {
             |budget: &Budget| path.select(root, budget)?.into_iter().map(|it| convert(it, budget)).collect();
         // If the path is too expensive, return an object. No field type accepts an object, so the engine
         // counts an indexing failure.
-        self.allowance.spend(root, read).unwrap_or_else(|_| vec![Value::Object])
+        self.within_path_budget(root, read).unwrap_or_else(|_| vec![Value::Object])
     }
 }
 
@@ -276,7 +295,8 @@ impl<'a> KeyDocuments<'a> {
             cutoff_ms: self.ks.expiry_cutoff_ms(),
             paths: self.paths,
             budget: None,
-            allowance: PathAllowance::new(),
+            path_budget: Budget::with_steps(BASE_STEPS),
+            is_extended: Cell::new(false),
         };
         (has_type(&entry, value_type) && !document.is_empty()).then_some(document)
     }

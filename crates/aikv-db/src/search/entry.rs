@@ -6,13 +6,14 @@
 use super::document::{KeyDocument, KeyDocuments, SchemaPaths};
 use super::field_expiry::FieldExpiry;
 use super::{Definition, IndexId, SearchError, definition};
+use crate::budget::Budget;
 use crate::keyspace::Keyspace;
 use aikv_search::aggregate;
 use aikv_search::document::{Attribute, Document, Value};
 use aikv_search::expr::Expr;
 use aikv_search::index::{DocId, Index, IndexSettings};
 use aikv_search::schema::{Field, FieldKind, IndexFlags, Schema};
-use aikv_search::work::{Progress, Work};
+use aikv_search::work::Progress;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::num;
 
@@ -247,7 +248,7 @@ impl CatalogEntry {
     }
 
     /// Continues the sweep and the scan. Returns `Done` when the index agrees with the keyspace.
-    pub(super) fn build(&mut self, ks: &Keyspace, work: &mut Work) -> Progress {
+    pub(super) fn build(&mut self, ks: &Keyspace, work: &Budget) -> Progress {
         loop {
             let expired = self.field_expiry.next_due(ks.expiry_cutoff_ms());
             if expired.is_none() && !self.is_building() {
@@ -258,7 +259,7 @@ impl CatalogEntry {
             }
             if let Some(key) = expired {
                 self.refresh(ks, &key);
-                work.charge(DOCUMENT_WORK);
+                work.spend(DOCUMENT_WORK);
             } else if let Some(sweep) = self.sweep.take() {
                 self.sweep = self.sweep_next(sweep, ks, work);
             } else if let Some(scan) = self.scan.take() {
@@ -267,23 +268,23 @@ impl CatalogEntry {
         }
     }
 
-    fn sweep_next(&mut self, sweep: DocumentSweep, ks: &Keyspace, work: &mut Work) -> Option<DocumentSweep> {
+    fn sweep_next(&mut self, sweep: DocumentSweep, ks: &Keyspace, work: &Budget) -> Option<DocumentSweep> {
         let id = self.index.next_document(sweep.last)?;
-        work.charge(KEY_WORK);
+        work.spend(KEY_WORK);
         if self.documents(ks).get_stored(self.index.key(id)).is_none() {
             let key = self.index.key(id).to_vec();
             self.refresh(ks, &key);
-            work.charge(DOCUMENT_WORK);
+            work.spend(DOCUMENT_WORK);
         }
         Some(DocumentSweep { last: Some(id) })
     }
 
     /// Does the next step of the scan: indexes one key or takes the next batch of keys. After the last key,
     /// applies any vector graphs that were loaded from a file. Returns `None` when the scan is complete.
-    fn scan_next(&mut self, mut scan: KeyScan, ks: &Keyspace, work: &mut Work) -> Option<KeyScan> {
+    fn scan_next(&mut self, mut scan: KeyScan, ks: &Keyspace, work: &Budget) -> Option<KeyScan> {
         if let Some(key) = scan.batch.pop() {
             self.refresh(ks, &key);
-            work.charge(DOCUMENT_WORK);
+            work.spend(DOCUMENT_WORK);
             return Some(scan);
         }
         let Some(cursor) = scan.cursor else {
@@ -296,7 +297,7 @@ impl CatalogEntry {
                 scan.batch.push(entry.key().into());
             }
         });
-        work.charge(SCAN_BATCH_KEYS * KEY_WORK);
+        work.spend(SCAN_BATCH_KEYS * KEY_WORK);
         Some(KeyScan { cursor: (next != 0).then_some(next), total_keys: database.len(), ..scan })
     }
 

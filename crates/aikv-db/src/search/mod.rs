@@ -16,7 +16,7 @@ pub mod dictionary_rdb;
 mod document;
 mod entry;
 mod field_expiry;
-mod path_allowance;
+mod path_budget;
 mod prefixes;
 pub mod saved;
 

@@ -1,11 +1,11 @@
 //! The GROUPBY stage. Groups are returned in the order of their first row.
 
-use super::pipeline::Memory;
 use super::reducer::{Accumulator, Reducer};
 use super::sort::Sorter;
 use super::value::{cell, row_bytes};
 use super::{AggregateError, Limits, Row, Value};
-use crate::work::{Progress, Work};
+use crate::work::Progress;
+use aikv_sys::budget::Budget;
 use aikv_sys::util::rng::Rng;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use std::collections::{VecDeque, btree_set};
@@ -84,12 +84,7 @@ impl Grouper {
     }
 
     #[inline]
-    pub(super) fn push(
-        &mut self,
-        row: &Row,
-        memory: &mut Memory,
-        work: &mut Work,
-    ) -> Result<(), AggregateError> {
+    pub(super) fn push(&mut self, row: &Row, memory: &Budget, work: &Budget) -> Result<(), AggregateError> {
         if let [column] = self.grouping.keys[..]
             && let key @ [_] = key_values(row, column)
         {
@@ -98,12 +93,7 @@ impl Grouper {
         self.push_combinations(row, memory, work)
     }
 
-    fn push_combinations(
-        &mut self,
-        row: &Row,
-        memory: &mut Memory,
-        work: &mut Work,
-    ) -> Result<(), AggregateError> {
+    fn push_combinations(&mut self, row: &Row, memory: &Budget, work: &Budget) -> Result<(), AggregateError> {
         let mut lengths = self.grouping.keys.iter().map(|column| key_values(row, *column).len());
         let combinations =
             lengths.try_fold(1, usize::checked_mul).filter(|count| *count <= MAX_GROUPS_PER_ROW);
@@ -131,36 +121,36 @@ impl Grouper {
         &mut self,
         key: &[Value],
         row: &Row,
-        memory: &mut Memory,
-        work: &mut Work,
+        memory: &Budget,
+        work: &Budget,
     ) -> Result<(), AggregateError> {
         let hash = self.hasher.hash_one(key) as u32;
         let has_key = |it: &GroupRef| it.hash == hash && *self.groups[it.position as usize].key == *key;
         let position = match self.positions.find(widen(hash), has_key) {
             Some(found) => found.position as usize,
             None => {
-                work.charge(ALLOCATION_WORK);
+                work.spend(ALLOCATION_WORK);
                 self.add_group(key, hash, memory)?
             }
         };
-        work.charge(LOOKUP_WORK + key.len());
+        work.spend(LOOKUP_WORK + key.len());
         let accumulators = &mut self.groups[position].accumulators;
         for (reducer, accumulator) in self.grouping.reducers.iter().zip(accumulators) {
             reducer.add(accumulator, row, memory, &mut self.rng)?;
             let is_distinct = matches!(accumulator, Accumulator::Distinct(_));
-            work.charge(1 + reducer.width() + if is_distinct { 4 * ALLOCATION_WORK } else { 0 });
+            work.spend(1 + reducer.width() + if is_distinct { 4 * ALLOCATION_WORK } else { 0 });
         }
         Ok(())
     }
 
-    fn add_group(&mut self, key: &[Value], hash: u32, memory: &mut Memory) -> Result<usize, AggregateError> {
+    fn add_group(&mut self, key: &[Value], hash: u32, memory: &Budget) -> Result<usize, AggregateError> {
         let position = self.groups.len();
         if position >= self.max_groups {
             return Err(AggregateError::TooManyGroups);
         }
         let key_bytes: usize = key.iter().map(Value::size_bytes).sum();
         let state_bytes = self.grouping.reducers.len() * (size_of::<Accumulator>() + size_of::<Sorter>());
-        memory.reserve(2 * size_of::<Group>() + key_bytes + state_bytes)?;
+        memory.allocate(2 * size_of::<Group>() + key_bytes + state_bytes)?;
         let accumulators = self.grouping.reducers.iter().map(Reducer::start).collect();
         let entry = GroupRef { hash, position: position as u32 };
         self.positions.insert_unique(widen(hash), entry, |entry| widen(entry.hash));
@@ -169,9 +159,9 @@ impl Grouper {
     }
 
     /// Frees the values that the last [`Grouper::pop`] moved to `garbage`.
-    pub(super) fn free_garbage(&mut self, work: &mut Work) -> Progress {
+    pub(super) fn free_garbage(&mut self, work: &Budget) -> Progress {
         while let Some(values) = self.garbage.last_mut() {
-            work.charge(ALLOCATION_WORK);
+            work.spend(ALLOCATION_WORK);
             if values.next().is_none() {
                 self.garbage.pop();
             } else if work.is_exhausted() {
@@ -182,9 +172,9 @@ impl Grouper {
     }
 
     /// Returns the next group as a row: its keys and then the results of its reducers.
-    pub(super) fn pop(&mut self, work: &mut Work) -> Option<Row> {
+    pub(super) fn pop(&mut self, work: &Budget) -> Option<Row> {
         let group = self.groups.pop_front()?;
-        work.charge(ALLOCATION_WORK);
+        work.spend(ALLOCATION_WORK);
         let results = self.grouping.reducers.iter().zip(group.accumulators);
         let results = results.map(|(reducer, accumulator)| reducer.finish(accumulator, &mut self.garbage));
         Some(group.key.into_iter().chain(results).map(Some).collect())

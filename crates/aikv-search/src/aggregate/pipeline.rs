@@ -9,7 +9,8 @@ use super::plan::{BoundExpr, Operation};
 use super::sort::{Sorter, Window};
 use super::value::{cell, set_cell};
 use super::{AggregateError, Plan, Row, Value, row_bytes};
-use crate::work::{Progress, Work};
+use crate::work::Progress;
+use aikv_sys::budget::{Budget, Exceeded};
 
 /// The work of moving one row through one stage.
 const STAGE_WORK: usize = 4;
@@ -38,7 +39,7 @@ pub trait RowSource {
 
     /// Replaces `row` with the next input row, and may reuse its allocation. Returns false if the document
     /// for the next row no longer exists.
-    fn next_row(&mut self, row: &mut Row, work: &mut Work) -> bool;
+    fn next_row(&mut self, row: &mut Row, work: &Budget) -> bool;
 }
 
 impl RowSource for std::vec::IntoIter<Row> {
@@ -46,7 +47,7 @@ impl RowSource for std::vec::IntoIter<Row> {
         self.len()
     }
 
-    fn next_row(&mut self, row: &mut Row, _work: &mut Work) -> bool {
+    fn next_row(&mut self, row: &mut Row, _work: &Budget) -> bool {
         self.next().map(|next| *row = next).is_some()
     }
 }
@@ -56,26 +57,16 @@ impl RowSource for std::vec::IntoIter<Row> {
 pub enum Output {
     /// The next row of the result.
     Row(Row),
-    /// The `Work` allowance ran out. Call `poll` again.
+    /// The budget of the time slice ran out. Call `poll` again.
     Pending,
     /// All rows have been returned.
     Done,
 }
 
-/// Tracks the memory of the values that the stages retain. A shared value is counted once for each use, just
-/// as a reply repeats the value for each use. The memory limit therefore also bounds the size of the results.
-pub(super) struct Memory {
-    available_bytes: usize,
-}
-
-impl Memory {
-    pub(super) fn reserve(&mut self, bytes: usize) -> Result<(), AggregateError> {
-        self.available_bytes = self.available_bytes.checked_sub(bytes).ok_or(AggregateError::OutOfMemory)?;
-        Ok(())
-    }
-
-    pub(super) fn release(&mut self, bytes: usize) {
-        self.available_bytes += bytes;
+/// A pipeline never charges work, so only its memory can be exceeded.
+impl From<Exceeded> for AggregateError {
+    fn from(_: Exceeded) -> AggregateError {
+        AggregateError::OutOfMemory
     }
 }
 
@@ -93,7 +84,10 @@ pub struct Pipeline {
     stages: Vec<Stage>,
     /// The stage that is being emptied, or `None` while the source is read.
     draining: Option<usize>,
-    memory: Memory,
+    /// Tracks the memory of the values that the stages retain. A shared value is counted once for each use,
+    /// just as a reply repeats the value for each use. The memory limit therefore also bounds the size of the
+    /// results.
+    memory: Budget,
     max_rows: usize,
     output_rows: usize,
 }
@@ -117,7 +111,7 @@ impl Pipeline {
                 Operation::Limit(window) => Stage::Limit { window, input_rows: 0 },
             });
         }
-        let memory = Memory { available_bytes: limits.max_memory_bytes };
+        let memory = Budget::with_quota(usize::MAX, limits.max_memory_bytes);
         Ok(Pipeline { stages, draining: None, memory, max_rows: limits.max_rows, output_rows: 0 })
     }
 
@@ -138,10 +132,10 @@ impl Pipeline {
     ///
     /// # Errors
     /// Fails if an expression fails or a limit is exceeded. The pipeline must not be used after that.
-    pub fn poll(&mut self, source: &mut impl RowSource, work: &mut Work) -> Result<Output, AggregateError> {
+    pub fn poll(&mut self, source: &mut impl RowSource, work: &Budget) -> Result<Output, AggregateError> {
         let mut row = Row::new();
         while !work.is_exhausted() {
-            work.charge(STAGE_WORK);
+            work.spend(STAGE_WORK);
             let has_row = match self.draining {
                 None => self.read(source, &mut row, work),
                 Some(position) if position < self.stages.len() => {
@@ -159,7 +153,7 @@ impl Pipeline {
         Ok(Output::Pending)
     }
 
-    fn read(&mut self, source: &mut impl RowSource, row: &mut Row, work: &mut Work) -> bool {
+    fn read(&mut self, source: &mut impl RowSource, row: &mut Row, work: &Budget) -> bool {
         // If no stage before a LIMIT can drop or reorder rows, the rows after the LIMIT's window only have to
         // be counted, not read.
         let first = self.stages.iter_mut().find(|stage| !matches!(stage, Stage::Apply { .. }));
@@ -174,11 +168,11 @@ impl Pipeline {
         false
     }
 
-    fn drain(&mut self, position: usize, work: &mut Work) -> Option<Row> {
+    fn drain(&mut self, position: usize, work: &Budget) -> Option<Row> {
         let row = match &mut self.stages[position] {
             Stage::Sort(sorter) => {
                 if sorter.settle() {
-                    work.charge(SORT_WORK);
+                    work.spend(SORT_WORK);
                     return None;
                 }
                 sorter.pop()
@@ -199,21 +193,16 @@ impl Pipeline {
 
     /// Returns true if the row passes the last stage.
     #[inline]
-    fn process(
-        &mut self,
-        first_stage: usize,
-        row: &mut Row,
-        work: &mut Work,
-    ) -> Result<bool, AggregateError> {
+    fn process(&mut self, first_stage: usize, row: &mut Row, work: &Budget) -> Result<bool, AggregateError> {
         let mut bytes = row_bytes(row);
-        work.charge(bytes / BYTES_PER_WORK_UNIT);
+        work.spend(bytes / BYTES_PER_WORK_UNIT);
         for stage in &mut self.stages[first_stage..] {
-            work.charge(STAGE_WORK);
+            work.spend(STAGE_WORK);
             match stage {
                 Stage::Apply { expr, column } => {
                     let value = evaluate(expr, row, work)?;
                     bytes += value.size_bytes();
-                    if bytes > self.memory.available_bytes {
+                    if bytes > self.memory.quota_bytes() {
                         return Err(AggregateError::OutOfMemory);
                     }
                     set_cell(row, *column, Some(value));
@@ -229,10 +218,10 @@ impl Pipeline {
                         return Ok(false);
                     }
                 }
-                Stage::Group(grouper) => return grouper.push(row, &mut self.memory, work).map(|()| false),
+                Stage::Group(grouper) => return grouper.push(row, &self.memory, work).map(|()| false),
                 Stage::Sort(sorter) => {
-                    work.charge(SORT_WORK);
-                    return sorter.push(std::mem::take(row), &mut self.memory).map(|()| false);
+                    work.spend(SORT_WORK);
+                    return sorter.push(std::mem::take(row), &self.memory).map(|()| false);
                 }
             }
         }
@@ -240,6 +229,6 @@ impl Pipeline {
     }
 }
 
-fn evaluate(bound: &BoundExpr, row: &[Option<Value>], work: &mut Work) -> Result<Value, AggregateError> {
+fn evaluate(bound: &BoundExpr, row: &[Option<Value>], work: &Budget) -> Result<Value, AggregateError> {
     Ok(bound.expr.evaluate(&|position| cell(row, bound.columns[position]).cloned(), work)?)
 }

@@ -1,12 +1,12 @@
 //! The reducers of GROUPBY: their arguments, and their state for one group.
 
-use super::pipeline::Memory;
 use super::sort::{SortKey, Sorter, Window};
 use super::steps::property_name;
 use super::value::cell;
 use super::{AggregateError, MapEntry, Row, Value};
 use crate::args::ArgError::{self, Malformed};
 use crate::args::Arguments;
+use aikv_sys::budget::Budget;
 use aikv_sys::util::rng::Rng;
 use std::collections::{BTreeSet, btree_set};
 use std::sync::Arc;
@@ -229,7 +229,7 @@ impl Reducer<usize> {
         &self,
         accumulator: &mut Accumulator,
         row: &[Option<Value>],
-        memory: &mut Memory,
+        memory: &Budget,
         rng: &mut Rng,
     ) -> Result<(), AggregateError> {
         let value = self.inputs.first().and_then(|column| cell(row, *column));
@@ -243,12 +243,12 @@ impl Reducer<usize> {
             Accumulator::Count(count) => *count += 1,
             Accumulator::Moments(moments) => numbers.for_each(|number| moments.add(number)),
             Accumulator::Numbers(all) => {
-                memory.reserve(items.len() * size_of::<f64>())?;
+                memory.allocate(items.len() * size_of::<f64>())?;
                 all.extend(numbers);
             }
             Accumulator::Distinct(set) => {
                 for item in items.iter().filter(|item| set.insert((*item).clone())) {
-                    memory.reserve(item.size_bytes())?;
+                    memory.allocate(item.size_bytes())?;
                 }
             }
             Accumulator::Rows(sorter) => {
@@ -265,7 +265,7 @@ impl Reducer<usize> {
                 } else {
                     return Ok(());
                 }
-                memory.reserve(value.size_bytes())?;
+                memory.allocate(value.size_bytes())?;
             }
         }
         Ok(())

@@ -1,13 +1,13 @@
 //! Sorts rows and keeps only the best ones, meaning those that sort first. The rows are in a heap, so the
 //! caller can pause after adding or removing any row.
 
-use super::pipeline::Memory;
 use super::steps::parse_list;
 use super::value::cell;
 use super::{AggregateError, Row, Value, row_bytes};
 use crate::args::{ArgError, Arguments};
 use crate::exec::Direction;
 use crate::query::lossy;
+use aikv_sys::budget::Budget;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
@@ -134,7 +134,7 @@ impl Sorter {
         self.input_rows
     }
 
-    pub(super) fn push(&mut self, row: Row, memory: &mut Memory) -> Result<(), AggregateError> {
+    pub(super) fn push(&mut self, row: Row, memory: &Budget) -> Result<(), AggregateError> {
         self.input_rows += 1;
         if self.heap.len() >= self.window.end() {
             if self.heap.peek().is_none_or(|worst| compare_rows(&self.keys, &row, &worst.row).is_ge()) {
@@ -142,7 +142,7 @@ impl Sorter {
             }
             memory.release(self.heap.pop().map_or(0, |worst| size_of::<Entry>() + row_bytes(&worst.row)));
         }
-        memory.reserve(size_of::<Entry>() + row_bytes(&row))?;
+        memory.allocate(size_of::<Entry>() + row_bytes(&row))?;
         self.heap.push(Entry { keys: self.keys.clone(), sequence: self.input_rows, row });
         Ok(())
     }

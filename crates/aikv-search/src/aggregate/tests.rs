@@ -5,7 +5,7 @@ use super::*;
 use crate::args::Arguments;
 use crate::query::{Dialect, NodeKind, Params, ParseOptions, lossy};
 use crate::schema::{Field, FieldKind, Schema};
-use crate::work::Work;
+use aikv_sys::budget::Budget;
 use aikv_sys::util::rng::{Rng, test_seed};
 
 const LIMITS: Limits = Limits { max_rows: 1000, max_groups: 100, max_memory_bytes: 1 << 20, seed: 1 };
@@ -61,7 +61,7 @@ fn run_rows(plan: &Plan, rows: Vec<Row>) -> Result<String, AggregateError> {
     let (mut pipeline, mut source, mut text) =
         (Pipeline::new(plan, &LIMITS)?, rows.into_iter(), String::new());
     loop {
-        match pipeline.poll(&mut source, &mut Work::new(1))? {
+        match pipeline.poll(&mut source, &Budget::with_steps(1))? {
             Output::Row(row) => {
                 text.push(';');
                 text.extend(

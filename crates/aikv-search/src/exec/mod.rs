@@ -23,11 +23,12 @@ pub use rank::{SortKey, compare_sort_keys};
 pub use request::{Direction, ExecError, KeyFilter, Limits, Order, Request, Scorer};
 pub use score::Explanation;
 
+use aikv_sys::budget::Budget;
 use std::cell::OnceCell;
 
 use roaring::RoaringBitmap;
 
-use self::context::{Budget, Context, Filter, Needs, Step};
+use self::context::{Context, Filter, Needs, Step};
 use self::node::Kind;
 use self::plan::Plan;
 use self::rank::{Criterion, Ranked, Ranking};
@@ -37,7 +38,7 @@ use crate::index::documents::{Expiry, Snapshot};
 use crate::index::text::display_term;
 use crate::index::{DocId, Index};
 use crate::query::{Node, NodeKind, Query};
-use crate::work::{Progress, Work};
+use crate::work::Progress;
 
 /// A matching document that was selected for the result.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -66,6 +67,8 @@ pub struct Execution {
     snapshot: Snapshot,
     needs: Needs,
     budget: Budget,
+    /// The number of terms and tags that patterns may still expand to.
+    expansions_left: usize,
     epoch: u64,
     state: State,
     /// The finished first pass, whose hits `finish` merges into the result. Set only in the catch-up pass of
@@ -115,14 +118,12 @@ impl Execution {
             ranked: Ranked::default(),
             request,
         };
-        Ok(Execution {
-            snapshot,
-            needs,
-            budget: Budget::new(state.request.limits),
-            epoch: index.epoch(),
-            state,
-            earlier: None,
-        })
+        let limits = state.request.limits;
+        // The memory limit is capped, because each `Occurrence` refers to its positions with a 32-bit offset.
+        let budget =
+            Budget::with_quota(limits.max_pause_work, limits.max_memory_bytes.min(i32::MAX as usize));
+        let expansions_left = limits.max_expansions;
+        Ok(Execution { snapshot, needs, budget, expansions_left, epoch: index.epoch(), state, earlier: None })
     }
 
     /// Advances the expiry cutoff. A document that expires at or before the cutoff cannot be a hit.
@@ -138,13 +139,15 @@ impl Execution {
         &mut self,
         index: &Index,
         source: &dyn DocumentSource,
-        work: &mut Work,
+        work: &Budget,
     ) -> Result<Progress, ExecError> {
         if index.epoch() != self.epoch {
             return Err(ExecError::IndexCleared);
         }
-        let (snapshot, budget) = (&self.snapshot, &mut self.budget);
-        let mut cx = Context { index, source, snapshot, needs: self.needs, budget, work };
+        let (snapshot, budget, expansions_left) = (&self.snapshot, &self.budget, &mut self.expansions_left);
+        let (needs, max_pause_work) = (self.needs, self.state.request.limits.max_pause_work);
+        let mut cx =
+            Context { index, source, snapshot, needs, budget, work, max_pause_work, expansions_left };
         while !matches!(self.state.phase, Phase::Done) {
             if self.state.run_phase(&mut cx)? == Progress::Pending {
                 return Ok(Progress::Pending);
@@ -184,7 +187,7 @@ impl Execution {
             candidates &= in_keys;
         }
         self.state.candidates = Some(candidates);
-        match self.step(index, source, &mut Work::new(self.state.request.limits.max_pause_work as u64))? {
+        match self.step(index, source, &Budget::with_steps(self.state.request.limits.max_pause_work))? {
             Progress::Done => Ok(()),
             Progress::Pending => Err(ExecError::TooMuchWork),
         }
@@ -237,7 +240,7 @@ impl State {
             }
             Phase::Match => self.plan.root.run(cx, self.candidates.as_ref().unwrap_or(&cx.snapshot.live))?,
             Phase::FilterKeys(filter, passed) => filter.run(&self.matches, passed, cx.work, |id, work| {
-                work.charge(4);
+                work.spend(4);
                 self.request.key_filter.as_ref().is_none_or(|accepts| accepts(cx.index.key(DocId(id))))
             }),
             Phase::Neighbors => match &mut self.plan.knn {
@@ -330,7 +333,7 @@ fn remove_expired(
         if cx.work.is_exhausted() {
             return Progress::Pending;
         }
-        cx.work.charge(4);
+        cx.work.spend(4);
         candidates.get_or_insert_with(|| RoaringBitmap::clone(&cx.snapshot.live)).remove(expiry.id.0);
         *last = Some(expiry);
     }
@@ -393,10 +396,10 @@ impl Results {
     }
 
     /// Explains the score of a hit. The explanation is empty if the request needed no scores.
-    pub fn explain(&self, index: &Index, id: DocId, work: &mut Work) -> Explanation {
+    pub fn explain(&self, index: &Index, id: DocId, work: &Budget) -> Explanation {
         const WORK_PER_CLAUSE: usize = 100;
         let pass = self.pass_of(id);
-        work.charge(pass.plan.root.size() * WORK_PER_CLAUSE);
+        work.spend(pass.plan.root.size() * WORK_PER_CLAUSE);
         if self.needs.scores {
             pass.scoring.explain(index, &pass.plan.root, id)
         } else {

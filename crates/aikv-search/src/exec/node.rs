@@ -6,6 +6,7 @@
 
 use roaring::RoaringBitmap;
 
+use super::ExecError;
 use super::context::{Context, Filter, Step};
 use super::proximity::Proximity;
 use super::terms::TermsLeaf;
@@ -106,7 +107,7 @@ impl Node {
             }
         };
         if progress == Progress::Done {
-            cx.work.charge(10 + out.serialized_size() / 32);
+            cx.work.spend(10 + out.serialized_size() / 32);
             cx.budget.allocate(out.serialized_size())?;
         }
         Ok(progress)
@@ -175,9 +176,9 @@ impl Intersection {
                 list.sort_unstable();
                 cost += 4 + list.len() * self.children.len();
             }
-            work.charge(cost);
-            if let Err(error) = cx.budget.check_pause(cost) {
-                status = Err(error);
+            work.spend(cost);
+            if cost > cx.max_pause_work {
+                status = Err(ExecError::TooMuchWork);
             }
             status.is_ok() && proximity.holds(&lists)
         });

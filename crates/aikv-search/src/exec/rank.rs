@@ -13,7 +13,7 @@ use super::{Direction, ExecError, Hit, Order};
 use crate::document::{Attribute, Value};
 use crate::index::{ColumnValue, DocId, Index, record};
 use crate::schema::{FieldId, FieldKind};
-use crate::work::{Progress, Work};
+use crate::work::{Progress, QUANTUM};
 
 /// The work of opening a key and reading one field.
 const LOAD_WORK: usize = 50;
@@ -229,7 +229,7 @@ impl Ranking {
                 self.unseen = Some(unseen);
                 return Ok(Progress::Pending);
             }
-            let allowance = cx.work.remaining().min(Work::QUANTUM) as usize;
+            let allowance = cx.work.steps_left().min(QUANTUM);
             let len = (allowance / (1 + per_match)).clamp(1, MAX_BATCH_LEN);
             batch.clear();
             // Start with the IDs that win ties: the highest IDs for a descending sort by field or distance,
@@ -243,7 +243,7 @@ impl Ranking {
                 batch.extend(matches.range(unseen).next_many(&mut ids[..len]).iter().copied().map(DocId));
             }
             let Some(last) = self.rank_batch(cx, plan, scoring, &batch)? else { break };
-            cx.work.charge(per_batch + batch.len() * (1 + per_match));
+            cx.work.spend(per_batch + batch.len() * (1 + per_match));
             self.unseen = match self.criterion {
                 Criterion::Id if !cx.needs.scores && self.ranked.hits.len() == self.capacity => None,
                 _ if self.is_backward() => last.0.checked_sub(1).map(|end| 0..=end),
@@ -251,7 +251,7 @@ impl Ranking {
             };
         }
         while !cx.work.is_exhausted() && self.pop() {
-            cx.work.charge(HEAP_WORK);
+            cx.work.spend(HEAP_WORK);
         }
         Ok(if self.heap.is_empty() { Progress::Done } else { Progress::Pending })
     }
@@ -322,7 +322,7 @@ impl Ranking {
     fn append(&mut self, cx: &mut Context<'_>, hits: impl Iterator<Item = Hit>) -> Result<(), ExecError> {
         let len = self.ranked.hits.len();
         self.ranked.hits.extend(hits.take(self.capacity - len));
-        cx.budget.allocate((self.ranked.hits.len() - len) * size_of::<Hit>())
+        Ok(cx.budget.allocate((self.ranked.hits.len() - len) * size_of::<Hit>())?)
     }
 
     #[inline]
@@ -340,7 +340,7 @@ impl Ranking {
         }
         let candidate =
             Candidate { key: key.map(SortKey::new), hit, comparison: self.criterion.comparison() };
-        cx.work.charge(HEAP_WORK);
+        cx.work.spend(HEAP_WORK);
         cx.budget.allocate(candidate.memory_bytes())?;
         self.heap.push(candidate);
         Ok(())
@@ -366,7 +366,7 @@ impl Ranking {
 }
 
 fn load_sort_key(cx: &mut Context<'_>, id: DocId, field_id: FieldId) -> Option<SortKey> {
-    cx.work.charge(LOAD_WORK);
+    cx.work.spend(LOAD_WORK);
     let field = cx.index.schema().field(field_id);
     let document = cx.source.document(cx.index.key(id))?;
     let values = document.values(Attribute::Field(field_id), &field.path);

@@ -64,7 +64,7 @@ pub struct Limits {
     /// The limit for the matches, positions and hits that the query retains.
     pub max_memory_bytes: usize,
     /// The limit for work that cannot be interrupted: planning, comparing the word positions of one document,
-    /// and catching up with writes. The unit is that of [`Work`](crate::work::Work).
+    /// and catching up with writes. The unit is the step of a [`Budget`](aikv_sys::budget::Budget).
     pub max_pause_work: usize,
 }
 

@@ -4,6 +4,7 @@
 //! that match that child, so the union does not have to visit every child for every document. To explain a
 //! score, the same code scores a batch of one document and records each step.
 
+use aikv_sys::budget::Budget;
 use roaring::RoaringBitmap;
 
 use super::node::{Kind, Node};
@@ -13,7 +14,6 @@ use super::values::TagsLeaf;
 use super::{Request, Scorer};
 use crate::index::text::display_term;
 use crate::index::{DocId, Index};
-use crate::work::Work;
 
 /// Redis stores this constant in single precision, and the rounding affects the last digits of a score.
 const K1: f32 = 1.2;
@@ -86,7 +86,7 @@ impl Scoring {
     pub(super) fn explain(&self, index: &Index, root: &Node, id: DocId) -> Explanation {
         let mut evaluation = Evaluation { trace: Some(Vec::new()), ..self.evaluation(index, root) };
         let words = evaluation.clause_scores(&[id])[0];
-        evaluation.total(id, words, None, &mut Work::unlimited());
+        evaluation.total(id, words, None, &Budget::unlimited());
         evaluation.trace.and_then(|mut trace| trace.pop()).unwrap_or_default()
     }
 }
@@ -189,7 +189,7 @@ impl Evaluation<'_> {
     /// score that cannot exceed `threshold` may be returned without its word distance penalty. The returned
     /// value is then still at most `threshold`.
     #[inline]
-    pub(super) fn total(&mut self, id: DocId, words: f64, threshold: Option<f64>, work: &mut Work) -> f64 {
+    pub(super) fn total(&mut self, id: DocId, words: f64, threshold: Option<f64>, work: &Budget) -> f64 {
         let document = self.index.document_score(id);
         match self.scoring.scorer {
             Scorer::TfIdf | Scorer::TfIdfDocNorm => self.total_tf_idf(id, words, threshold, work),
@@ -222,7 +222,7 @@ impl Evaluation<'_> {
         }
     }
 
-    fn total_tf_idf(&mut self, id: DocId, words: f64, threshold: Option<f64>, work: &mut Work) -> f64 {
+    fn total_tf_idf(&mut self, id: DocId, words: f64, threshold: Option<f64>, work: &Budget) -> f64 {
         let (document, norms) = (self.index.document_score(id), self.index.documents().norms(id));
         let (norm, norm_name) = match self.scoring.scorer {
             Scorer::TfIdf => (norms.max_frequency, "max frequency"),
@@ -259,16 +259,16 @@ impl Evaluation<'_> {
     /// Returns the word distance penalty by which the caller divides `score`. The division can only lower a
     /// score. If `score` is already at most `threshold`, this function therefore returns 1 without reading
     /// the word positions.
-    fn slop_above(&self, id: DocId, score: f64, threshold: Option<f64>, work: &mut Work) -> u64 {
+    fn slop_above(&self, id: DocId, score: f64, threshold: Option<f64>, work: &Budget) -> u64 {
         if threshold.is_some_and(|threshold| (0.0..=threshold).contains(&score)) {
             return 1;
         }
-        work.charge(self.root.size() * CLAUSE_WORK);
+        work.spend(self.root.size() * CLAUSE_WORK);
         self.slop(self.root, id, work)
     }
 
     /// Returns the penalty for the distance between the top-level clauses.
-    fn slop(&self, root: &Node, id: DocId, work: &mut Work) -> u64 {
+    fn slop(&self, root: &Node, id: DocId, work: &Budget) -> u64 {
         let positions = |node: &Node| {
             let mut list = Vec::new();
             node.positions(id, &mut list);
@@ -294,7 +294,7 @@ impl Evaluation<'_> {
             }
             _ => return 1,
         };
-        work.charge(lists.iter().map(Vec::len).sum());
+        work.spend(lists.iter().map(Vec::len).sum());
         if lists.len() > 1 { distance_penalty(&lists) } else { 1 }
     }
 

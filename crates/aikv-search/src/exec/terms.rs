@@ -19,6 +19,8 @@ use crate::work::Progress;
 const WINDOW_IDS: usize = 2_048;
 /// The work of finding a block of postings and reading its IDs.
 const BLOCK_WORK: usize = 80;
+/// The work of collecting and sorting one word position.
+const POSITION_WORK: usize = 4;
 /// Selects how a posting list is intersected with a set of IDs. If the set has more than this many IDs per
 /// entry of the list, looking up each entry is faster than merging.
 const MERGED_IDS_PER_ENTRY: u64 = 4;
@@ -147,7 +149,7 @@ impl TermsLeaf {
             {
                 return Ok(Progress::Pending);
             }
-            cx.work.charge(LOOKUP_WORK);
+            cx.work.spend(LOOKUP_WORK);
             self.cursor = None;
             self.finished_terms += 1;
         }
@@ -158,7 +160,7 @@ impl TermsLeaf {
             window.sort_by_key(|occurrence| occurrence.id);
             let appended = out.append(window.chunk_by(|a, b| a.id == b.id).map(|same| same[0].id));
             debug_assert!(appended.is_ok(), "the windows are in ascending order");
-            cx.work.charge(window.len());
+            cx.work.spend(window.len());
             self.sorted_windows += 1;
         }
         Ok(Progress::Done)
@@ -175,16 +177,16 @@ impl TermsLeaf {
                 *from = word.to_vec();
                 return Ok(Progress::Pending);
             }
-            cx.work.charge(2 + word.len() / 4);
+            cx.work.spend(2 + word.len() / 4);
             match matcher.check(word) {
                 FuzzyMatch::Yes => {
-                    cx.budget.add_expansion()?;
+                    cx.add_expansion()?;
                     cx.budget.allocate(size_of::<Term>() + word.len())?;
                     self.terms.push(Term::new(SmallBytes::new(word), *fields));
                 }
                 FuzzyMatch::No => {}
                 FuzzyMatch::NoneBefore { prefix_len, next } => {
-                    cx.work.charge(LOOKUP_WORK);
+                    cx.work.spend(LOOKUP_WORK);
                     from.clear();
                     from.extend_from_slice(&word[..prefix_len]);
                     match next {
@@ -230,7 +232,7 @@ impl TermsLeaf {
             let block = postings.block_at(from);
             let Some(last_id) = selection.read_block(block, from, &mut entries) else { break };
             cursor.next_id = last_id + 1;
-            cx.work.charge(BLOCK_WORK + 2 * entries.len());
+            cx.work.spend(BLOCK_WORK + 2 * entries.len());
             if let Some(count) = &mut cursor.counted {
                 *count += entries.len() as u64;
                 entries.retain(|entry| within.contains(entry.id));
@@ -240,13 +242,13 @@ impl TermsLeaf {
                 cursor.max_body_bytes = sizes.fold(cursor.max_body_bytes, usize::max);
             }
             let bytes = self.add_entries(&entries, cx.needs, out);
-            cx.work.charge(bytes / 64);
+            cx.work.spend(bytes / 64);
             cx.budget.allocate(bytes)?;
         }
         if let Some(count) = cursor.counted {
             self.terms[self.finished_terms].idf = Idf::new(documents, count);
         }
-        cx.budget.add_positions(cursor.max_body_bytes)?;
+        cx.budget.charge(cursor.max_body_bytes * POSITION_WORK)?;
         Ok(Progress::Done)
     }
 

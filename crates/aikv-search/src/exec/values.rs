@@ -75,7 +75,7 @@ impl TagsLeaf {
     ) -> Step {
         let Some(tags) = cx.index.field(self.field).tags() else { return Ok(Progress::Done) };
         let mut add = |cx: &mut Context<'_>, tag: &Tag, ids: &IdSet| -> Result<(), ExecError> {
-            cx.work.charge(ids.add_to(out, within));
+            cx.work.spend(ids.add_to(out, within));
             if cx.needs.scores {
                 let is_exact = cx.index.has_exact_counts(cx.snapshot);
                 let count = if is_exact { ids.len() } else { ids.intersection_len(&cx.snapshot.live) };
@@ -101,15 +101,15 @@ impl TagsLeaf {
                             *from = tag.to_vec();
                             return Ok(Progress::Pending);
                         }
-                        cx.work.charge(4 + tag.len() / 4);
+                        cx.work.spend(4 + tag.len() / 4);
                         if matcher.check(tag) == FuzzyMatch::Yes {
-                            cx.budget.add_expansion()?;
+                            cx.add_expansion()?;
                             add(cx, tag, ids)?;
                         }
                     }
                 }
             }
-            cx.work.charge(LOOKUP_WORK);
+            cx.work.spend(LOOKUP_WORK);
             self.pending.pop();
         }
         Ok(Progress::Done)
@@ -203,7 +203,7 @@ impl RangeLeaf {
                     return Progress::Pending;
                 }
                 let work = test.work() + if test.accepts(*key) { ids.add_to(out, within) } else { 0 };
-                cx.work.charge(work);
+                cx.work.spend(work);
                 self.tree_work += work;
             }
             self.ranges.pop();
@@ -211,7 +211,7 @@ impl RangeLeaf {
         let Some(scan) = &mut self.column_scan else { return Progress::Done };
         scan.run(within, out, cx.work, |id, work| {
             let values = keys.values(DocId(id));
-            work.charge(test.work() * values.len().max(1));
+            work.spend(test.work() * values.len().max(1));
             values.iter().any(|key| test.accepts(*key))
         })
     }
@@ -244,13 +244,13 @@ impl ShapeLeaf {
             }
             let near: RoaringBitmap =
                 shapes.near(&self.shape).take(MAX_TREE_CANDIDATES).map(|id| id.0).collect();
-            cx.work.charge(LOOKUP_WORK + 4 * near.len() as usize);
+            cx.work.spend(LOOKUP_WORK + 4 * near.len() as usize);
             if near.len() < MAX_TREE_CANDIDATES as u64 { near & within } else { within.clone() }
         });
         let progress = self.filter.run(candidates, out, cx.work, |id, work| {
             let relates = |shape: &Shape| shape.relates(self.relation, &self.shape);
             let (holds, cost) = shapes.get(DocId(id)).map_or((false, 1), relates);
-            work.charge(cost);
+            work.spend(cost);
             holds
         });
         if progress == Progress::Done {

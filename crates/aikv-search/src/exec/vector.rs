@@ -78,16 +78,16 @@ impl VectorLeaf {
                 Search::new(vectors.index(), &self.query, SearchOptions { limit, radius, strategy })
             });
             let mut source = Candidates { index: cx.index, keys: cx.source, leaf: self, vectors, within };
-            let granted = (cx.work.remaining().min(1 << 30) as usize / WORK_PER_COMPARISON).max(1);
+            let granted = (cx.work.steps_left().min(1 << 30) / WORK_PER_COMPARISON).max(1);
             let mut remaining = granted;
             let is_done = search.step(vectors.index(), &mut source, &mut remaining);
-            cx.work.charge((granted - remaining) * WORK_PER_COMPARISON);
+            cx.work.spend((granted - remaining) * WORK_PER_COMPARISON);
             if !is_done {
                 self.search = Some(search);
                 continue;
             }
             let neighbors = search.into_neighbors();
-            cx.work.charge(4 * neighbors.len());
+            cx.work.spend(4 * neighbors.len());
             cx.budget.allocate(4 * size_of_val(&neighbors[..]))?;
             self.collect(cx.index, &neighbors, within, wanted);
             if self.distances.len() == wanted || neighbors.len() < limit {
@@ -104,7 +104,7 @@ impl VectorLeaf {
         // List the nodes of `within` and scan them only if `within` excludes more than a tenth of the
         // documents. Otherwise a graph search is faster, even in a small graph.
         if within.len() <= max_listed && within.len() < cx.snapshot.live.len() * 9 / 10 {
-            cx.work.charge(within.len() as usize);
+            cx.work.spend(within.len() as usize);
             return Strategy::Among(within.iter().flat_map(|id| vectors.nodes(DocId(id))).copied().collect());
         }
         Strategy::Graph { ef: self.ef }

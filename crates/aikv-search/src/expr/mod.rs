@@ -11,7 +11,7 @@ mod tests;
 mod time;
 
 use crate::aggregate::Value;
-use crate::work::Work;
+use aikv_sys::budget::Budget;
 use eval::Evaluation;
 use functions::Function;
 
@@ -43,16 +43,16 @@ impl Expr {
 
     /// # Errors
     /// Fails if a property has no value, if an operand has the wrong type or if a string grows too large.
-    pub(crate) fn evaluate(&self, lookup: Lookup<'_>, work: &mut Work) -> Result<Value, ExprError> {
+    pub(crate) fn evaluate(&self, lookup: Lookup<'_>, work: &Budget) -> Result<Value, ExprError> {
         let mut evaluation = Evaluation::new(&self.properties, lookup);
         let result = evaluation.evaluate(&self.root);
-        work.charge(evaluation.work());
+        work.spend(evaluation.work());
         result
     }
 
     /// Returns true if the expression has a value and that value is true.
     pub fn matches(&self, lookup: Lookup<'_>) -> bool {
-        self.evaluate(lookup, &mut Work::unlimited()).is_ok_and(|value| value.is_true())
+        self.evaluate(lookup, &Budget::unlimited()).is_ok_and(|value| value.is_true())
     }
 }
 

@@ -10,7 +10,7 @@ fn evaluate(text: &str) -> Result<Value, ExprError> {
         "n" => Some(Value::Number(1.5)),
         _ => None,
     };
-    expr.evaluate(&lookup, &mut Work::unlimited())
+    expr.evaluate(&lookup, &Budget::unlimited())
 }
 
 #[track_caller]

@@ -13,6 +13,7 @@ use crate::index::Index;
 use crate::query::Query;
 use crate::schema::{Field, FieldId, FieldKind, IndexFlags, Language, Schema};
 use crate::text_clauses::text_clauses;
+use aikv_sys::budget::{Budget, Exceeded};
 use matcher::FieldMatcher;
 use std::collections::btree_map::{BTreeMap, Entry};
 
@@ -150,19 +151,9 @@ fn parse_summary(args: &mut Arguments<'_>) -> Option<Scoped<Summary>> {
     }
 }
 
-/// The work that a [`Highlighter`] may still do, and the bytes that it may still add to the output. Both need
-/// a limit, because they can grow with the size of the request multiplied by the size of the documents.
-#[derive(Clone, Copy, Debug)]
-pub struct Allowance {
-    pub work: usize,
-    pub bytes: usize,
-}
-
-impl Allowance {
-    fn charge(&mut self, work: usize, bytes: usize) -> Result<(), MarkupError> {
-        self.work = self.work.checked_sub(work).ok_or(MarkupError::TooExpensive)?;
-        self.bytes = self.bytes.checked_sub(bytes).ok_or(MarkupError::TooExpensive)?;
-        Ok(())
+impl From<Exceeded> for MarkupError {
+    fn from(_: Exceeded) -> MarkupError {
+        MarkupError::TooExpensive
     }
 }
 
@@ -185,16 +176,17 @@ impl Highlighter {
     /// Rewrites the value of a returned field if that field is a TEXT field that the markup covers.
     ///
     /// # Errors
-    /// Fails if the allowance is used up.
+    /// Fails if the work or the added bytes exceed `budget`. Both need a limit, because they can grow with
+    /// the size of the request multiplied by the size of the documents.
     pub fn apply(
         &mut self,
         index: &Index,
         name: &[u8],
         text: &mut Vec<u8>,
-        allowance: &mut Allowance,
+        budget: &Budget,
     ) -> Result<(), MarkupError> {
         let fields = &index.schema().fields;
-        allowance.charge(fields.len() + self.markup.size(), 0)?;
+        budget.charge(fields.len() + self.markup.size())?;
         let found = fields.iter().enumerate().find_map(|(id, field)| match field.kind {
             FieldKind::Text(options) if has_name(field, name) => Some((FieldId(id), field, options)),
             _ => None,
@@ -210,20 +202,21 @@ impl Highlighter {
             Entry::Vacant(entry) => {
                 let mut clauses = text_clauses(&self.query, index.schema());
                 let words: usize = clauses.iter().map(|clause| clause.kind.words().len().max(1)).sum();
-                allowance.charge(words * CLAUSE_WORK, 0)?;
+                budget.charge(words * CLAUSE_WORK)?;
                 clauses.retain(|it| !it.is_negated && it.fields.as_ref().is_none_or(|ids| ids.contains(&id)));
                 let kinds = clauses.iter().map(|clause| clause.kind);
                 entry.insert(FieldMatcher::new(index, options, self.language, kinds))
             }
         };
-        allowance.charge(matcher.work(text), 0)?;
+        budget.charge(matcher.work(text))?;
         let matches = matcher.find(index, text);
         let no_tags = Tags::default();
         let tags = tags.unwrap_or(&no_tags);
         let separator_bytes = summary.map_or(0, |summary| summary.separator.len());
         let bytes_per_match = tags.open.len() + tags.close.len() + separator_bytes;
         let added_bytes = matches.len().saturating_mul(bytes_per_match);
-        allowance.charge(added_bytes / BYTES_PER_WORK_UNIT, added_bytes)?;
+        budget.charge(added_bytes / BYTES_PER_WORK_UNIT)?;
+        budget.allocate(added_bytes)?;
         *text = match summary {
             Some(summary) => render::summarize(text, &matches, tags, summary),
             None => render::highlight(text, 0..text.len(), &matches, tags),

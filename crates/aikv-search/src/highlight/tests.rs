@@ -6,7 +6,6 @@ use crate::query::{Dialect, Params, ParseOptions, parse};
 use crate::schema::TextOptions;
 use aikv_sys::util::rng::{Rng, test_seed};
 
-const AMPLE: Allowance = Allowance { work: usize::MAX, bytes: usize::MAX };
 const LONG_TEXT: &str = "one two three four five six seven eight nine ten eleven twelve the running dogs, \
     thirteen fourteen fifteen sixteen seventeen eighteen nineteen twenty alpha beta gamma delta run epsilon \
     zeta eta   theta iota kappa lambda dog.";
@@ -20,7 +19,7 @@ fn parse_markup(options: &str) -> Result<Markup, ArgError> {
 }
 
 /// Applies `options` to `text` as the value of the field `t`.
-fn try_mark(query: &str, options: &str, text: &str, mut allowance: Allowance) -> Result<String, MarkupError> {
+fn try_mark(query: &str, options: &str, text: &str, budget: &Budget) -> Result<String, MarkupError> {
     let fields = [b"t", b"u"].map(|name| Field::new(name, FieldKind::Text(TextOptions::default()))).to_vec();
     let mut index = Index::new(Schema { fields, ..Schema::default() }, IndexSettings::default());
     index.add_synonyms(b"pets", &[b"cat", b"kitty"]);
@@ -31,17 +30,12 @@ fn try_mark(query: &str, options: &str, text: &str, mut allowance: Allowance) ->
     let markup = parse_markup(options).unwrap();
     markup.validate(index.schema())?;
     let mut text = text.as_bytes().to_vec();
-    Highlighter::new(markup, query, Some(Language::English)).apply(
-        &index,
-        b"t",
-        &mut text,
-        &mut allowance,
-    )?;
+    Highlighter::new(markup, query, Some(Language::English)).apply(&index, b"t", &mut text, budget)?;
     Ok(String::from_utf8(text).expect("characters are never split"))
 }
 
 fn mark(query: &str, options: &str, text: &str) -> String {
-    try_mark(query, options, text, AMPLE).unwrap()
+    try_mark(query, options, text, &Budget::unlimited()).unwrap()
 }
 
 #[test]
@@ -97,17 +91,16 @@ fn summary_prefers_fragments_with_more_distinct_words() {
 
 #[test]
 fn invalid_or_expensive_markup_is_rejected() {
-    let error = |options, allowance| try_mark("one", options, LONG_TEXT, allowance).unwrap_err();
+    let error = |options, budget| try_mark("one", options, LONG_TEXT, &budget).unwrap_err();
     assert_eq!(parse_markup("HIGHLIGHT FIELDS 2 t").unwrap_err().to_string(), "Bad arguments for HIGHLIGHT");
     assert_eq!(parse_markup("HIGHLIGHT TAGS a").unwrap_err().to_string(), "Bad arguments for HIGHLIGHT");
     assert_eq!(parse_markup("SUMMARIZE LEN -1").unwrap_err().to_string(), "Bad arguments for SUMMARIZE");
-    assert_eq!(error("SUMMARIZE FIELDS 1 x", AMPLE), MarkupError::UnknownField("x".to_owned()));
-    assert_eq!(error("HIGHLIGHT", Allowance { bytes: 6, ..AMPLE }), MarkupError::TooExpensive);
-    assert_eq!(error("HIGHLIGHT", Allowance { work: 100, ..AMPLE }), MarkupError::TooExpensive);
-    let (huge_tags, limited) =
-        (format!("HIGHLIGHT TAGS {} x", "x".repeat(50_000)), Allowance { work: 10_000, ..AMPLE });
-    assert!(try_mark("one", "HIGHLIGHT", LONG_TEXT, limited).is_ok());
-    assert_eq!(error(&huge_tags, limited), MarkupError::TooExpensive);
+    assert_eq!(error("SUMMARIZE FIELDS 1 x", Budget::unlimited()), MarkupError::UnknownField("x".to_owned()));
+    assert_eq!(error("HIGHLIGHT", Budget::with_quota(usize::MAX, 6)), MarkupError::TooExpensive);
+    assert_eq!(error("HIGHLIGHT", Budget::with_steps(100)), MarkupError::TooExpensive);
+    let huge_tags = format!("HIGHLIGHT TAGS {} x", "x".repeat(50_000));
+    assert!(try_mark("one", "HIGHLIGHT", LONG_TEXT, &Budget::with_steps(10_000)).is_ok());
+    assert_eq!(error(&huge_tags, Budget::with_steps(10_000)), MarkupError::TooExpensive);
 }
 
 #[test]

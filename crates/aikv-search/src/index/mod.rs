@@ -24,6 +24,7 @@ pub use saved_graph::{CorruptGraph, SavedGraph};
 pub use shape::ShapeError;
 pub use stats::{Failures, IndexStats};
 
+use aikv_sys::budget::Budget;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -34,7 +35,7 @@ use self::text::TextIndex;
 use self::update::Garbage;
 use crate::analysis::{Language, StopWords, Synonyms};
 use crate::schema::{Field, FieldId, Schema};
-use crate::work::{Progress, Work};
+use crate::work::Progress;
 
 /// Identifies one version of a document. IDs are reused. An ID is not reused while a running query or its
 /// results could still contain that ID.
@@ -278,7 +279,7 @@ impl Index {
 
     /// Continues to apply the loaded graphs. Call this when all keys have been indexed, and run no query
     /// until it is done.
-    pub fn finish_loading(&mut self, work: &mut Work) -> Progress {
+    pub fn finish_loading(&mut self, work: &Budget) -> Progress {
         let is_done = self.vector_fields_mut().all(|field| field.finish_loading(work) == Progress::Done);
         if is_done { Progress::Done } else { Progress::Pending }
     }

@@ -9,11 +9,12 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
+use aikv_sys::budget::Budget;
 use aikv_vector::{GraphImport, GraphSnapshot, ImportStep, NodeId, SharedRows, VectorIndex};
 use hashbrown::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::work::{Progress, Work};
+use crate::work::Progress;
 
 /// The work of copying the links of one node.
 const COPY_WORK: usize = 100;
@@ -172,10 +173,10 @@ impl PendingGraph {
     }
 
     /// Continues to link the vectors that have claimed a saved node.
-    pub(super) fn apply(&mut self, index: &mut VectorIndex, work: &mut Work) -> Progress {
+    pub(super) fn apply(&mut self, index: &mut VectorIndex, work: &Budget) -> Progress {
         let links = Layout::parse(&self.data).map_or(&[][..], |layout| layout.rest);
         while !work.is_exhausted() {
-            work.charge(match self.import.step(index, links, &self.nodes) {
+            work.spend(match self.import.step(index, links, &self.nodes) {
                 ImportStep::Copied => COPY_WORK,
                 ImportStep::Repaired => REPAIR_WORK,
                 ImportStep::Finished => return Progress::Done,

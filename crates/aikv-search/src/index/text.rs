@@ -4,6 +4,7 @@
 //! those words. These derived terms start with a byte that UTF-8 never uses. They therefore sort after all
 //! words and never collide with a word.
 
+use aikv_sys::budget::Budget;
 use std::ops::Bound;
 
 use hashbrown::HashMap;
@@ -16,7 +17,7 @@ use super::small_bytes::SmallBytes;
 use super::{DocId, IndexSettings};
 use crate::analysis::{self, CjkRuns, Language, StopWords, Synonyms};
 use crate::schema::{Field, FieldFlags, IndexFlags, TextOptions};
-use crate::work::{Progress, Work};
+use crate::work::Progress;
 
 /// Sorts after every byte of a word.
 pub(crate) const DERIVED_MARK: u8 = 0xff;
@@ -224,7 +225,7 @@ impl TextIndex {
         &mut self,
         dead: &RoaringBitmap,
         cursor: &mut SweepCursor,
-        work: &mut Work,
+        work: &Budget,
     ) -> Progress {
         let bytes_before = self.memory_bytes();
         while self.dictionary.has_slot(cursor.term) && !work.is_exhausted() {
@@ -235,14 +236,14 @@ impl TextIndex {
     }
 
     /// Sweeps the block at `cursor`, and returns the position of the next one.
-    fn sweep_block(&mut self, dead: &RoaringBitmap, cursor: SweepCursor, work: &mut Work) -> SweepCursor {
+    fn sweep_block(&mut self, dead: &RoaringBitmap, cursor: SweepCursor, work: &Budget) -> SweepCursor {
         let postings = self.dictionary.postings_mut(cursor.term);
         let swept = self.counters.track(postings, |postings| postings.sweep_block(cursor.id, dead));
-        work.charge(4 + swept.visited * if swept.removed > 0 { 4 } else { 1 });
+        work.spend(4 + swept.visited * if swept.removed > 0 { 4 } else { 1 });
         self.counters.records -= swept.removed;
         self.counters.positions -= swept.removed_positions;
         if swept.removed > 0 && postings.block_count() == 0 {
-            work.charge(50);
+            work.spend(50);
             self.dictionary.remove(cursor.term);
         }
         match swept.next_id {

@@ -5,6 +5,7 @@
 //! change of its text, because the old postings cannot be found without the old text. The other is a change
 //! while a query is reading the index.
 
+use aikv_sys::budget::Budget;
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -16,7 +17,7 @@ use super::vector::VectorField;
 use super::{Change, DocId, Index};
 use crate::document::{Attribute, Document};
 use crate::schema::{FieldId, FieldKind};
-use crate::work::{Progress, Work};
+use crate::work::Progress;
 
 /// A sweep reads all postings, so a sweep starts only when the number of purged IDs reaches the number of
 /// live IDs divided by this constant.
@@ -190,12 +191,12 @@ impl Index {
 
     /// Purges retired documents, sweeps their postings and links vectors. Queries return correct results even
     /// if this function never runs, but the memory of old documents is then not freed.
-    pub fn maintain(&mut self, work: &mut Work) -> Progress {
+    pub fn maintain(&mut self, work: &Budget) -> Progress {
         while !work.is_exhausted()
             && let Some(id) = self.documents.next_to_purge()
         {
             self.purge(id);
-            work.charge(20 + 40 * self.fields.len());
+            work.spend(20 + 40 * self.fields.len());
         }
         if self.garbage.sweep.is_none() && self.is_sweep_due() {
             let ids = std::mem::take(&mut self.garbage.purged);
@@ -213,7 +214,7 @@ impl Index {
         for field in self.vector_fields_mut() {
             while !work.is_exhausted() && field.can_link() {
                 field.link_next();
-                work.charge(LINK_WORK);
+                work.spend(LINK_WORK);
             }
         }
         if self.needs_maintenance() { Progress::Pending } else { Progress::Done }

@@ -1,5 +1,6 @@
 //! VECTOR fields: the mapping between documents and the nodes of a vector index.
 
+use aikv_sys::budget::Budget;
 use aikv_vector::{GraphOptions, IndexOptions, Metric, NodeId, Quantization, Rows, SharedRows, VectorIndex};
 use half::{bf16, f16};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -8,7 +9,7 @@ use super::DocId;
 use super::column::{Column, Values};
 use super::saved_graph::{CorruptGraph, PendingGraph, SavedGraph};
 use crate::schema::{DistanceMetric, VectorAlgorithm, VectorOptions, VectorType};
-use crate::work::{Progress, Work};
+use crate::work::Progress;
 
 /// A new vector is *unlinked* until it is added to the HNSW graph, and queries must scan the unlinked
 /// vectors. To keep that scan short, each insertion links one vector if more than this many are unlinked.
@@ -185,7 +186,7 @@ impl VectorField {
 
     /// Restores the links of the vectors that are part of the loaded graph. All other vectors are then linked
     /// as usual.
-    pub(super) fn finish_loading(&mut self, work: &mut Work) -> Progress {
+    pub(super) fn finish_loading(&mut self, work: &Budget) -> Progress {
         let Some(graph) = &mut self.pending_graph else { return Progress::Done };
         let progress = graph.apply(&mut self.index, work);
         if progress == Progress::Done {

@@ -17,7 +17,7 @@ use aikv_cluster::ids::ProposalId;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap};
 use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
-use aikv_db::budget::{Budget, BudgetLimits};
+use aikv_db::budget::{Budget, request_limits};
 use aikv_db::command::table::Handler;
 use aikv_db::command::task::Progress;
 use aikv_db::command::{CmdError, Ctx};
@@ -99,7 +99,7 @@ impl Server {
             .map_err(|error| CmdError::text(format!("ERR {error}")))?;
         let (args, mut reply, mut run) = (call.args.as_args(), Reply::new(call.proto), None);
         let name = call.command.spec.name;
-        let budget = Budget::new(BudgetLimits::from_config(&self.config));
+        let budget = Budget::new(request_limits(&self.config));
         let mut ctx = Ctx::new(&mut keyspace, &mut catalog, 0, args, &mut reply, &self.config, &budget, name);
         while step_job(handler, &mut run, &mut ctx, self.time.now.mono())? == Progress::Pending {}
         if catalog.iter().any(|entry| entry.schema().idle_timeout_s.is_some()) {

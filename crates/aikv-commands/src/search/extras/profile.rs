@@ -239,7 +239,7 @@ impl Profile {
                 Execution::new(entry.index(), request).map_err(engine_error)?
             }
         };
-        let progress = execution.step(entry.index(), &entry.documents(ctx.ks), &mut ctx.search.work());
+        let progress = execution.step(entry.index(), &entry.documents(ctx.ks), &ctx.search.work());
         if progress.map_err(engine_error)? == Progress::Pending {
             self.execution = Some(execution);
         } else {

@@ -91,7 +91,7 @@ impl Task for SpellCheckTask {
         let dictionaries = &ctx.search.dictionaries;
         let start = || SpellCheck::new(index, dictionaries, &self.query, self.options.clone());
         let check = self.check.get_or_insert_with(start);
-        let progress = check.step(index, dictionaries, &mut ctx.search.work());
+        let progress = check.step(index, dictionaries, &ctx.search.work());
         if progress == Progress::Done {
             match ctx.reply.proto {
                 Proto::Resp2 => write_resp2(ctx.reply, check.misspellings()),

@@ -80,13 +80,13 @@ impl Task for TagValues {
             return Ok(Progress::Pending);
         }
         let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.index();
-        let (from, mut work) = (std::mem::take(&mut self.from), ctx.search.work());
+        let (from, work) = (std::mem::take(&mut self.from), ctx.search.work());
         for value in index.tag_values(self.field, &from) {
             if work.is_exhausted() {
                 self.from = value.to_vec();
                 return Ok(Progress::Pending);
             }
-            self.rows.push(ctx.budget, &mut work, |reply| reply.bulk(value))?;
+            self.rows.push(ctx.budget, &work, |reply| reply.bulk(value))?;
         }
         ctx.reply.set(self.rows.len());
         self.rows.write(ctx.reply);

@@ -31,7 +31,7 @@ fn scorers_match_redis() {
     assert!((best("far", Scorer::Bm25) - 2.0 / (1.0 + 1.2 * (0.5 + 8.0 / 3.0))).abs() < 1e-6);
 
     let results = db.run(Request { scorer: Scorer::TfIdf, explain_scores: true, ..db.request("dogs") });
-    let top = results.explain(&db.index, results.hits()[0].id, &mut Work::unlimited());
+    let top = results.explain(&db.index, results.hits()[0].id, &Budget::unlimited());
     assert_eq!(top.text, "Final TFIDF : words TFIDF 16.00 * document score 1.00 / norm 6 / slop 1");
     assert_eq!(top.children[0].text, "(Weight 1.00 * total children TFIDF 16.00)");
     assert_eq!(top.children[0].children[1].text, "(TFIDF 4.00 = Weight 1.00 * TF 2 * IDF 2.00)");
@@ -217,5 +217,5 @@ fn queries_that_do_not_fit_the_schema_fail() {
 
     let mut execution = Execution::new(&db.index, db.request("*")).unwrap();
     db.index.clear();
-    assert_eq!(execution.step(&db.index, &db, &mut Work::new(1)), Err(ExecError::IndexCleared));
+    assert_eq!(execution.step(&db.index, &db, &Budget::with_steps(1)), Err(ExecError::IndexCleared));
 }

@@ -64,7 +64,7 @@ fn loaded_graph_links_only_changed_vectors() {
     }
     loaded.put(0, Doc::default().with("v", vec![string(random_vector(&mut rng, 8))]));
     assert_eq!(saved_graph(&loaded), data, "a save during the scan must keep the graph");
-    let steps = (0..).find(|_| loaded.index.finish_loading(&mut Work::new(1_000)) == Progress::Done);
+    let steps = (0..).find(|_| loaded.index.finish_loading(&Budget::with_steps(1_000)) == Progress::Done);
     assert!(steps > Some(20), "the graph must be applied in steps");
     assert!((1..20).contains(&loaded.index.stats().unlinked_vectors));
 
@@ -148,9 +148,9 @@ fn expired_documents_are_neither_counted_nor_returned() {
     assert_eq!((db.run(request(&db)).total(), db.ranked(request(&db)).as_str()), (3, "2 3"));
 
     let mut execution = Execution::new(&db.index, request(&db)).unwrap();
-    assert_eq!(execution.step(&db.index, &db, &mut Work::new(50)), Ok(Progress::Pending));
+    assert_eq!(execution.step(&db.index, &db, &Budget::with_steps(50)), Ok(Progress::Pending));
     execution.set_expiry_cutoff(2);
-    assert_eq!(execution.step(&db.index, &db, &mut Work::unlimited()), Ok(Progress::Done));
+    assert_eq!(execution.step(&db.index, &db, &Budget::unlimited()), Ok(Progress::Done));
     assert_eq!(db.keys(&execution.finish(&db.index)), ["3", "4"]);
 
     assert_eq!(db.set(0, &[("t", "word")]), Change::Unchanged);
@@ -224,10 +224,10 @@ fn documents_that_change_during_a_query_stay_in_its_result() {
         db.set(key, &[("t", "word"), ("n", "1")]);
     }
     let mut execution = Execution::new(&db.index, db.request("word @n:[0 5]")).unwrap();
-    assert_eq!(execution.step(&db.index, &db, &mut Work::new(1)), Ok(Progress::Pending));
+    assert_eq!(execution.step(&db.index, &db, &Budget::with_steps(1)), Ok(Progress::Pending));
     db.set(0, &[("t", "word"), ("n", "2")]);
     db.set(1, &[("t", "word"), ("n", "9")]);
-    assert_eq!(execution.step(&db.index, &db, &mut Work::unlimited()), Ok(Progress::Done));
+    assert_eq!(execution.step(&db.index, &db, &Budget::unlimited()), Ok(Progress::Done));
     let results = execution.finish(&db.index);
     assert_eq!((results.total(), db.keys(&results).join(" ").as_str()), (2, "2 0"));
 }

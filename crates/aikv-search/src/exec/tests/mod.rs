@@ -16,7 +16,7 @@ use crate::schema::*;
 /// Runs a query to completion.
 fn search(index: &Index, source: &dyn DocumentSource, request: Request) -> Result<Results, ExecError> {
     let mut execution = Execution::new(index, request)?;
-    while execution.step(index, source, &mut Work::unlimited())? == Progress::Pending {}
+    while execution.step(index, source, &Budget::unlimited())? == Progress::Pending {}
     Ok(execution.finish(index))
 }
 
@@ -108,7 +108,7 @@ impl Db {
     }
 
     fn maintain(&mut self) {
-        while self.index.maintain(&mut Work::unlimited()) == Progress::Pending {}
+        while self.index.maintain(&Budget::unlimited()) == Progress::Pending {}
     }
 
     /// Parses a query in dialect 2, where `$p` is `parameter`.

@@ -247,10 +247,10 @@ impl World {
         loop {
             if self.rng.below(steps_per_write) == 0 && writes < 25 {
                 self.write();
-                let _ = self.db.index.maintain(&mut Work::new(1));
+                let _ = self.db.index.maintain(&Budget::with_steps(1));
                 writes += 1;
             }
-            if execution.step(&self.db.index, &self.db, &mut Work::new(1)).unwrap() == Progress::Done {
+            if execution.step(&self.db.index, &self.db, &Budget::with_steps(1)).unwrap() == Progress::Done {
                 return (execution.finish(&self.db.index), writes);
             }
         }
@@ -330,7 +330,7 @@ fn queries_agree_with_a_scan_under_writes() {
     (0..KEYS).for_each(|_| world.write());
     for _ in 0..250 {
         (0..world.rng.below(8)).for_each(|_| world.write());
-        let _ = world.db.index.maintain(&mut Work::new(1 + world.rng.below(4_000)));
+        let _ = world.db.index.maintain(&Budget::with_steps(1 + world.rng.below(4_000) as usize));
         world.check_query();
     }
     let stats = world.db.index.stats();

@@ -9,8 +9,8 @@ fn pause_limit(max_pause_work: usize) -> Limits {
     Limits { max_pause_work, ..Limits::default() }
 }
 
-fn finish_in_steps(db: &Db, mut execution: Execution, step_work: u64) -> Result<Results, ExecError> {
-    while execution.step(&db.index, db, &mut Work::new(step_work))? == Progress::Pending {}
+fn finish_in_steps(db: &Db, mut execution: Execution, step_work: usize) -> Result<Results, ExecError> {
+    while execution.step(&db.index, db, &Budget::with_steps(step_work))? == Progress::Pending {}
     Ok(execution.finish(&db.index))
 }
 

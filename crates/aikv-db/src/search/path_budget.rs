@@ -1,0 +1,42 @@
+//! Limits the work of evaluating a schema's JSON paths on one document.
+//!
+//! A limit is needed because a path such as `$..*..*..*` takes time that grows exponentially with its length.
+//! Indexing is part of a write, and an index must not make a write fail or pause. The limit depends only on
+//! the document, so that a replica indexes the same documents as its primary.
+
+use crate::value::json::{JsonView, Node};
+
+/// The base allowance: the steps that are allowed regardless of the document's size. Ordinary paths need only
+/// a small part of this allowance.
+pub(super) const BASE_STEPS: usize = 50_000;
+/// Additional steps for each node of the document. This is enough for about a hundred paths that each visit
+/// the entire document.
+const STEPS_PER_NODE: usize = 1_000;
+const MAX_NODE_STEPS: usize = 30_000_000;
+/// Additional steps for each byte of text. Matching a byte costs one step, so the paths together may match
+/// all text of the document this many times.
+const STEPS_PER_TEXT_BYTE: usize = 16;
+
+/// Returns the steps that all paths may take in the document `root` after [`BASE_STEPS`] have run out.
+pub(super) fn extended_steps(root: &Node) -> usize {
+    let mut size = Size::default();
+    size.add(root);
+    BASE_STEPS + (size.nodes * STEPS_PER_NODE).min(MAX_NODE_STEPS) + size.text_bytes * STEPS_PER_TEXT_BYTE
+}
+
+#[derive(Default)]
+struct Size {
+    nodes: usize,
+    text_bytes: usize,
+}
+
+impl Size {
+    /// The recursion is limited by the maximum depth of a JSON document.
+    fn add(&mut self, node: &Node) {
+        self.nodes += 1;
+        if let JsonView::Text(text) = node.view() {
+            self.text_bytes += text.len();
+        }
+        node.children().iter().for_each(|child| self.add(child));
+    }
+}
