@@ -5,7 +5,7 @@ use aikv_db::command::error::CmdError;
 use aikv_db::command::script_flags::{ScriptFlags, parse_script_shebang};
 use aikv_lua::{FunctionRef, Vm, VmRole};
 use aikv_sys::defrag::Defragger;
-use aikv_sys::util::digest::sha1;
+use aikv_sys::util::digest::sha1_hex;
 use foldhash::fast::RandomState;
 use slab::Slab;
 use std::collections::HashMap;
@@ -146,7 +146,7 @@ impl ScriptCache {
             self.remove(oldest);
             *evicted += 1;
         }
-        let (sha, body): (Sha, Arc<[u8]>) = (hex_sha(body), body.into());
+        let (sha, body): (Sha, Arc<[u8]>) = (sha1_hex(body), body.into());
         self.body_bytes += body.len();
         let id = self.scripts.insert(Script { sha, body: body.clone(), flags, function, lru_links: None });
         self.by_body.insert(body, id);
@@ -250,12 +250,6 @@ impl ScriptCache {
     fn lru_links_mut(&mut self, id: usize) -> &mut LruLinks {
         self.scripts[id].lru_links.as_mut().expect("neighbors are in the LRU list")
     }
-}
-
-fn hex_sha(body: &[u8]) -> Sha {
-    let digest = sha1(body);
-    let digit = |i: usize| b"0123456789abcdef"[usize::from(digest[i / 2] >> (4 * (1 - i % 2)) & 15)];
-    std::array::from_fn(digit)
 }
 
 #[cfg(test)]

@@ -9,11 +9,12 @@
 //! pod of a namespace that has a Service named `aikv`. An unknown name, or a value such as `tcp://...`, is
 //! therefore not an error.
 
-use super::error::{ConfigError, Location, edit_distance};
+use super::error::{ConfigError, Location};
 use super::load::Loader;
 use super::spec::{OptionSpec, SENSITIVE};
 use super::{Config, OPTIONS, Secret, redis_conf};
 use aikv_sys::util::text::io_error_text;
+use aikv_sys::util::text::nearest;
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -159,11 +160,9 @@ fn intended_key(key: &str) -> Option<String> {
     if key == "PASSWORD" {
         return Some("REQUIREPASS".to_owned());
     }
-    let (edits, closest) =
-        OPTIONS.iter().flat_map(keys).map(|known| (edit_distance(key, &known), known)).min()?;
     // Allow fewer edits for a short name. A short variable of another program, such as `AIKV_PORTS`, can
     // resemble an option by chance.
-    (edits <= MAX_TYPO_EDITS.min(key.len() / 6)).then_some(closest)
+    nearest(key, OPTIONS.iter().flat_map(keys), MAX_TYPO_EDITS.min(key.len() / 6))
 }
 
 /// Returns the contents of a file without the line break that editors and `echo` append.

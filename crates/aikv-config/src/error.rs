@@ -4,6 +4,7 @@
 use super::OPTIONS;
 use super::setting::ValueError;
 use super::spec::{OptionSpec, SENSITIVE};
+use aikv_sys::util::text::nearest;
 use aikv_sys::version::AIKV_VERSION;
 use std::fmt::{self, Display};
 use std::path::PathBuf;
@@ -142,12 +143,9 @@ pub(super) fn redact_value(option: &OptionSpec, value: &str) -> String {
 
 /// Formats `unknown <kind> '<name>'` and suggests the closest of `names` if it is similar enough.
 pub(super) fn unknown_name_message(kind: &str, name: &str, names: impl Iterator<Item = String>) -> String {
-    let closest = names.map(|known| (edit_distance(name, &known), known)).min();
-    match closest {
-        Some((edits, known)) if edits <= 1.max(name.len() / 3) => {
-            format!("unknown {kind} '{name}', did you mean '{known}'?")
-        }
-        _ => format!("unknown {kind} '{name}'"),
+    match nearest(name, names, 1.max(name.len() / 3)) {
+        Some(known) => format!("unknown {kind} '{name}', did you mean '{known}'?"),
+        None => format!("unknown {kind} '{name}'"),
     }
 }
 
@@ -156,35 +154,16 @@ pub(super) fn option_names() -> impl Iterator<Item = String> {
     OPTIONS.iter().flat_map(|option| option.names()).map(str::to_owned)
 }
 
-/// Returns the edit distance in bytes, counting insertions, deletions, substitutions and transpositions of
-/// adjacent bytes.
-pub(super) fn edit_distance(one: &str, other: &str) -> usize {
-    let (one, other) = (one.as_bytes(), other.as_bytes());
-    let mut rows = vec![vec![0; other.len() + 1]; one.len() + 1];
-    for i in 0..=one.len() {
-        for j in 0..=other.len() {
-            rows[i][j] = if i == 0 || j == 0 {
-                i + j
-            } else {
-                let replaced = rows[i - 1][j - 1] + usize::from(one[i - 1] != other[j - 1]);
-                let swapped = i > 1 && j > 1 && one[i - 1] == other[j - 2] && one[i - 2] == other[j - 1];
-                let swapped = if swapped { rows[i - 2][j - 2] + 1 } else { usize::MAX };
-                replaced.min(rows[i - 1][j] + 1).min(rows[i][j - 1] + 1).min(swapped)
-            };
-        }
-    }
-    rows[one.len()][other.len()]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use aikv_sys::util::text::{Transposition, edit_distance};
 
     #[test]
     fn edit_distance_counts_transposition_as_one_edit() {
-        assert_eq!(edit_distance("prot", "port"), 1);
-        assert_eq!(edit_distance("", "port"), 4);
-        assert_eq!(edit_distance("maxmemroy", "maxmemory"), 1);
+        assert_eq!(edit_distance("prot", "port", Transposition::OneEdit), 1);
+        assert_eq!(edit_distance("", "port", Transposition::OneEdit), 4);
+        assert_eq!(edit_distance("maxmemroy", "maxmemory", Transposition::OneEdit), 1);
         assert_eq!(
             unknown_name_message("option", "prot", option_names()),
             "unknown option 'prot', did you mean 'port'?"

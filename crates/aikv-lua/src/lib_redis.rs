@@ -9,9 +9,9 @@ use crate::state::{
 use crate::vm::{ResumeInput, ScriptStep, VmRole, suspend};
 use crate::{convert, debug, layout};
 use aikv_sys::log;
+use aikv_sys::util::digest::sha1_hex;
 use aikv_sys::version::{REDIS_VERSION, REDIS_VERSION_NUMBER, VALKEY_VERSION, VALKEY_VERSION_NUMBER};
 use mlua_sys as ffi;
-use sha1::Digest;
 use std::ffi::c_int;
 
 /// `redis.set_repl` flag: propagate writes to the AOF.
@@ -224,16 +224,10 @@ unsafe extern "C-unwind" fn sha1hex(l: LuaState) -> c_int {
         raise(l, b"wrong number of arguments");
     }
     let text = bytes_at(l, 1);
-    let digest = hex(&sha1::Sha1::digest(text).into());
+    let digest = sha1_hex(text);
     charge(l, text.len() / 8);
     push(l, &digest);
     1
-}
-
-/// Formats a SHA1 digest as 40 hex digits.
-pub(super) fn hex(digest: &[u8; 20]) -> [u8; 40] {
-    let digit = |i: usize| b"0123456789abcdef"[usize::from(digest[i / 2] >> (4 * (1 - i % 2)) & 15)];
-    std::array::from_fn(digit)
 }
 
 unsafe extern "C-unwind" fn setresp(l: LuaState) -> c_int {

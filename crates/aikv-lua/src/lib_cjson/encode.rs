@@ -5,6 +5,7 @@ use crate::state::{
     LuaState, argument_error, buffer, bytes_at, c, charge, check_buffer, clear_buffer, error, push_buffer,
     raise_top,
 };
+use aikv_sys::util::digest::hex_digits;
 use mlua_sys as ffi;
 use std::ffi::c_int;
 
@@ -138,9 +139,8 @@ unsafe fn write_string(l: LuaState, text: &[u8]) {
             0x0c => out.extend_from_slice(b"\\f"),
             b'\r' => out.extend_from_slice(b"\\r"),
             0..0x20 | 0x7f => {
-                let digit = |n: u8| b"0123456789abcdef"[usize::from(n)];
                 out.extend_from_slice(b"\\u00");
-                out.extend_from_slice(&[digit(byte >> 4), digit(byte & 15)]);
+                out.extend_from_slice(&hex_digits(*byte));
             }
             _ => out.push(*byte),
         }

@@ -148,7 +148,7 @@ impl FuzzyMatcher {
 #[cfg(test)]
 mod tests {
     use aikv_sys::util::rng::{Rng, test_seed};
-    use aikv_sys::util::text::levenshtein;
+    use aikv_sys::util::text::{Transposition, edit_distance};
 
     use super::*;
 
@@ -167,7 +167,7 @@ mod tests {
             || -> String { (0..rng.below(8)).map(|_| (b'a' + rng.below(3) as u8) as char).collect() };
         for round in 0..5_000 {
             let (a, b, max) = (word(), word(), round % 5);
-            let expected = levenshtein(&a, &b) <= max;
+            let expected = edit_distance(&a, &b, Transposition::TwoEdits) <= max;
             assert_eq!(is_within_distance(a.as_bytes(), b.as_bytes(), max), expected, "{a} {b} {max}");
         }
     }

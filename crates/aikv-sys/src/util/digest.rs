@@ -7,9 +7,10 @@ pub fn sha1(bytes: &[u8]) -> [u8; 20] {
     sha1::Sha1::digest(bytes).into()
 }
 
-/// Returns the SHA-1 digest as 40 lowercase hex digits.
-pub(crate) fn sha1_hex(bytes: &[u8]) -> String {
-    hex(&sha1(bytes))
+/// Returns the SHA-1 digest as 40 lowercase hex digits. Does not allocate.
+pub fn sha1_hex(bytes: &[u8]) -> [u8; 40] {
+    let pairs = sha1(bytes).map(hex_digits);
+    std::array::from_fn(|at| pairs[at / 2][at % 2])
 }
 
 /// Returns the SHA-256 digest as 64 lowercase hex digits.
@@ -27,9 +28,13 @@ pub fn hmac_sha256_hex(key: &[u8], text: &[u8]) -> String {
 
 /// Encodes bytes as lowercase hex digits.
 pub fn hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let pair = |byte: &u8| [byte >> 4, byte & 15].map(|nibble| char::from(DIGITS[usize::from(nibble)]));
-    bytes.iter().flat_map(pair).collect()
+    bytes.iter().copied().flat_map(hex_digits).map(char::from).collect()
+}
+
+/// Encodes one byte as two lowercase hex digits.
+#[inline]
+pub fn hex_digits(byte: u8) -> [u8; 2] {
+    [byte >> 4, byte & 15].map(|nibble| b"0123456789abcdef"[usize::from(nibble)])
 }
 
 #[cfg(test)]
@@ -38,7 +43,7 @@ mod tests {
 
     #[test]
     fn sha_digests_match_known_values() {
-        assert_eq!(sha1_hex(b"return 1"), "e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
+        assert_eq!(sha1_hex(b"return 1"), *b"e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
         let empty = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(sha256_hex(b""), empty);
     }

@@ -1,6 +1,7 @@
 //! Splits a line into arguments (inline commands, `redis.conf`) and quotes bytes so that they can be parsed
 //! again (MONITOR, the server log, CONFIG REWRITE).
 
+use super::digest::hex_digits;
 use super::num::is_space;
 
 /// Splits a line into arguments at whitespace, like `sdssplitargs` in Redis. Returns `None` if quotes are
@@ -119,8 +120,7 @@ pub fn push_quoted(out: &mut Vec<u8>, bytes: &[u8]) {
             8 => out.extend_from_slice(b"\\b"),
             b' '..=b'~' => out.push(byte),
             _ => {
-                const HEX: &[u8; 16] = b"0123456789abcdef";
-                let (high, low) = (HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]);
+                let [high, low] = hex_digits(byte);
                 out.extend_from_slice(&[b'\\', b'x', high, low]);
             }
         }

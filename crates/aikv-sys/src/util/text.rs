@@ -12,30 +12,40 @@ pub fn lowercase(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).to_ascii_lowercase()
 }
 
-/// Returns the Levenshtein distance between two names. The names are compared byte by byte, ignoring ASCII
-/// case.
-pub fn levenshtein(left: &str, right: &str) -> usize {
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (i, a) in left.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, b) in right.bytes().enumerate() {
-            let substituted = diagonal + usize::from(!a.eq_ignore_ascii_case(&b));
-            diagonal = row[j + 1];
-            row[j + 1] = substituted.min(diagonal + 1).min(row[j] + 1);
+/// The cost of swapping two adjacent bytes in [`edit_distance`].
+#[derive(Clone, Copy, Debug)]
+pub enum Transposition {
+    /// Suits typing mistakes.
+    OneEdit = 1,
+    /// Gives the Levenshtein distance.
+    TwoEdits = 2,
+}
+
+/// Returns the edit distance in bytes, counting insertions, deletions, substitutions and transpositions of
+/// adjacent bytes.
+pub fn edit_distance(one: &str, other: &str, transposition: Transposition) -> usize {
+    let (one, other) = (one.as_bytes(), other.as_bytes());
+    let mut rows = vec![vec![0; other.len() + 1]; one.len() + 1];
+    for i in 0..=one.len() {
+        for j in 0..=other.len() {
+            rows[i][j] = if i == 0 || j == 0 {
+                i + j
+            } else {
+                let replaced = rows[i - 1][j - 1] + usize::from(one[i - 1] != other[j - 1]);
+                let swapped = i > 1 && j > 1 && one[i - 1] == other[j - 2] && one[i - 2] == other[j - 1];
+                let swapped = if swapped { rows[i - 2][j - 2] + transposition as usize } else { usize::MAX };
+                replaced.min(rows[i - 1][j] + 1).min(rows[i][j - 1] + 1).min(swapped)
+            };
         }
     }
-    row[right.len()]
+    rows[one.len()][other.len()]
 }
 
 /// Returns the known name closest to a mistyped one, for a "did you mean" hint. Returns `None` if no
-/// candidate is within `max(2, name.len() / 3)` edits. Ties go to the first candidate.
-pub(crate) fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let limit = (name.len() / 3).max(2);
-    let near = known.into_iter().map(|candidate| (levenshtein(name, candidate), candidate));
-    near.filter(|(distance, _)| *distance <= limit)
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, name)| name)
+/// candidate is within `max_edits`. Ties go to the name that sorts first.
+pub fn nearest(name: &str, known: impl Iterator<Item = String>, max_edits: usize) -> Option<String> {
+    let (edits, closest) = known.map(|it| (edit_distance(name, &it, Transposition::OneEdit), it)).min()?;
+    (edits <= max_edits).then_some(closest)
 }
 
 /// A date and time of day in UTC.
@@ -110,12 +120,12 @@ mod tests {
 
     #[test]
     fn nearest_suggests_only_close_names() {
-        assert_eq!(levenshtein("kitten", "sitting"), 3);
-        assert_eq!(levenshtein("", "abc"), 3);
-        let known = ["maxmemory", "maxclients", "port"];
-        assert_eq!(nearest("maxmemry", known), Some("maxmemory"));
-        assert_eq!(nearest("prot", known), Some("port"));
-        assert_eq!(nearest("appendonly", known), None);
+        assert_eq!(edit_distance("kitten", "sitting", Transposition::TwoEdits), 3);
+        assert_eq!(edit_distance("", "abc", Transposition::TwoEdits), 3);
+        let known = || ["maxmemory", "maxclients", "port"].into_iter().map(String::from);
+        assert_eq!(nearest("maxmemry", known(), 3).as_deref(), Some("maxmemory"));
+        assert_eq!(nearest("prot", known(), 3).as_deref(), Some("port"));
+        assert_eq!(nearest("appendonly", known(), 3).as_deref(), None);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use aikv_sys::util::geohash::{self, Point};
 use aikv_sys::util::rng::{Rng, test_seed};
-use aikv_sys::util::text::levenshtein;
+use aikv_sys::util::text::{Transposition, edit_distance};
 
 use super::*;
 use crate::analysis::{Language, stem};
@@ -95,7 +95,9 @@ impl Model {
                 words.collect::<Vec<_>>().windows(phrase.len()).any(|it| it == phrase)
             }
             NodeKind::Pattern(pattern) => words.any(|word| matches_pattern(pattern, word)),
-            NodeKind::Fuzzy { term, distance } => words.any(|it| levenshtein(it, term) <= (*distance).into()),
+            NodeKind::Fuzzy { term, distance } => {
+                words.any(|it| edit_distance(it, term, Transposition::TwoEdits) <= (*distance).into())
+            }
             NodeKind::Tags { values, .. } => values.iter().any(|value| match value {
                 TagValue::Exact(tag) => self.tags.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(tag)),
                 TagValue::Pattern(pattern) => self.tags.iter().any(|tag| matches_pattern(pattern, tag)),
