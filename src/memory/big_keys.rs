@@ -6,6 +6,7 @@ use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::value::Entry;
 use aikv_db::value::{self, ValueType};
 use aikv_sys::clock::Clock;
+use aikv_sys::util::sort::ColdSort;
 
 /// Number of keys tracked.
 const MAX_TRACKED: usize = 20;
@@ -106,7 +107,7 @@ impl BigKeys {
     /// Returns the largest keys with their current sizes, largest first.
     pub(crate) fn top(&self, keyspace: &Keyspace) -> Vec<BigKey> {
         let mut keys = remeasure(&self.largest[..self.largest.len().min(MAX_REPORTED)], keyspace);
-        keys.sort_by_key(|big| std::cmp::Reverse(big.bytes));
+        keys.cold_sort_by_key(|big| std::cmp::Reverse(big.bytes));
         keys
     }
 }

@@ -6,6 +6,7 @@ use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::persistence::data_dir::has_data_files;
 use aikv_persistence::rdb::format::has_rdb_signature;
 use aikv_sys::file;
+use aikv_sys::util::sort::ColdSort;
 use flate2::read::MultiGzDecoder;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -111,7 +112,7 @@ fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     } else {
         list_files(root, MAX_DEPTH, &mut files)?;
     }
-    files.sort();
+    files.cold_sort();
     let matching = |matches: &dyn Fn(&Path) -> bool| -> Vec<PathBuf> {
         files.iter().filter(|path| matches(path)).cloned().collect()
     };

@@ -13,6 +13,7 @@ use super::error::{ConfigError, Location};
 use super::load::Loader;
 use super::spec::{OptionSpec, SENSITIVE};
 use super::{Config, OPTIONS, Secret, redis_conf};
+use aikv_sys::util::sort::ColdSort;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::util::text::nearest;
 use std::ffi::OsString;
@@ -54,7 +55,7 @@ impl Variables {
             variables
                 .retain(|variable| !["AIKV_SERVICE_HOST", "AIKV_SERVICE_PORT"].contains(&&*variable.name));
         }
-        variables.sort_by(|one, other| one.name.cmp(&other.name));
+        variables.cold_sort_by(|one, other| one.name.cmp(&other.name));
         Variables(variables)
     }
 

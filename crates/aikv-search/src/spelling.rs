@@ -7,6 +7,7 @@ use crate::schema::FieldId;
 use crate::text_clauses::{TextClause, text_clauses};
 use crate::work::Progress;
 use aikv_sys::budget::Budget;
+use aikv_sys::util::sort::ColdSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -97,7 +98,7 @@ impl Misspelling {
     pub fn corrections(&self) -> Vec<Correction<'_>> {
         let mut corrections: Vec<_> =
             self.scores.iter().map(|(word, score)| Correction { word, score: *score }).collect();
-        corrections.sort_by(|a, b| b.score.total_cmp(&a.score));
+        corrections.cold_sort_by(|a, b| b.score.total_cmp(&a.score));
         corrections
     }
 

@@ -2,6 +2,7 @@
 
 use crate::query::{Node, NodeKind, Pattern, Query};
 use crate::schema::{FieldId, Schema};
+use aikv_sys::util::sort::ColdSort;
 
 /// A leaf of a query that matches words in text fields.
 pub(crate) struct TextClause<'a> {
@@ -57,7 +58,7 @@ fn collect<'a>(
         NodeKind::InFields { fields: names, child } => {
             let named = names.iter().filter_map(|field| schema.field_id(field.name.as_bytes()));
             let mut allowed: Vec<_> = named.filter(|id| fields.is_none_or(|all| all.contains(id))).collect();
-            allowed.sort_unstable();
+            allowed.cold_sort();
             allowed.dedup();
             return collect(child, schema, Some(&allowed), is_negated, clauses);
         }

@@ -11,6 +11,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::process::{self, check};
+use crate::util::sort::ColdSort;
 
 /// A child's process id.
 pub type Pid = i32;
@@ -87,7 +88,7 @@ pub fn report_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
 pub fn close_inherited(keep: &[RawFd]) {
     assert!(in_child(), "close_inherited may only be called in a fork child");
     let mut kept: Vec<u32> = keep.iter().filter_map(|fd| u32::try_from(*fd).ok()).collect();
-    kept.sort_unstable();
+    kept.cold_sort();
     let mut first = 3;
     for fd in kept.into_iter().chain([u32::MAX]) {
         // SAFETY: the child never uses these descriptors and exits without running the destructors of their

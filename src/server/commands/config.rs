@@ -11,6 +11,7 @@ use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_persistence::persistence::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
+use aikv_sys::util::sort::ColdSort;
 use std::path::Path;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE);
@@ -128,7 +129,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     // Start with the hooks that can fail. The other hooks have effects that cannot be undone, such as
     // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last,
     // because it is hard to roll back: once the AOF is disabled, it cannot be re-enabled immediately.
-    pending.sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
+    pending.cold_sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
     for (i, hook) in pending.iter().enumerate() {
         if let Err(reason) = ctx.server.apply_fallible(hook.apply) {
             ctx.server.config.restore(saved);

@@ -10,6 +10,7 @@ use aikv_db::propagation::ReplOffset;
 use aikv_db::value::ValueType;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::shrink::shrink_if_sparse;
+use aikv_sys::util::sort::ColdSort;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -319,7 +320,7 @@ impl BlockedClients {
         let first = |entry: &KeyWaiters| entry.waiters.keys().map(|(_, seq)| *seq).min();
         let blocked_keys = keys.iter().filter_map(|(key, entry)| Some((first(entry)?, key.clone())));
         let mut blocked_keys: Vec<(BlockSeq, Box<[u8]>)> = blocked_keys.collect();
-        blocked_keys.sort_unstable();
+        blocked_keys.cold_sort();
         blocked_keys.iter().for_each(|(_, key)| self.mark_key_ready(db, key));
     }
 

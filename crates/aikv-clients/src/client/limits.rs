@@ -7,6 +7,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::QueryBuffer;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
+use aikv_sys::util::sort::ColdSort;
 
 /// After a client has been idle for this long, its query buffer is shrunk.
 const IDLE_SHRINK_MS: u64 = 2000;
@@ -388,7 +389,7 @@ impl Clients {
         let evictable = remaining.iter().filter(|c| !c.flags.no_evict && !is_repl_link(c));
         let mut sizes: Vec<(usize, ClientIndex)> =
             evictable.map(|c| (c.buffer_stats.accounted_bytes, c.index)).collect();
-        sizes.sort_unstable();
+        sizes.cold_sort();
         let mut total = self.memory.bytes.saturating_sub(closing_bytes) as u64;
         let mut largest = Vec::new();
         while total > max

@@ -7,6 +7,7 @@
 use aikv_db::client_id::ClientId;
 use aikv_sys::util::rng::Rng;
 use aikv_sys::util::shrink::shrink_if_sparse;
+use aikv_sys::util::sort::ColdSort;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -167,7 +168,7 @@ impl Tracking {
     /// Returns the IDs of all tracking clients, sorted.
     pub fn ids(&self) -> Vec<ClientId> {
         let mut ids: Vec<ClientId> = self.clients.keys().copied().collect();
-        ids.sort_unstable();
+        ids.cold_sort();
         ids
     }
 

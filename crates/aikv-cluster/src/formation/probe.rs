@@ -6,6 +6,7 @@ use crate::ids::{ClusterId, NodeId, ProtocolVersion};
 use crate::meet::MeetError;
 use crate::topology::merge::{NodeContact, NodeSecret};
 use crate::topology::{NodeAddress, TopologyMode};
+use aikv_sys::util::sort::ColdSort;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -167,8 +168,7 @@ impl Round {
     pub fn new(mut replies: Vec<SeedReply>) -> Round {
         // Sort the replies, so that their arrival order affects neither which address is kept for a node nor
         // the text of the operator's messages.
-        replies
-            .sort_by_cached_key(|reply| (reply.host.parse::<IpAddr>().ok(), reply.host.clone(), reply.port));
+        replies.cold_sort_by_key(|reply| (reply.host.parse::<IpAddr>().ok(), reply.host.clone(), reply.port));
         let size = replies.len();
         let mut round = Round {
             peers: BTreeMap::new(),

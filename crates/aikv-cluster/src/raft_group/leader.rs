@@ -6,6 +6,7 @@ use super::fsync_barrier::Barriers;
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
+use aikv_sys::util::sort::ColdSort;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::BTreeMap;
@@ -208,7 +209,7 @@ impl RaftGroup {
                 id: MemberId(*id),
             });
         let mut candidates: Vec<Successor> = members.filter(|member| is_eligible(member.id)).collect();
-        candidates.sort_unstable_by(|a, b| b.cmp(a));
+        candidates.cold_sort_by(|a, b| b.cmp(a));
         candidates
     }
 

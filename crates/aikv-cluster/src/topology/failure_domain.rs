@@ -2,6 +2,7 @@
 
 use super::{ClusterNode, Shard, Topology};
 use crate::ids::{NodeId, ShardId};
+use aikv_sys::util::sort::ColdSort;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -66,7 +67,7 @@ impl Topology {
                 }
             }
         }
-        risks.sort_by(|a, b| a.domain.cmp(&b.domain));
+        risks.cold_sort_by(|a, b| a.domain.cmp(&b.domain));
         risks
     }
 

@@ -36,6 +36,7 @@ use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
 use aikv_sys::log;
+use aikv_sys::util::sort::ColdSort;
 use aikv_sys::{file, mmap};
 use bytes::Bytes;
 pub use load::load_members;
@@ -231,7 +232,7 @@ fn list_segments(member_dir: &Path) -> io::Result<Vec<Segment>> {
             });
         }
     }
-    segments.sort_by_key(|segment| segment.seq);
+    segments.cold_sort_by_key(|segment| segment.seq);
     Ok(segments)
 }
 

@@ -28,6 +28,7 @@ mod tests;
 
 pub use defrag::WheelDefragCursor;
 
+use aikv_sys::util::sort::ColdSort;
 use chain::{CHUNK_BYTES, Chain, ChunkDelta};
 use std::collections::VecDeque;
 
@@ -452,7 +453,7 @@ impl TimingWheel {
         if !self.overflow.is_empty() {
             chains.push((at.unwrap_or(self.overflow_event), std::mem::take(&mut self.overflow)));
         }
-        chains.sort_by_key(|&(event, _)| event);
+        chains.cold_sort_by_key(|&(event, _)| event);
         self.rescheduling.chains.extend(chains);
         self.overflow_event = i64::MAX;
         self.next_event = i64::MAX;

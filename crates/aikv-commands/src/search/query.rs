@@ -21,6 +21,7 @@ use aikv_search::highlight::Highlighter;
 use aikv_search::index::DocId;
 use aikv_search::query::{Node, NodeKind, Query};
 use aikv_search::schema::{KeyType, Schema};
+use aikv_sys::util::sort::ColdSort;
 use foldhash::HashMap;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
@@ -393,7 +394,8 @@ fn plan_columns<'a>(
         }
         Content::Fields(fields) => {
             let mut fields: Vec<_> = fields.iter().collect();
-            fields.sort_by_key(|field| (!distances.contains(&field.name), Some(&field.name) != sort_name));
+            fields
+                .cold_sort_by_key(|field| (!distances.contains(&field.name), Some(&field.name) != sort_name));
             fields.iter().filter_map(|field| resolve(&field.source, &field.name)).collect()
         }
     }

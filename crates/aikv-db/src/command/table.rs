@@ -9,6 +9,7 @@ use crate::command::DataFn;
 use crate::command::key_specs::fixed_first_key;
 use crate::command::script_flags::ScriptFlags;
 use crate::command::spec::{Acl, Flags, Spec};
+use aikv_sys::util::sort::ColdSort;
 use aikv_sys::util::text::lowercase;
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -189,7 +190,7 @@ impl CommandTable {
     pub fn named(&self) -> Vec<(String, &'static Command)> {
         let mut named: Vec<_> = self.long.iter().map(|(name, c)| (name.clone(), *c)).collect();
         named.extend(self.slots.iter().flatten().map(|(folded, c)| (unfold(*folded), *c)));
-        named.sort_by(|a, b| a.0.cmp(&b.0));
+        named.cold_sort_by(|a, b| a.0.cmp(&b.0));
         named
     }
 }

@@ -6,6 +6,7 @@
 use super::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue, read_terminated, terminated};
 use super::{Object, ValueType};
 use aikv_sys::defrag::Defragger;
+use aikv_sys::util::sort::ColdSort;
 use std::collections::BTreeMap;
 
 /// The suggestion module type.
@@ -157,7 +158,7 @@ impl Suggestions {
                 variants.extend([format!("{head}{other}{tail}"), format!("{head}{other}{current}{tail}")]);
             }
         }
-        variants.sort_unstable();
+        variants.cold_sort();
         variants.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
         variants
     }

@@ -1,5 +1,5 @@
 //! Stateless helpers: bit operations, number parsing and formatting, glob matching, quoting, checksums,
-//! digests, geohashes, hash slots, compression and random numbers.
+//! digests, geohashes, hash slots, compression, sorting and random numbers.
 
 pub mod bits;
 pub mod checksum;
@@ -13,4 +13,5 @@ pub mod num;
 pub mod quote;
 pub mod rng;
 pub mod shrink;
+pub mod sort;
 pub mod text;

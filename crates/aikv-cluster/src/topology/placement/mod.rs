@@ -4,6 +4,7 @@
 
 use super::{ClusterNode, Shard, Topology, TopologyChange};
 use crate::ids::{MemberId, NodeId};
+use aikv_sys::util::sort::ColdSort;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[cfg(test)]
@@ -63,14 +64,15 @@ impl Topology {
     pub(crate) fn meta_voters(&self) -> Vec<MemberId> {
         let sites = self.sites();
         let mut ranked: Vec<(usize, &Site<'_>)> = sites.iter().map(|site| (0, site)).collect();
-        ranked
-            .sort_by_key(|(_, site)| (site.node.failed, site.node.joined_version, site.node.meta_member_id));
+        ranked.cold_sort_by_key(|(_, site)| {
+            (site.node.failed, site.node.joined_version, site.node.meta_member_id)
+        });
         // The sort is stable, so the last pass has the highest priority.
         let domains: [fn(&Site<'_>) -> usize; 3] = [|site| site.subnet, |site| site.host, |site| site.zone];
         for domain_of in domains {
             let mut counts = BTreeMap::new();
             ranked.iter_mut().for_each(|(nth, site)| *nth = count_up(&mut counts, domain_of(site)));
-            ranked.sort_by_key(|(nth, site)| (site.node.failed, *nth));
+            ranked.cold_sort_by_key(|(nth, site)| (site.node.failed, *nth));
         }
         let is_spread = |count: &usize| ranked[..*count].iter().all(|(nth, _)| 2 * nth < *count);
         let mut counts =
@@ -114,7 +116,7 @@ impl Topology {
     pub(crate) fn data_voters(&self, shard: &Shard) -> Vec<MemberId> {
         let mut members: Vec<_> =
             shard.members.iter().map(|(id, node_id)| (self.is_failed(node_id), *id)).collect();
-        members.sort_unstable();
+        members.cold_sort();
         let healthy = members.iter().filter(|(failed, _)| !failed).count();
         members.into_iter().take(healthy.max(2)).map(|(_, id)| id).collect()
     }

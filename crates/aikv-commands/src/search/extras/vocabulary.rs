@@ -10,6 +10,7 @@ use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::search::{IndexId, Readiness};
 use aikv_search::args::Arguments;
 use aikv_search::schema::{FieldId, FieldKind};
+use aikv_sys::util::sort::ColdSort;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
@@ -111,7 +112,7 @@ fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
 fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
     let mut words: Vec<_> = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.index().synonyms().iter().collect();
-    words.sort_unstable();
+    words.cold_sort();
     ctx.reply.map(words.len());
     for (word, groups) in words {
         ctx.reply.bulk(word);

@@ -17,6 +17,7 @@ use crate::value::murmur::murmur32;
 use aikv_collections::defrag::defrag_slice;
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::rng::Rng;
+use aikv_sys::util::sort::ColdSort;
 use std::cmp::Reverse;
 
 pub(crate) static TYPE: ModuleType =
@@ -165,7 +166,7 @@ impl TopK {
         let mut list: Vec<_> = counted
             .filter_map(|entry| Some(Ranked { item: entry.item.as_deref()?, count: entry.counter.count }))
             .collect();
-        list.sort_by_key(|ranked| Reverse(ranked.count));
+        list.cold_sort_by_key(|ranked| Reverse(ranked.count));
         list
     }
 

@@ -9,6 +9,7 @@ use super::id::StreamId;
 use crate::value::CorruptValue;
 use aikv_collections::defrag::{defrag_slice, defrag_vec, rebuild_map, rebuild_set};
 use aikv_sys::defrag::Defragger;
+use aikv_sys::util::sort::ColdSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -279,7 +280,7 @@ impl ConsumerGroup {
         let nacked = self.pending.iter().filter(|(_, pending)| pending.consumer().is_none());
         let mut nacked: Vec<(i64, StreamId)> =
             nacked.map(|(id, pending)| (pending.delivered_ms, *id)).collect();
-        nacked.sort_unstable();
+        nacked.cold_sort();
         nacked.into_iter().map(|(_, id)| id).collect()
     }
 

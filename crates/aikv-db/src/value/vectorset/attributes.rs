@@ -3,6 +3,7 @@
 use aikv_collections::defrag::defrag_slice;
 use aikv_collections::size_class;
 use aikv_sys::defrag::Defragger;
+use aikv_sys::util::sort::ColdSort;
 use serde_json::Value as Json;
 
 /// The value of an attribute or of a literal in a filter. Booleans are the numbers 0 and 1.
@@ -64,7 +65,7 @@ impl Attributes {
             Some(Field { name: name.into_bytes().into(), value: Value::from_json(json)? })
         };
         let mut fields: Vec<Field> = object.into_iter().filter_map(field).collect();
-        fields.sort_by(|a, b| a.name.cmp(&b.name));
+        fields.cold_sort_by(|a, b| a.name.cmp(&b.name));
         Attributes { text: text.into(), fields: fields.into() }
     }
 
